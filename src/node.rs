@@ -18,6 +18,8 @@
 //! | owners | requests of budgets too small for leases | what the nodes say that have them | aborted after the drain |
 //! | watches | `Cluster::changes` | the watchers at this node | aborted after the drain; open watches are closed |
 //! | credentials | SIGHUP, the files of tokens, secrets and certificates | who may call | aborted after the drain |
+//! | secrets | the files of keys, the cluster's secrets | their key, wrapped for this node | aborted after the drain |
+//! | tickets | the cluster's secrets, the clock | the proxy's keys of session tickets; on the leader, new ones | aborted after the drain |
 //! | reload | SIGHUP, the gateway file | proposals | aborted after the drain |
 //! | drain | SIGTERM, `POST /v1/node/drain` | the leadership to another node, the proxy's end | aborted after the drain |
 //! | quorum | a linearizable read now and then | `caught_up`, log lines | aborted after the drain |
@@ -263,7 +265,8 @@ impl Node {
         let (mut control, mut data) = (Parts::default(), Parts::default());
         let (access_log, traces) = start_telemetry(&config, &mut data)?;
         let (data_dir, has_tls) = (config.data_dir.clone(), config.admin_tls.is_some());
-        let Credentials { access, admin_tls, peer_secret, peer_tls, files } = Credentials::read(&config)?;
+        let Credentials { access, admin_tls, peer_secret, peer_tls, keys, files } =
+            Credentials::read(&config)?;
         let admin_listener = listen("admin.listen", config.admin_listen, &sockets)?;
         let admin = admin_listener.local_addr()?;
         let listener = listen_for_peers(&config, &sockets)?;
@@ -323,6 +326,7 @@ impl Node {
             proxy: proxy.clone(),
             published,
             drain: drain.clone(),
+            keys,
             serves_peers,
             hangup: signals.hangup.clone(),
         };

@@ -68,6 +68,12 @@ pub struct Changes {
     stop: watch::Receiver<bool>,
 }
 
+/// Tells when the secrets may have changed here, from the moment of subscription.
+pub struct SealedChanges {
+    inner: watch::Receiver<()>,
+    node: watch::Receiver<Arc<Node>>,
+}
+
 // === impl Cluster ===
 
 impl Cluster {
@@ -267,6 +273,13 @@ impl Cluster {
         let mut node = self.inner.shown.node.subscribe();
         let inner = node.borrow_and_update().replica.changes();
         Changes { inner, node, stop: self.inner.stop.subscribe() }
+    }
+
+    /// Tells of changes of [`State::sealed`], which [`Self::changes`] does not.
+    pub fn sealed_changes(&self) -> SealedChanges {
+        let mut node = self.inner.shown.node.subscribe();
+        let inner = node.borrow_and_update().replica.sealed_changes();
+        SealedChanges { inner, node }
     }
 
     /// Passes on to the leader which instances were heard from; it puts them into its next tick. `age_ms` is
@@ -549,5 +562,19 @@ impl Changes {
         self.inner = node.replica.changes();
         let index = node.replica.read(State::index);
         [Change { index, kind: ChangeKind::Reset }].into()
+    }
+}
+
+// === impl SealedChanges ===
+
+impl SealedChanges {
+    /// Returns after the next change.
+    pub async fn next(&mut self) {
+        tokio::select! {
+            Ok(()) = self.inner.changed() => {}
+            // The store was opened anew.
+            Ok(()) = self.node.changed() => self.inner = self.node.borrow_and_update().replica.sealed_changes(),
+            else => std::future::pending().await,
+        }
     }
 }

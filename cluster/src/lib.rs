@@ -35,7 +35,7 @@ pub use config::{ClusterConfig, Timers};
 pub use consensus::batch::COMMAND_BYTES_MAX;
 pub use error::{ManageError, ProposeError, ReadError, StartError};
 pub use gogate_proto::v1::CertificateReport;
-pub use handle::{Changes, Cluster};
+pub use handle::{Changes, Cluster, SealedChanges};
 pub use metrics::{BUCKETS, ClusterMetrics, DurationTotals};
 pub use node::backup::Backup;
 pub use node::leases::{Lease, Leases, Questions};

@@ -74,6 +74,9 @@ pub(super) enum ClusterCommand {
     Restore {
         /// A file written by `backup`; `-`: the input
         file: PathBuf,
+        /// Leave out the certificates that the old cluster obtained, if their key is lost
+        #[arg(long)]
+        without_secrets: bool,
         /// Replace what the cluster has
         #[arg(long)]
         force: bool,
@@ -162,7 +165,9 @@ impl ClusterCommand {
                 })
             }
             Self::Backup { file, stale } => backup(client, output, &file, stale).await,
-            Self::Restore { file, force } => restore(client, output, &file, force).await,
+            Self::Restore { file, force, without_secrets } => {
+                restore(client, output, &file, force, without_secrets).await
+            }
             Self::Recover { data_dir, confirm } => recover(&data_dir, confirm.as_deref()),
             Self::Upgrade { hold, finish } => {
                 let method = if hold && !finish { Method::PUT } else { Method::DELETE };
@@ -312,6 +317,9 @@ async fn drain(client: &Client) -> Result<(), CliError> {
     }
 }
 
+const KEY_REQUIRED: &str = "Its certificates are encrypted. Keep a copy of `secrets.key_file`, else of `peer.secret_file`, \
+    else of `secrets.key` in a node's data folder.";
+
 /// What a restore of a large cluster may take, and the bytes of a backup.
 const LONG: &str = "60s";
 const LONG_TIMEOUT: Duration = Duration::from_secs(65);
@@ -324,6 +332,9 @@ async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Re
     let unsound = |problem| CliError::Failed(format!("the response is not a valid backup: {problem}"));
     let about = offline::inspect(&reply.body).map_err(unsound)?;
     eprintln!("{LEFT_OUT}");
+    if about["secrets"] != 0 {
+        eprintln!("{KEY_REQUIRED}");
+    }
     if file == Path::new("-") {
         eprintln!(
             "{} bytes of cluster {}, index {}",
@@ -337,7 +348,13 @@ async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Re
     show(output, &about, || contents(&about))
 }
 
-async fn restore(client: &Client, output: Format, file: &Path, force: bool) -> Result<(), CliError> {
+async fn restore(
+    client: &Client,
+    output: Format,
+    file: &Path,
+    force: bool,
+    without_secrets: bool,
+) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
     let mut bytes = Vec::new();
     let read = match file == Path::new("-") {
@@ -348,7 +365,8 @@ async fn restore(client: &Client, output: Format, file: &Path, force: bool) -> R
     let about = offline::inspect(&bytes).map_err(failed)?;
     eprintln!("{} bytes of cluster {}, index {}", about["bytes"], cell(&about["cluster"]), about["index"]);
     let force = if force { "&force" } else { "" };
-    let mut call = Call::new(Method::POST, format!("/v1/cluster/restore?timeout={LONG}{force}"));
+    let without = if without_secrets { "&without_secrets" } else { "" };
+    let mut call = Call::new(Method::POST, format!("/v1/cluster/restore?timeout={LONG}{force}{without}"));
     call.body = bytes.into();
     call.headers.push((http::header::CONTENT_TYPE, "application/octet-stream".into()));
     let value = client.with_timeout(LONG_TIMEOUT).call(&call).await?.json()?;

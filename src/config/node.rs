@@ -44,6 +44,8 @@ pub struct NodeConfig {
     pub peer_secret_file: Option<PathBuf>,
     /// What the peers prove to each other; none: they speak without TLS. It has a CA.
     pub peer_tls: Option<TlsFiles>,
+    /// What the cluster's secrets are encrypted with.
+    pub secrets: SecretsConfig,
     /// The group to be part of; none: a cluster of one.
     pub cluster: Option<ClusterConfig>,
     /// Listener name → the address to open instead of the document's.
@@ -112,6 +114,8 @@ impl NodeConfig {
             ("admin.tls.key", key(&self.admin_tls)),
             ("peer.secret_file", self.peer_secret_file.clone()),
             ("peer.tls.key", key(&self.peer_tls)),
+            ("secrets.key_file", self.secrets.key_file.clone()),
+            ("secrets.old_key_file", self.secrets.old_key_file.clone()),
         ] {
             let open = file.as_deref().and_then(permissions::open_file);
             warnings.extend(open.map(|problem| at(path, problem, None)));
@@ -131,6 +135,17 @@ pub struct TlsFiles {
     pub key: PathBuf,
     /// The CA of those who show a certificate to this node.
     pub ca: Option<PathBuf>,
+}
+
+/// What the cluster's secrets are encrypted with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecretsConfig {
+    /// None: the peers' secret, or a key that the node makes.
+    pub key_file: Option<PathBuf>,
+    /// Keys that only decrypt.
+    pub old_key_file: Option<PathBuf>,
+    /// Whether secrets are deleted that the node cannot decrypt when it starts.
+    pub start_over: bool,
 }
 
 /// The group to be part of.

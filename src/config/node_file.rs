@@ -15,7 +15,7 @@ use super::{
     field::{Field, is_null},
     given::{Given, child, map},
     key::Key,
-    node::{ClusterConfig, LogConfig, NodeConfig, OtlpProtocol, Role, TracesConfig},
+    node::{ClusterConfig, LogConfig, NodeConfig, OtlpProtocol, Role, SecretsConfig, TracesConfig},
     problem::{Place, Problem, Report},
     table::Table,
     yaml::{self, Node, Value},
@@ -113,7 +113,7 @@ fn not_a_node_file(root: &Node) -> Option<Problem> {
 /// Fills in what depends on the machine and judges what depends on two sections.
 fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
     let top = Field { node: root, path: String::new(), report };
-    let NodeFile { node, admin, peer, cluster, bind, gateway, dns, drain, log, telemetry } =
+    let NodeFile { node, admin, peer, secrets, cluster, bind, gateway, dns, drain, log, telemetry } =
         NodeFile::of(&top)?;
     let at = |section: &str, key: &str, problem: String, suggestion: &str| {
         let section_field = top.child(section);
@@ -178,6 +178,11 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
         opens_peer_port,
         peer_advertise,
         peer_secret_file: peer.secret_file,
+        secrets: SecretsConfig {
+            key_file: secrets.key_file,
+            old_key_file: secrets.old_key_file,
+            start_over: secrets.start_over,
+        },
         cluster,
         bind,
         gateway_watch: gateway.watch.unwrap_or(gateway.file.is_some()),

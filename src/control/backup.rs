@@ -24,6 +24,7 @@ pub fn inspect(bytes: &[u8]) -> Result<Value, String> {
         "instances": backup.instances.len(),
         "versions": backup.versions.len(),
         "version": backup.versions.last().map_or(0, |version| version.version),
+        "secrets": backup.sealed.as_ref().map_or(0, |sealed| sealed.values.len()),
         "bytes": bytes.len(),
     }))
 }

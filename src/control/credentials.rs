@@ -15,7 +15,10 @@ use tokio::signal::unix::Signal;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tracing::{error, info, warn};
 
-use super::admin::auth::Access;
+use super::{
+    admin::auth::Access,
+    secrets::{KeyFiles, KeySource},
+};
 use crate::config::{
     self,
     certificates::{self, Clients},
@@ -53,7 +56,7 @@ pub fn read_tokens(file: &Path) -> Result<Vec<Credential>, String> {
     Err(lines.join("\n"))
 }
 
-/// The text of a file with the peers' secret.
+/// The text of a file with the peers' secret, or with keys.
 ///
 /// # Errors
 /// That it cannot be read.
@@ -167,9 +170,19 @@ impl Watched {
     }
 
     /// The word that all peers know.
-    pub fn peer_secret(file: PathBuf, secret: Arc<PeerSecret>) -> Self {
+    pub fn peer_secret(file: PathBuf, secret: Arc<PeerSecret>, keys: Arc<KeyFiles>) -> Self {
         let path = file.clone();
-        Self::new("peer.secret_file", vec![file], move || secret.replace(&read_secret(&path)?))
+        Self::new("peer.secret_file", vec![file], move || {
+            let text = read_secret(&path)?;
+            secret.replace(&text)?;
+            keys.replace(KeySource::Peers, &text)
+        })
+    }
+
+    /// Keys of the cluster's secrets.
+    pub fn key_file(key: &'static str, file: PathBuf, source: KeySource, keys: Arc<KeyFiles>) -> Self {
+        let path = file.clone();
+        Self::new(key, vec![file], move || keys.replace(source, &read_secret(&path)?))
     }
 
     fn look(&mut self, is_told: bool) {

@@ -32,4 +32,6 @@ pub mod observation;
 mod parts;
 pub mod publish;
 pub mod reload;
+pub mod secrets;
+pub mod tickets;
 pub mod watch;

@@ -22,6 +22,8 @@ use crate::{
         observation::Observer,
         publish::{Published, Publisher},
         reload::Reload,
+        secrets::{self, KeyFiles, Secrets},
+        tickets,
         watch::Watches,
     },
     proxy::Proxy,
@@ -42,6 +44,7 @@ pub(super) struct ControlPlane {
     pub(super) proxy: Arc<Proxy>,
     pub(super) published: Arc<Published>,
     pub(super) drain: Arc<Drain>,
+    pub(super) keys: Arc<KeyFiles>,
     /// Whether other nodes can reach this one.
     pub(super) serves_peers: bool,
     /// Notified on SIGHUP.
@@ -59,7 +62,8 @@ impl ControlPlane {
         api: AdminApi,
         parts: &mut Parts,
     ) -> io::Result<()> {
-        let Self { config, cluster_name, cluster, proxy, published, drain, serves_peers, hangup } = self;
+        let Self { config, cluster_name, cluster, proxy, published, drain, keys, serves_peers, hangup } =
+            self;
         let (caught_up, has_caught_up) = watch::channel(false);
         parts.start("quorum", watch_quorum(cluster.clone(), caught_up));
         if let Some(predecessor) = predecessor {
@@ -74,6 +78,9 @@ impl ControlPlane {
                 std::future::pending::<()>().await;
             });
         }
+        let secrets = Secrets::new(cluster.clone(), keys);
+        parts.start("secrets", secrets::keep(secrets.clone(), config.secrets.start_over));
+        parts.start("tickets", tickets::keep(cluster.clone(), secrets.clone(), proxy.clone()));
         let first_leases = Arc::new(FirstLeases::default());
         let (discovery, lookups) = discovery::channel(config.dns_servers.clone());
         parts.start("discovery", lookups.run());
@@ -127,6 +134,7 @@ impl ControlPlane {
             proxy,
             published,
             discovery,
+            secrets,
             heartbeats,
             watches: watches.clone(),
             drain,

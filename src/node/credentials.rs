@@ -17,6 +17,7 @@ use crate::{
             hosts::{self, Hosts},
         },
         credentials::{self, Watched},
+        secrets::{KeyFiles, KeySource},
     },
 };
 
@@ -25,6 +26,7 @@ pub(super) struct Credentials {
     pub(super) admin_tls: Option<Arc<ArcSwap<ServerConfig>>>,
     pub(super) peer_secret: Option<Arc<PeerSecret>>,
     pub(super) peer_tls: Option<Arc<PeerTls>>,
+    pub(super) keys: Arc<KeyFiles>,
     pub(super) files: Vec<Watched>,
 }
 
@@ -51,11 +53,25 @@ impl Credentials {
         } else if config.has_tokens_in_the_clear() {
             warn!("admin.listen is not loopback and admin.tls is missing: tokens are sent unencrypted");
         }
+        let keys = Arc::new(KeyFiles::new(&config.data_dir));
+        for (key, file, source) in [
+            ("secrets.key_file", &config.secrets.key_file, KeySource::KeyFile),
+            ("secrets.old_key_file", &config.secrets.old_key_file, KeySource::Old),
+        ] {
+            let Some(file) = file else { continue };
+            credentials::read_secret(file)
+                .and_then(|text| keys.replace(source, &text))
+                .map_err(failed(key))?;
+            files.push(Watched::key_file(key, file.clone(), source, keys.clone()));
+        }
         let mut peer_secret = None;
         if let Some(file) = &config.peer_secret_file {
-            let secret = credentials::read_secret(file).and_then(|text| PeerSecret::new(&text));
+            let secret = credentials::read_secret(file).and_then(|text| {
+                let secret = PeerSecret::new(&text)?;
+                keys.replace(KeySource::Peers, &text).map(|()| secret)
+            });
             let secret = peer_secret.insert(Arc::new(secret.map_err(failed("peer.secret_file"))?));
-            files.push(Watched::peer_secret(file.clone(), secret.clone()));
+            files.push(Watched::peer_secret(file.clone(), secret.clone(), keys.clone()));
         }
         let mut peer_tls = None;
         if let Some(tls) = &config.peer_tls {
@@ -64,6 +80,6 @@ impl Credentials {
             let ends = peer_tls.insert(Arc::new(PeerTls::new(client, server)));
             files.push(Watched::peer_tls(tls.clone(), advertise, ends.clone()));
         }
-        Ok(Self { access, admin_tls, peer_secret, peer_tls, files })
+        Ok(Self { access, admin_tls, peer_secret, peer_tls, keys, files })
     }
 }

@@ -71,6 +71,7 @@ use self::{
         server::Shared,
     },
     policy::{Passwords, refresher::FileRefresher},
+    routing::tickets::SharedKeys,
     upstream::{backends, health::Prober},
 };
 use crate::{
@@ -86,6 +87,7 @@ pub use self::{
     limiter::{BudgetShare, ClusterBudget, OwnerQuestion, WeakBudget},
     routing::{
         table::{CompileError, RoutingTable},
+        tickets::{LIFETIME as TICKET_LIFETIME, TicketKeys},
         way_round::ways_round,
     },
     upstream::{
@@ -140,6 +142,7 @@ pub struct Proxy {
     draining: AtomicBool,
     /// What the process before this one listens on.
     taken_over: Mutex<Sockets>,
+    ticket_keys: SharedKeys,
 }
 
 /// Why a table was not put into force.
@@ -215,6 +218,7 @@ impl Proxy {
             refresher: Mutex::default(),
             draining: AtomicBool::new(false),
             taken_over: Mutex::default(),
+            ticket_keys: SharedKeys::default(),
         })
     }
 
@@ -275,6 +279,11 @@ impl Proxy {
         }
         let mut plan = self.plan(&table, reserved)?;
         table.serve(plan.next.iter().map(|listener| (listener.id, &*listener.name)));
+        for listener in &plan.next {
+            if let Some(tls) = table.listener(listener.id).and_then(|compiled| compiled.tls.as_ref()) {
+                tls.share_sessions(&listener.name, &self.ticket_keys);
+            }
+        }
         self.put(table);
         for (number, worker) in self.workers.iter().enumerate() {
             let new = plan.new.iter_mut().filter_map(|(listener, sockets)| {
@@ -302,6 +311,16 @@ impl Proxy {
         let _one_at_a_time = self.publishing.lock().await;
         self.swap(change(RoutingTable::clone(&self.table())));
         self.settle().await;
+    }
+
+    /// Sessions resume wherever these keys are in use; none: at this node only.
+    pub fn use_ticket_keys(&self, keys: Option<TicketKeys>) {
+        self.ticket_keys.store(keys.map(Arc::new));
+    }
+
+    /// Whether a listener speaks TLS.
+    pub fn has_tls(&self) -> bool {
+        self.table().routing.listeners.values().any(|listener| listener.tls.is_some())
     }
 
     fn put(&self, table: RoutingTable) {

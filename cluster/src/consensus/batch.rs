@@ -32,7 +32,7 @@ use crate::{
     error::{NO_LEADER, ProposeError},
     metrics::Durations,
     raft::{Link, Replica, Roles, SubmitError},
-    state::{Command, Grant, Instance, Outcome, Registration, RestoreStep, State},
+    state::{Command, Grant, Instance, Outcome, Registration, RestoreStep, Seal, State},
     storage::codec::{self, Batch},
 };
 
@@ -216,7 +216,19 @@ fn weight(command: &Command) -> usize {
             Command::Once { key, command, .. } => key.len() + weight(command),
             Command::RetireNode { .. } | Command::RaiseFormat { .. } => 0,
             Command::Lease(grants) => grants.iter().map(grant_weight).sum(),
+            Command::Seal(change) => match change {
+                Seal::Put { name, bytes, .. } => name.len() + bytes.len(),
+                Seal::Remove { name, .. } => name.len(),
+                Seal::NewKey { wraps, .. } | Seal::Wrap { wraps, .. } => {
+                    wraps.iter().map(|wrap| wrap.len()).sum()
+                }
+                Seal::Request { public, .. } => public.len(),
+                Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
+            },
             Command::Restore { step, .. } => match step {
+                RestoreStep::Sealed { values, .. } => {
+                    values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
+                }
                 RestoreStep::Instances(instances) => instances.iter().map(instance_weight).sum(),
                 RestoreStep::Document(version) => version.content.len() + version.by.len(),
                 RestoreStep::Begin { .. } | RestoreStep::Finish { .. } => 0,

@@ -1,7 +1,7 @@
 //! Backups: what a cluster agreed on, as one checked file, and the way back into another cluster.
 //!
 //! Job: [`Backup`] is the file; [`restore`] carries it through the log in parts (`state::restore`). A backup holds the
-//! instances and the document's versions. It does not hold the members: who is part of a cluster, and under which
+//! instances, the document's versions and the secrets, encrypted. It does not hold the members: who is part of a cluster, and under which
 //! ids, is that cluster's own. Invariants: what is read from a file was checked whole; a restore takes place at one
 //! index or not at all. Neighbours: `control::admin::backup` is the way in and out.
 //!
@@ -17,17 +17,22 @@ use crate::{
     consensus::batch::instance_weight,
     error::{ManageError, ProposeError},
     node::Node,
-    state::{Command, Instance, Outcome, Refusal, RestoreStep, Version},
+    state::{Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, Version},
     storage::codec,
 };
 
 const MAGIC: &[u8; 8] = b"gogatebk";
 const VERSION: u8 = 1;
+/// Only of a backup that has secrets, which follow all else: older builds read the others.
+const VERSION_SEALED: u8 = 2;
 const HEADER_BYTES: usize = 8 + 1 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
 /// Bytes of one part: well within what reaches a follower in a heartbeat.
 const PART_BYTES: usize = 512 << 10;
+
+/// Secrets of one part, which have up to 64 KiB each.
+const PART_SECRETS: usize = 8;
 
 /// One attempt of one part.
 const PART_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,6 +57,9 @@ pub struct Backup {
     pub instances: Vec<Arc<Instance>>,
     /// The document's versions that were kept, oldest first.
     pub versions: Vec<Arc<Version>>,
+    /// The secrets, if there are any. To be restored, they must be encrypted with the key of that cluster.
+    #[serde(skip)]
+    pub sealed: Option<SealedBackup>,
 }
 
 // === impl Backup ===
@@ -68,16 +76,20 @@ impl Backup {
             index: state.index(),
             instances: state.registry().iter().cloned().collect(),
             versions: state.documents().iter().cloned().collect(),
+            sealed: state.sealed().backup(),
         })
     }
 
     /// As a file has it.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let body = codec::encode(self);
+        let (version, body) = match &self.sealed {
+            None => (VERSION, codec::encode(self)),
+            Some(sealed) => (VERSION_SEALED, codec::encode(&(self, sealed))),
+        };
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body.len() + CHECKSUM_BYTES);
         bytes.put_slice(MAGIC);
-        bytes.put_u8(VERSION);
+        bytes.put_u8(version);
         bytes.put_u64_le(body.len() as u64);
         bytes.put_slice(&body);
         let checksum = crc32c::crc32c(&bytes);
@@ -97,8 +109,8 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if version != VERSION {
-            return Err(format!("its version is {version}, this build reads {VERSION}"));
+        if !matches!(version, VERSION | VERSION_SEALED) {
+            return Err(format!("its version is {version}, this build reads up to {VERSION_SEALED}"));
         }
         let len = header.get_u64_le();
         if len != body.len() as u64 {
@@ -110,7 +122,11 @@ impl Backup {
         if checksum.get_u32_le() != crc32c::crc32c(checked) {
             return Err("its checksum does not match: it is damaged".to_owned());
         }
-        codec::decode("a backup", body).map_err(|error| error.to_string())
+        let decoded = match version {
+            VERSION => codec::decode("a backup", body),
+            _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
+        };
+        decoded.map_err(|error| error.to_string())
     }
 
     /// Its parts, in order.
@@ -138,6 +154,10 @@ impl Backup {
                     ..Version::clone(&version)
                 }));
             }
+        }
+        if let Some(SealedBackup { key, values, .. }) = self.sealed {
+            let parts = values.chunks(PART_SECRETS);
+            steps.extend(parts.map(|values| RestoreStep::Sealed { key, values: values.to_vec() }));
         }
         steps.push(RestoreStep::Finish { instances, versions, index });
         steps
@@ -237,6 +257,7 @@ mod tests {
             index: 9,
             instances: Vec::new(),
             versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(PART_BYTES))],
+            sealed: None,
         }
     }
 
@@ -252,6 +273,15 @@ mod tests {
             assert!(Backup::decode(&damaged).is_err(), "flipped at {at}");
             assert!(Backup::decode(&sound[..at]).is_err(), "cut at {at}");
         }
+    }
+
+    #[test]
+    fn only_a_backup_with_secrets_has_a_version_that_older_builds_refuse() {
+        let sealed =
+            SealedBackup { key: 7, wraps: vec!["wrap".into()], values: vec![("a".into(), "b".into())] };
+        let with = Backup { sealed: Some(sealed), ..backup() };
+        assert_eq!([backup().encode()[MAGIC.len()], with.encode()[MAGIC.len()]], [1, 2]);
+        assert_eq!(Backup::decode(&with.encode()), Ok(with));
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub(crate) struct Replica {
     state: RwLock<State>,
     applied: watch::Sender<u64>,
     changes: broadcast::Sender<Arc<[Change]>>,
+    /// Tells of changes of the secrets, of the format that they need, and of the members, who hold their key.
+    sealed: watch::Sender<()>,
     trail: Mutex<Trail>,
     /// As of the last change of members that was applied.
     learners: Mutex<BTreeSet<NodeId>>,
@@ -91,6 +93,7 @@ impl Replica {
             state: RwLock::default(),
             applied,
             changes,
+            sealed: watch::Sender::new(()),
             trail: Mutex::default(),
             learners: Mutex::default(),
         }
@@ -114,6 +117,10 @@ impl Replica {
 
     pub(crate) fn changes(&self) -> broadcast::Receiver<Arc<[Change]>> {
         self.changes.subscribe()
+    }
+
+    pub(crate) fn sealed_changes(&self) -> watch::Receiver<()> {
+        self.sealed.subscribe()
     }
 
     /// What this replica held at `index`, or at the last entry if that is before it; none: it is not known any more.
@@ -147,8 +154,10 @@ impl Replica {
         let mut published = Vec::new();
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut checkpoint = None;
-        {
+        let secrets = |state: &State| (state.format(), state.sealed().revision(), state.members().count());
+        let have_secrets_changed = {
             let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            let before = secrets(&state);
             let mut trail = self.trail();
             for Committed { position: LogPosition { term, node, index }, digest, batch } in entries {
                 let mut changes = Vec::new();
@@ -167,6 +176,10 @@ impl Replica {
                     }
                 }
             }
+            secrets(&state) != before
+        };
+        if have_secrets_changed {
+            self.sealed.send_replace(());
         }
         for changes in published {
             // Nobody may be listening.
@@ -189,6 +202,7 @@ impl Replica {
         *self.trail() = trail;
         let index = state.index();
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        self.sealed.send_replace(());
         let _ = self.changes.send([Change { index, kind: ChangeKind::Reset }].into());
     }
 }

@@ -139,12 +139,33 @@ pub enum Command {
         /// Which of its reasons.
         reason: HoldReason,
     },
+    /// Changes a secret, which is encrypted, or the wraps of its key.
+    Seal(Seal),
     /// As `Deregister`, and counted: what a build to come may add.
     #[cfg(feature = "next-format")]
     DeregisterCounted {
         /// Which one.
         id: Arc<str>,
     },
+}
+
+/// What [`Command::Seal`] changes. `key` is the id of the key that the proposer knows: if the cluster has
+/// another one, nothing changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "`key` and `node` mean the same in all")]
+pub enum Seal {
+    /// Stores a value. `expected`: the revision that it must have; 0: it must be absent.
+    Put { key: u64, name: Arc<str>, bytes: Bytes, is_backed_up: bool, expected: Option<u64> },
+    /// Removes a value, if it is there.
+    Remove { name: Arc<str>, expected: Option<u64> },
+    /// Begins with a new key and without values, if nothing has changed since the revision `expected`.
+    NewKey { key: u64, node: NodeId, wraps: Vec<Bytes>, expected: u64 },
+    /// Replaces a node's wraps, and forgets those of former members.
+    Wrap { key: u64, node: NodeId, wraps: Vec<Bytes> },
+    /// A node that shares no secret with the others requests the key, for this public key.
+    Request { key: u64, node: NodeId, public: Bytes },
+    /// The key, wrapped for the public key of a node's request.
+    Grant { key: u64, node: NodeId, public: Bytes, wrap: Bytes },
 }
 
 /// One part of a backup.
@@ -167,6 +188,13 @@ pub enum RestoreStep {
         versions: u64,
         /// The index at which they stood: the one of this change is beyond it.
         index: u64,
+    },
+    /// Some secrets.
+    Sealed {
+        /// The id of the key that they are encrypted with, which must be the cluster's.
+        key: u64,
+        /// Names and values.
+        values: Vec<(Arc<str>, Bytes)>,
     },
 }
 
@@ -302,6 +330,11 @@ pub enum Outcome {
         /// The index of the last change.
         index: u64,
     },
+    /// The secrets are changed.
+    Sealed {
+        /// Of the change.
+        revision: u64,
+    },
 }
 
 /// Why a [`Command`] changed nothing.
@@ -410,4 +443,18 @@ pub enum Refusal {
         /// Of the registration that is there.
         epoch: u64,
     },
+    /// The caller knew another revision of a secret.
+    #[error("the secret has changed: its revision is {current}")]
+    SealedChanged {
+        /// 0: it is absent.
+        current: u64,
+    },
+    /// What the caller encrypted could not be decrypted again.
+    #[error("the key of the cluster's secrets was replaced: try again")]
+    OtherKey,
+    /// A secret is too large, or there are too many.
+    #[error(
+        "there is no room for the secret: the cluster keeps 20000 of up to 64 KiB each, and 32 MiB in all; use fewer certificates"
+    )]
+    SealedFull,
 }

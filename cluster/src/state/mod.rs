@@ -18,6 +18,7 @@ mod members;
 mod once;
 mod registry;
 mod restore;
+mod sealed;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -29,16 +30,17 @@ pub use budget::{Budgets, Grant, Holding, LEASE, LEASED, WHOLE, floor, places};
 pub(crate) use chain::{digest, first_bytes};
 pub use clock::{ELAPSED_MS_MAX, LogClock, TICK_PERIOD};
 pub use command::{
-    Command, Heartbeat, NewDocument, NewNode, Outcome, Refusal, Registrar, Registration, RestoreStep,
+    Command, Heartbeat, NewDocument, NewNode, Outcome, Refusal, Registrar, Registration, RestoreStep, Seal,
 };
 pub use config::{Documents, Fate, HISTORY};
 pub(crate) use contents::Contents;
-pub use format::{FORMAT, OLDEST};
+pub use format::{FORMAT, OLDEST, SEALED_SINCE};
 pub(crate) use held::Held;
 pub use held::{Hold, HoldReason};
 pub(crate) use lineage::Lineage;
 pub use members::Members;
 pub use registry::{EXPIRY_GRACE_MS, Registry, SPREAD_MIN, SPREAD_TICKS};
+pub use sealed::{KeyHolder, Sealed, SealedBackup, SealedValue};
 use serde::{Deserialize, Serialize};
 pub use types::{Instance, NodeId, Version};
 pub use uploads::PART_BYTES;
@@ -80,6 +82,9 @@ pub struct State {
     /// Service and address of instances near the nodes that were there when format 6 began; written from then on.
     #[serde(skip)]
     former: Former,
+    /// Written from format 6 on. Its changes have no index: no reader of the registry or the document sees them.
+    #[serde(skip)]
+    sealed: Sealed,
     /// Deregistrations since format 7; written from that one on.
     #[cfg(feature = "next-format")]
     #[serde(skip)]
@@ -116,6 +121,8 @@ pub struct Frozen {
     lineage: Lineage,
     #[serde(skip)]
     former: Former,
+    #[serde(skip)]
+    sealed: Sealed,
     #[cfg(feature = "next-format")]
     #[serde(skip)]
     counted: u64,
@@ -197,6 +204,9 @@ impl State {
                 self.answers.forget(now_ms);
                 self.uploads.forget(now_ms);
                 self.restores.forget(now_ms);
+                if !self.restores.is_under_way() {
+                    self.sealed.forget_restore();
+                }
                 self.budgets.expire(now_ms, |node| self.members.is_retired(node));
                 Outcome::Ticked
             }
@@ -288,6 +298,10 @@ impl State {
                 self.budgets.grant(grants, now_ms);
                 Outcome::Leased
             }
+            Command::Seal(change) => match self.sealed.apply(change, &self.members) {
+                Ok(revision) => Outcome::Sealed { revision },
+                Err(refusal) => Outcome::Refused(refusal),
+            },
             #[cfg(feature = "next-format")]
             Command::DeregisterCounted { id } => {
                 self.counted += 1;
@@ -412,6 +426,17 @@ impl State {
         }
         match self.restores.step(restore, part, step, now_ms) {
             RestoreProgress::Gathered => Outcome::Gathered,
+            RestoreProgress::Begun => {
+                self.sealed.forget_restore();
+                Outcome::Gathered
+            }
+            RestoreProgress::Sealed(key, values) => match self.sealed.gather(key, values) {
+                Ok(()) => Outcome::Gathered,
+                Err(refusal) => {
+                    self.restores.abandon();
+                    Outcome::Refused(refusal)
+                }
+            },
             RestoreProgress::Done(index) => Outcome::Restored { index },
             RestoreProgress::Lost => Outcome::Refused(Refusal::RestoreLost),
             RestoreProgress::TooMany => Outcome::Refused(Refusal::RegistryFull { max: INSTANCES_MAX as u64 }),
@@ -434,6 +459,7 @@ impl State {
                 };
                 self.documents.replace(gathered.versions, given, leaves_old);
                 self.remember_contents();
+                self.sealed.finish_restore();
                 self.change(ChangeKind::Reset, changes);
                 self.restores.finished(restore, self.index);
                 Outcome::Restored { index: self.index }
@@ -484,6 +510,7 @@ impl State {
             chain: self.chain,
             lineage: self.lineage.clone(),
             former: self.former.clone(),
+            sealed: self.sealed.clone(),
             #[cfg(feature = "next-format")]
             counted: self.counted,
             index: *index,
@@ -570,6 +597,11 @@ impl State {
         Self { former, ..self }
     }
 
+    /// With what follows that.
+    pub(crate) fn with_sealed(self, sealed: Sealed) -> Self {
+        Self { sealed, ..self }
+    }
+
     /// With what follows those from format 7 on.
     #[cfg(feature = "next-format")]
     pub(crate) fn with_counted(self, counted: u64) -> Self {
@@ -599,6 +631,12 @@ impl State {
     #[must_use]
     pub fn documents(&self) -> &Documents {
         &self.documents
+    }
+
+    /// The secrets, encrypted.
+    #[must_use]
+    pub fn sealed(&self) -> &Sealed {
+        &self.sealed
     }
 
     /// The nodes that were ever part of the cluster.
@@ -649,6 +687,10 @@ impl Frozen {
 
     pub(crate) fn former(&self) -> &Former {
         &self.former
+    }
+
+    pub(crate) fn sealed(&self) -> &Sealed {
+        &self.sealed
     }
 
     #[cfg(feature = "next-format")]

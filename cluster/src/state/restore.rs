@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -43,6 +44,10 @@ pub(super) struct Gathered {
 pub(super) enum RestoreProgress {
     /// Nothing.
     Gathered,
+    /// What an earlier one brought is to be forgotten.
+    Begun,
+    /// These secrets, encrypted with the key of this id, are to be kept until the end.
+    Sealed(u64, Vec<(Arc<str>, Bytes)>),
     /// It was finished, at this index.
     Done(u64),
     /// It does not follow what came before.
@@ -75,7 +80,7 @@ impl Restores {
                     versions: Vec::new(),
                 });
             }
-            return RestoreProgress::Gathered;
+            return if known { RestoreProgress::Gathered } else { RestoreProgress::Begun };
         }
         if let Some((_, index)) = self.done.filter(|(done, _)| *done == restore) {
             return RestoreProgress::Done(index);
@@ -100,6 +105,7 @@ impl Restores {
                 gathered.instances.extend(instances.into_iter().map(Arc::new));
             }
             RestoreStep::Document(version) => gathered.add(version),
+            RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
             RestoreStep::Finish { instances, versions, index } => {
                 let complete = gathered.instances.len() as u64 == instances
                     && gathered.versions.len() as u64 == versions;
@@ -114,6 +120,14 @@ impl Restores {
 
     pub(super) fn finished(&mut self, restore: u64, index: u64) {
         self.done = Some((restore, index));
+    }
+
+    pub(super) fn is_under_way(&self) -> bool {
+        self.gathered.is_some()
+    }
+
+    pub(super) fn abandon(&mut self) {
+        self.gathered = None;
     }
 
     /// Forgets what nobody goes on with.

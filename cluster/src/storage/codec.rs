@@ -174,6 +174,11 @@ const SECTIONS: &[Section] = &[
         write: |state, bytes| extended(bytes, state.former()),
         read: |state, bytes| with(state, bytes, State::with_former),
     },
+    Section {
+        since: 6,
+        write: |state, bytes| extended(bytes, state.sealed()),
+        read: |state, bytes| with(state, bytes, State::with_sealed),
+    },
     #[cfg(feature = "next-format")]
     Section {
         since: 7,

@@ -27,6 +27,8 @@ section! {
         admin: Admin = open(inner()).or_empty(),
         /// What other nodes connect to.
         peer: Peer = open(inner()).or_empty(),
+        /// How the cluster's private keys are encrypted.
+        secrets: Secrets = open(inner()).or_empty(),
         /// The group to be part of; by default a cluster of one.
         cluster: Option<Cluster> = open(inner()),
         /// Listeners, and the addresses to open instead of the document's.
@@ -107,6 +109,18 @@ section! {
         key: Option<PathBuf> = open(FILE),
         /// The CA of all nodes, in PEM.
         ca: Option<PathBuf> = open(FILE),
+    }
+}
+
+section! {
+    /// `secrets`
+    pub(in crate::config) struct Secrets: Default {
+        /// A file with a key that all nodes share; by default the peers' secret, or a key that the node makes.
+        key_file: Option<PathBuf> = open(FILE),
+        /// A file with former keys, which only decrypt.
+        old_key_file: Option<PathBuf> = open(FILE),
+        /// Deletes the cluster's secrets if this node cannot decrypt them when it starts.
+        start_over: bool = open(BOOLEAN).or("false"),
     }
 }
 

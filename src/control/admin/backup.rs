@@ -46,11 +46,19 @@ pub(super) async fn backup(Request { context, query, .. }: Request<'_>) -> Resul
 /// `POST /v1/cluster/restore`
 pub(super) async fn restore(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
     let (deadline, force) = (query.deadline()?, query.flag("force")?);
+    let without_secrets = query.flag("without_secrets")?;
     let bytes = read_body(body, backup::BYTES_MAX, deadline).await?;
     let decoded = blocking("the backup could not be read", move || Backup::decode(&bytes)).await?;
     let mut taken = decoded.map_err(|problem| {
         ApiError::Malformed(format!("the body is not a valid backup: {problem}; nothing was changed"))
     })?;
+    if let Some(sealed) = taken.sealed.take()
+        && !without_secrets
+    {
+        let adopted = context.secrets.adopt(sealed).await;
+        let refused = |error| ApiError::Refused(format!("{error}; nothing was changed"));
+        taken.sealed = Some(adopted.map_err(refused)?);
+    }
     // A cluster that was restored from the same backup before has made fewer changes than microseconds have passed.
     taken.index = taken.index.max(wall_clock_ms() * 1000);
     let (instances, versions) = (taken.instances.len(), taken.versions.len());

@@ -345,7 +345,14 @@ pub static CALLS: &[Call] = &[
         ),
     post("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore(call)))
         .named("cluster", "restore", "Restore a backup into an empty cluster")
-        .takes(&[flag("force", "Also into one that is not empty: everything there is replaced."), TIMEOUT])
+        .takes(&[
+            flag("force", "Also into one that is not empty: everything there is replaced."),
+            flag(
+                "without_secrets",
+                "Leaves out the certificates that the old cluster obtained, whose key is lost.",
+            ),
+            TIMEOUT,
+        ])
         .with_body("Backup")
         .responds(&[json(200, "It is restored.", "Restored")])
         .fails(&[409, 504]),

@@ -15,7 +15,8 @@ use tokio::{
 use super::{error::ApiError, query::Query, redacted::Redacted, views::Views};
 use crate::{
     control::{
-        discovery::Discovery, drain::Drain, heartbeats::Heartbeats, publish::Published, watch::Watches,
+        discovery::Discovery, drain::Drain, heartbeats::Heartbeats, publish::Published, secrets::Secrets,
+        watch::Watches,
     },
     proxy::Proxy,
     telemetry::metrics,
@@ -37,6 +38,8 @@ pub struct Context {
     pub published: Arc<Published>,
     /// What DNS knows of endpoints.
     pub discovery: Discovery,
+    /// The cluster's secrets.
+    pub secrets: Secrets,
     /// Where heartbeats go.
     pub heartbeats: Heartbeats,
     /// Who watches at this node.

@@ -315,6 +315,9 @@ impl From<Refusal> for ApiError {
             // None of these is proposed through this API.
             Refusal::NotEmpty { .. }
             | Refusal::RestoreLost
+            | Refusal::SealedChanged { .. }
+            | Refusal::OtherKey
+            | Refusal::SealedFull
             | Refusal::UsedNode { .. }
             | Refusal::UnknownNode { .. }
             | Refusal::NotStaged { .. } => Self::Malformed(detail),

@@ -19,7 +19,10 @@ use crate::{
         certificates::{self, Certified},
         document::{self, ClientAuth, Document, Listener, TlsVersion},
     },
-    proxy::policy::refresher::{Kept, Watched},
+    proxy::{
+        policy::refresher::{Kept, Watched},
+        routing::tickets::{Opened, SharedKeys, Tickets},
+    },
     telemetry::metrics,
 };
 
@@ -34,6 +37,7 @@ pub(crate) struct ListenerTls {
     is_http: bool,
     shown: Arc<Shown>,
     config: Arc<Watched<Arc<ServerConfig>>>,
+    opened: Opened,
 }
 
 /// The certificates of a listener, the default first.
@@ -123,11 +127,25 @@ impl ListenerTls {
         let is_required = settings.client_auth == ClientAuth::Required;
         let is_1_3_only = settings.min_version == TlsVersion::V1_3;
         let resolver = Arc::clone(&shown);
+        let opened = Opened::default();
+        let of_tickets = Arc::clone(&opened);
         let config = Watched::open_all(files, move |cas| {
             let clients = cas.first().map(|cas| (cas.as_str(), is_required));
             certificates::listener(resolver.clone(), clients, is_1_3_only, protocols)
+                .map(|config| Tickets::add(config, &of_tickets, clients))
         })?;
-        Ok(Some(Arc::new(Self { settings: settings.clone(), is_http: listener.is_http(), shown, config })))
+        Ok(Some(Arc::new(Self {
+            settings: settings.clone(),
+            is_http: listener.is_http(),
+            shown,
+            config,
+            opened,
+        })))
+    }
+
+    /// From now on its sessions resume at the listener of this name on every node with these keys.
+    pub(crate) fn share_sessions(&self, name: &Arc<str>, keys: &SharedKeys) {
+        self.opened.get_or_init(|| (Arc::clone(name), Arc::clone(keys)));
     }
 
     /// For the next handshake.

@@ -7,5 +7,6 @@ pub(super) mod rejected;
 pub(super) mod route_match;
 pub(super) mod split;
 pub(super) mod table;
+pub(super) mod tickets;
 pub(super) mod view;
 pub(super) mod way_round;

@@ -1,0 +1,336 @@
+//! Secrets of the cluster, encrypted: bytes under a name, and the key that they are encrypted with, wrapped.
+//!
+//! Job: [`Sealed`] stores what it cannot read. Invariants: all values are encrypted with one key; a revision is never
+//! given twice; each member has wraps of its own, so that nodes whose files differ never undo each other's; the last wrap
+//! of a key goes only with the key. Neighbours: gogate's `control::secrets` encrypts, decrypts and wraps.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    command::{Refusal, Seal},
+    members::Members,
+    types::NodeId,
+};
+
+/// Bytes of one value, with what encryption adds to 64 KiB.
+const VALUE_BYTES_MAX: usize = (64 << 10) + 64;
+
+const NAME_BYTES_MAX: usize = 300;
+
+const VALUES_MAX: usize = 20_000;
+
+/// Bytes of all values together.
+const BYTES_MAX: usize = 32 << 20;
+
+/// The cluster's secrets.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sealed {
+    revision: u64,
+    key: Option<u64>,
+    holders: BTreeMap<NodeId, KeyHolder>,
+    values: BTreeMap<Arc<str>, SealedValue>,
+    /// The values of a restore that is not finished.
+    restored: BTreeMap<Arc<str>, Bytes>,
+}
+
+/// How one node gets the key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyHolder {
+    /// The key, wrapped by each of the node's secrets.
+    pub wraps: Vec<Bytes>,
+    /// The public key for which it has requested the key.
+    pub request: Option<Bytes>,
+    /// The key, wrapped for that.
+    pub grant: Option<Bytes>,
+}
+
+/// One secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedValue {
+    /// Of its last change.
+    pub revision: u64,
+    /// Encrypted.
+    pub bytes: Bytes,
+    is_backed_up: bool,
+}
+
+/// Secrets in a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedBackup {
+    /// The id of their key.
+    pub key: u64,
+    /// All wraps of that key.
+    pub wraps: Vec<Bytes>,
+    /// Names and encrypted values.
+    pub values: Vec<(Arc<str>, Bytes)>,
+}
+
+// === impl Sealed ===
+
+impl Sealed {
+    /// Of the last change; 0: there was none.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The id of the key; none: nothing was ever stored.
+    #[must_use]
+    pub fn key(&self) -> Option<u64> {
+        self.key
+    }
+
+    /// The nodes that have the key, or have requested it.
+    #[must_use]
+    pub fn holders(&self) -> &BTreeMap<NodeId, KeyHolder> {
+        &self.holders
+    }
+
+    /// The wraps of all nodes.
+    pub fn wraps(&self) -> impl Iterator<Item = &Bytes> {
+        self.holders.values().flat_map(|holder| &holder.wraps)
+    }
+
+    /// By name.
+    #[must_use]
+    pub fn values(&self) -> &BTreeMap<Arc<str>, SealedValue> {
+        &self.values
+    }
+
+    /// Whether anything would be missed that is lost with the key.
+    #[must_use]
+    pub fn has_lasting_values(&self) -> bool {
+        !self.restored.is_empty() || self.values.values().any(|value| value.is_backed_up)
+    }
+
+    /// None: there is nothing that belongs in one.
+    pub(crate) fn backup(&self) -> Option<SealedBackup> {
+        let lasting = self.values.iter().filter(|(_, value)| value.is_backed_up);
+        let values: Vec<_> = lasting.map(|(name, value)| (name.clone(), value.bytes.clone())).collect();
+        let mut wraps: Vec<Bytes> = self.wraps().cloned().collect();
+        wraps.sort();
+        wraps.dedup();
+        self.key.filter(|_| !values.is_empty()).map(|key| SealedBackup { key, wraps, values })
+    }
+
+    /// Returns the revision of the change.
+    pub(super) fn apply(&mut self, change: Seal, members: &Members) -> Result<u64, Refusal> {
+        let revision = self.revision + 1;
+        match change {
+            Seal::Put { key, name, bytes, is_backed_up, expected } => {
+                self.check_key(key)?;
+                self.check_revision(&name, expected)?;
+                let others = self.values.iter().filter(|(other, _)| **other != name);
+                check_size(others.map(|(name, value)| (name, &value.bytes)).chain([(&name, &bytes)]))?;
+                self.values.insert(name, SealedValue { revision, bytes, is_backed_up });
+            }
+            Seal::Remove { name, expected } => {
+                self.check_revision(&name, expected)?;
+                self.values.remove(&name);
+            }
+            Seal::NewKey { key, node, wraps, expected } => {
+                if expected != self.revision {
+                    return Err(Refusal::SealedChanged { current: self.revision });
+                }
+                let holders = [(node, KeyHolder { wraps, ..KeyHolder::default() })].into();
+                *self = Self { key: Some(key), holders, ..Self::default() };
+            }
+            Seal::Wrap { key, node, wraps } => {
+                self.check_holder(key, node, members)?;
+                self.holders.retain(|holder, _| members.has(*holder));
+                self.holders.insert(node, KeyHolder { wraps, ..KeyHolder::default() });
+            }
+            Seal::Request { key, node, public } => {
+                self.check_holder(key, node, members)?;
+                // Its wraps stay: the secret that it lacks may be found again.
+                let holder = self.holders.entry(node).or_default();
+                if holder.request.as_ref() != Some(&public) {
+                    (holder.request, holder.grant) = (Some(public), None);
+                }
+            }
+            Seal::Grant { key, node, public, wrap } => {
+                self.check_holder(key, node, members)?;
+                let holder = self.holders.get_mut(&node);
+                if let Some(holder) = holder.filter(|holder| holder.request == Some(public)) {
+                    holder.grant = Some(wrap);
+                }
+            }
+        }
+        self.revision = revision;
+        Ok(revision)
+    }
+
+    /// Keeps values of a backup until its restore is finished.
+    pub(super) fn gather(&mut self, key: u64, values: Vec<(Arc<str>, Bytes)>) -> Result<(), Refusal> {
+        self.check_key(key)?;
+        self.restored.extend(values);
+        let others = self.values.iter().filter(|(name, _)| !self.restored.contains_key(*name));
+        check_size(others.map(|(name, value)| (name, &value.bytes)).chain(&self.restored))
+    }
+
+    /// Puts what was gathered in the place of the values of the same names. Others stay: a backup that lacks a certificate is no
+    /// reason to order it again.
+    pub(super) fn finish_restore(&mut self) {
+        for (name, bytes) in std::mem::take(&mut self.restored) {
+            self.revision += 1;
+            self.values.insert(name, SealedValue { revision: self.revision, bytes, is_backed_up: true });
+        }
+    }
+
+    pub(super) fn forget_restore(&mut self) {
+        self.restored.clear();
+    }
+
+    fn check_key(&self, key: u64) -> Result<(), Refusal> {
+        if self.key == Some(key) { Ok(()) } else { Err(Refusal::OtherKey) }
+    }
+
+    fn check_holder(&self, key: u64, node: NodeId, members: &Members) -> Result<(), Refusal> {
+        self.check_key(key)?;
+        if members.has(node) { Ok(()) } else { Err(Refusal::UnknownNode { node }) }
+    }
+
+    fn check_revision(&self, name: &str, expected: Option<u64>) -> Result<(), Refusal> {
+        let current = self.values.get(name).map_or(0, |value| value.revision);
+        match expected {
+            Some(expected) if expected != current => Err(Refusal::SealedChanged { current }),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn check_size<'a>(values: impl Iterator<Item = (&'a Arc<str>, &'a Bytes)>) -> Result<(), Refusal> {
+    let mut total = 0;
+    for (before, (name, bytes)) in values.enumerate() {
+        total += bytes.len();
+        let is_too_large = name.len() > NAME_BYTES_MAX || bytes.len() > VALUE_BYTES_MAX;
+        if is_too_large || before >= VALUES_MAX || total > BYTES_MAX {
+            return Err(Refusal::SealedFull);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::{Command, FORMAT, NewNode, Outcome, RestoreStep, State},
+        *,
+    };
+    use crate::storage::codec;
+
+    const KEY: u64 = 7;
+
+    fn seal(state: &mut State, change: Seal) -> Result<u64, Refusal> {
+        let mut changes = Vec::new();
+        let outcome = state.apply(Command::Seal(change), 0, &mut changes);
+        assert_eq!(changes, [], "watchers hear nothing of secrets");
+        match outcome {
+            Outcome::Sealed { revision } => Ok(revision),
+            Outcome::Refused(refusal) => Err(refusal),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn put(name: &str, bytes: impl Into<Bytes>, expected: Option<u64>) -> Seal {
+        Seal::Put { key: KEY, name: name.into(), bytes: bytes.into(), is_backed_up: true, expected }
+    }
+
+    fn wrap(node: NodeId, wrap: &'static str) -> Seal {
+        Seal::Wrap { key: KEY, node, wraps: vec![wrap.into()] }
+    }
+
+    /// Of two members; the first has made the key.
+    fn state() -> State {
+        let mut state = State::default();
+        state.apply(Command::RaiseFormat { to: FORMAT }, 0, &mut Vec::new());
+        for incarnation in [1, 2] {
+            let node = NewNode { name: format!("n{incarnation}"), incarnation, id: None };
+            state.apply(Command::AdmitNode(node), 0, &mut Vec::new());
+        }
+        seal(&mut state, Seal::NewKey { key: KEY, node: 1, wraps: vec!["one".into()], expected: 0 }).unwrap();
+        state
+    }
+
+    fn restore(state: &mut State, restore: u64, part: u64, step: RestoreStep) -> Outcome {
+        let outcome = state.apply(Command::Restore { restore, part, step }, 0, &mut Vec::new());
+        assert_eq!(codec::decode_state(&codec::encode_state(&state.freeze())).as_ref(), Ok(&*state));
+        outcome
+    }
+
+    #[test]
+    fn a_value_changes_only_from_the_revision_that_is_expected() {
+        let mut state = state();
+        let first = seal(&mut state, put("a", "1", Some(0))).unwrap();
+        let changed = Err(Refusal::SealedChanged { current: first });
+        assert_eq!(seal(&mut state, put("a", "2", Some(0))), changed);
+        assert_eq!(seal(&mut state, Seal::Remove { name: "a".into(), expected: Some(first + 1) }), changed);
+        seal(&mut state, Seal::Remove { name: "a".into(), expected: Some(first) }).unwrap();
+        assert_eq!(seal(&mut state, put("a", "3", Some(first))), Err(Refusal::SealedChanged { current: 0 }));
+        assert!(seal(&mut state, put("a", "4", None)).unwrap() > first);
+    }
+
+    #[test]
+    fn of_two_new_keys_one_counts_and_nothing_is_stored_with_the_other() {
+        let mut state = state();
+        let new = |expected| Seal::NewKey { key: 8, node: 2, wraps: vec!["two".into()], expected };
+        assert_eq!(seal(&mut state, new(0)), Err(Refusal::SealedChanged { current: 1 }));
+        let revision = seal(&mut state, put("a", "1", None)).unwrap();
+        assert_eq!(seal(&mut state, new(revision)), Ok(revision + 1));
+        assert!(state.sealed().values().is_empty());
+        assert_eq!(seal(&mut state, put("a", "1", None)), Err(Refusal::OtherKey));
+        assert_eq!(seal(&mut state, wrap(1, "one")), Err(Refusal::OtherKey));
+    }
+
+    #[test]
+    fn wraps_outlast_their_node_until_another_one_has_its_own() {
+        let mut state = state();
+        seal(&mut state, Seal::Request { key: KEY, node: 1, public: "public".into() }).unwrap();
+        state.apply(Command::RetireNode { node: 1 }, 0, &mut Vec::new());
+        assert_eq!(seal(&mut state, wrap(1, "late")), Err(Refusal::UnknownNode { node: 1 }));
+        assert_eq!(state.sealed().wraps().collect::<Vec<_>>(), ["one"]);
+        seal(&mut state, wrap(2, "two")).unwrap();
+        assert_eq!(state.sealed().wraps().collect::<Vec<_>>(), ["two"]);
+    }
+
+    #[test]
+    fn values_have_a_bound_each_and_together() {
+        let mut state = state();
+        let large = Bytes::from(vec![0; VALUE_BYTES_MAX]);
+        assert_eq!(seal(&mut state, put("a", vec![0; VALUE_BYTES_MAX + 1], None)), Err(Refusal::SealedFull));
+        assert_eq!(seal(&mut state, put(&"n".repeat(301), "", None)), Err(Refusal::SealedFull));
+        for number in 0..BYTES_MAX / VALUE_BYTES_MAX {
+            seal(&mut state, put(&number.to_string(), large.clone(), None)).unwrap();
+        }
+        assert_eq!(seal(&mut state, put("more", large.clone(), None)), Err(Refusal::SealedFull));
+        seal(&mut state, put("0", large, None)).unwrap();
+    }
+
+    #[test]
+    fn a_restore_brings_its_values_at_its_end_and_none_of_an_unfinished_one() {
+        let mut state = state();
+        seal(&mut state, put("stays", "own", None)).unwrap();
+        let before = seal(&mut state, put("both", "own", None)).unwrap();
+        let brings =
+            |key, name: &str| RestoreStep::Sealed { key, values: vec![(name.into(), "backup".into())] };
+        let begin = || RestoreStep::Begin { force: true };
+        let finish = || RestoreStep::Finish { instances: 0, versions: 0, index: 1 };
+        restore(&mut state, 1, 0, begin());
+        assert_eq!(restore(&mut state, 1, 1, brings(8, "other")), Outcome::Refused(Refusal::OtherKey));
+        assert_eq!(restore(&mut state, 1, 2, finish()), Outcome::Refused(Refusal::RestoreLost));
+        restore(&mut state, 2, 0, begin());
+        restore(&mut state, 2, 1, brings(KEY, "unfinished"));
+        restore(&mut state, 3, 0, begin());
+        restore(&mut state, 3, 1, brings(KEY, "both"));
+        restore(&mut state, 3, 0, begin());
+        assert_eq!(state.sealed().values()["both"].bytes, "own");
+        assert!(matches!(restore(&mut state, 3, 2, finish()), Outcome::Restored { .. }));
+        let values = state.sealed().values();
+        let found: Vec<_> = values.iter().map(|(name, value)| (&**name, &value.bytes[..])).collect();
+        assert_eq!(found, [("both", &b"backup"[..]), ("stays", b"own")]);
+        assert!(values["both"].revision > before);
+    }
+}

@@ -1,0 +1,189 @@
+//! Session tickets that every node of the cluster accepts.
+//!
+//! Job: [`Tickets`] encrypts a listener's sessions with keys derived from the cluster's. Invariants: a ticket opens only at a
+//! listener of the same name that demands the same of its clients, and only for [`LIFETIME`]; without keys of the cluster,
+//! sessions resume at this node. Neighbours: `control::tickets` makes the keys.
+//!
+//! A ticket: the id of the key, a random salt; then, encrypted, when it was issued and the session.
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use arc_swap::ArcSwapOption;
+use aws_lc_rs::{
+    aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
+    digest::{self, Digest, SHA256},
+    hmac,
+};
+use tokio_rustls::rustls::{ServerConfig, server::ProducesTickets};
+
+/// For how long a ticket resumes a session.
+pub const LIFETIME: Duration = Duration::from_secs(6 * 3600);
+
+const ID_BYTES: usize = 8;
+const SALT_BYTES: usize = 16;
+
+/// The cluster's keys.
+pub struct TicketKeys(
+    /// The one that encrypts is the first.
+    Vec<([u8; ID_BYTES], hmac::Key)>,
+);
+
+/// Where a node has them.
+pub(crate) type SharedKeys = Arc<ArcSwapOption<TicketKeys>>;
+
+/// A listener's name and its node's keys, from when the listener is opened.
+pub(super) type Opened = Arc<OnceLock<(Arc<str>, SharedKeys)>>;
+
+/// The tickets of one listener, for as long as its CAs are the same.
+#[derive(Debug)]
+pub(super) struct Tickets {
+    opened: Opened,
+    /// Of what the listener demands.
+    demands: Digest,
+    local: Arc<dyn ProducesTickets>,
+}
+
+// === impl TicketKeys ===
+
+impl TicketKeys {
+    /// `current` encrypts; all decrypt.
+    #[must_use]
+    pub fn new(current: &[u8; 32], others: &[[u8; 32]]) -> Self {
+        let with_id = |secret: &[u8; 32]| {
+            let (key, mut id) = (hmac::Key::new(hmac::HMAC_SHA256, secret), [0; ID_BYTES]);
+            id.copy_from_slice(&hmac::sign(&key, b"id").as_ref()[..ID_BYTES]);
+            (id, key)
+        };
+        Self([current].into_iter().chain(others).map(with_id).collect())
+    }
+}
+
+impl fmt::Debug for TicketKeys {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("TicketKeys(…)")
+    }
+}
+
+// === impl Tickets ===
+
+impl Tickets {
+    /// `config` with such tickets. `clients`: the CAs of clients' certificates, and whether a certificate is required.
+    pub(super) fn add(
+        config: Arc<ServerConfig>,
+        opened: &Opened,
+        clients: Option<(&str, bool)>,
+    ) -> Arc<ServerConfig> {
+        let demands = clients.map_or_else(String::new, |(cas, is_required)| format!("{is_required} {cas}"));
+        let demands = digest::digest(&SHA256, demands.as_bytes());
+        let mut config = Arc::unwrap_or_clone(config);
+        config.ticketer = Arc::new(Self { opened: Arc::clone(opened), demands, local: config.ticketer });
+        Arc::new(config)
+    }
+
+    /// Each ticket has a key of its own, so that no number of tickets wears one out.
+    fn cipher(
+        &self,
+        key: &hmac::Key,
+        salt: &[u8; SALT_BYTES],
+        listener: &str,
+    ) -> Option<(LessSafeKey, Nonce)> {
+        let mut derived = hmac::Context::with_key(key);
+        for part in [salt, self.demands.as_ref(), listener.as_bytes()] {
+            derived.update(part);
+        }
+        let key = UnboundKey::new(&AES_256_GCM, derived.sign().as_ref()).ok()?;
+        Some((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; NONCE_LEN])))
+    }
+
+    fn seal(&self, session: &[u8], now_s: u64) -> Option<Vec<u8>> {
+        let (listener, keys) = self.opened.get()?;
+        let keys = keys.load();
+        let (id, key) = keys.as_ref()?.0.first()?;
+        let salt: [u8; SALT_BYTES] = rand::random();
+        let (cipher, nonce) = self.cipher(key, &salt, listener)?;
+        let mut ticket =
+            Vec::with_capacity(ID_BYTES + SALT_BYTES + 8 + session.len() + AES_256_GCM.tag_len());
+        for part in [&id[..], &salt, &now_s.to_be_bytes(), session] {
+            ticket.extend_from_slice(part);
+        }
+        let tag =
+            cipher.seal_in_place_separate_tag(nonce, Aad::empty(), &mut ticket[ID_BYTES + SALT_BYTES..]);
+        ticket.extend_from_slice(tag.ok()?.as_ref());
+        Some(ticket)
+    }
+
+    fn open(&self, ticket: &[u8], now_s: u64) -> Option<Vec<u8>> {
+        let (listener, keys) = self.opened.get()?;
+        let (id, rest) = ticket.split_first_chunk::<ID_BYTES>()?;
+        let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
+        let keys = keys.load();
+        let (_, key) = keys.as_ref()?.0.iter().find(|(known, _)| known == id)?;
+        let (cipher, nonce) = self.cipher(key, salt, listener)?;
+        let mut bytes = sealed.to_vec();
+        let (issued_s, session) =
+            cipher.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.split_first_chunk()?;
+        // The clock of the node that issued it may be ahead.
+        (now_s.abs_diff(u64::from_be_bytes(*issued_s)) <= LIFETIME.as_secs()).then(|| session.to_vec())
+    }
+}
+
+impl ProducesTickets for Tickets {
+    fn enabled(&self) -> bool {
+        true
+    }
+
+    fn lifetime(&self) -> u32 {
+        u32::try_from(LIFETIME.as_secs()).unwrap_or(u32::MAX)
+    }
+
+    fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
+        self.seal(session, now_s()).or_else(|| self.local.encrypt(session))
+    }
+
+    fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
+        self.open(ticket, now_s()).or_else(|| self.local.decrypt(ticket))
+    }
+}
+
+fn now_s() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_rustls::rustls::crypto::aws_lc_rs::Ticketer;
+
+    use super::*;
+
+    fn tickets(current: u8, others: &[u8]) -> Tickets {
+        let others: Vec<_> = others.iter().map(|other| [*other; 32]).collect();
+        let keys = ArcSwapOption::from_pointee(TicketKeys::new(&[current; 32], &others));
+        let opened = Arc::new(OnceLock::from(("web".into(), Arc::new(keys))));
+        Tickets { opened, demands: digest::digest(&SHA256, b""), local: Ticketer::new().unwrap() }
+    }
+
+    #[test]
+    fn a_ticket_opens_while_its_key_is_known_and_its_time_lasts() {
+        let (issued, last) = (1_000_000, 1_000_000 + LIFETIME.as_secs());
+        let ticket = tickets(1, &[]).seal(b"session", issued).unwrap();
+        assert_eq!(tickets(2, &[3, 1]).open(&ticket, last).unwrap(), b"session");
+        assert_eq!(tickets(2, &[3, 1]).open(&ticket, last + 1), None);
+        assert_eq!(tickets(2, &[3]).open(&ticket, issued), None);
+    }
+
+    #[test]
+    fn a_ticket_that_was_changed_or_cut_opens_nothing() {
+        let tickets = tickets(1, &[]);
+        let ticket = tickets.encrypt(b"session").unwrap();
+        assert!(tickets.decrypt(&ticket).is_some());
+        for at in 0..ticket.len() {
+            let mut changed = ticket.clone();
+            changed[at] ^= 1;
+            assert!(tickets.decrypt(&changed).is_none() && tickets.decrypt(&ticket[..at]).is_none());
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! TLS sessions: where they resume, and where they must not.
+
+use std::{
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+    sync::Arc,
+    time::Duration,
+};
+
+use gogate::proxy::TicketKeys;
+use tokio_rustls::rustls::{
+    ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned, SupportedProtocolVersion,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    version::{TLS12, TLS13},
+};
+
+use crate::{
+    certificates::Authority,
+    harness::{TestCluster, eventually},
+    upstream::{Gateway, yaml},
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+const HOST: &str = "shop.example";
+
+/// A CA, and a certificate of it that listeners and clients show.
+struct Site {
+    ca: Authority,
+    cert: String,
+    key: String,
+}
+
+// === impl Site ===
+
+impl Site {
+    fn new(folder: &std::path::Path) -> Self {
+        let ca = Authority::new(folder, "ca");
+        let (cert, key) = ca.issue("shop", HOST, false);
+        Self { ca, cert, key }
+    }
+
+    /// `keys` join the listener's `tls`.
+    fn document(&self, listener: &str, address: &str, keys: &str) -> String {
+        let Self { cert, key, .. } = self;
+        format!(
+            "certificates: {{ shop: {{ cert_file: '{cert}', key_file: '{key}' }} }}\n\
+             listeners: {{ {listener}: {{ address: '{address}', tls: {{ certificates: [shop]{keys} }} }} }}\n\
+             routes: [{{ name: all, respond: {{ status: 200 }} }}]\n"
+        )
+    }
+
+    /// It remembers its sessions by the host's name, whatever the address.
+    fn client(&self, version: &'static SupportedProtocolVersion, has_certificate: bool) -> Arc<ClientConfig> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.ca.file()).unwrap()).unwrap();
+        let config = ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots);
+        let chain = vec![CertificateDer::from_pem_file(&self.cert).unwrap()];
+        Arc::new(match has_certificate {
+            true => {
+                config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&self.key).unwrap()).unwrap()
+            }
+            false => config.with_no_client_auth(),
+        })
+    }
+}
+
+/// How a request that was served began.
+fn visit(address: SocketAddr, client: &Arc<ClientConfig>) -> Result<HandshakeKind, String> {
+    let request = || {
+        let tcp = TcpStream::connect(address)?;
+        tcp.set_read_timeout(Some(PATIENCE))?;
+        let session = ClientConnection::new(Arc::clone(client), HOST.try_into().unwrap()).unwrap();
+        let (mut stream, mut status) = (StreamOwned::new(session, tcp), [0; 12]);
+        write!(stream, "GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n")?;
+        stream.read_exact(&mut status)?;
+        assert_eq!(&status, b"HTTP/1.1 200");
+        std::io::Result::Ok(stream.conn.handshake_kind().unwrap())
+    };
+    request().map_err(|error| error.to_string())
+}
+
+#[test]
+fn a_session_resumes_on_every_node_and_after_all_have_restarted() {
+    let mut cluster = TestCluster::start(3);
+    let site = Site::new(cluster.dir.path());
+    cluster.apply(0, &site.document("web", "127.0.0.1:8443", ""));
+    // A client whose session began on one node, and has resumed on the others.
+    let travelled = |cluster: &TestCluster, version| {
+        eventually(PATIENCE, "the session resumes on the other nodes", || {
+            let client = site.client(version, false);
+            let kinds = [0, 1, 2].map(|node| visit(cluster.web(node), &client));
+            let expected = [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed].map(Ok);
+            if kinds == expected { Ok(client) } else { Err(format!("{kinds:?}")) }
+        })
+    };
+    let clients = [&TLS13, &TLS12].map(|version| travelled(&cluster, version));
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.start_node(node));
+    travelled(&cluster, &TLS13);
+    for client in clients {
+        assert_eq!(visit(cluster.web(1), &client), Ok(HandshakeKind::Resumed));
+    }
+}
+
+#[test]
+fn a_session_resumes_only_at_a_listener_that_demands_the_same() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path());
+    let both = folder.path().join("both.pem");
+    let cas = [site.ca.file(), Authority::new(folder.path(), "other").file()];
+    std::fs::write(&both, cas.map(|file| std::fs::read_to_string(file).unwrap()).concat()).unwrap();
+    let demands = |auth: &str, cas: &str| format!(", client_auth: {auth}, client_ca_file: '{cas}'");
+    let listeners = [
+        ("web", String::new()),
+        ("other", String::new()),
+        ("web", demands("optional", &site.ca.file())),
+        ("web", demands("required", &site.ca.file())),
+        ("web", demands("required", both.to_str().unwrap())),
+    ];
+    let start = |(name, keys): &(&str, String)| {
+        let gateway = Gateway::start(&yaml(&site.document(name, "127.0.0.1:0", keys)));
+        gateway.proxy.use_ticket_keys(Some(TicketKeys::new(&[7; 32], &[])));
+        (gateway.proxy.addresses()[*name], gateway)
+    };
+    let (here, there) = (listeners.each_ref().map(start), listeners.each_ref().map(start));
+    for version in [&TLS13, &TLS12] {
+        for (first, begins) in here.iter().enumerate() {
+            for (second, goes_on) in there.iter().enumerate() {
+                let client = site.client(version, true);
+                assert_eq!(visit(begins.0, &client), Ok(HandshakeKind::Full));
+                let expected = if first == second { HandshakeKind::Resumed } else { HandshakeKind::Full };
+                assert_eq!(visit(goes_on.0, &client), Ok(expected), "{first} then {second}");
+            }
+        }
+        for open in [0, 2] {
+            let client = site.client(version, false);
+            visit(here[open].0, &client).unwrap();
+            visit(there[3].0, &client).unwrap_err();
+        }
+    }
+}
