@@ -18,6 +18,7 @@ mod failures;
 mod import;
 mod output;
 mod probe;
+mod proxy;
 mod responses;
 mod sample;
 mod serve;
@@ -98,6 +99,8 @@ enum Command {
     Serve(serve::Serve),
     /// Run a temporary cluster on this machine, with sample services behind it
     Dev(dev::Dev),
+    /// Run one node that serves a domain over HTTPS, with a certificate that it orders and renews
+    Proxy(proxy::Proxy),
     /// Validate a node file or a gateway document
     Check {
         /// The file
@@ -125,7 +128,7 @@ enum Command {
     Failures(failures::Failures),
     /// Watch the traffic and health of the whole cluster
     Top,
-    /// Show the certificates of the gateway document and their state on each node
+    /// Show the certificates of the gateway document and their state on each node, and renew them
     #[command(subcommand)]
     Certificate(certificate::Certificate),
     /// Show the cluster and manage its nodes
@@ -237,6 +240,7 @@ impl Cli {
         match command {
             Command::Serve(serve) => serve.run(environment)?,
             Command::Dev(dev) => block_on(dev.run(environment))?,
+            Command::Proxy(proxy) => proxy.run(environment)?,
             Command::Check { file } => {
                 return check::run(&file, &mut std::io::stdout())
                     .map_err(|error| CliError::Failed(format!("cannot write the output: {error}")));

@@ -11,6 +11,8 @@
 //! | reopen | SIGHUP, SIGUSR1 | the access log's file, opened again | aborted after the drain |
 //! | cluster (its own tasks, on a thread of their own) | peers, proposals | the replicated state, its changes | `Cluster::shutdown`; when its disk fails it leaves the consensus, and returns |
 //! | publish | `Cluster::changes` | the proxy's table, this node's report | aborted after the drain; if it ends before, as do those below, the process ends |
+//! | certificates | the cluster's secrets | what listeners show, and answer to CAs | aborted after the drain |
+//! | orders (and a task for each) | on the leader: certificates that are due | orders with CAs, the cluster's secrets | aborted after the drain |
 //! | discovery | names of endpoints | their addresses, as DNS has them | aborted after the drain |
 //! | heartbeats | heartbeats that callers of the admin API wait for | the leader's inbox, its responses | aborted after the drain |
 //! | leases | what requests spend of cluster-wide budgets | this node's share of them, in the proxy's limiters | aborted after the drain |

@@ -119,12 +119,21 @@ groups:
           summary: "{{ $labels.instance }} refuses its gateway file"
           runbook: docs/runbook.md#gogatefilerefused
       - alert: GogateCertificateEnds
-        expr: min by (job, certificate) (gogate_certificate_not_after_seconds) < 14 * 86400
+        expr: min by (job, certificate) (gogate_certificate_not_after_seconds unless gogate_acme_life_left_ratio) < 14 * 86400
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "certificate {{ $labels.certificate }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/runbook.md#gogatecertificateends
+
+      # Renewal begins with a third left at the latest, unless the CA advises otherwise.
+      - alert: GogateCertificateNotRenewed
+        expr: min by (job, certificate) (gogate_acme_life_left_ratio) < 0.25 or max by (job, certificate) (gogate_acme_failures) >= 5
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "certificate {{ $labels.certificate }} is not issued or renewed"
+          runbook: docs/runbook.md#gogatecertificatenotrenewed
 
   - name: gogate-budgets
     rules:

@@ -24,6 +24,16 @@ certificates:
   shop: { cert_file: /etc/gogate/shop.pem, key_file: /etc/gogate/shop.key }
   # Or in the document itself, which only administrators see whole:
   # shop: { cert: "-----BEGIN CERTIFICATE-----…", key: "-----BEGIN PRIVATE KEY-----…" }
+  # Ordered and renewed by the cluster. A listener's `tls` takes the same `acme`, without `domains`, for the hosts of its routes.
+  public:
+    acme:
+      domains: [example.com, www.example.com]
+      email: ops@example.com
+      directory: https://127.0.0.1:14000/dir
+      fallback: https://127.0.0.1:14001/dir
+      challenge: http-01
+      ca_file: /etc/gogate/acme-ca.pem
+      account: { key_id: shop, hmac: c2VjcmV0 }
 
 services:
   api:

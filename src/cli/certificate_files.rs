@@ -19,6 +19,7 @@ pub(super) fn look(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
     for (name, certificate) in &document.certificates {
         let path = format!("certificates.{name}");
         let texts = match certificate {
+            Certificate::Acme { .. } => continue,
             Certificate::Inline { cert, key } => Ok((cert.clone(), key.0.clone())),
             Certificate::Files { cert, key } => [cert, key]
                 .map(|file| {
@@ -38,7 +39,7 @@ pub(super) fn look(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
             Ok(Err((problem, suggestion))) => {
                 let files = match certificate {
                     Certificate::Files { cert, key } => format!("{} and {}: ", cert.display(), key.display()),
-                    Certificate::Inline { .. } => String::new(),
+                    Certificate::Inline { .. } | Certificate::Acme { .. } => String::new(),
                 };
                 problems.push(at(path, format!("{files}{problem}"), suggestion));
             }
@@ -50,11 +51,16 @@ pub(super) fn look(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
     }
     for (listener, tls) in document.listeners.iter().filter_map(|(name, one)| Some((name, one.tls.as_ref()?)))
     {
-        let shown: Option<Vec<&Certified>> = tls.certificates.iter().map(|name| known.get(name)).collect();
-        let Some(shown) = shown else { continue };
+        // One whose files are elsewhere may be for any host.
+        let is_for = |name: &String, host: &str| match document.certificates.get(name) {
+            Some(Certificate::Acme { acme, .. }) => acme.is_for(host),
+            _ => known.get(name).is_none_or(|certified| certified.covers(host)),
+        };
         for (place, route) in document.routes.iter().enumerate() {
             let HostPattern::Exact(host) = &route.matches.host else { continue };
-            if route.is_on(listener) && !shown.iter().any(|certified| certified.covers(host)) {
+            if route.is_on(listener)
+                && !tls.certificates.iter().chain(tls.hosts()).any(|name| is_for(name, host))
+            {
                 let problem = format!(
                     "no certificate of listener `{listener}` is for `{host}`: its clients are warned"
                 );

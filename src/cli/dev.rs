@@ -25,10 +25,11 @@ use super::{
     client::{Call, Client},
     stop::Stop,
 };
-use crate::config::node_file;
+use crate::config::{check, node_file};
 
 /// The ports that are taken if they are free; else the next free ones.
 const WEB: u16 = 8081;
+const SECURE: u16 = 8443;
 const ADMIN: u16 = 7071;
 const PEER: u16 = 7171;
 const SAMPLE: u16 = 9101;
@@ -50,6 +51,9 @@ const GATEWAY: &str = "\
 # The gateway document: one for the whole cluster. Change it, then: gogate config apply FILE
 listeners:
   web: { address: \"127.0.0.1:8080\" }   # each node of `gogate dev` opens the address in its own node file instead
+  secure: { address: \"127.0.0.1:SECURE\", tls: { certificates: [local] } }
+certificates:
+  local: { acme: { domains: [localhost], directory: internal } }
 services:
   hello: {}                            # instances register themselves
   time: {}
@@ -165,7 +169,8 @@ impl Dev {
             processes.start(&format!("{name}-{}", place + 1), &args, dir, environment, false)?;
         }
         self.wait_until_it_stands(&nodes, processes).await?;
-        say(&format!("\n{}", guide(&nodes, processes, &admin, ports.from(SAMPLE_MORE)?)?));
+        let secure = secure_port(&admin).await;
+        say(&format!("\n{}", guide(&nodes, processes, &admin, ports.from(SAMPLE_MORE)?, secure)?));
         loop {
             let (running, status) = processes.next_end().await;
             say(&obituary(&running, status, &nodes));
@@ -181,7 +186,8 @@ impl Dev {
         }
         let gateway = dir.join("gateway.yaml");
         if !gateway.exists() {
-            std::fs::write(&gateway, GATEWAY).map_err(|error| in_dir(&gateway, &error))?;
+            std::fs::write(&gateway, GATEWAY.replace("SECURE", &ports.from(SECURE)?.to_string()))
+                .map_err(|error| in_dir(&gateway, &error))?;
         }
         let mut nodes = Vec::new();
         for (name, number) in names.into_iter().zip(0..) {
@@ -233,6 +239,23 @@ impl Dev {
     }
 }
 
+/// The port of the listener `secure`, once its certificate is there; none: a kept folder's document has them no more.
+async fn secure_port(admin: &str) -> Option<u16> {
+    let client = Client::new(admin.split(',').map(str::to_owned), None).ok()?;
+    let document = client.call(&Call::get("/v1/config")).await.ok()?.body;
+    let (document, _) = check::stored_document(&String::from_utf8_lossy(&document)).ok()?;
+    let port = document.listeners.get("secure")?.address.port();
+    let deadline = Instant::now() + START_DEADLINE / 3;
+    while Instant::now() < deadline {
+        let all = client.call(&Call::get("/v1/certificates")).await.ok()?.json().ok()?;
+        if all.as_array()?.iter().find(|one| one["name"] == "local")?["state"] == "active" {
+            return Some(port);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    None
+}
+
 /// Tells a person. Nobody may be listening any more, and that must not end the cluster.
 fn say(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
@@ -281,7 +304,13 @@ fn program() -> String {
 }
 
 /// Where everything is, and five things to try.
-fn guide(nodes: &[Node], processes: &Processes, admin: &str, sample: u16) -> Result<String, CliError> {
+fn guide(
+    nodes: &[Node],
+    processes: &Processes,
+    admin: &str,
+    sample: u16,
+    secure: Option<u16>,
+) -> Result<String, CliError> {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return Err(CliError::Usage("--nodes is at least 1".into()));
     };
@@ -302,6 +331,11 @@ fn guide(nodes: &[Node], processes: &Processes, admin: &str, sample: u16) -> Res
             format!("http://{admin}")
         ));
     }
+    let https = secure.map_or_else(String::new, |port| {
+        format!(
+            "HTTPS, by the cluster's own CA:\n  {gogate} certificate root > gogate.crt; curl -s --cacert gogate.crt https://localhost:{port}/hello\n\n"
+        )
+    });
     let requests: Vec<String> =
         nodes.iter().map(|node| format!("curl -s http://{}/hello", node.web)).collect();
     text.push_str(&format!(
@@ -311,7 +345,7 @@ fn guide(nodes: &[Node], processes: &Processes, admin: &str, sample: u16) -> Res
          \x20 # 3. change the routes once, at {}, for all nodes\n  {gogate} config get | sed 's#/hello#/greetings#' > gateway.yaml; {gogate} --admin http://{} config apply gateway.yaml; curl -s http://{}/greetings\n\
          \x20 # 4. kill a node: the others keep running\n  kill -9 {}; curl -s http://{}/greetings\n\
          \x20 # 5. the remaining nodes and their leader\n  {gogate} cluster status\n\n\
-         Ctrl-C stops all of this, but not what you started yourself.",
+         {https}Ctrl-C stops all of this, but not what you started yourself.",
         requests.join("; "), last.name, first.name, last.admin, first.web, second.name, second.admin, last.web,
         pid_of(&second.name), last.web,
     ));

@@ -1,11 +1,16 @@
 //! `gogate serve`: one node in the foreground.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 
 use super::{CliError, Environment};
-use crate::{config::node_file, node, takeover::Binary, telemetry};
+use crate::{
+    config::{node::NodeConfig, node_file},
+    node,
+    takeover::Binary,
+    telemetry,
+};
 
 #[derive(Args)]
 pub(super) struct Serve {
@@ -38,27 +43,38 @@ impl Serve {
         }
         let binary = Binary::own(environment.contains_key("NOTIFY_SOCKET"));
         let config = self.config.or_else(|| environment.get("GOGATE_CONFIG").map(PathBuf::from));
-        let shown = config.as_ref().map_or_else(|| "gogate".to_owned(), |file| file.display().to_string());
-        let mut config = node_file::load(config.as_deref(), environment, &self.set, self.insecure).map_err(
-            |problems| {
-                let lines: Vec<String> = problems.iter().map(|problem| problem.in_file(&shown)).collect();
-                CliError::Failed(format!("the node cannot start\n{}", lines.join("\n")))
-            },
-        )?;
+        let mut config = load(config.as_deref(), environment, &self.set, self.insecure)?;
         config.shares_ports = self.share_ports;
-        let log = telemetry::start(&config.log).map_err(CliError::Failed)?;
-        if config.insecure {
-            tracing::warn!(
-                "--insecure: anyone who reaches the admin or the peer address can change everything"
-            );
-        }
-        for problem in &config.ignored_variables {
-            tracing::warn!("ignored {problem}");
-        }
-        let ended = node::run(config, self.take_over, binary);
-        log.flush();
-        ended.map_err(|error| CliError::Failed(error.to_string()))
+        run(config, self.take_over, binary)
     }
+}
+
+/// A node's settings, or all their problems.
+pub(super) fn load(
+    file: Option<&Path>,
+    environment: Environment,
+    set: &[String],
+    insecure: bool,
+) -> Result<NodeConfig, CliError> {
+    let shown = file.map_or_else(|| "gogate".to_owned(), |file| file.display().to_string());
+    node_file::load(file, environment, set, insecure).map_err(|problems| {
+        let lines: Vec<String> = problems.iter().map(|problem| problem.in_file(&shown)).collect();
+        CliError::Failed(format!("the node cannot start\n{}", lines.join("\n")))
+    })
+}
+
+/// Runs a node to its end, as [`node::run`] does, with its log.
+pub(super) fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Result<(), CliError> {
+    let log = telemetry::start(&config.log).map_err(CliError::Failed)?;
+    if config.insecure {
+        tracing::warn!("--insecure: anyone who reaches the admin or the peer address can change everything");
+    }
+    for problem in &config.ignored_variables {
+        tracing::warn!("ignored {problem}");
+    }
+    let ended = node::run(config, takes_over, binary);
+    log.flush();
+    ended.map_err(|error| CliError::Failed(error.to_string()))
 }
 
 /// Has the kernel end this process when its parent dies, even if that one is killed.

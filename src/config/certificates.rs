@@ -6,6 +6,7 @@
 //! fetches keys.
 
 mod direct;
+pub mod self_signed;
 
 use std::{
     collections::HashSet,
@@ -48,7 +49,8 @@ pub struct Certified {
     exact: HashSet<String>,
     /// Without their `*.`.
     wildcards: HashSet<String>,
-    /// Its last second, since 1970.
+    /// Its first and its last second, since 1970.
+    not_before: i64,
     not_after: i64,
     /// Whether each certificate of the chain is followed by its issuer's.
     is_in_order: bool,
@@ -98,6 +100,7 @@ impl Certified {
             });
         }
         Ok(Self {
+            not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
             exact: exact.into_iter().collect(),
             wildcards: wildcards.into_iter().map(|name| name[2..].to_owned()).collect(),
@@ -123,6 +126,18 @@ impl Certified {
     #[must_use]
     pub fn not_after(&self) -> i64 {
         self.not_after
+    }
+
+    /// Its first second, since 1970.
+    #[must_use]
+    pub fn not_before(&self) -> i64 {
+        self.not_before
+    }
+
+    /// The share of its life that is left, from 0 to 1.
+    #[must_use]
+    pub fn life_left(&self) -> f64 {
+        (self.seconds_left() as f64 / (self.not_after - self.not_before).max(1) as f64).clamp(0.0, 1.0)
     }
 
     /// Until it ends; negative: it has.

@@ -5,6 +5,7 @@
 //! every listener that a route names exists, names are unique. Neighbours: `check` makes it, the control plane turns it
 //! and the registry into a `proxy::RoutingTable`.
 
+mod acme;
 mod action;
 mod auth;
 mod balance;
@@ -13,6 +14,7 @@ mod compress;
 mod cors;
 mod health_check;
 mod hidden;
+mod hosts;
 mod jwt;
 mod limits;
 mod listener;
@@ -40,6 +42,7 @@ use tls::CertificateKeys;
 use values::NETWORK;
 
 pub use self::{
+    acme::{Acme, Challenge, Directory, ExternalAccount},
     action::{Action, Mirror, Part, Redirect, Respond, Share},
     auth::{
         ApiKey, BasicAuth, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, decoded_fully, parse_api_keys, sha256_hash,
@@ -122,5 +125,6 @@ pub(super) fn read(top: &Section<'_>) -> Option<Document> {
     name_probed_hosts(&mut document);
     document.certificates =
         certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect();
+    hosts::add_certificates(top, &mut document.listeners, &document.routes, &mut document.certificates);
     Some(document)
 }

@@ -21,6 +21,7 @@ mod activation;
 mod addresses;
 pub mod admin;
 pub mod backup;
+pub mod certificates;
 pub mod compile;
 pub mod credentials;
 pub mod discovery;

@@ -93,7 +93,7 @@ fn without_certificate(document: &mut Document, name: &str) {
     for (listener, settings) in &mut document.listeners {
         let Some(tls) = &mut settings.tls else { continue };
         tls.certificates.retain(|certificate| certificate != name);
-        if tls.certificates.is_empty() {
+        if tls.certificates.is_empty() && tls.acme.is_none() {
             closed.push(listener.clone());
         }
     }

@@ -25,6 +25,7 @@ use tracing::{error, info, warn};
 
 use super::{
     activation::Ready,
+    certificates::Certificates,
     compile,
     discovery::Discovery,
     leases::FirstLeases,
@@ -69,6 +70,7 @@ pub struct Publisher {
     published: Arc<Published>,
     first_leases: Arc<FirstLeases>,
     discovery: Discovery,
+    certificates: Certificates,
     /// Those that the document which runs sends requests to.
     services: Arc<BTreeSet<String>>,
     /// The staged document, if this node can run it.
@@ -149,12 +151,13 @@ impl Published {
             let problem = refused.unwrap_or_else(|| "this node does not run the current document yet".into());
             return CertificateReport { problem, ..CertificateReport::default() };
         };
-        let shown = certificate.value();
-        let unreadable = certificate.problem().map(|problem| (*problem).clone());
+        // The revision first: what is shown is then no older.
+        let (revision, shown) = (certificate.revision(), certificate.certified());
         CertificateReport {
-            domains: shown.domains(),
-            not_after: Some(shown.not_after()),
-            problem: unreadable.or(refused).or_else(|| shown.warning()).unwrap_or_default(),
+            domains: shown.as_ref().map(|shown| shown.domains()).unwrap_or_default(),
+            not_after: shown.map(|shown| shown.not_after()),
+            problem: certificate.problem().or(refused).or_else(|| certificate.warning()).unwrap_or_default(),
+            revision,
         }
     }
 
@@ -193,6 +196,7 @@ impl Publisher {
         published: Arc<Published>,
         first_leases: Arc<FirstLeases>,
         discovery: Discovery,
+        certificates: Certificates,
     ) -> Self {
         Self {
             cluster,
@@ -200,6 +204,7 @@ impl Publisher {
             published,
             first_leases,
             discovery,
+            certificates,
             services: Arc::default(),
             ready: None,
             retries_at: None,
@@ -400,10 +405,12 @@ impl Publisher {
     async fn put_in_force(&mut self, ready: Ready, version: &Version) -> Result<(), Unfit> {
         self.first_leases.wait(&ready.table, &self.proxy.table(), false).await;
         self.cluster.keep_applied().await;
+        self.certificates.prepare(&ready.table).await;
         self.proxy.publish_reserved(ready.table, ready.reserved).await.map_err(Unfit::Listener)?;
         self.services = Arc::new(ready.services);
         self.published.services.lock().expect("nothing panics under this lock").clone_from(&self.services);
         self.published.version.store(version.version, Ordering::Release);
+        self.certificates.refresh().await;
         info!(version = version.version, by = %version.by, "gateway document active");
         for warning in &ready.warnings {
             warn!(version = version.version, %warning, "the gateway document has a mistake: apply a corrected one");
@@ -489,7 +496,13 @@ mod tests {
     };
 
     use super::*;
-    use crate::{control::discovery, proxy::ProxyConfig};
+    use crate::{
+        control::{
+            discovery,
+            secrets::{KeyFiles, Secrets},
+        },
+        proxy::ProxyConfig,
+    };
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -532,8 +545,16 @@ mod tests {
         let proxy = Arc::new(Proxy::start(config).unwrap());
         let (discovery, lookups) = discovery::channel(Vec::new());
         tokio::spawn(lookups.run());
-        let publisher =
-            Publisher::new(cluster.clone(), proxy.clone(), Arc::default(), Arc::default(), discovery);
+        let secrets = Secrets::new(cluster.clone(), Arc::new(KeyFiles::new("/nonexistent".as_ref())));
+        let certificates = Certificates::new(secrets, cluster.clone(), proxy.clone());
+        let publisher = Publisher::new(
+            cluster.clone(),
+            proxy.clone(),
+            Arc::default(),
+            Arc::default(),
+            discovery,
+            certificates,
+        );
         (proxy, publisher)
     }
 

@@ -14,6 +14,7 @@ use crate::{
     config::node::NodeConfig,
     control::{
         admin::{context::Context, redacted::Redacted, views::Views},
+        certificates::{Certificates, leader::Leader},
         credentials::{self, Watched},
         discovery,
         drain::Drain,
@@ -81,6 +82,9 @@ impl ControlPlane {
         let secrets = Secrets::new(cluster.clone(), keys);
         parts.start("secrets", secrets::keep(secrets.clone(), config.secrets.start_over));
         parts.start("tickets", tickets::keep(cluster.clone(), secrets.clone(), proxy.clone()));
+        let certificates = Certificates::new(secrets.clone(), cluster.clone(), proxy.clone());
+        parts.start("certificates", certificates.clone().run());
+        parts.start("orders", Leader::new(certificates.clone(), cluster.clone(), proxy.clone()).run());
         let first_leases = Arc::new(FirstLeases::default());
         let (discovery, lookups) = discovery::channel(config.dns_servers.clone());
         parts.start("discovery", lookups.run());
@@ -90,6 +94,7 @@ impl ControlPlane {
             published.clone(),
             first_leases.clone(),
             discovery.clone(),
+            certificates.clone(),
         );
         parts.start("publish", publisher.run(cluster.changes()));
         // Its index is read after the subscription: what is applied in between is received twice and sent once.
@@ -135,6 +140,7 @@ impl ControlPlane {
             published,
             discovery,
             secrets,
+            certificates,
             heartbeats,
             watches: watches.clone(),
             drain,

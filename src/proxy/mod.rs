@@ -86,6 +86,7 @@ pub use self::{
     framing::Framing,
     limiter::{BudgetShare, ClusterBudget, OwnerQuestion, WeakBudget},
     routing::{
+        managed::Answers,
         table::{CompileError, RoutingTable},
         tickets::{LIFETIME as TICKET_LIFETIME, TicketKeys},
         way_round::ways_round,
@@ -284,6 +285,9 @@ impl Proxy {
                 tls.share_sessions(&listener.name, &self.ticket_keys);
             }
         }
+        table.open_at(
+            plan.next.iter().map(|listener| (Arc::clone(&listener.name), listener.node.address.port())),
+        );
         self.put(table);
         for (number, worker) in self.workers.iter().enumerate() {
             let new = plan.new.iter_mut().filter_map(|(listener, sockets)| {

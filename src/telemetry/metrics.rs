@@ -31,6 +31,12 @@ pub const GRPC_CALLS_TOTAL: &str = "gogate_grpc_calls_total";
 pub const TLS_HANDSHAKES_TOTAL: &str = "gogate_tls_handshakes_total";
 /// Seconds until a certificate ends; by certificate.
 pub const CERTIFICATE_NOT_AFTER_SECONDS: &str = "gogate_certificate_not_after_seconds";
+/// Attempts of this node to get a certificate; by certificate and result.
+pub const ACME_ORDERS_TOTAL: &str = "gogate_acme_orders_total";
+/// Attempts in a row that got no certificate; by certificate.
+pub const ACME_FAILURES: &str = "gogate_acme_failures";
+/// The share of its life that an ordered certificate has left; by certificate.
+pub const ACME_LIFE_LEFT_RATIO: &str = "gogate_acme_life_left_ratio";
 /// Responses; by route, service, method and code.
 pub const REQUESTS_TOTAL: &str = "gogate_requests_total";
 /// From a request's head to the end of its response; by route and service.

@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod access_log;
+mod acme;
+mod acme_server;
 mod admin_api;
 mod auth;
 mod backup;

@@ -2,17 +2,17 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use serde_json::json;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::{
     super::{
         certificates::Certified,
         field::{Field, Section},
-        kind::{BOOLEAN, FILE, NAME, by, list, text_schema, words},
+        kind::{BOOLEAN, FILE, NAME, by, judged, list, text_schema, words},
         problem::shown,
         table::{Table, open, secret, section},
     },
+    acme::{self, Acme},
     auth::Secret,
     values::undeclared,
 };
@@ -28,8 +28,8 @@ section! {
         cert: Option<String> = open(by(pem, text_schema)),
         /// The private key itself.
         key: Option<Secret> = secret(by(|field| pem(field).map(Secret), text_schema)),
-        /// Requests certificates from an authority.
-        acme: Option<()> = secret(by(acme, || json!({ "type": "null" }))),
+        /// Orders the certificate from a CA, and renews it.
+        acme: Option<Acme> = open(judged(acme::of_certificate)),
     }
 }
 
@@ -39,7 +39,9 @@ section! {
         /// Names of certificates. Each client gets the one for the host that it asks for, and all others the first.
         certificates: Vec<String> = open(list("names of certificates", NAME)
             .not_empty("the list is empty, so there is nothing to show a client", "name one under `certificates`"))
-            .required("add certificates: with names of some under `certificates`, the default first"),
+            .or_empty(),
+        /// Orders a certificate for each host that the listener's routes name, and redirects these hosts from clear text.
+        acme: Option<Acme> = open(judged(acme::of_listener)),
         /// The oldest version of TLS that clients may speak.
         min_version: TlsVersion = open(words(&[("1.2", TlsVersion::V1_2), ("1.3", TlsVersion::V1_3)])).or("1.2"),
         /// Whether clients show a certificate.
@@ -82,6 +84,13 @@ pub enum Certificate {
         /// In PEM.
         key: Secret,
     },
+    /// Ordered by the cluster.
+    Acme {
+        /// For what, and from whom.
+        acme: Acme,
+        /// It is not declared: a listener's route names its host.
+        is_of_route: bool,
+    },
 }
 
 /// A version of TLS.
@@ -107,9 +116,12 @@ pub enum ClientAuth {
 const CLIENT_AUTH: [(&str, ClientAuth); 3] =
     [("none", ClientAuth::None), ("optional", ClientAuth::Optional), ("required", ClientAuth::Required)];
 
-fn acme(field: &Field<'_>) -> Option<()> {
-    field.problem("`acme` is not supported by this build yet", Some("remove it".into()));
-    None
+impl ListenerTls {
+    /// Those that it has certificates ordered for, which are named after them.
+    #[must_use]
+    pub fn hosts(&self) -> &[String] {
+        self.acme.as_ref().map_or(&[], |acme| &acme.domains)
+    }
 }
 
 fn pem(field: &Field<'_>) -> Option<String> {
@@ -127,7 +139,15 @@ fn certificate(field: &Field<'_>) -> Option<Certificate> {
     let section = field.section(CertificateKeys::keys())?;
     let keys = CertificateKeys::read(&section)?;
     let given = |file, inline| (section.get(file).is_some(), section.get(inline).is_some());
-    match (given("cert_file", "cert"), given("key_file", "key")) {
+    let given = (given("cert_file", "cert"), given("key_file", "key"));
+    if let Some(field) = section.get("acme") {
+        if given != ((false, false), (false, false)) {
+            let suggestion = "keep `acme`, or the certificate and its key";
+            field.problem("a certificate is ordered or given, not both", Some(suggestion.into()));
+        }
+        return Some(Certificate::Acme { acme: keys.acme?, is_of_route: false });
+    }
+    match given {
         ((true, false), (true, false)) => {
             Some(Certificate::Files { cert: keys.cert_file?, key: keys.key_file? })
         }
@@ -161,6 +181,11 @@ fn inline(field: &Field<'_>, cert: String, key: Secret) -> Option<Certificate> {
 
 /// What `tls` of a listener must have together.
 pub(super) fn listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<ListenerTls> {
+    if section.get("certificates").is_none() && section.get("acme").is_none() {
+        let suggestion =
+            "add certificates: with names of some under `certificates`, the default first; or acme: {}";
+        section.field.problem("`certificates` is missing", Some(suggestion.into()));
+    }
     match section.get("client_ca_file") {
         Some(file) if tls.client_auth == ClientAuth::None => {
             let suggestion = "add client_auth: required, or optional";

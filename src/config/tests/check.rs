@@ -234,13 +234,13 @@ fn unknown_keys_name_the_nearest_and_later_ones_say_so() {
         "f:1: services.a.time-outs: unknown key `time-outs` (did you mean `timeouts`?)",
     );
     check(
-        "certificates:\n  shop:\n    cert_file: a\n    key_file: b\n    acme: { x: y }\npolicies:\n",
-        "f:5: certificates.shop.acme: `acme` is not supported by this build yet (remove it)",
+        "certificates:\n  shop:\n    cert_file: a\n    key_file: b\n    acme: { domains: [x] }\npolicies:\n",
+        "f:5: certificates.shop.acme: a certificate is ordered or given, not both (keep `acme`, or the certificate and its key)",
     );
     check(
         "listeners: { a: { address: '127.0.0.1:1', tls: { x: y } } }",
-        "f:1: listeners.a.tls: `certificates` is missing (add certificates: with names of some under `certificates`, the default first)
-         f:1: listeners.a.tls.x: unknown key `x` (the keys here are `certificates`, `min_version`, `client_auth` and `client_ca_file`)",
+        "f:1: listeners.a.tls: `certificates` is missing (add certificates: with names of some under `certificates`, the default first; or acme: {})
+         f:1: listeners.a.tls.x: unknown key `x` (the keys here are `certificates`, `acme`, `min_version`, `client_auth` and `client_ca_file`)",
     );
 }
 

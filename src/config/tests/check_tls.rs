@@ -49,7 +49,7 @@ listeners:
   f: { address: '127.0.0.1:6', protocol: tls_passthrough, service: s, tls: { certificates: [shop] } }
 services: { s: {} }
 ",
-        "f:3: listeners.a.tls: `certificates` is missing (add certificates: with names of some under `certificates`, the default first)
+        "f:3: listeners.a.tls: `certificates` is missing (add certificates: with names of some under `certificates`, the default first; or acme: {})
 f:4: listeners.b.tls.certificates[0]: there is no certificate `shpo` (did you mean `shop`?)
 f:5: listeners.c.tls.certificates: the list is empty, so there is nothing to show a client (name one under `certificates`)
 f:6: listeners.d.tls: `client_ca_file` is missing (add client_ca_file: with the CAs whose clients are let in, in PEM)
@@ -61,12 +61,10 @@ f:8: listeners.f.tls: `tls_passthrough` leaves TLS to the service (remove it, or
 #[test]
 fn a_certificate_is_two_files_or_two_texts() {
     check(
-        "certificates:\n  a: {}\n  b: { cert_file: x }\n  c: { cert_file: x, key: y }\n  d: { acme: { domains: [x] } }\n",
+        "certificates:\n  a: {}\n  b: { cert_file: x }\n  c: { cert_file: x, key: y }\n",
         "f:2: certificates.a: neither `cert_file` nor `cert` is there (add cert_file: and key_file: with the paths of two files in PEM)
 f:3: certificates.b: a certificate and its key are two files or two texts (set `cert_file` and `key_file`, or `cert` and `key`)
-f:4: certificates.c: a certificate and its key are two files or two texts (set `cert_file` and `key_file`, or `cert` and `key`)
-f:5: certificates.d: neither `cert_file` nor `cert` is there (add cert_file: and key_file: with the paths of two files in PEM)
-f:5: certificates.d.acme: `acme` is not supported by this build yet (remove it)",
+f:4: certificates.c: a certificate and its key are two files or two texts (set `cert_file` and `key_file`, or `cert` and `key`)",
     );
 }
 
@@ -82,4 +80,67 @@ fn a_certificate_in_the_document_is_judged() {
     let (cert, key) = pair(true);
     let (_, warnings) = crate::config::check::document_and_warnings(&inline(&cert, &key)).unwrap();
     assert!(warnings[0].message().contains("expired"), "{warnings:?}");
+}
+
+#[test]
+fn a_listener_orders_for_the_hosts_of_its_routes_and_local_ones_from_the_internal_ca() {
+    let document = valid(
+        "listeners:
+  web: { address: '127.0.0.1:1' }
+  secure: { address: '127.0.0.1:2', tls: { acme: {} } }
+certificates: { own.example.com: { cert_file: a, key_file: b } }
+routes:
+  - { name: a, match: { host: Shop.example.com }, respond: {} }
+  - { name: b, match: { host: own.example.com }, respond: {} }
+  - { name: c, match: { host: '*.app.localhost' }, respond: {} }
+  - { name: d, match: { host: 10.0.0.1 }, respond: {} }
+  - { name: e, listeners: [web], match: { host: plain.example.com }, respond: {} }
+",
+    );
+    let source = |(name, certificate): (&String, &Certificate)| match certificate {
+        Certificate::Acme { acme, .. } => format!("{name} {}", acme.directories()[0]),
+        _ => format!("{name} given"),
+    };
+    assert_eq!(
+        document.certificates.iter().map(source).collect::<Vec<_>>(),
+        [
+            "*.app.localhost internal",
+            "own.example.com given",
+            "shop.example.com https://acme-v02.api.letsencrypt.org/directory"
+        ]
+    );
+}
+
+#[test]
+fn what_no_ca_can_issue_is_refused() {
+    check(
+        "certificates:
+  a: { acme: {} }
+  b: { acme: { domains: ['*.example.com'] } }
+  c: { acme: { domains: [a.example.com, 10.0.0.1] } }
+  d: { acme: { domains: [d], email: nobody } }
+  e: { acme: { domains: [e], directory: 'http://ca.example.com/dir' } }
+  f: { acme: { domains: [f], fallback: zerossl } }
+  g: { acme: { domains: [g], account: { key_id: 1, hmac: '!' } } }
+listeners:
+  a: { address: '127.0.0.1:1', tls: { acme: { domains: [a] } } }
+  b: { address: '127.0.0.1:2', tls: { acme: { directory: internal } } }
+  c: { address: '127.0.0.1:3', protocol: tcp, service: s, tls: { acme: {} } }
+services: { s: {} }
+routes:
+  - { name: a, match: { host: a.example.com }, service: s }
+  - { name: b, match: { host: '*.example.com' }, service: s }
+",
+        "f:2: certificates.a.acme: no domain is named (add domains: [shop.example.com])
+f:3: certificates.b.acme.domains: CAs issue for `*.example.com` by dns-01 only (set challenge: dns-01 and `dns`, or name each host)
+f:4: certificates.c.acme.domains[1]: `10.0.0.1` is not a domain (write shop.example.com or \"*.example.com\", without scheme and port)
+f:5: certificates.d.acme.email: `nobody` is not an email address (write one such as ops@example.com, or leave it out)
+f:6: certificates.e.acme.directory: a CA on another machine is reached by HTTPS (write https://, and set `ca_file` if the system does not trust it)
+f:7: certificates.f.acme.fallback: `zerossl` is not a CA (write letsencrypt, letsencrypt-staging, internal, or https://HOST/directory)
+f:8: certificates.g.acme.account.hmac: the key is not in base64url (copy it as the CA gave it)
+f:10: listeners.a.tls.acme: a route names `*.example.com`, for which CAs issue by dns-01 only (set challenge: dns-01 and `dns`, or name each host)
+f:10: listeners.a.tls.acme.domains: a listener orders for the hosts that its routes name (remove it, or declare a certificate with `acme` under `certificates`)
+f:11: listeners.b.tls.acme: another listener orders the certificate for `a.example.com` in another way (give both the same `acme`)
+f:12: listeners.c.tls.acme: a listener without routes has no hosts to order for (declare a certificate with `acme` and `domains`, and name it in `certificates`)",
+    );
 }

@@ -263,6 +263,21 @@ pub static CALLS: &[Call] = &[
         .responds(&[json(200, "With their state on each node.", "[Certificate]")])
         .fails(&[422])
         .grpc(rpc::<v1::ListCertificatesRequest, v1::ListCertificatesReply>("Certificates/List")),
+    post("/v1/certificates/{name}/renew", Some(Write), |call| Box::pin(certificates::renew(call)))
+        .named("certificates", "renewCertificate", "Order a certificate anew")
+        .described(
+            "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
+             504, the cluster goes on trying.",
+        )
+        .takes(&[in_path("name", "Of a certificate."), TIMEOUT])
+        .responds(&[json(200, "Every node that responds serves the new one.", "Certificate")])
+        .fails(&[404, 409, 422, 504])
+        .grpc(rpc::<v1::RenewCertificateRequest, v1::Certificate>("Certificates/Renew")),
+    get("/v1/internal-ca", Some(Read), |call| Box::pin(certificates::root(call)))
+        .named("certificates", "getInternalCa", "The certificate of the cluster's own CA")
+        .takes(&[TIMEOUT])
+        .responds(&[plain(200, "In PEM, for clients to trust.")])
+        .fails(&[404]),
     get("/v1/stats", Some(Read), |call| Box::pin(observed::stats(call)))
         .named("traffic", "getStats", "The traffic of the whole cluster")
         .described(

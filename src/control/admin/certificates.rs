@@ -8,20 +8,32 @@ use std::{collections::BTreeMap, time::Duration};
 use gogate_cluster::CertificateReport;
 use http::StatusCode;
 use serde::Serialize;
-use tokio::sync::Semaphore;
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
 
 use super::{
     call::Request,
     context::Context,
     error::ApiError,
-    response::{Response, json},
+    response::{Response, json, text},
     time::rfc3339,
     work::blocking,
 };
-use crate::config::{check, document::Certificate};
+use crate::{
+    config::{check, document::Certificate, problem::shown},
+    control::{
+        certificates::{Progress, Renewing},
+        secrets::SecretError,
+    },
+};
 
 /// How long a node may take to report their state.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a renewal is waited for, unless the caller says: a CA takes longer than other calls do.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Serialize)]
 struct CertificateJson {
@@ -30,6 +42,10 @@ struct CertificateJson {
     /// The earliest of the nodes'; null: none of them has it.
     not_after: Option<String>,
     source: &'static str,
+    state: &'static str,
+    error: Option<String>,
+    next_attempt: Option<String>,
+    directory: Option<String>,
     nodes: BTreeMap<String, NodeJson>,
 }
 
@@ -44,14 +60,84 @@ struct NodeJson {
 /// `GET /v1/certificates`
 pub(super) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
     let timeout = query.timeout()?;
-    let sources = sources(context).await?;
-    let names: Vec<String> = sources.keys().cloned().collect();
-    let nodes = context.cluster.member_certificates(&names, REPORT_TIMEOUT.min(timeout)).await;
-    let mut certificates = Vec::new();
-    for (place, (name, source)) in sources.into_iter().enumerate() {
-        let (mut domains, mut not_after, mut seen) = (Vec::new(), None, BTreeMap::new());
+    let certificates = described(context, declared(context).await?, REPORT_TIMEOUT.min(timeout)).await;
+    Ok(json(StatusCode::OK, &certificates))
+}
+
+/// `POST /v1/certificates/{name}/renew`
+pub(super) async fn renew(request: Request<'_>) -> Result<Response, ApiError> {
+    let (name, Request { context, query, .. }) = (request.id()?.into_owned(), request);
+    let timeout = if query.get("timeout")?.is_some() { query.timeout()? } else { RENEW_TIMEOUT };
+    let deadline = Instant::now() + timeout;
+    context.cluster.linearizable(query.timeout()?).await?;
+    let Some(certificate) = declared(context).await?.remove(&name) else {
+        return Err(ApiError::NotFound(format!(
+            "the gateway document has no certificate `{}`",
+            shown(&name)
+        )));
+    };
+    if !matches!(certificate, Certificate::Acme { .. }) {
+        return Err(ApiError::Refused(format!(
+            "certificate `{name}` is not ordered by gogate: replace its files or its text, or declare it with `acme`"
+        )));
+    }
+    let goes_on = format!("`gogate certificate get {name}` shows how it goes on");
+    let revision = match timeout_at(deadline, context.certificates.renew(&name)).await {
+        Ok(Ok(Renewing::Done(revision))) => revision,
+        Ok(Ok(Renewing::Failed(reason))) => {
+            return Err(ApiError::Refused(format!(
+                "certificate `{name}` is not renewed yet: {reason}; {goes_on}"
+            )));
+        }
+        Ok(Err(SecretError::Unknown(reason))) => return Err(ApiError::Unknown(reason)),
+        Ok(Err(error)) => return Err(ApiError::Unavailable(error.to_string())),
+        Err(_) => return Err(ApiError::Unknown(format!("the CA has not issued `{name}` yet: {goes_on}"))),
+    };
+    let left = deadline.saturating_duration_since(Instant::now());
+    let behind = context.certificates.nodes_behind(&name, revision, left).await;
+    if !behind.is_empty() {
+        let behind = behind.join(", ");
+        return Err(ApiError::Unknown(format!(
+            "`{name}` is renewed, but not served by {behind} yet: {goes_on}"
+        )));
+    }
+    let renewed = described(context, BTreeMap::from([(name, certificate)]), REPORT_TIMEOUT).await;
+    Ok(json(StatusCode::OK, &renewed.first()))
+}
+
+/// `GET /v1/internal-ca`
+pub(super) async fn root(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let root = context.certificates.root().ok_or_else(|| {
+        let detail = "the cluster has no CA of its own yet: it is made for the first certificate with `directory: internal`";
+        ApiError::NotFound(detail.into())
+    })?;
+    Ok(text(StatusCode::OK, root))
+}
+
+/// Asks all nodes.
+async fn described(
+    context: &Context,
+    certificates: BTreeMap<String, Certificate>,
+    timeout: Duration,
+) -> Vec<CertificateJson> {
+    let names: Vec<String> = certificates.keys().cloned().collect();
+    let nodes = context.cluster.member_certificates(&names, timeout).await;
+    let mut described = Vec::new();
+    for (place, (name, certificate)) in certificates.into_iter().enumerate() {
+        let (source, mut domains, progress) = match certificate {
+            Certificate::Files { .. } => ("file", Vec::new(), None),
+            Certificate::Inline { .. } => ("inline", Vec::new(), None),
+            Certificate::Acme { acme, .. } => {
+                let progress = context.certificates.progress(&name, &acme.domains);
+                ("acme", acme.domains, Some(progress))
+            }
+        };
+        let (mut not_after, mut seen, mut is_everywhere) = (None, BTreeMap::new(), true);
         for (member, reports) in &nodes {
             let report = reports.as_ref().and_then(|reports| reports.get(place)).cloned();
+            let revision = progress.as_ref().map_or(0, |progress| progress.issued_revision);
+            is_everywhere &=
+                report.iter().all(|report| report.not_after.is_some() && report.revision >= revision);
             let report = report.unwrap_or_else(|| CertificateReport {
                 problem: "the node does not respond".into(),
                 ..CertificateReport::default()
@@ -63,20 +149,31 @@ pub(super) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
             let node = NodeJson { not_after: report.not_after.map(date), problem: report.problem };
             seen.insert(member.name.clone(), node);
         }
-        certificates.push(CertificateJson {
+        let has_ended = not_after.is_some_and(|end| end < ::time::OffsetDateTime::now_utc().unix_timestamp());
+        let state = match &progress {
+            Some(Progress { error: Some(_), .. }) => "failing",
+            Some(Progress { is_issued, .. }) if !is_issued || !is_everywhere || has_ended => "pending",
+            None if !is_everywhere || has_ended => "failing",
+            Some(_) | None => "active",
+        };
+        let Progress { issuer, error, next_attempt, .. } = progress.unwrap_or_default();
+        described.push(CertificateJson {
             name,
             domains,
             not_after: not_after.map(date),
             source,
+            state,
+            error,
+            next_attempt: next_attempt.map(date),
+            directory: issuer,
             nodes: seen,
         });
     }
-    Ok(json(StatusCode::OK, &certificates))
+    described
 }
 
-/// The certificates of the current document, and where each comes from. This node may run another document, just because it
-/// cannot read one of them.
-async fn sources(context: &Context) -> Result<BTreeMap<String, &'static str>, ApiError> {
+/// The certificates of the current document. This node may run another document, just because it cannot read one of them.
+async fn declared(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
     /// Reads are not counted: however many ask, they take one core from the proxy.
     static TURN: Semaphore = Semaphore::const_new(1);
     let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
@@ -87,12 +184,10 @@ async fn sources(context: &Context) -> Result<BTreeMap<String, &'static str>, Ap
         let _turn = turn;
         check::stored_document(&current.content)
     });
-    let source = |certificate| match certificate {
-        Certificate::Files { .. } => "file",
-        Certificate::Inline { .. } => "inline",
-    };
-    let (document, _) = read.await?.map_err(ApiError::Invalid)?;
-    Ok(document.certificates.into_iter().map(|(name, certificate)| (name, source(certificate))).collect())
+    let (mut document, _) = read.await?.map_err(ApiError::Invalid)?;
+    let table = context.proxy.table();
+    document.certificates.retain(|name, _| !table.routing.certificates.is_superseded(name));
+    Ok(document.certificates)
 }
 
 /// As RFC 3339 has it, from seconds since 1970.

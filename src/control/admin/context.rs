@@ -15,8 +15,8 @@ use tokio::{
 use super::{error::ApiError, query::Query, redacted::Redacted, views::Views};
 use crate::{
     control::{
-        discovery::Discovery, drain::Drain, heartbeats::Heartbeats, publish::Published, secrets::Secrets,
-        watch::Watches,
+        certificates::Certificates, discovery::Discovery, drain::Drain, heartbeats::Heartbeats,
+        publish::Published, secrets::Secrets, watch::Watches,
     },
     proxy::Proxy,
     telemetry::metrics,
@@ -40,6 +40,8 @@ pub struct Context {
     pub discovery: Discovery,
     /// The cluster's secrets.
     pub secrets: Secrets,
+    /// Those that the cluster orders.
+    pub certificates: Certificates,
     /// Where heartbeats go.
     pub heartbeats: Heartbeats,
     /// Who watches at this node.

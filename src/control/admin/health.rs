@@ -193,6 +193,7 @@ pub(super) async fn metrics(Request { context, head, .. }: Request<'_>) -> Resul
             return Err(ApiError::Unavailable(format!("the metrics could not be gathered: {error}")));
         }
     }
+    families.extend(context.certificates.families());
     if let Some(bytes) = store_size(&context.data_dir).await {
         let help = "Bytes of the files in this node's data folder.";
         families.push(metrics::gauge(metrics::STORE_BYTES, help, [(vec![], bytes as f64)]));

@@ -10,14 +10,17 @@ use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 use http::HeaderValue;
 use rustix::net::{Shutdown, shutdown};
 use tokio::{net::TcpStream, sync::Semaphore};
-use tokio_rustls::rustls::{self, Connection, ServerConnection};
+use tokio_rustls::rustls::{self, Connection, ServerConfig, ServerConnection, server::Acceptor};
 
 use crate::{
     config::certificates,
     proxy::{
         downstream::postgres,
         exchange::{client::ClientTls, record},
-        routing::listener_tls::ListenerTls,
+        routing::{
+            listener_tls::ListenerTls,
+            managed::{ACME_TLS, Answers},
+        },
         worker::{Worker, error::ProxyError, io::Io, listener_state::ListenerState, tls::TlsStream},
     },
 };
@@ -29,6 +32,11 @@ const HANDSHAKES_MAX: usize = 4096;
 const HANDSHAKE: u8 = 0x16;
 /// For how long a client may still send that was refused.
 const LINGER: Duration = Duration::from_secs(1);
+
+/// A CA's ClientHello is no larger; what it lacks is looked for so often, this far apart.
+const HELLO_BYTES_MAX: usize = 8 << 10;
+const HELLO_LOOKS: usize = 50;
+const HELLO_PAUSE: Duration = Duration::from_millis(20);
 
 /// How a handshake ended, as metrics name it.
 const OK: &str = "ok";
@@ -57,10 +65,19 @@ pub(crate) async fn accept(
         listener.shook_hands("", OVERLOAD);
         return None;
     }
-    let session = ServerConnection::new(tls.config()).ok()?;
-    let stream = TlsStream::new(tcp, Connection::Server(session));
     let deadline = worker.deadlines.add();
     deadline.mark_idle();
+    let mut proof = None;
+    if let Some(answers) = tls.answers() {
+        let Some(found) = deadline.within(time, Box::pin(proof_for_ca(&tcp, &answers))).await else {
+            listener.shook_hands("", TIMEOUT);
+            return None;
+        };
+        proof = found;
+    }
+    let is_ca = proof.is_some();
+    let session = ServerConnection::new(proof.unwrap_or_else(|| tls.config())).ok()?;
+    let stream = TlsStream::new(tcp, Connection::Server(session));
     let shaken = deadline.within(time, begin(&stream, &worker.handshakes.turns)).await;
     let result = match &shaken {
         Some(Ok(())) => OK,
@@ -83,6 +100,12 @@ pub(crate) async fn accept(
         let _ = tokio::time::timeout(LINGER, let_go(&stream.tcp)).await;
     }
     shaken?.ok()?;
+    if is_ca {
+        // The handshake was the answer, and no client certificate was asked for: nothing more is served.
+        stream.say_end();
+        let _ = tokio::time::timeout(LINGER, let_go(&stream.tcp)).await;
+        return None;
+    }
     let (certificate, is_http2) = stream.with_session(|session| {
         let Connection::Server(server) = session else { return (None, false) };
         let certificate = server.peer_certificates().and_then(|chain| chain.first());
@@ -94,6 +117,31 @@ pub(crate) async fn accept(
     });
     let tls = ClientTls { certificate };
     Some(Accepted { io: Io::Tls(Box::new(stream)), tls, is_http2 })
+}
+
+/// The settings that answer the challenge tls-alpn-01, if that is what the client has come for. Nothing is read.
+async fn proof_for_ca(tcp: &TcpStream, answers: &Answers) -> Option<Arc<ServerConfig>> {
+    for _ in 0..HELLO_LOOKS {
+        tcp.peek(&mut [0]).await.ok()?;
+        let mut bytes = vec![0; HELLO_BYTES_MAX];
+        let length = tcp.peek(&mut bytes).await.ok()?;
+        if bytes[0] != HANDSHAKE {
+            return None;
+        }
+        let (mut acceptor, mut left) = (Acceptor::default(), &bytes[..length]);
+        while !left.is_empty() && acceptor.read_tls(&mut left).ok()? > 0 {}
+        if let Some(accepted) = acceptor.accept().ok()? {
+            let hello = accepted.client_hello();
+            let is_ca = hello.alpn()?.eq([ACME_TLS.as_bytes()]);
+            return answers.tls(&hello.server_name().filter(|_| is_ca)?.to_ascii_lowercase());
+        }
+        if length == HELLO_BYTES_MAX {
+            return None;
+        }
+        // The socket stays readable, so it does not tell when more has come.
+        tokio::time::sleep(HELLO_PAUSE).await;
+    }
+    None
 }
 
 fn is_of_certificate(error: &io::Error) -> bool {

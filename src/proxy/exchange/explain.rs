@@ -23,6 +23,7 @@ use crate::{
     config::document::{self, Document, Limits},
     proxy::{
         exchange::{
+            automatic_https,
             find_listener::At,
             find_route::{Routed, Target, host_of, preflight_method, without_port},
         },
@@ -154,6 +155,17 @@ impl Explanation {
     ) -> Result<(), ProxyError> {
         let routing = &*table.routing;
         let mut parts = read(request, &routing.limits)?;
+        if let Some(response) = automatic_https::response(table, LISTENER, &parts) {
+            let location = text(response.headers(), &header::LOCATION);
+            let detail = match location {
+                Some(_) => {
+                    "the host has a certificate by `acme`, and no route that names this listener takes the request"
+                }
+                None => "the gateway answers a CA's challenge",
+            };
+            self.response = Some(OwnResponse { location, ..OwnResponse::new(&response, detail) });
+            return Ok(());
+        }
         headers::remove_shadows(&mut parts.headers);
         let host = host_of(&parts);
         let target = Target::of(&parts, host.as_ref())?;

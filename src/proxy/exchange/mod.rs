@@ -6,6 +6,7 @@
 //! `context` what is known of it, and a phase that takes more than a few lines has a file of its own.
 
 pub(super) mod admission;
+mod automatic_https;
 mod buffer;
 pub(super) mod client;
 pub(super) mod context;
@@ -102,6 +103,9 @@ async fn exchange(
 ) -> Result<Outcome, ProxyError> {
     if memory::is_spent() {
         return Err(ProxyError::OutOfMemory);
+    }
+    if let Some(response) = automatic_https::response(&view.table, client.listener.id, parts) {
+        return Ok(Outcome::Fixed(response));
     }
     let mut request = RoutedRequest::find(client, view, parts, body.as_ref(), context)?;
     request.prepare_head(client, view, parts, context);

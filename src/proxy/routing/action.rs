@@ -23,6 +23,8 @@ pub(crate) struct CompiledRoute {
     /// The place in [`Routing::counted`](crate::proxy::routing::table::Routing::counted) of requests whose service is
     /// not chosen yet.
     pub(crate) counted: usize,
+    /// It is not simply on all of them.
+    pub(crate) names_listeners: bool,
     pub(crate) allow_encoded_slash: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) retries: Option<Retries>,
@@ -130,6 +132,7 @@ impl<'a> RouteCompiler<'a> {
             action,
             mirror,
             counted,
+            names_listeners: !route.listeners.is_empty(),
             allow_encoded_slash: route.allow_encoded_slash,
             timeout: route.timeout,
             retries: route.retries.clone(),

@@ -1,8 +1,10 @@
 //! The gateway document and the registry, compiled for requests: which route takes one, and what it does with it.
 
 pub(super) mod action;
+pub(super) mod certificates;
 pub(super) mod fixed;
 pub(super) mod listener_tls;
+pub(super) mod managed;
 pub(super) mod rejected;
 pub(super) mod route_match;
 pub(super) mod split;

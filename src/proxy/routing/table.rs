@@ -23,7 +23,8 @@ use crate::{
         policy::{Auths, Compiler, Credentials, Memory, RateLimit, Unusable, refresher::Kept},
         routing::{
             action::{Action, CompiledRoute, PreviousTurns, RouteCompiler},
-            listener_tls::{self, Certificates, ListenerTls},
+            certificates::Certificates,
+            listener_tls::{self, ListenerTls},
             route_match::RouteIndex,
         },
         upstream::{names::Names, plan::Upstream, transport::ServiceTls},
@@ -43,6 +44,8 @@ pub struct RoutingTable {
     /// By the number of the open listener, too.
     served: Arc<HashMap<u64, Arc<CompiledListener>>>,
     names: Arc<Names>,
+    /// Where this node has the listeners, by name.
+    ports: Arc<HashMap<Arc<str>, u16>>,
 }
 
 /// The part of a table that only a document changes.
@@ -209,6 +212,7 @@ impl RoutingTable {
             indexes: Arc::default(),
             served: Arc::default(),
             names: Arc::clone(&previous.names),
+            ports: Arc::default(),
         })
     }
 
@@ -293,6 +297,19 @@ impl RoutingTable {
             served.extend(self.routing.compiled.get(name).map(|listener| (id, Arc::clone(listener))));
         }
         (self.indexes, self.served) = (Arc::new(indexes), Arc::new(served));
+    }
+
+    /// Says at which ports this node has the listeners.
+    pub(crate) fn open_at(&mut self, ports: impl Iterator<Item = (Arc<str>, u16)>) {
+        self.ports = Arc::new(ports.collect());
+    }
+
+    /// A listener's port on this node, if it is open, and else in the document.
+    pub(crate) fn port_of(&self, listener: &str) -> Option<u16> {
+        self.ports
+            .get(listener)
+            .copied()
+            .or_else(|| Some(self.routing.listeners.get(listener)?.address.port()))
     }
 
     /// What an open listener does with new connections; none: the table no longer has it.

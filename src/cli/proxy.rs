@@ -1,0 +1,157 @@
+//! `gogate proxy`: one node that serves a domain over HTTPS, with nothing to write.
+//!
+//! Job: the flags become a gateway document in the data folder, and the node is one like any other that has it as its
+//! `gateway.file`. Invariant: the certificate stays in the data folder, so that a restart orders none.
+
+use std::{
+    fs::DirBuilder,
+    io::ErrorKind,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    os::unix::fs::DirBuilderExt,
+    path::PathBuf,
+};
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::{CliError, Environment, output, serve};
+use crate::config::check;
+
+#[derive(Args)]
+pub(super) struct Proxy {
+    /// The domain to serve; can be repeated. `localhost` gets a certificate of gogate's own CA
+    #[arg(long, required = true, value_name = "DOMAIN")]
+    from: Vec<String>,
+    /// Where requests go: HOST:PORT, :PORT, or a URL without a path; can be repeated
+    #[arg(long, required = true, value_name = "ADDRESS")]
+    to: Vec<String>,
+    /// How the CA reaches you
+    #[arg(long)]
+    email: Option<String>,
+    /// The CA: letsencrypt, letsencrypt-staging, internal, or the URL of its directory [default: letsencrypt]
+    #[arg(long, value_name = "CA")]
+    directory: Option<String>,
+    /// CA certificate (PEM) that verifies the directory, if the system does not trust it
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Port or IP:PORT for clear text: challenges, and redirects to HTTPS
+    #[arg(long, default_value = "80", value_name = "ADDRESS", value_parser = listen_address)]
+    http: SocketAddr,
+    /// Port or IP:PORT for HTTPS
+    #[arg(long, default_value = "443", value_name = "ADDRESS", value_parser = listen_address)]
+    https: SocketAddr,
+    /// Set a key of the node file, such as node.data_dir=/var/lib/gogate; can be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+// === impl Proxy ===
+
+impl Proxy {
+    pub(super) fn run(self, environment: Environment) -> Result<(), CliError> {
+        let document = self.document()?;
+        let mut config = serve::load(None, environment, &self.set, false)?;
+        for (flag, address) in [("--http", self.http), ("--https", self.https)] {
+            // The node would go on running, without listeners.
+            TcpListener::bind(address).map_err(|error| {
+                let remedy = match error.kind() {
+                    ErrorKind::PermissionDenied => "run it as root or grant CAP_NET_BIND_SERVICE",
+                    _ => "stop what listens there",
+                };
+                CliError::Failed(format!(
+                    "cannot open {address}: {error}; {remedy}, or choose another port with {flag}"
+                ))
+            })?;
+        }
+        let file = config.data_dir.join("proxy.yaml");
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.data_dir);
+        made.and_then(|()| output::replace(&file, document.as_bytes())).map_err(|error| {
+            let remedy = "choose another folder with --set node.data_dir=FOLDER";
+            CliError::Failed(format!("cannot write {}: {error}; {remedy}", file.display()))
+        })?;
+        let port = if self.https.port() == 443 { String::new() } else { format!(":{}", self.https.port()) };
+        for domain in &self.from {
+            eprintln!("https://{domain}{port} -> {}", self.to.join(", "));
+        }
+        eprintln!(
+            "certificates are kept in {}; `gogate certificate list` shows them",
+            config.data_dir.display()
+        );
+        (config.gateway_file, config.gateway_watch) = (Some(file), true);
+        serve::run(config, false, None)
+    }
+
+    /// As text, and valid.
+    fn document(&self) -> Result<String, CliError> {
+        let mut acme = json!({ "email": self.email, "directory": self.directory, "ca_file": self.ca_file.as_ref().map(|file| file.to_string_lossy()) });
+        if let Value::Object(keys) = &mut acme {
+            keys.retain(|_, value| !value.is_null());
+        }
+        let (is_tls, endpoints): (Vec<bool>, Vec<String>) = self.to.iter().map(|to| endpoint(to)).unzip();
+        let mut service = json!({ "endpoints": endpoints });
+        match (is_tls.contains(&true), is_tls.contains(&false)) {
+            (true, true) => return Err(CliError::Usage("--to: all addresses have https://, or none".into())),
+            (true, false) => service["tls"] = json!({}),
+            (false, _) => {}
+        }
+        let route = |(number, domain): (usize, &String)| {
+            let host = domain.trim_start_matches("https://").trim_end_matches('/');
+            json!({ "name": format!("from-{number}"), "match": { "host": host }, "service": "to" })
+        };
+        let text = output::yaml(&json!({
+            "listeners": {
+                "http": { "address": self.http.to_string() },
+                "https": { "address": self.https.to_string(), "tls": { "acme": acme } },
+            },
+            "services": { "to": service },
+            "routes": (1..).zip(&self.from).map(route).collect::<Vec<_>>(),
+        }));
+        let document = check::document(&text).map_err(|problems| {
+            let flag = |path: &str| match path.rsplit('.').next().unwrap_or_default() {
+                _ if path.starts_with("services") => "--to",
+                "email" => "--email",
+                "directory" => "--directory",
+                "ca_file" => "--ca-file",
+                "http" | "https" | "address" => "--https",
+                _ => "--from",
+            };
+            let line = |problem: &crate::config::Problem| {
+                problem.message().replacen(&problem.path, flag(&problem.path), 1)
+            };
+            CliError::Usage(problems.iter().map(line).collect::<Vec<_>>().join("\n"))
+        })?;
+        if document.certificates.len() < self.from.len() {
+            return Err(CliError::Usage(
+                "--from: certificates are for names, not addresses: try localhost".into(),
+            ));
+        }
+        Ok(text)
+    }
+}
+
+/// Whether it speaks TLS, and its `host:port`.
+fn endpoint(to: &str) -> (bool, String) {
+    let (scheme, address) = to.trim_end_matches('/').split_once("://").unwrap_or(("", to));
+    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let address = match scheme {
+        "http" if !has_port => format!("{address}:80"),
+        "https" if !has_port => format!("{address}:443"),
+        "" if address.starts_with(':') => format!("127.0.0.1{address}"),
+        "" | "http" | "https" => address.to_owned(),
+        _ => to.to_owned(),
+    };
+    (scheme == "https", address)
+}
+
+/// A port alone is on all addresses, of IPv6 too where the machine has it: CAs prefer it.
+fn listen_address(text: &str) -> Result<SocketAddr, String> {
+    let Ok(port) = text.trim_start_matches(':').parse::<u16>() else {
+        return text
+            .parse()
+            .map_err(|_| "write a port such as 8443, or an address such as 127.0.0.1:8443".into());
+    };
+    let takes_both = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::STREAM, None)
+        .and_then(|socket| socket.only_v6())
+        .is_ok_and(|only| !only);
+    Ok(if takes_both { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() })
+}

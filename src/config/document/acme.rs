@@ -1,0 +1,259 @@
+//! `acme`: certificates that the cluster orders and renews by itself.
+
+use std::{fmt, net::IpAddr, path::PathBuf};
+
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use http::Uri;
+
+use super::{
+    super::{
+        address::{self, HostPattern},
+        field::{Field, Section},
+        kind::{FILE, accept, any_text_schema, by, inner, list, text_schema, words},
+        problem::{Refusal, shown},
+        table::{open, secret, section},
+    },
+    auth::Secret,
+};
+
+section! {
+    /// How certificates are ordered from a CA.
+    pub struct Acme {
+        /// The names that the certificate is for. A listener takes them from its routes instead.
+        domains: Vec<String> = open(list("domains", by(domain, text_schema)).unique()).or_empty(),
+        /// How the CA reaches you about the account.
+        email: Option<String> = open(by(email, text_schema)),
+        /// The CA: `letsencrypt`, `letsencrypt-staging`, `internal` or the URL of its directory. By default `letsencrypt`, and `internal` for local names.
+        directory: Option<Directory> = open(by(directory, text_schema)),
+        /// A second CA, for when the first one fails.
+        fallback: Option<Directory> = open(by(fallback, text_schema)),
+        /// How the CA checks that a domain is yours; by default those that the listeners allow, in turns.
+        challenge: Option<Challenge> = open(words(&CHALLENGES)),
+        /// The CAs that the directory's own certificate must come from, if they are not those that the system trusts.
+        ca_file: Option<PathBuf> = open(FILE),
+        /// The external account that the CA requires.
+        account: Option<ExternalAccount> = open(inner()),
+    }
+}
+
+section! {
+    /// An account with a CA outside ACME (RFC 8555, section 7.3.4).
+    pub struct ExternalAccount {
+        /// As the CA gave it.
+        key_id: String = open(by(|field| field.any_text("the id of a key").map(str::to_owned), any_text_schema))
+            .required("add key_id: as the CA gave it"),
+        /// The key, in base64url as the CA gave it.
+        hmac: Secret = secret(by(hmac, text_schema)).required("add hmac: with the key that the CA gave"),
+    }
+}
+
+/// A CA.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Directory {
+    /// The cluster's own.
+    Internal,
+    /// The URL of an ACME server's directory.
+    Url(String),
+}
+
+/// How a CA checks that a domain is ours.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Challenge {
+    /// By a request to port 80 (RFC 8555, section 8.3).
+    Http01,
+    /// By a handshake at port 443 (RFC 8737).
+    TlsAlpn01,
+}
+
+const CHALLENGES: [(&str, Challenge); 2] =
+    [("http-01", Challenge::Http01), ("tls-alpn-01", Challenge::TlsAlpn01)];
+
+const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
+
+/// What CAs put into one certificate.
+const DOMAINS_MAX: usize = 100;
+
+/// No public CA issues for names that end so (RFC 6761, 6762 and 8375).
+const LOCAL_ENDINGS: [&str; 7] =
+    [".localhost", ".local", ".internal", ".home.arpa", ".test", ".example", ".invalid"];
+
+// === impl Acme ===
+
+impl Acme {
+    /// The CAs to order from, the preferred one first.
+    #[must_use]
+    pub fn directories(&self) -> Vec<Directory> {
+        let first = self.directory.clone().unwrap_or_else(|| {
+            match self.domains.iter().all(|domain| is_local(domain)) {
+                true => Directory::Internal,
+                false => Directory::Url(LETS_ENCRYPT.to_owned()),
+            }
+        });
+        let fallback = self.fallback.clone().filter(|fallback| *fallback != first);
+        [first].into_iter().chain(fallback).collect()
+    }
+
+    /// Whether it is ordered for `host`, in lower case.
+    #[must_use]
+    pub fn is_for(&self, host: &str) -> bool {
+        let parent = host.split_once('.').map(|(_, parent)| parent);
+        let is_it =
+            |domain: &String| domain == host || parent.is_some_and(|p| domain.strip_prefix("*.") == Some(p));
+        self.domains.iter().any(is_it)
+    }
+
+    /// The same for one host of a listener.
+    pub(super) fn for_host(&self, host: &str) -> Self {
+        Self { domains: vec![host.to_owned()], ..self.clone() }
+    }
+
+    /// The first domain that its challenge cannot prove.
+    pub(super) fn impossible_wildcard(&self) -> Option<&String> {
+        let is_proven = self.directories() == [Directory::Internal];
+        self.domains.iter().find(|domain| domain.starts_with("*.") && !is_proven)
+    }
+}
+
+fn is_local(domain: &str) -> bool {
+    !domain.contains('.') || LOCAL_ENDINGS.iter().any(|ending| domain.ends_with(ending))
+}
+
+// === impl ExternalAccount, Directory, Challenge ===
+
+impl ExternalAccount {
+    /// The bytes of `hmac`.
+    #[must_use]
+    pub fn key(&self) -> Vec<u8> {
+        decoded(&self.hmac.0).unwrap_or_default()
+    }
+}
+
+/// CAs write it in either alphabet, with padding or without.
+fn decoded(key: &str) -> Option<Vec<u8>> {
+    BASE64_URL_SAFE_NO_PAD.decode(key.trim().trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
+}
+
+impl fmt::Display for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Internal => "internal",
+            Self::Url(url) => url,
+        })
+    }
+}
+
+impl Challenge {
+    /// As documents and CAs write it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        CHALLENGES.iter().find(|(_, challenge)| *challenge == self).map_or("", |(name, _)| name)
+    }
+}
+
+// === reading ===
+
+/// What to do about a wildcard that cannot be ordered.
+pub(super) const FOR_WILDCARDS: &str = "set challenge: dns-01 and `dns`, or name each host";
+
+/// What `acme` of a certificate must have together.
+pub(super) fn of_certificate(acme: Acme, section: &Section<'_>) -> Option<Acme> {
+    let field = section.get("domains").unwrap_or(&section.field);
+    if acme.domains.is_empty() && !section.is_wrong("domains") {
+        field.problem("no domain is named", Some("add domains: [shop.example.com]".into()));
+    } else if acme.domains.len() > DOMAINS_MAX {
+        let problem = format!("a certificate is for {DOMAINS_MAX} domains at most");
+        field.problem(problem, Some("spread them over several certificates".into()));
+    } else if let Some(domain) = acme.impossible_wildcard() {
+        field.problem(format!("CAs issue for `{domain}` by dns-01 only"), Some(FOR_WILDCARDS.into()));
+    }
+    Some(acme)
+}
+
+/// What `acme` of a listener must have together.
+pub(super) fn of_listener(acme: Acme, section: &Section<'_>) -> Option<Acme> {
+    if let Some(field) = section.get("domains") {
+        let suggestion = "remove it, or declare a certificate with `acme` under `certificates`";
+        field.problem("a listener orders for the hosts that its routes name", Some(suggestion.into()));
+    }
+    Some(Acme { domains: Vec::new(), ..acme })
+}
+
+/// A host as a certificate names it; none: it is every host, or an address.
+pub(super) fn name_of(host: &HostPattern) -> Option<String> {
+    match host {
+        HostPattern::Any => None,
+        HostPattern::Exact(name) if name.starts_with('[') || name.parse::<IpAddr>().is_ok() => None,
+        HostPattern::Exact(name) => Some(name.clone()),
+        HostPattern::Wildcard(parent) => Some(format!("*.{parent}")),
+    }
+}
+
+fn domain(field: &Field<'_>) -> Option<String> {
+    let text = field.text_as("a domain such as shop.example.com")?;
+    let name = address::host_pattern(text).ok().as_ref().and_then(name_of);
+    if name.is_none() {
+        let suggestion = "write shop.example.com or \"*.example.com\", without scheme and port";
+        field.problem(format!("`{}` is not a domain", shown(text)), Some(suggestion.into()));
+    }
+    name
+}
+
+fn email(field: &Field<'_>) -> Option<String> {
+    let text = field.text_as("an email address")?;
+    // RFC 8555, section 7.3: one address, without header fields.
+    let is_plain = text.len() <= 254 && text.bytes().all(|b| b.is_ascii_graphic() && !b",?:".contains(&b));
+    let has_parts = text.split_once('@').is_some_and(|(user, host)| !user.is_empty() && !host.is_empty());
+    if !is_plain || !has_parts {
+        let suggestion = "write one such as ops@example.com, or leave it out";
+        field.problem(format!("`{}` is not an email address", shown(text)), Some(suggestion.into()));
+        return None;
+    }
+    Some(text.to_owned())
+}
+
+fn directory(field: &Field<'_>) -> Option<Directory> {
+    match field.text_as("the name of a CA, or the URL of its directory")? {
+        "internal" => Some(Directory::Internal),
+        "letsencrypt" => Some(Directory::Url(LETS_ENCRYPT.to_owned())),
+        "letsencrypt-staging" => Some(Directory::Url(LETS_ENCRYPT_STAGING.to_owned())),
+        url => accept(field, directory_url(url)).map(Directory::Url),
+    }
+}
+
+fn fallback(field: &Field<'_>) -> Option<Directory> {
+    let directory = directory(field)?;
+    if directory == Directory::Internal {
+        let problem = "one failure would replace a certificate that clients trust with one that they do not";
+        field.problem(problem, Some("name another ACME server, or remove it".into()));
+    }
+    Some(directory)
+}
+
+fn directory_url(text: &str) -> Result<String, Refusal> {
+    let url =
+        text.parse::<Uri>().ok().filter(|url| url.authority().is_some_and(|at| !at.as_str().contains('@')));
+    let host = url.as_ref().and_then(Uri::host).unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    match url.as_ref().and_then(Uri::scheme_str) {
+        Some("https") => Ok(text.to_owned()),
+        Some("http") if is_loopback => Ok(text.to_owned()),
+        Some("http") => Err((
+            "a CA on another machine is reached by HTTPS".into(),
+            Some("write https://, and set `ca_file` if the system does not trust it".into()),
+        )),
+        _ => Err((
+            format!("`{}` is not a CA", shown(text)),
+            Some("write letsencrypt, letsencrypt-staging, internal, or https://HOST/directory".into()),
+        )),
+    }
+}
+
+fn hmac(field: &Field<'_>) -> Option<Secret> {
+    let text = field.text_as("a key in base64url")?;
+    if decoded(text).is_none_or(|key| key.is_empty()) {
+        field.problem("the key is not in base64url", Some("copy it as the CA gave it".into()));
+        return None;
+    }
+    Some(Secret(text.to_owned()))
+}

@@ -1,0 +1,74 @@
+//! The certificates of listeners with `tls.acme`: one for each host that their routes name.
+//!
+//! Invariant: afterwards, a listener's `acme.domains` are its hosts, and each is the name of a certificate of the document.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    super::{
+        address::HostPattern,
+        field::{Field, Section},
+    },
+    acme::{self, Acme, FOR_WILDCARDS},
+    listener::Listener,
+    route::Route,
+    tls::Certificate,
+};
+
+/// Gives each such listener its hosts, and adds their certificates to those that are declared.
+pub(super) fn add_certificates(
+    top: &Section<'_>,
+    listeners: &mut BTreeMap<String, Listener>,
+    routes: &[Route],
+    certificates: &mut BTreeMap<String, Certificate>,
+) {
+    for (name, listener) in listeners {
+        let is_http = listener.is_http();
+        let Some(tls) = &mut listener.tls else { continue };
+        let Some(acme) = &mut tls.acme else { continue };
+        let field = top.get("listeners").and_then(|all| all.child(name)?.child("tls")?.child("acme"));
+        let Some(field) = field else { continue };
+        if !is_http {
+            let suggestion = "declare a certificate with `acme` and `domains`, and name it in `certificates`";
+            field.problem("a listener without routes has no hosts to order for", Some(suggestion.into()));
+            continue;
+        }
+        let routes = routes.iter().filter(|route| route.is_on(name));
+        let has_others = !tls.certificates.is_empty();
+        let hosts = hosts(&field, acme, routes.map(|route| &route.matches.host), has_others);
+        for host in &hosts {
+            let wanted = Certificate::Acme { acme: acme.for_host(host), is_of_route: true };
+            // One that is declared under the host's name takes its place.
+            let known = certificates.entry(host.clone()).or_insert_with(|| wanted.clone());
+            if matches!(known, Certificate::Acme { is_of_route: true, .. }) && *known != wanted {
+                let problem = format!("another listener orders the certificate for `{host}` in another way");
+                field.problem(problem, Some("give both the same `acme`".into()));
+            }
+        }
+        acme.domains = hosts;
+    }
+}
+
+/// Those that a certificate can be ordered for. `has_others`: the listener has certificates that may be for the rest.
+fn hosts<'a>(
+    field: &Field<'_>,
+    acme: &Acme,
+    named: impl Iterator<Item = &'a HostPattern>,
+    has_others: bool,
+) -> Vec<String> {
+    let named: BTreeSet<String> = named.filter_map(acme::name_of).collect();
+    let (impossible, hosts): (Vec<_>, Vec<_>) =
+        named.into_iter().partition(|host| acme.for_host(host).impossible_wildcard().is_some());
+    for host in &impossible {
+        let problem = format!("a route names `{host}`, for which CAs issue by dns-01 only");
+        match has_others {
+            true => field.warning(problem + ": it is not ordered", None),
+            false => field.problem(problem, Some(FOR_WILDCARDS.into())),
+        }
+    }
+    if hosts.is_empty() && impossible.is_empty() {
+        let suggestion = "add match: { host: shop.example.com } to a route";
+        field.warning("no route names a domain, so no certificate is ordered", Some(suggestion.into()));
+    }
+    hosts
+}

@@ -1,0 +1,163 @@
+//! HTTP to one CA.
+//!
+//! Invariants: every request has a deadline and every response a bound; nothing is sent in clear text unless the directory
+//! is. It notes what the library does not pass on: the CA's clock, and for how long it wants to be left alone.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
+use http_body_util::{BodyExt, Limited};
+use hyper_rustls::HttpsConnector;
+use hyper_util::{
+    client::legacy::{self, connect::HttpConnector},
+    rt::TokioExecutor,
+};
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use serde::{Deserialize, de::DeserializeOwned};
+
+use super::{failure::Failure, record::now};
+use crate::config::{certificates::connector, document::Acme};
+
+/// How long a CA may take for one response.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Bytes of a response. A chain has a few thousand.
+const BYTES_MAX: usize = 256 << 10;
+
+/// Speaks to one CA. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Client {
+    /// The URL of its directory.
+    pub(super) url: String,
+    http: legacy::Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>,
+    last: Arc<Mutex<LastResponse>>,
+}
+
+/// What the library's directory leaves out, or keeps to itself.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Offers {
+    pub(super) renewal_info: Option<String>,
+    #[serde(default)]
+    pub(super) meta: Meta,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Meta {
+    pub(super) external_account_required: bool,
+}
+
+/// In seconds.
+#[derive(Clone, Copy, Default)]
+struct LastResponse {
+    /// How far the CA's clock is ahead of this machine's.
+    ahead: i64,
+    retry_after: Option<i64>,
+}
+
+// === impl Client ===
+
+impl Client {
+    /// Reads `ca_file` anew, on another thread: its file system may not respond.
+    pub(super) async fn new(url: &str, acme: &Acme) -> Result<Self, Failure> {
+        let (is_https, ca_file) = (!url.starts_with("http://"), acme.ca_file.clone());
+        let connector = tokio::task::spawn_blocking(move || connector(is_https, ca_file.as_deref(), false));
+        let connector = connector.await.map_err(Failure::unreachable)?.map_err(Failure::unreachable)?;
+        let http = legacy::Client::builder(TokioExecutor::new()).build(connector);
+        Ok(Self { url: url.to_owned(), http, last: Arc::default() })
+    }
+
+    /// The CA's directory.
+    pub(super) async fn offers(&self) -> Result<Offers, Failure> {
+        self.get(&self.url).await
+    }
+
+    pub(super) async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, Failure> {
+        let request = Request::get(url).body(BodyWrapper::default()).map_err(Failure::unreachable)?;
+        let response = self.send(request).await.map_err(Failure::unreachable)?;
+        if !response.status().is_success() {
+            return Err(Failure::unreachable(format!("the response status is {}", response.status())));
+        }
+        serde_json::from_slice(response.body()).map_err(|error| Error::Json(error).into())
+    }
+
+    /// The time by the CA's clock, as far as it is known.
+    pub(super) fn now(&self) -> i64 {
+        now().saturating_add(self.last().ahead)
+    }
+
+    /// Seconds, if the last response said so.
+    pub(super) fn retry_after(&self) -> Option<i64> {
+        self.last().retry_after
+    }
+
+    fn last(&self) -> LastResponse {
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<Response<Bytes>, String> {
+        let is_own = |url: Uri| url.scheme() == request.uri().scheme() && url.host() == request.uri().host();
+        if request.uri().scheme_str() != Some("https") && !self.url.parse().is_ok_and(is_own) {
+            return Err("it names a URL in clear text".into());
+        }
+        let agent = HeaderValue::from_static(concat!("gogate/", env!("CARGO_PKG_VERSION"), " instant-acme"));
+        request.headers_mut().insert(header::USER_AGENT, agent);
+        self.last.lock().unwrap_or_else(PoisonError::into_inner).retry_after = None;
+        let exchange = async {
+            let response = self.http.request(request).await.map_err(|error| root_cause(&error))?;
+            let (head, body) = response.into_parts();
+            let body = Limited::new(body, BYTES_MAX).collect().await;
+            let body = body.map_err(|_| format!("the response ended early or exceeds {BYTES_MAX} bytes"))?;
+            *self.last.lock().unwrap_or_else(PoisonError::into_inner) =
+                LastResponse::of(&head.headers, now());
+            Ok(Response::from_parts(head, body.to_bytes()))
+        };
+        let late = || format!("no response within {} s", TIMEOUT.as_secs());
+        tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| late())?
+    }
+}
+
+impl HttpClient for Client {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let client = self.clone();
+        Box::pin(async move {
+            let response = client.send(request).await.map_err(|reason| Error::Other(reason.into()))?;
+            let (mut parts, body) = response.into_parts();
+            // The library panics on a time that is large enough, and on this URL if it is none.
+            parts.headers.remove(header::RETRY_AFTER);
+            let fields: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+            if fields["newNonce"].as_str().is_some_and(|url| url.parse::<Uri>().is_err()) {
+                return Err(Error::Other("`newNonce` of its directory is not a URL".into()));
+            }
+            Ok(BytesResponse { parts, body: Box::new(body) })
+        })
+    }
+}
+
+/// The client itself only says at which step it failed.
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string()
+}
+
+// === impl LastResponse ===
+
+impl LastResponse {
+    fn of(headers: &HeaderMap, now: i64) -> Self {
+        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+        let date = |text: &str| {
+            let since = httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+            i64::try_from(since.as_secs()).ok()
+        };
+        let there = text(header::DATE).and_then(date).unwrap_or(now);
+        let seconds = |text: &str| text.trim().parse().ok().or_else(|| Some(date(text)? - there));
+        Self { ahead: there - now, retry_after: text(header::RETRY_AFTER).and_then(seconds) }
+    }
+}

@@ -1,0 +1,196 @@
+//! The leader's duty: start an attempt for each certificate that is due, and forget those that are gone.
+//!
+//! Invariants: attempts run only while this node leads and runs the current document, at most [`ATTEMPTS_MAX`] at a time and
+//! one for a domain; a certificate that no document names is kept until it ends, so that a rollback orders nothing.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use gogate_cluster::Cluster;
+use tokio::{
+    task::{AbortHandle, JoinSet},
+    time::{Instant, MissedTickBehavior},
+};
+
+use super::{
+    account::Accounts,
+    attempt::Attempt,
+    record::{RECORDS, REQUESTS, Stored, fingerprint, now},
+    serving::Certificates,
+};
+use crate::{
+    config::{
+        certificates::Certified,
+        document::{Acme, Challenge, Listener},
+    },
+    proxy::{Proxy, RoutingTable},
+};
+
+/// Others that are due wait for their turn.
+const ATTEMPTS_MAX: usize = 16;
+/// Between two looks at who leads and what is due, if nothing changes.
+const LOOK: Duration = Duration::from_secs(1);
+/// Between two looks at what is gone.
+const SWEEP: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Idle on every node but the leader.
+pub struct Leader {
+    certificates: Certificates,
+    cluster: Cluster,
+    proxy: Arc<Proxy>,
+    accounts: Arc<Accounts>,
+    tasks: JoinSet<()>,
+    /// By certificate.
+    running: HashMap<String, (Acme, AbortHandle)>,
+    swept_at: Instant,
+}
+
+// === impl Leader ===
+
+impl Leader {
+    /// Does nothing yet.
+    #[must_use]
+    pub fn new(certificates: Certificates, cluster: Cluster, proxy: Arc<Proxy>) -> Self {
+        let (accounts, tasks, running) = Default::default();
+        Self { certificates, cluster, proxy, accounts, tasks, running, swept_at: Instant::now() }
+    }
+
+    /// Ends by being dropped, and its attempts with it.
+    pub async fn run(mut self) {
+        let mut shown = self.certificates.shown();
+        let mut look = tokio::time::interval(LOOK);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = look.tick() => {}
+                Ok(()) = shown.changed() => {}
+                Some(ended) = self.tasks.join_next() => {
+                    if ended.is_err_and(|error| error.is_panic()) {
+                        // It would be started again at once.
+                        tokio::time::sleep(SWEEP).await;
+                    }
+                }
+            }
+            let (status, table) = (self.cluster.status(), self.proxy.table());
+            let current =
+                self.cluster.read(|state| state.documents().current().map(|current| current.version));
+            let leads = status.leader == Some(status.node) && self.certificates.secrets().problem().is_none();
+            self.stop_others(leads.then_some(&*table));
+            if leads && current == Some(table.version()) {
+                self.start_due(&table);
+                if self.swept_at.elapsed() >= SWEEP {
+                    self.swept_at = Instant::now();
+                    self.sweep(&table).await;
+                }
+            }
+        }
+    }
+
+    /// Stops the attempts that are not for a certificate of `table` as it is there.
+    fn stop_others(&mut self, table: Option<&RoutingTable>) {
+        let wanted: HashMap<_, _> =
+            table.iter().flat_map(|table| table.routing.certificates.managed()).collect();
+        self.running.retain(|name, (acme, task)| {
+            let goes_on =
+                !task.is_finished() && wanted.get(name.as_str()).is_some_and(|now| now.acme == *acme);
+            if !goes_on {
+                task.abort();
+            }
+            goes_on
+        });
+    }
+
+    fn start_due(&mut self, table: &RoutingTable) {
+        let secrets = self.certificates.secrets();
+        for (name, managed) in table.routing.certificates.managed() {
+            if self.running.len() >= ATTEMPTS_MAX {
+                return;
+            }
+            let acme = &managed.acme;
+            let is_due = self.certificates.record(name).is_due(&fingerprint(acme), now());
+            if !is_due && secrets.revision(&format!("{REQUESTS}{name}")).is_none() {
+                continue;
+            }
+            // A domain has one answer at a time.
+            let overlaps =
+                |(other, _): &(Acme, _)| other.domains.iter().any(|domain| acme.domains.contains(domain));
+            if self.running.values().any(overlaps) {
+                continue;
+            }
+            let attempt = Attempt {
+                certificates: self.certificates.clone(),
+                accounts: Arc::clone(&self.accounts),
+                name: name.to_owned(),
+                acme: acme.clone(),
+                challenges: challenges(acme, table.routing.listeners.values()),
+            };
+            let task = self.tasks.spawn(run(attempt, self.cluster.clone()));
+            self.running.insert(name.to_owned(), (acme.clone(), task));
+        }
+    }
+
+    /// Removes what no document names, once it is of no use to one that names it again.
+    async fn sweep(&self, table: &RoutingTable) {
+        let secrets = self.certificates.secrets();
+        let wanted: HashMap<_, _> = table.routing.certificates.managed().collect();
+        for (secret, revision) in secrets.names(RECORDS).into_iter().chain(secrets.names(REQUESTS)) {
+            let name = secret.split_once('/').map_or("", |(_, name)| name);
+            if wanted.contains_key(name) {
+                continue;
+            }
+            let Some(Stored { record, .. }) = Stored::read(secrets, name) else { continue };
+            let issued = record.issued.and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
+            let kept_until = issued.map_or(record.next_step, |issued| issued.not_after());
+            let is_over = secret.starts_with(REQUESTS) || kept_until < now();
+            if is_over && secrets.remove(&secret, Some(revision)).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+async fn run(attempt: Attempt, cluster: Cluster) {
+    // A new leader may not have applied yet what the one before it wrote.
+    let is_current = cluster.linearizable(READ_TIMEOUT).await.is_ok();
+    let stored = is_current.then(|| Stored::read(attempt.certificates.secrets(), &attempt.name)).flatten();
+    if let Some(stored) = stored {
+        let revision = stored.revision;
+        match attempt.run(stored).await {
+            Ok(()) => return attempt.certificates.refresh().await,
+            Err(failure) => {
+                tracing::warn!(
+                    certificate = attempt.name,
+                    reason = failure.reason,
+                    "the state of a certificate was not stored"
+                );
+            }
+        }
+        let secret = format!("{RECORDS}{}", attempt.name);
+        if attempt.certificates.secrets().revision(&secret).unwrap_or(0) != revision {
+            // The cluster takes writes: the leader before this one has written last.
+            return tokio::time::sleep(LOOK).await;
+        }
+    }
+    // The record does not say when to try again, and the CA may have been asked.
+    tokio::time::sleep(if is_current { SWEEP } else { LOOK }).await;
+}
+
+/// The one that is set; else those that some listener can answer, by the ports that CAs use first.
+fn challenges<'a>(acme: &Acme, listeners: impl Iterator<Item = &'a Listener>) -> Vec<Challenge> {
+    if let Some(challenge) = acme.challenge {
+        return vec![challenge];
+    }
+    let of_listener = |listener: &Listener| match (&listener.tls, listener.address.port()) {
+        (None, port) => listener.is_http().then_some((port != 80, false, Challenge::Http01)),
+        (Some(_), port) => Some((port != 443, true, Challenge::TlsAlpn01)),
+    };
+    let mut possible: Vec<_> = listeners.filter_map(of_listener).collect();
+    possible.sort_by_key(|(is_elsewhere, is_tls, _)| (*is_elsewhere, *is_tls));
+    let mut challenges = Vec::new();
+    for (.., challenge) in possible {
+        if !challenges.contains(&challenge) {
+            challenges.push(challenge);
+        }
+    }
+    if challenges.is_empty() { vec![Challenge::Http01] } else { challenges }
+}

@@ -1,0 +1,322 @@
+//! An ACME server for tests, in clear text on loopback: it has what pebble lacks, such as ARI, and can be down, slow or wrong.
+//!
+//! It verifies no signatures, which pebble does in `.ci/acme`, and checks http-01 at every address that it is given.
+
+use std::{
+    io::{BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
+    sync::{Arc, Mutex, MutexGuard},
+    thread,
+    time::Duration,
+};
+
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, PublicKeyData, SignatureAlgorithm,
+};
+use serde_json::{Value, json};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
+
+use crate::harness::call;
+
+pub const DAY: i64 = 24 * 3600;
+
+/// It ends when this is dropped.
+pub struct AcmeServer {
+    address: SocketAddr,
+    state: Arc<Mutex<State>>,
+}
+
+/// How it behaves, and what it has seen.
+#[derive(Default)]
+pub struct State {
+    /// Where it looks for the answer to http-01: each must have it.
+    pub checks_at: Vec<SocketAddr>,
+    /// Connections are closed without a word.
+    pub is_down: bool,
+    /// A request whose path begins so is carried out, and gets no response while this is set.
+    pub stalls: Option<&'static str>,
+    /// New orders get this status, type of problem and `Retry-After`.
+    pub refuses: Option<(u16, &'static str, i64)>,
+    pub lie: Option<Lie>,
+    pub requires_external_account: bool,
+    /// Seconds by which its clock is ahead.
+    pub ahead: i64,
+    /// Of its certificates in seconds; by default 90 days.
+    pub life: Option<i64>,
+    pub has_ari: bool,
+    /// It advises to renew so many of its first certificates at once.
+    pub revoked: usize,
+    /// The payloads of those that it has made.
+    pub accounts: Vec<Value>,
+    /// It does not know so many of its first accounts any more.
+    pub forgotten: usize,
+    pub orders: Vec<Order>,
+    /// The paths of all requests.
+    pub requests: Vec<String>,
+    has_ended: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Lie {
+    OtherKey,
+    OtherDomain,
+    Expired,
+    NoCertificate,
+}
+
+pub struct Order {
+    pub domains: Vec<String>,
+    pub replaces: Value,
+    /// For each domain, once it is checked: what was wrong, or null.
+    checked: Vec<Option<Value>>,
+    chain: Option<String>,
+}
+
+struct Reply(u16, Vec<(&'static str, String)>, String);
+
+struct Requested(Vec<u8>);
+
+// === impl AcmeServer ===
+
+impl AcmeServer {
+    pub fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (address, state) = (listener.local_addr().unwrap(), Arc::<Mutex<State>>::default());
+        let mut root = CertificateParams::default();
+        root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        root.distinguished_name.push(rcgen::DnType::CommonName, address.to_string());
+        let root = Arc::new(CertifiedIssuer::self_signed(root, KeyPair::generate().unwrap()).unwrap());
+        let shared = state.clone();
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten().take_while(|_| !shared.lock().unwrap().has_ended) {
+                let (state, root) = (shared.clone(), root.clone());
+                thread::spawn(move || serve(&stream, &state, &root));
+            }
+        });
+        Self { address, state }
+    }
+
+    pub fn directory(&self) -> String {
+        format!("http://{}/directory", self.address)
+    }
+
+    /// What its certificates have as their issuer.
+    pub fn name(&self) -> String {
+        format!("CN={}", self.address)
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    /// How many requests had a path that begins so.
+    pub fn asked(&self, path: &str) -> usize {
+        self.state().requests.iter().filter(|asked| asked.starts_with(path)).count()
+    }
+}
+
+impl Drop for AcmeServer {
+    fn drop(&mut self) {
+        if let Ok(mut state) = self.state.lock() {
+            (state.has_ended, state.stalls) = (true, None);
+        }
+        let _ = TcpStream::connect(self.address);
+    }
+}
+
+/// One request.
+fn serve(mut stream: &TcpStream, state: &Mutex<State>, root: &CertifiedIssuer<'_, KeyPair>) -> Option<()> {
+    let mut reader = BufReader::new(stream);
+    let head: Vec<String> =
+        reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let length: Option<usize> =
+        head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.unwrap_or(0)];
+    reader.read_exact(&mut body).ok()?;
+    let path = head.first()?.split(' ').nth(1)?;
+    let mut locked = state.lock().unwrap();
+    if locked.is_down {
+        return None;
+    }
+    locked.requests.push(path.to_owned());
+    let signed: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let [header, payload]: [Value; 2] = ["protected", "payload"]
+        .map(|part| serde_json::from_slice(&decoded(&signed[part])).unwrap_or_default());
+    let base = format!("http://{}", stream.local_addr().ok()?);
+    let Reply(status, headers, body) = locked.reply(&base, path, &header, &payload, root);
+    let date = httpdate::fmt_http_date(locked.time(0).into());
+    drop(locked);
+    while state.lock().unwrap().stalls.is_some_and(|stalled| path.starts_with(stalled)) {
+        thread::sleep(Duration::from_millis(10));
+    }
+    let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    let length = body.len();
+    let fields = format!("connection: close\r\nreplay-nonce: n\r\ndate: {date}\r\ncontent-length: {length}");
+    stream.write_all(format!("HTTP/1.1 {status} \r\n{fields}\r\n{headers}\r\n{body}").as_bytes()).ok()
+}
+
+fn decoded(text: &Value) -> Vec<u8> {
+    BASE64_URL_SAFE_NO_PAD.decode(text.as_str().unwrap_or_default()).unwrap()
+}
+
+fn problem(status: u16, kind: &str) -> Value {
+    json!({ "type": format!("urn:ietf:params:acme:error:{kind}"), "detail": format!("it is {kind}"), "status": status })
+}
+
+// === impl State ===
+
+impl State {
+    fn time(&self, seconds: i64) -> OffsetDateTime {
+        OffsetDateTime::now_utc() + time::Duration::seconds(self.ahead + seconds)
+    }
+
+    fn reply(
+        &mut self,
+        base: &str,
+        path: &str,
+        header: &Value,
+        payload: &Value,
+        root: &CertifiedIssuer<'_, KeyPair>,
+    ) -> Reply {
+        let ok = |body: Value| Reply(200, Vec::new(), body.to_string());
+        let refusal = |status, kind| Reply(status, Vec::new(), problem(status, kind).to_string());
+        let account = header["kid"].as_str().and_then(|url| url.rsplit('/').next()?.parse::<usize>().ok());
+        if account.is_some_and(|account| account < self.forgotten) {
+            return refusal(400, "accountDoesNotExist");
+        }
+        let parts: Vec<&str> = path.split('/').skip(1).collect();
+        let [order, domain]: [usize; 2] =
+            [1, 2].map(|at| parts.get(at).and_then(|part| part.parse().ok()).unwrap_or(0));
+        match parts[0] {
+            "directory" => ok(json!({
+                "newNonce": format!("{base}/nonce"), "newAccount": format!("{base}/new-account"),
+                "newOrder": format!("{base}/new-order"), "renewalInfo": self.has_ari.then(|| format!("{base}/ari")),
+                "meta": { "externalAccountRequired": self.requires_external_account },
+            })),
+            "nonce" => Reply(200, Vec::new(), String::new()),
+            "new-account"
+                if self.requires_external_account && payload["externalAccountBinding"].is_null() =>
+            {
+                refusal(403, "externalAccountRequired")
+            }
+            "new-account" => {
+                self.accounts.push(payload.clone());
+                Reply(
+                    201,
+                    vec![("location", format!("{base}/account/{}", self.accounts.len() - 1))],
+                    "{}".into(),
+                )
+            }
+            "new-order" => self.new_order(base, payload),
+            "order" => ok(self.order(base, order)),
+            "authorization" => {
+                let (challenge, name) =
+                    (self.challenge(base, order, domain), &self.orders[order].domains[domain]);
+                let identifier = json!({ "type": "dns", "value": name });
+                ok(
+                    json!({ "identifier": identifier, "status": challenge["status"], "challenges": [challenge] }),
+                )
+            }
+            "challenge" => {
+                self.check(order, domain);
+                ok(self.challenge(base, order, domain))
+            }
+            "finalize" => {
+                self.orders[order].chain = Some(self.issue(order, &decoded(&payload["csr"]), root));
+                ok(self.order(base, order))
+            }
+            "certificate" => Reply(200, Vec::new(), self.orders[order].chain.clone().unwrap()),
+            "ari" => {
+                let serial = decoded(&parts[1].rsplit('.').next().into());
+                let start = if usize::from(serial[1]) < self.revoked { -2 * DAY } else { 70 * DAY };
+                let [start, end] = [start, start + DAY].map(|at| self.time(at).format(&Rfc3339).unwrap());
+                let advice = json!({ "suggestedWindow": { "start": start, "end": end } });
+                Reply(200, vec![("retry-after", "1".into())], advice.to_string())
+            }
+            _ => refusal(404, "malformed"),
+        }
+    }
+
+    fn new_order(&mut self, base: &str, payload: &Value) -> Reply {
+        if let Some((status, kind, seconds)) = self.refuses {
+            return Reply(
+                status,
+                vec![("retry-after", seconds.to_string())],
+                problem(status, kind).to_string(),
+            );
+        }
+        let identifiers = payload["identifiers"].as_array().unwrap().iter();
+        let domains: Vec<String> = identifiers.map(|one| one["value"].as_str().unwrap().to_owned()).collect();
+        let (number, checked) = (self.orders.len(), vec![None; domains.len()]);
+        self.orders.push(Order { domains, replaces: payload["replaces"].clone(), checked, chain: None });
+        Reply(201, vec![("location", format!("{base}/order/{number}"))], self.order(base, number).to_string())
+    }
+
+    fn order(&self, base: &str, number: usize) -> Value {
+        let Order { domains, replaces, checked, chain } = &self.orders[number];
+        let status = match chain {
+            Some(_) => "valid",
+            None if checked.iter().flatten().any(Value::is_object) => "invalid",
+            None if checked.contains(&None) => "pending",
+            None => "ready",
+        };
+        let authorizations =
+            (0..domains.len()).map(|domain| format!("{base}/authorization/{number}/{domain}"));
+        json!({
+            "status": status, "authorizations": authorizations.collect::<Vec<_>>(), "replaces": replaces,
+            "finalize": format!("{base}/finalize/{number}"), "certificate": format!("{base}/certificate/{number}"),
+        })
+    }
+
+    fn challenge(&self, base: &str, order: usize, domain: usize) -> Value {
+        let checked = &self.orders[order].checked[domain];
+        let status =
+            checked.as_ref().map_or("pending", |error| if error.is_null() { "valid" } else { "invalid" });
+        let (url, token) = (format!("{base}/challenge/{order}/{domain}"), format!("token-{order}-{domain}"));
+        json!({ "type": "http-01", "url": url, "token": token, "status": status, "error": checked })
+    }
+
+    fn check(&mut self, order: usize, domain: usize) {
+        let (token, host) = (format!("token-{order}-{domain}"), &self.orders[order].domains[domain]);
+        let answers = |address: &SocketAddr| {
+            let response =
+                call(*address, "GET", &format!("/.well-known/acme-challenge/{token}"), &[("Host", host)], "");
+            response.is_ok_and(|response| response.text().starts_with(&format!("{token}.")))
+        };
+        let error =
+            if self.checks_at.iter().all(answers) { Value::Null } else { problem(403, "unauthorized") };
+        self.orders[order].checked[domain] = Some(error);
+    }
+
+    fn issue(&self, order: usize, request: &[u8], root: &CertifiedIssuer<'_, KeyPair>) -> String {
+        let (_, request) = X509CertificationRequest::from_der(request).unwrap();
+        let mut key =
+            Requested(request.certification_request_info.subject_pki.subject_public_key.data.to_vec());
+        let (mut domains, mut start) = (self.orders[order].domains.clone(), 0);
+        match self.lie {
+            Some(Lie::OtherKey) => key = Requested(KeyPair::generate().unwrap().der_bytes().to_vec()),
+            Some(Lie::OtherDomain) => domains = vec!["other.example".into()],
+            Some(Lie::Expired) => start = -100 * DAY,
+            Some(Lie::NoCertificate) => return "<html>".into(),
+            None => {}
+        }
+        let mut params = CertificateParams::new(domains).unwrap();
+        (params.not_before, params.not_after) =
+            (self.time(start), self.time(start + self.life.unwrap_or(90 * DAY)));
+        params.serial_number = Some(vec![1, u8::try_from(order).unwrap()].into());
+        params.use_authority_key_identifier_extension = true;
+        params.signed_by(&key, root).unwrap().pem() + &root.pem()
+    }
+}
+
+impl PublicKeyData for Requested {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &rcgen::PKCS_ECDSA_P256_SHA256
+    }
+}
