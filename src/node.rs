@@ -19,6 +19,7 @@
 //! | keys | what clients spend of budgets that each has for itself | the same at the nodes that count them for all | aborted after the drain |
 //! | owners | requests of budgets too small for leases | what the nodes say that have them | aborted after the drain |
 //! | watches | `Cluster::changes` | the watchers at this node | aborted after the drain; open watches are closed |
+//! | history | the workers' totals, every 5 s | the traffic of the last minutes | aborted after the drain |
 //! | credentials | SIGHUP, the files of tokens, secrets and certificates | who may call | aborted after the drain |
 //! | secrets | the files of keys, the cluster's secrets | their key, wrapped for this node | aborted after the drain |
 //! | tickets | the cluster's secrets, the clock | the proxy's keys of session tickets; on the leader, new ones | aborted after the drain |

@@ -16,8 +16,17 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
     let value = client.call(&Call::get(path)).await?.json()?;
     let backends: Backends = read(value.clone())?;
     show(output, &value, || table(&backends))?;
-    if backends.services.is_empty() {
+    if backends.services.iter().all(|service| service.endpoints.is_empty()) {
         eprintln!("there are no endpoints");
+    }
+    for service in backends.services.iter().filter(|service| service.lacks_endpoints()) {
+        eprintln!("service {} has no endpoint, and requests are routed to it", printable(&service.name));
+    }
+    if backends.omitted > 0 {
+        let Backends { omitted, omitted_failing, .. } = &backends;
+        eprintln!(
+            "{omitted} more endpoints are not listed, {omitted_failing} of them failing: name a service"
+        );
     }
     if !backends.missing.is_empty() {
         eprintln!(

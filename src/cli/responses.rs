@@ -93,6 +93,9 @@ pub(super) struct EndpointStats {
 #[serde(default)]
 pub(super) struct Backends {
     pub(super) services: Vec<Service>,
+    /// Endpoints that are not listed, and those of them that fail.
+    pub(super) omitted: usize,
+    pub(super) omitted_failing: usize,
     /// The nodes that did not respond.
     pub(super) missing: Vec<String>,
 }
@@ -101,6 +104,11 @@ pub(super) struct Backends {
 #[serde(default)]
 pub(super) struct Service {
     pub(super) name: String,
+    /// A route or a listener leads to it.
+    routed: bool,
+    /// Its endpoints, listed or not, and those of them that fail.
+    total: usize,
+    failing: usize,
     pub(super) endpoints: Vec<Endpoint>,
 }
 
@@ -167,6 +175,7 @@ pub(super) struct FailedRequest {
     pub(super) request_id: Option<String>,
     pub(super) client: Option<String>,
     pub(super) method: Option<String>,
+    pub(super) host: Option<String>,
     pub(super) path: Option<String>,
     pub(super) status: Option<u16>,
     pub(super) reason: Option<String>,
@@ -198,6 +207,22 @@ fn without_nulls(value: Value) -> Value {
             members.map(|(key, member)| (key, without_nulls(member))).collect()
         }
         plain => plain,
+    }
+}
+
+// === impl Service ===
+
+impl Service {
+    /// Its endpoints that are up, and all of them. Nodes up to 0.2.0 tell only the list.
+    pub(super) fn up(&self) -> (usize, usize) {
+        let failing = self.endpoints.iter().filter(|endpoint| endpoint.is_sick()).count().max(self.failing);
+        let total = self.total.max(self.endpoints.len());
+        (total.saturating_sub(failing), total)
+    }
+
+    /// Whether requests are sent to it though it has no endpoint.
+    pub(super) fn lacks_endpoints(&self) -> bool {
+        self.routed && self.total == 0
     }
 }
 

@@ -23,15 +23,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::{
     draw::draw,
     line::Styles,
-    lists::Snapshot,
-    state::{Problem, TopState},
+    lists::{Snapshot, omitted},
+    state::{Needs, Problem, TopState},
     terminal::{Terminal, keys},
 };
 use super::{
     CliError, Environment, Format,
-    client::{self, Call, Client},
+    client::{self, Call, Client, encode},
     output::time_of_day,
-    responses::read,
+    responses::{Backends, read},
     stop::Stop,
 };
 
@@ -69,7 +69,7 @@ async fn watch(client: &Client, terminal: &mut Terminal, styles: Styles) -> Resu
     let mut keys = keys();
     let resized = signal(SignalKind::window_change());
     let mut resized = resized.map_err(|error| CliError::Failed(format!("cannot handle signals: {error}")))?;
-    let mut looking = Box::pin(look(client, Duration::ZERO, false));
+    let mut looking = Box::pin(look(client, Duration::ZERO, state.needs()));
     loop {
         match terminal.show(draw(terminal.size(), &state, styles)) {
             Ok(()) => {}
@@ -77,11 +77,11 @@ async fn watch(client: &Client, terminal: &mut Terminal, styles: Styles) -> Resu
             Err(_) if !stdout().is_terminal() => return Ok(()),
             Err(error) => return Err(CliError::Failed(format!("cannot write to the terminal: {error}"))),
         }
-        let needed = state.needs_failures();
+        let needed = state.needs();
         tokio::select! {
             seen = &mut looking, if !state.is_paused => {
                 state.update(seen);
-                looking.set(look(client, PERIOD, needed));
+                looking.set(look(client, PERIOD, needed.clone()));
             }
             key = keys.recv() => {
                 if key.is_none_or(|key| !state.press(key)) {
@@ -90,22 +90,30 @@ async fn watch(client: &Client, terminal: &mut Terminal, styles: Styles) -> Resu
             }
             _ = resized.recv() => {}
         }
-        if state.needs_failures() && !needed {
-            // The request under way does not include them.
-            looking.set(look(client, Duration::ZERO, true));
+        if state.needs() != needed && state.needs() != Needs::Nothing {
+            // The request under way does not include it.
+            looking.set(look(client, Duration::ZERO, state.needs()));
         }
     }
 }
 
 /// Fetches the state of the cluster after a pause.
-async fn look(client: &Client, wait: Duration, with_failures: bool) -> Result<Snapshot, Problem> {
+async fn look(client: &Client, wait: Duration, needs: Needs) -> Result<Snapshot, Problem> {
     tokio::time::sleep(wait).await;
     let seen = async {
+        let mut backends: Backends = get(client, "/v1/backends").await?;
+        if let Needs::Service(name) = &needs
+            && omitted(&backends, name) > 0
+        {
+            let own: Backends = get(client, &format!("/v1/backends?service={}", encode(name))).await?;
+            backends.services.retain(|service| service.name != *name);
+            backends.services.extend(own.services);
+        }
         Ok(Snapshot {
             stats: get(client, "/v1/stats").await?,
             cluster: get(client, "/v1/cluster").await?,
-            backends: get(client, "/v1/backends").await?,
-            failures: if with_failures { Some(get(client, FAILURES).await?) } else { None },
+            backends,
+            failures: if needs == Needs::Failures { Some(get(client, FAILURES).await?) } else { None },
             at: time_of_day(),
         })
     };

@@ -7,6 +7,7 @@
 
 mod audit;
 pub mod auth;
+mod backends;
 mod backup;
 mod body;
 mod budgets;
@@ -26,6 +27,7 @@ mod grpc;
 mod grpc_calls;
 mod grpc_standard;
 mod health;
+mod history;
 pub mod hosts;
 mod instances;
 mod members;
@@ -36,6 +38,7 @@ mod query;
 mod rate;
 pub mod redacted;
 mod response;
+mod routes;
 mod services;
 mod slot;
 mod stats;
@@ -150,7 +153,10 @@ fn permit(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), Ap
     let ReceivedCall { access, origin, head, .. } = received;
     let call = calls::find(&head.method, head.uri.path())?;
     received.call = Some(call);
-    access.check_origin(&head.headers)?;
+    // The console's files hold no data, and behind a proxy their page seems to come from another host.
+    if !call.path.starts_with(console::FOLDER) {
+        access.check_origin(call.role.is_some(), &head.headers)?;
+    }
     check_content_type(head)?;
     let caller = if call.is_probe() {
         Caller::anybody(origin)

@@ -2,8 +2,11 @@
 //!
 //! Job: [`Observer`] answers any node's admin API, through the peers' port. Invariants: each view is worked out once in
 //! [`FRESH`], however many look; it is bounded, whatever the size of the document; rates need somebody who looks again
-//! within [`WINDOW`], so that nothing is done while nobody does. Neighbours: `admin::observed` adds up the nodes, the
-//! proxy's metrics are the source.
+//! within [`WINDOW`], so that only the few totals of [`history`] are read while nobody does. Neighbours: `admin::views`
+//! asks the nodes, the proxy's metrics are the source.
+
+pub mod endpoints;
+pub mod history;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,10 +17,14 @@ use std::{
 use bytes::Bytes;
 use gogate_cluster::Cluster;
 use serde::{Deserialize, Serialize};
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, task::spawn_blocking};
 
+use self::{
+    endpoints::{AllEndpoints, Selection},
+    history::History,
+};
 use crate::{
-    proxy::{Backend, Backends, Proxy},
+    proxy::Proxy,
     telemetry::metrics::{Histogram, Traffic},
 };
 
@@ -25,8 +32,12 @@ use crate::{
 pub const TRAFFIC: &str = "traffic";
 /// The last requests that failed.
 pub const FAILURES: &str = "failures";
-/// The endpoints of all services.
+/// The endpoints of all services as a plain list, which nodes up to 0.2.0 ask for.
 pub const BACKENDS: &str = "backends";
+/// The endpoints of the [`Selection`] that follows as JSON.
+pub const SELECTED: &str = "endpoints ";
+/// The traffic of the last minutes.
+pub const HISTORY: &str = "history";
 
 /// For how long a view is shown again as it is.
 const FRESH: Duration = Duration::from_millis(500);
@@ -36,8 +47,6 @@ const WINDOW: Duration = Duration::from_secs(10);
 const STEP: Duration = Duration::from_secs(2);
 /// Routes, and endpoints, that are told of: the busiest.
 const ROWS_MAX: usize = 1000;
-/// Endpoints whose health is told: the first ones of the document.
-const BACKENDS_MAX: usize = 10_000;
 
 /// A value that many ask for and few work out.
 #[derive(Debug)]
@@ -77,34 +86,23 @@ pub struct NodeTraffic {
     pub retries: Vec<(Arc<str>, String, u64)>,
     /// By budget: requests that it admitted and refused, a second.
     pub budgets: Vec<(Arc<str>, f64, f64)>,
+    /// By budget.
+    #[serde(default)]
+    pub refusals: BTreeMap<Arc<str>, BudgetRefusals>,
+    /// Rows of `routes` that were left out as less busy.
+    #[serde(default)]
+    pub omitted_routes: usize,
 }
 
-/// An endpoint as a node sees it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SeenBackend {
-    /// The service's name.
-    pub service: Arc<str>,
-    /// As written.
-    pub address: Arc<str>,
-    /// The document has it; else the registry, or DNS.
-    pub is_declared: bool,
-    /// DNS has it, which the document says to ask.
-    #[serde(default)]
-    pub is_discovered: bool,
-    /// Its share.
-    pub weight: u32,
-    /// `healthy`, `unhealthy` or `unknown`.
-    pub health: String,
-    /// `closed`, `half-open` or `open`; none: there is no breaker.
-    pub breaker: Option<String>,
-    /// It stays out because of errors.
-    pub ejected: bool,
-    /// What went wrong last.
-    pub last_error: Option<String>,
-    /// When that was, in ms since 1970.
-    pub last_error_ms: Option<u64>,
-    /// When it became what it is, in ms since 1970; none: it has always been so.
-    pub since_ms: Option<u64>,
+/// What a budget did not admit, or would not have.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct BudgetRefusals {
+    /// Requests a second that passed only because of `enforce: false`.
+    pub tolerated_rate: f64,
+    /// The same since the start.
+    pub tolerated: u64,
+    /// Refused or tolerated lately, by key.
+    pub keys: BTreeMap<Arc<str>, u64>,
 }
 
 /// Sees what this node does.
@@ -113,9 +111,10 @@ pub struct Observer {
     proxy: Arc<Proxy>,
     /// What was counted lately, the oldest first.
     counted: std::sync::Mutex<VecDeque<(Instant, Arc<Counted>)>>,
+    history: std::sync::Mutex<History>,
     traffic: Fresh<Bytes>,
     failures: Fresh<Bytes>,
-    backends: Fresh<Bytes>,
+    endpoints: Fresh<AllEndpoints>,
 }
 
 type Names = (Arc<str>, Arc<str>);
@@ -125,8 +124,8 @@ type Names = (Arc<str>, Arc<str>);
 struct Counted {
     routes: BTreeMap<Names, Requests>,
     endpoints: BTreeMap<Names, Requests>,
-    /// By budget: admitted and refused.
-    budgets: BTreeMap<Arc<str>, [u64; 2]>,
+    /// By budget: admitted, refused, and those of the admitted that were only tolerated.
+    budgets: BTreeMap<Arc<str>, [u64; 3]>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -163,33 +162,67 @@ impl<T> Fresh<T> {
 impl Observer {
     /// Sees what this proxy does, and tells all nodes that ask. On the runtime of whoever calls this: the cluster's own
     /// thread has no time for it.
-    pub fn start(proxy: Arc<Proxy>, cluster: &Cluster) {
+    pub fn start(proxy: Arc<Proxy>, cluster: &Cluster) -> Arc<Self> {
         let observer = Arc::new(Self {
             proxy,
             counted: std::sync::Mutex::default(),
+            history: std::sync::Mutex::default(),
             traffic: Fresh::default(),
             failures: Fresh::default(),
-            backends: Fresh::default(),
+            endpoints: Fresh::default(),
         });
-        let control = Handle::current();
+        let (control, asked) = (Handle::current(), Arc::clone(&observer));
         cluster.observe_with(move |view| {
-            let observer = Arc::clone(&observer);
+            let observer = Arc::clone(&asked);
             let seen = control.spawn(async move { observer.view(&view).await });
-            Box::pin(async { seen.await.unwrap_or_default() })
+            Box::pin(async { seen.await.ok().flatten().unwrap_or_default() })
         });
+        observer
     }
 
-    async fn view(&self, view: &str) -> Bytes {
+    /// Samples the traffic, for ever.
+    pub async fn keep_history(self: Arc<Self>) {
+        let mut sampled = Instant::now();
+        loop {
+            tokio::time::sleep(history::PERIOD).await;
+            let activity = self.proxy.activity().await;
+            let before = std::mem::replace(&mut sampled, Instant::now());
+            self.history.lock().unwrap_or_else(PoisonError::into_inner).add(activity, sampled - before);
+        }
+    }
+
+    /// None: this build has no such view.
+    async fn view(&self, view: &str) -> Option<Bytes> {
         let seen = match view {
             TRAFFIC => self.traffic.get(async { json(&self.see_traffic().await) }).await,
             FAILURES => self.failures.get(async { json(&self.proxy.failures().await) }).await,
-            BACKENDS => self.backends.get(async { json(&see_backends(&self.proxy.backends())) }).await,
-            _ => return Bytes::new(),
+            HISTORY => {
+                return Some(json(&self.history.lock().unwrap_or_else(PoisonError::into_inner).samples));
+            }
+            BACKENDS => {
+                return self.see_endpoints(|all| json(&all.select(&Selection::default()).endpoints)).await;
+            }
+            _ => {
+                let selection: Selection = serde_json::from_str(view.strip_prefix(SELECTED)?).ok()?;
+                return self.see_endpoints(move |all| json(&all.select(&selection))).await;
+            }
         };
-        Bytes::clone(&seen)
+        Some(Bytes::clone(&seen))
+    }
+
+    /// Of many endpoints this takes longer than other calls should wait.
+    async fn see_endpoints(
+        &self,
+        tell: impl FnOnce(&AllEndpoints) -> Bytes + Send + 'static,
+    ) -> Option<Bytes> {
+        let proxy = Arc::clone(&self.proxy);
+        let all = async { spawn_blocking(move || AllEndpoints::of(&proxy)).await.unwrap_or_default() };
+        let all = self.endpoints.get(all).await;
+        spawn_blocking(move || tell(&all)).await.ok()
     }
 
     async fn see_traffic(&self) -> NodeTraffic {
+        let mut refused_keys = self.proxy.activity().await.refusals;
         let traffic = self.proxy.traffic().await;
         let counted = Arc::new(Counted::of(&traffic));
         let (before, window) = self.compare_with(&counted);
@@ -205,12 +238,18 @@ impl Observer {
         let mut routes = flows(&counted.routes, &before.routes);
         let mut all = Flow::default();
         routes.iter().for_each(|(_, _, flow)| all.add(flow));
+        let omitted_routes = routes.len().saturating_sub(ROWS_MAX);
         keep_busiest(&mut routes);
         let mut endpoints = flows(&counted.endpoints, &before.endpoints);
         keep_busiest(&mut endpoints);
         let budgets = counted.budgets.iter().map(|(name, now)| {
-            let [admitted, refused] = before.budgets.get(name).copied().unwrap_or_default();
+            let [admitted, refused, _] = before.budgets.get(name).copied().unwrap_or_default();
             (Arc::clone(name), rate(now[0], admitted, window), rate(now[1], refused, window))
+        });
+        let refusals = counted.budgets.iter().map(|(name, &[.., tolerated])| {
+            let tolerated_rate = rate(tolerated, before.budgets.get(name).map_or(0, |old| old[2]), window);
+            let keys = refused_keys.remove(name).unwrap_or_default();
+            (Arc::clone(name), BudgetRefusals { tolerated_rate, tolerated, keys })
         });
         let retries = traffic.retries.iter();
         NodeTraffic {
@@ -229,6 +268,8 @@ impl Observer {
                 .map(|((service, reason), count)| (Arc::clone(service), (*reason).to_owned(), *count))
                 .collect(),
             budgets: budgets.collect(),
+            refusals: refusals.collect(),
+            omitted_routes,
         }
     }
 
@@ -265,25 +306,6 @@ fn keep_busiest(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
     }
 }
 
-fn see_backends(services: &[Backends]) -> Vec<SeenBackend> {
-    let seen = |service: &Arc<str>, endpoint: &Backend| SeenBackend {
-        service: Arc::clone(service),
-        address: Arc::clone(&endpoint.address),
-        is_declared: endpoint.source == "static",
-        is_discovered: endpoint.source == "discovered",
-        weight: endpoint.weight,
-        health: endpoint.health.to_owned(),
-        breaker: endpoint.breaker.map(str::to_owned),
-        ejected: endpoint.ejected_for.is_some(),
-        last_error: endpoint.last_error.as_deref().cloned(),
-        last_error_ms: endpoint.last_error_ms,
-        since_ms: endpoint.since_ms,
-    };
-    let all =
-        services.iter().flat_map(|own| own.endpoints.iter().map(move |endpoint| (&own.service, endpoint)));
-    all.take(BACKENDS_MAX).map(|(service, endpoint)| seen(service, endpoint)).collect()
-}
-
 // === impl Counted, Requests ===
 
 impl Counted {
@@ -301,8 +323,11 @@ impl Counted {
             counted.endpoints.insert(names.clone(), requests);
         }
         for ((budget, decision), count) in &traffic.decisions {
-            let [admitted, refused] = counted.budgets.entry(Arc::clone(budget)).or_default();
+            let [admitted, refused, tolerated] = counted.budgets.entry(Arc::clone(budget)).or_default();
             *(if *decision == "refused" { refused } else { admitted }) += count;
+            if *decision == "tolerated" {
+                *tolerated += count;
+            }
         }
         counted
     }

@@ -216,6 +216,12 @@ impl Watches {
         self.leaderless.load(Ordering::SeqCst)
     }
 
+    /// The last `count` events that this node remembers, the newest first.
+    #[must_use]
+    pub fn latest(&self, count: usize) -> Vec<Arc<Event>> {
+        self.read_ring(|ring| ring.latest(count))
+    }
+
     /// How many watch now.
     #[must_use]
     pub fn watchers(&self) -> usize {

@@ -101,7 +101,7 @@ impl ControlPlane {
         let changes = cluster.changes();
         let watches = Arc::new(Watches::new(cluster.read(State::index)));
         parts.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
-        Observer::start(proxy.clone(), &cluster);
+        parts.start("history", Observer::start(proxy.clone(), &cluster).keep_history());
         parts.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
         let (owners, questions) = mpsc::channel(leases::OWNER_QUEUE);

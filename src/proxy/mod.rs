@@ -96,7 +96,7 @@ pub use self::{
         forbidden::Forbidden,
         names::{Found, Names},
     },
-    worker::{descriptors::Descriptors, memory::memory_max},
+    worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
 };
 
 /// How long a scrape waits for a worker.
@@ -388,6 +388,13 @@ impl Proxy {
         self.ask_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
         sum.access_log_dropped = self.config.access_log.as_ref().map(access_log::Handle::dropped);
         sum.spans_dropped = self.config.traces.as_ref().map(traces::Handle::dropped);
+        sum
+    }
+
+    /// A few totals of the same, which cost the workers much less.
+    pub async fn activity(&self) -> Activity {
+        let mut sum = Activity::default();
+        self.ask_workers(Command::Activity, |own| sum.add(own)).await;
         sum
     }
 

@@ -17,6 +17,9 @@ pub struct FailedRequest {
     pub client: String,
     /// Empty, as what follows: it failed before that was known.
     pub method: String,
+    /// As the client or, behind a route that changes it, the endpoint was told.
+    #[serde(default)]
+    pub host: String,
     /// As the route or, behind one that changes paths, the endpoint was asked for it.
     pub path: String,
     /// The status of the response.

@@ -55,6 +55,21 @@ fn a_file_that_a_browser_has_is_not_sent_again() {
 }
 
 #[test]
+fn the_page_names_its_files_relative_to_where_it_is() {
+    let cluster = TestCluster::start(1);
+    assert!(open(cluster.admin(0), "/").text().contains(r#"src="console/app.js""#));
+    assert!(open(cluster.admin(0), "/console/index.html").text().contains(r#"src="app.js""#));
+}
+
+#[test]
+fn without_tokens_another_origin_gets_the_files_and_no_data_whatever_token_it_shows() {
+    let cluster = TestCluster::start(1);
+    let headers = [("origin", "https://front.example"), ("x-gogate-token", "any")];
+    let status = |path| call(cluster.admin(0), "GET", path, &headers, "").unwrap().status;
+    assert_eq!((status("/console/app.js"), status("/v1/caller")), (200, 403));
+}
+
+#[test]
 fn the_console_is_there_while_the_node_starts() {
     let mut cluster = TestCluster::prepare(3);
     cluster.start_node(0);

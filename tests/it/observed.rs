@@ -1,11 +1,11 @@
-//! What the admin API tells of the whole cluster: `/v1/stats`, `/v1/failures`, `/v1/backends`.
+//! What the admin API tells of the whole cluster: traffic, failures, endpoints, routes, events.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::{
-    harness::{TestCluster, TestService, eventually, free_address, get},
+    harness::{TestCluster, TestService, call, eventually, free_address, get},
     upstream::Upstream,
 };
 
@@ -96,6 +96,7 @@ fn a_failed_request_is_found_by_its_id_on_any_node_with_its_reason() {
         assert_eq!(failure[key], value, "{key}: {failure}");
     }
     assert_eq!(failure["status"], refused.status);
+    assert!(failure["host"].is_string(), "{failure}");
     assert!(failure["reason"].as_str().is_some_and(|reason| !reason.is_empty()), "{failure}");
     assert!(!failures.to_string().contains("secret"), "a query may hold a credential");
     assert_eq!(ask(&cluster, 0, "/v1/failures?route=good")["failures"], json!([]));
@@ -154,4 +155,118 @@ fn an_endpoint_without_requests_says_since_when_and_why() {
         });
         assert!(seen["since"].is_string() && seen["last_error"] == "it responded with 503", "{seen}");
     }
+}
+
+#[test]
+fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
+    let busy = Upstream::says("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
+    let cluster = TestCluster::start(3);
+    let many: Vec<String> = (1..=20).map(|host| format!("127.0.0.{host}:9")).collect();
+    let document = json!({
+        "services": {
+            "a": { "endpoints": many },
+            "spare": {},
+            "z": { "endpoints": [busy.address], "circuit_breaker": { "failures": 1, "open_for": "1h" } },
+        },
+        "routes": [
+            { "name": "z", "match": { "path": "/z" }, "service": "z" },
+            { "name": "empty", "match": { "path": "/empty" }, "service": "empty" },
+        ],
+    });
+    cluster.apply(0, &document.to_string());
+    let cut = eventually(WITHIN, "one node sees z fail, and the others say what they see", || {
+        get(cluster.web(1), "/z").unwrap();
+        let cut = ask(&cluster, 0, "/v1/backends?limit=3");
+        let is_there = row(&cut["services"], "z")["failing"] == 1 && cut["missing"] == json!([]);
+        if is_there { Ok(cut) } else { Err(cut.to_string()) }
+    });
+    let nodes = &cut["services"][0]["endpoints"][0]["nodes"];
+    let breakers = ["n1", "n2", "n3"].map(|node| nodes[node]["breaker"].as_str());
+    assert_eq!(breakers, ["closed", "open", "closed"].map(Some), "{cut}");
+    assert_eq!((&cut["omitted"], &cut["omitted_failing"]), (&json!(18), &json!(0)));
+    let facts =
+        |name| ["total", "routed", "available"].map(|key| row(&cut["services"], name)[key].to_string());
+    assert_eq!(facts("a"), ["20", "false", "true"]);
+    assert_eq!(facts("empty"), ["0", "true", "false"]);
+    assert_eq!(facts("spare"), ["0", "false", "false"]);
+
+    let found = ask(&cluster, 0, "/v1/backends?limit=1&search=0.20:");
+    assert_eq!(found["services"][0]["endpoints"][0]["address"], "127.0.0.20:9");
+    assert_eq!((found["services"].as_array().unwrap().len(), &found["omitted"]), (1, &json!(0)));
+    assert_eq!(ask(&cluster, 1, "/v1/backends?limit=0")["omitted_failing"], 1);
+    let (_, _, said) = cluster.cli(Some(0), &["backends"]);
+    assert!(said.contains("service empty has no endpoint") && !said.contains("spare"), "{said}");
+}
+
+#[test]
+fn routes_are_listed_before_they_have_had_a_request_and_without_secrets() {
+    let cluster = TestCluster::start(1);
+    assert_eq!(ask(&cluster, 0, "/v1/routes"), json!({ "version": 0, "routes": [] }));
+    for name in ["first", "second"] {
+        let matches = r#"{ host: "*.shop.example", path_prefix: /v1, headers: { authorization: hunter2 } }"#;
+        cluster.apply(0, &format!("routes: [{{ name: {name}, match: {matches}, service: api }}]"));
+        let expected = json!([{
+            "name": name, "listeners": [], "host": "*.shop.example", "path_prefix": "/v1", "methods": [],
+            "headers": ["authorization"], "query": [], "services": ["api"],
+        }]);
+        assert_eq!(ask(&cluster, 0, "/v1/routes")["routes"], expected);
+    }
+}
+
+#[test]
+fn a_node_remembers_traffic_and_events_while_nobody_looks() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, "routes: [{ name: hello, respond: { status: 200 } }]");
+    cluster.register(0, "one", "api", free_address());
+    assert_eq!(get(cluster.web(0), "/").unwrap().status, 200);
+    eventually(WITHIN, "the request is in the history", || {
+        let history = ask(&cluster, 0, "/v1/stats/history");
+        let has_rate =
+            |rates: &Value| rates.as_array().is_some_and(|all| all.iter().any(|rate| *rate != 0.0));
+        let is_there = has_rate(&history["rate"]) && has_rate(&row(&history["routes"], "hello")["rate"]);
+        if is_there { Ok(()) } else { Err(history.to_string()) }
+    });
+    let events = ask(&cluster, 0, "/v1/events");
+    assert_eq!((&events[0]["event"], &events[0]["instance"]["id"]), (&json!("registered"), &json!("one")));
+    assert_eq!((&events[1]["event"], &events[1]["version"]), (&json!("config"), &json!(1)));
+}
+
+#[test]
+fn instances_are_searched_before_the_list_is_cut_to_those_that_expire_next() {
+    let cluster = TestCluster::start(1);
+    for (id, ttl) in [("Cart-1", "0s"), ("Cart-2", "2h"), ("Cart-3", "1h"), ("other", "10m")] {
+        cluster.register_as(
+            0,
+            &json!({ "id": id, "name": "api", "address": "127.0.0.1:9", "ttl": ttl }).to_string(),
+        );
+    }
+    let found = get(cluster.admin(0), "/v1/services?search=cart&limit=2").unwrap();
+    let ids: Vec<Value> = found.json().as_array().unwrap().iter().map(|own| own["id"].clone()).collect();
+    assert_eq!((json!(ids), found.header("x-gogate-total")), (json!(["Cart-3", "Cart-2"]), Some("3")));
+}
+
+#[test]
+fn a_budget_says_whom_it_refuses_most_or_would_and_shows_no_key() {
+    let cluster = TestCluster::start(1);
+    let budget = |enforce| json!({ "rate": 1, "per": "1h", "key": "header:X-API-Key", "enforce": enforce });
+    let route = |name, policies| json!({ "name": name, "match": { "path": format!("/{name}") }, "respond": {}, "policies": policies });
+    let hash = gogate::config::sha256_hex("hunter2");
+    let document = json!({
+        "routes": [route("tried", json!(["tried"])), route("strict", json!(["keys", "strict"]))],
+        "policies": {
+            "keys": { "api_key": { "keys": [{ "name": "shop", "sha256": hash }] } },
+            "tried": { "rate_limit": { "budget": "tried" } },
+            "strict": { "rate_limit": { "budget": "strict" } },
+        },
+        "budgets": { "tried": budget(false), "strict": budget(true) },
+    });
+    cluster.apply(0, &document.to_string());
+    for path in ["/tried", "/strict"].repeat(4) {
+        call(cluster.web(0), "GET", path, &[("x-api-key", "hunter2")], "").unwrap();
+    }
+    let stats = ask(&cluster, 0, "/v1/stats");
+    let (tried, strict) = (row(&stats["budgets"], "tried"), row(&stats["budgets"], "strict"));
+    assert_eq!((&tried["tolerated"], &strict["tolerated"]), (&json!(3), &json!(0)));
+    assert_eq!(tried["top_keys"], json!([{ "key": format!("sha256:{}", &hash[..6]), "refused": 3 }]));
+    assert_eq!(strict["top_keys"], json!([{ "key": "shop", "refused": 3 }]));
 }

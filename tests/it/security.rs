@@ -55,6 +55,9 @@ const CALLS: &[(&str, &str, &str, &str, &str)] = &[
     ("GET", "/v1/budgets/{name}", "/v1/budgets/b", "", "read"),
     ("GET", "/v1/certificates", "/v1/certificates", "", "read"),
     ("GET", "/v1/stats", "/v1/stats", "", "read"),
+    ("GET", "/v1/stats/history", "/v1/stats/history", "", "read"),
+    ("GET", "/v1/routes", "/v1/routes", "", "read"),
+    ("GET", "/v1/events", "/v1/events", "", "read"),
     ("GET", "/v1/failures", "/v1/failures", "", "read"),
     ("GET", "/v1/backends", "/v1/backends", "", "read"),
     ("GET", "/v1/explain", "/v1/explain", "", "read"),
@@ -247,6 +250,30 @@ fn every_route_takes_the_roles_that_it_should_and_no_other() {
             }
             assert!(!answer.contains("there is no path"), "{method} {path} has no handler");
         }
+    }
+}
+
+#[test]
+fn a_valid_token_in_its_own_header_passes_beside_another_login_and_from_another_origin() {
+    let node = Guarded::start();
+    let (front, basic) = (("origin", "https://front.example"), ("authorization", "Basic YW5uOmh1bnRlcjI="));
+    let ask = |path, headers: &[(&str, &str)]| call(node.admin(), "GET", path, headers, "").unwrap();
+    let (own, wrong) = (("x-gogate-token", node.token("read")), ("x-gogate-token", "wrong"));
+    let caller = ask("/v1/caller", &[own, front, basic]);
+    assert_eq!((caller.status, &caller.json()["name"]), (200, &json!("read")));
+    assert_eq!(ask("/console/app.js", &[front, basic]).status, 200);
+    let (none, bearer) = (("x-gogate-token", ""), format!("Bearer {}", node.token("read")));
+    for (path, headers, status) in [
+        ("/v1/caller", vec![wrong, front], 401),
+        ("/v1/caller", vec![own, own], 401),
+        ("/v1/caller", vec![none, front], 403),
+        ("/v1/caller", vec![("authorization", bearer.as_str()), front], 403),
+        ("/readyz", vec![wrong, front], 403),
+        // After 401 a browser would forget the proxy's password.
+        ("/v1/caller", vec![wrong, basic], 403),
+        ("/v1/caller", vec![none, basic], 403),
+    ] {
+        assert_eq!(ask(path, &headers).status, status, "{path} {headers:?}");
     }
 }
 

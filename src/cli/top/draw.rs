@@ -5,11 +5,14 @@
 
 use super::{
     line::{BOLD, GAP, Line, PLAIN, REVERSED, Styles, width as columns},
-    lists::{List, Snapshot, is_lost},
-    row::{Column, milliseconds, percent, rate},
+    lists::{List, Snapshot, is_lost, omitted},
+    row::{Column, View, milliseconds, percent, rate},
     state::{TABS, TopState},
 };
-use crate::cli::{output::printable, responses::Totals};
+use crate::cli::{
+    output::printable,
+    responses::{Service, Totals},
+};
 
 /// Of all requests, which part may fail before it counts as a problem.
 const ERROR_RATIO_MAX: f64 = 0.01;
@@ -33,7 +36,7 @@ const HELP: &[&str] = &[
     "REQ/S, ERR/S (5xx) and latencies are those of the last ten seconds, of",
     "all nodes together; TOTAL counts since they started. On top, p99 is that",
     "of the slowest node. OK: all nodes respond, one leads, all endpoints are",
-    "up, and fewer than 1 % of the requests fail.",
+    "up, no route lacks one, and fewer than 1 % of the requests fail.",
 ];
 
 /// The lines of a screen of this size.
@@ -103,17 +106,24 @@ fn facts(seen: &Snapshot) -> Vec<(String, bool)> {
     let ratio = if requests > 0.0 { errors / requests } else { 0.0 };
     let p99 = |totals: &Totals| totals.latency_ms.and_then(|latency| latency.p99);
     let p99 = totals().filter_map(p99).max_by(f64::total_cmp);
-    let endpoints = || seen.backends.services.iter().flat_map(|service| &service.endpoints);
-    let (count, sick) = (endpoints().count(), endpoints().filter(|endpoint| endpoint.is_sick()).count());
-    vec![
+    let services = &seen.backends.services;
+    let (well, count) =
+        services.iter().map(Service::up).fold((0, 0), |sum, own| (sum.0 + own.0, sum.1 + own.1));
+    let empty = match services.iter().filter(|service| service.lacks_endpoints()).count() {
+        0 => None,
+        1 => Some(("1 service without endpoints".to_owned(), true)),
+        many => Some((format!("{many} services without endpoints"), true)),
+    };
+    let facts = [
         (format!("{up}/{} nodes", nodes.len()), up < nodes.len()),
         leader
             .map_or(("no leader".into(), true), |node| (format!("leader {}", printable(&node.name)), false)),
         (format!("{} req/s", rate(requests)), false),
         (format!("{} 5xx", percent(ratio)), ratio >= ERROR_RATIO_MAX),
         (format!("p99 {}", p99.map_or_else(|| "-".into(), milliseconds)), false),
-        (format!("{}/{count} endpoints", count - sick), sick > 0),
-    ]
+        (format!("{well}/{count} endpoints"), well < count),
+    ];
+    facts.into_iter().chain(empty).collect()
 }
 
 /// The views, or the path to the one that is shown; on the right, which row is selected if not all are seen,
@@ -133,6 +143,11 @@ fn tabs(width: u16, state: &TopState, position: &str) -> String {
         }
     }
     if let Some(seen) = &state.seen {
+        if let View::Service(name) = &state.place().view
+            && let omitted @ 1.. = omitted(&seen.backends, name)
+        {
+            line.write(&format!("  ({omitted} more endpoints are not listed)"), BOLD);
+        }
         let paused = if state.is_paused { "PAUSED at " } else { "" };
         line.write_right(&format!("  {position}  {paused}{}", seen.at));
     }

@@ -12,8 +12,8 @@ use super::row::{
 use crate::cli::{
     output::printable,
     responses::{
-        Backends, Cluster, Endpoint, EndpointState, FailedRequest, Failures, Node, RouteStats, ServiceStats,
-        Stats, Totals,
+        Backends, Cluster, Endpoint, EndpointState, FailedRequest, Failures, Node, RouteStats, Service,
+        ServiceStats, Stats, Totals,
     },
 };
 
@@ -88,16 +88,15 @@ fn route(stats: &Stats, name: &str) -> Vec<Row> {
 
 /// Those of the document, and those that only have had traffic.
 fn services(seen: &Snapshot) -> Vec<Row> {
-    let endpoints: BTreeMap<&str, &Vec<Endpoint>> =
-        seen.backends.services.iter().map(|service| (service.name.as_str(), &service.endpoints)).collect();
+    let known: BTreeMap<&str, &Service> =
+        seen.backends.services.iter().map(|service| (service.name.as_str(), service)).collect();
     let traffic: BTreeMap<&str, &Totals> =
         seen.stats.services.iter().map(|service| (service.name.as_str(), &service.totals)).collect();
-    let names: BTreeSet<&str> = endpoints.keys().chain(traffic.keys()).copied().collect();
+    let names: BTreeSet<&str> = known.keys().chain(traffic.keys()).copied().collect();
     let row = |name: &str| {
-        let up = endpoints.get(name).map_or_else(Cell::none, |endpoints| {
-            let up = endpoints.iter().filter(|endpoint| !endpoint.is_sick()).count();
-            let is_bad = up < endpoints.len() || endpoints.is_empty();
-            Cell::from(format!("{up}/{}", endpoints.len())).bad(is_bad)
+        let up = known.get(name).map_or_else(Cell::none, |service| {
+            let (up, total) = service.up();
+            Cell::from(format!("{up}/{total}")).bad(up < total || service.lacks_endpoints())
         });
         let detail = View::Service(name.to_owned());
         Row::new(name, [name.into(), up], Some(detail)).traffic(traffic.get(name).copied())
@@ -118,13 +117,20 @@ fn endpoints(seen: &Snapshot, service: &str) -> Vec<Row> {
         .map(|endpoint| (endpoint.address.as_str(), &endpoint.totals))
         .collect();
     let addresses: BTreeSet<&str> = states.keys().chain(traffic.keys()).copied().collect();
+    let absent = if omitted(&seen.backends, service) > 0 { "not listed" } else { "gone" };
     let row = |address: &str| {
-        let health = states.get(address).map_or_else(|| "gone".into(), |endpoint| health(endpoint));
+        let health = states.get(address).map_or_else(|| absent.into(), |endpoint| health(endpoint));
         let detail = View::Endpoint { service: service.to_owned(), address: address.to_owned() };
         let detail = states.contains_key(address).then_some(detail);
         Row::new(address, [address.into(), health], detail).traffic(traffic.get(address).copied())
     };
     addresses.into_iter().map(row).collect()
+}
+
+/// Endpoints of a service that the node has left out of its list.
+pub(super) fn omitted(backends: &Backends, name: &str) -> usize {
+    let services = backends.services.iter().filter(|service| service.name == name);
+    services.map(|service| service.up().1 - service.endpoints.len()).sum()
 }
 
 /// The worst state of an endpoint, and which nodes see it if not all do.
@@ -230,6 +236,7 @@ fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
         ("status", number(failure.status)),
         ("reason", failure.reason.clone()),
         ("method", failure.method.clone()),
+        ("host", failure.host.clone()),
         ("path", failure.path.clone()),
         ("route", failure.route.clone()),
         ("service", failure.service.clone()),

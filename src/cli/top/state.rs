@@ -3,7 +3,7 @@
 //! Invariant: nothing here awaits, draws or reads a clock. Neighbours: `top` feeds it, `draw` shows it.
 
 use super::{
-    lists::{List, Snapshot},
+    lists::{List, Snapshot, omitted},
     row::{Row, View},
     terminal::Key,
 };
@@ -28,6 +28,15 @@ pub(super) enum Sort {
     Errors,
     P99,
     Name,
+}
+
+/// What the view that is shown requires beside what is always requested.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Needs {
+    Nothing,
+    Failures,
+    /// The endpoints of this service, of which a long list may lack some.
+    Service(String),
 }
 
 /// Why there is nothing newer to see.
@@ -82,9 +91,12 @@ impl TopState {
         }
     }
 
-    /// Whether failed requests are looked at.
-    pub(super) fn needs_failures(&self) -> bool {
-        self.path[0].view == View::Failures
+    pub(super) fn needs(&self) -> Needs {
+        match &self.place().view {
+            View::Failures | View::FailedRequest(_) => Needs::Failures,
+            View::Service(service) | View::Endpoint { service, .. } => Needs::Service(service.clone()),
+            View::Routes | View::Route(_) | View::Services | View::Nodes | View::Node(_) => Needs::Nothing,
+        }
     }
 
     /// The text of a view that has no rows.
@@ -99,6 +111,7 @@ impl TopState {
             (_, View::Failures) => "no request has failed",
             (_, View::Routes) => "no requests yet",
             (_, View::Services) => "no services",
+            (Some(seen), View::Service(name)) if omitted(&seen.backends, name) > 0 => "not listed",
             (_, View::Service(_)) => "no endpoints",
             _ => "nothing is left of it",
         };

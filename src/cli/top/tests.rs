@@ -119,6 +119,25 @@ fn the_first_line_says_whether_all_is_well() {
 }
 
 #[test]
+fn endpoints_that_are_not_listed_count_and_so_does_a_route_without_any() {
+    let with_services = |services: Value| {
+        let mut seen = busy();
+        seen.stats.missing.clear();
+        seen.cluster.nodes.pop();
+        seen.backends = serde_json::from_value(json!({ "services": services })).unwrap();
+        showing(seen)
+    };
+    assert_shows(&with_services(json!([{ "name": "api" }])), &["OK  2/2 nodes"]);
+    let routed = with_services(json!([{ "name": "api", "routed": true }]));
+    assert_shows(&routed, &["PROBLEM  1 service without endpoints"]);
+    let mut cut = with_services(json!([{ "name": "api", "total": 30, "failing": 2 }]));
+    press(&mut cut, "2");
+    assert_shows(&cut, &["PROBLEM  28/30 endpoints", "28/30  "]);
+    press(&mut cut, "\n");
+    assert_shows(&cut, &["30 more endpoints are not listed", "10.0.0.1:9000  not listed"]);
+}
+
+#[test]
 fn a_row_opens_what_it_is_made_of_and_escape_leads_back() {
     let mut state = showing(busy());
     press(&mut state, "2\n");

@@ -15,7 +15,7 @@ use std::{
 use arc_swap::ArcSwap;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use gogate_cluster::state::Registrar;
-use http::{HeaderMap, header};
+use http::{HeaderMap, HeaderName, header};
 use tokio::sync::watch;
 
 use super::{
@@ -44,6 +44,10 @@ const ADDRESSES_MAX: usize = 4096;
 
 /// A longer token is nobody's.
 const TOKEN_BYTES_MAX: usize = 1024;
+
+/// Has the token where `Authorization` belongs to a proxy in front; empty: the caller has none. A browser sends it for a page of
+/// another origin only if this node allows that, which it never does.
+const TOKEN: HeaderName = HeaderName::from_static("x-gogate-token");
 
 /// Where a call comes from.
 #[derive(Debug, Clone)]
@@ -149,6 +153,22 @@ impl Access {
         headers: &HeaderMap,
         origin: &Origin,
     ) -> Result<Caller, ApiError> {
+        let has_another_login = headers.contains_key(TOKEN) && headers.contains_key(header::AUTHORIZATION);
+        self.find_caller(is_required, headers, origin).map_err(|error| match error {
+            // A browser that gets 401 forgets the password that it has sent, and asks for it again.
+            ApiError::Unauthenticated { .. } if has_another_login => {
+                ApiError::NotAllowed { detail: error.to_string() }
+            }
+            error => error,
+        })
+    }
+
+    fn find_caller(
+        &self,
+        is_required: bool,
+        headers: &HeaderMap,
+        origin: &Origin,
+    ) -> Result<Caller, ApiError> {
         let address = origin.address.ip().to_canonical();
         let known = self.known.load();
         let mut validity = Validity::default();
@@ -174,7 +194,7 @@ impl Access {
                 }
             },
             Known::Listed(listed) => {
-                let entry = self.of(listed, bearer(headers)?, origin, address)?;
+                let entry = self.of(listed, token(headers)?, origin, address)?;
                 validity.is_revoked = Some(entry.is_revoked.subscribe());
                 Some(entry.credential.clone())
             }
@@ -224,8 +244,13 @@ impl Access {
         })
     }
 
-    /// Refuses a call of a page of somewhere else: it may have a credential that its browser adds.
-    pub(super) fn check_origin(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+    /// Refuses a call of a page of somewhere else: it may have a credential that its browser adds. No browser adds [`TOKEN`], so
+    /// a call passes whose token is there and, because it `is_required`, will be verified.
+    pub(super) fn check_origin(&self, is_required: bool, headers: &HeaderMap) -> Result<(), ApiError> {
+        let has_token = headers.contains_key(TOKEN) && matches!(token(headers), Ok(Some(_)));
+        if is_required && has_token && matches!(**self.known.load(), Known::Listed(_)) {
+            return Ok(());
+        }
         self.hosts.check_origin(headers)
     }
 
@@ -253,6 +278,17 @@ impl Access {
 }
 
 /// The one token of a call.
+fn token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
+    let mut values = headers.get_all(TOKEN).iter();
+    match (values.next(), values.next()) {
+        (None, _) => bearer(headers),
+        (Some(value), None) => Ok(Some(value.as_bytes().trim_ascii()).filter(|token| !token.is_empty())),
+        (Some(_), Some(_)) => {
+            Err(ApiError::Unauthenticated { detail: "send `X-Gogate-Token` once".into(), is_wrong: false })
+        }
+    }
+}
+
 fn bearer(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Ok(None) };

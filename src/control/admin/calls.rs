@@ -8,18 +8,18 @@ use gogate_proto::v1;
 use http::Method;
 
 use super::{
-    backup, budgets,
+    backends, backup, budgets,
     call::{Call, Success, content, delete, empty, get, json, patch, plain, post, put},
     certificates, cluster, config, console, disabled,
     error::ApiError,
     explain,
     grpc::rpc,
-    health, members, observed, openapi,
+    health, history, members, observed, openapi,
     query::{
         DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE, TIMEOUT, duration, flag, header, in_path,
         number, text, texts,
     },
-    services, stats, watch,
+    routes, services, stats, watch,
 };
 use crate::config::tokens::Role::{Admin, Read, Register, Write};
 
@@ -103,6 +103,8 @@ pub static CALLS: &[Call] = &[
         .takes(&[
             NAME,
             text("tag", "With this tag only."),
+            text("search", "With this in their id, service or address only, in any case."),
+            number("limit", "At most so many: those that expire next."),
             number("index", "Respond once something newer than this index happened."),
             duration(
                 "wait",
@@ -112,7 +114,8 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[json(200, "At the index in `X-Gogate-Index`.", "[Instance]").with(INDEXED)])
+        .responds(&[json(200, "At the index in `X-Gogate-Index`.", "[Instance]")
+            .with(&[("X-Gogate-Index", "Index"), ("X-Gogate-Total", "Total")])])
         .grpc(rpc::<v1::ListRequest, v1::ListReply>("Registry/List")),
     post("/v1/services", Some(Register), |call| Box::pin(services::register(call)))
         .named("services", "registerInstance", "Register an instance")
@@ -286,6 +289,15 @@ pub static CALLS: &[Call] = &[
         )
         .takes(&[TIMEOUT])
         .responds(&[json(200, "By node, route, service, endpoint and budget.", "Stats")]),
+    get("/v1/stats/history", Some(Read), |call| Box::pin(history::traffic(call)))
+        .named("traffic", "getStatsHistory", "The traffic of the last five minutes")
+        .takes(&[TIMEOUT])
+        .responds(&[json(200, "Each list has the oldest value first.", "StatsHistory")]),
+    get("/v1/routes", Some(Read), |call| Box::pin(routes::list(call)))
+        .named("traffic", "listRoutes", "The routes of the current document")
+        .takes(&[TIMEOUT])
+        .responds(&[json(200, "In its order, as this node knows it.", "Routes")])
+        .fails(&[422]),
     get("/v1/failures", Some(Read), |call| Box::pin(observed::failures(call)))
         .named("traffic", "listFailures", "The last failed requests")
         .takes(&[
@@ -303,10 +315,15 @@ pub static CALLS: &[Call] = &[
             "Newest first: 5xx, and what the gateway refused. Each node keeps 200.",
             "Failures",
         )]),
-    get("/v1/backends", Some(Read), |call| Box::pin(observed::backends(call)))
+    get("/v1/backends", Some(Read), |call| Box::pin(backends::list(call)))
         .named("traffic", "listBackends", "Every endpoint as every node sees it")
-        .takes(&[text("service", "Of this service only."), TIMEOUT])
-        .responds(&[json(200, "By service.", "Backends")])
+        .takes(&[
+            text("service", "Of this service only."),
+            text("search", "With this in their address or their service's name only, in any case."),
+            number("limit", "At most so many endpoints, and never more than 10,000."),
+            TIMEOUT,
+        ])
+        .responds(&[json(200, "By service, failing endpoints first.", "Backends")])
         .fails(&[404]),
     get("/v1/explain", Some(Read), |call| Box::pin(explain::explain(call)))
         .named("traffic", "explain", "Where a request would go, and why")
@@ -400,6 +417,10 @@ pub static CALLS: &[Call] = &[
             json(202, "It drains still: ask again.", "Drain"),
         ])
         .grpc(rpc::<v1::DrainRequest, v1::DrainReply>("Cluster/Drain")),
+    get("/v1/events", Some(Read), |call| Box::pin(history::events(call)))
+        .named("services", "listEvents", "The last 300 changes that this node remembers")
+        .takes(&[TIMEOUT])
+        .responds(&[json(200, "Newest first.", "[PastEvent]")]),
     get("/v1/watch", Some(Read), |call| Box::pin(watch::watch(call)))
         .named("services", "watch", "Changes as they happen")
         .takes(&[

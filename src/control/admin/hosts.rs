@@ -3,8 +3,8 @@
 //! A web page can make a browser of this machine call a node on loopback. Two things give it away: the browser says
 //! whose page it is (`Origin`), unless the page had its own name resolved to this node's address (DNS rebinding): then
 //! its name is the one that is called (`Host`). Invariant: a name that a stranger can register is never this node's
-//! unless `admin.hosts` has it; any other may be. Neighbours: `auth` asks for the host where no credential is, the router
-//! for the origin of every call.
+//! unless `admin.hosts` has it; any other may be. Neighbours: `auth` asks for the host where no credential is, and for
+//! the origin of every call that has no token in `X-Gogate-Token`.
 
 use std::net::IpAddr;
 

@@ -70,6 +70,21 @@ pub(super) fn lives(state: &State, service: Option<&str>) -> Vec<Life> {
     }
 }
 
+/// Keeps those that have `search` in their id, service or address, and of these the `limit` that expire next. Returns how many
+/// there were before the limit.
+pub(super) fn select(instances: &mut Vec<Life>, search: Option<&str>, limit: Option<u64>) -> usize {
+    if let Some(search) = search.map(str::to_lowercase) {
+        let fits = |text: &str| text.to_lowercase().contains(&search);
+        instances.retain(|(_, own)| fits(&own.id) || fits(&own.name) || fits(&own.address));
+    }
+    let total = instances.len();
+    if let Some(limit) = limit {
+        instances.sort_by_key(|(expires_in_ms, _)| expires_in_ms.unwrap_or(u64::MAX));
+        instances.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
+    }
+    total
+}
+
 pub(super) fn json(instances: Vec<Life>) -> Response {
     let mut pieces = json_pieces(instances);
     let first: Vec<Bytes> = pieces.by_ref().take(2).collect();

@@ -1,11 +1,8 @@
-//! `/v1/stats`, `/v1/failures`, `/v1/backends`: what the nodes of the cluster see, put together.
+//! `/v1/stats` and `/v1/failures`: what the nodes of the cluster see, put together.
 //!
 //! Answered without a quorum too. Invariant: who did not respond is named. Neighbour: `views` asks the nodes.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -16,16 +13,18 @@ use super::{
     error::ApiError,
     response::{self, Response},
     time::rfc3339,
-    views::{Nodes, Views},
+    views::{Nodes, beside},
 };
 use crate::{
-    config::problem::shown,
-    control::observation::{Flow, NodeTraffic, SeenBackend},
+    control::observation::{BudgetRefusals, Flow, NodeTraffic, TRAFFIC},
     telemetry::failures::FailedRequest,
 };
 
 /// Failed requests that are told unless the caller wants fewer.
 const FAILURES_MAX: usize = 1000;
+
+/// Keys of a budget that are told: those that it refused most.
+const KEYS_MAX: usize = 5;
 
 /// A service's requests, and those of its endpoints.
 #[derive(Default)]
@@ -42,38 +41,27 @@ struct RouteFlows<'a> {
     services: BTreeMap<&'a Arc<str>, Flow>,
 }
 
-/// An endpoint, and each node's word about it.
-struct SeenByAll<'a> {
-    backend: &'a SeenBackend,
-    nodes: Map<String, Value>,
-}
-
-/// A service's endpoints in the order of the document, and where each address is among them.
+/// What a budget decided, a second.
 #[derive(Default)]
-struct Endpoints<'a> {
-    all: Vec<SeenByAll<'a>>,
-    places: HashMap<&'a Arc<str>, usize>,
+struct BudgetFlows {
+    admitted_rate: f64,
+    refused_rate: f64,
+    refusals: BudgetRefusals,
 }
 
 /// `GET /v1/stats`
 pub(super) async fn stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let all = context.views.all_traffic.get(async {
-        let nodes = Views::traffic(&context.cluster).await;
+    let all = context.views.traffic.get(async {
+        let nodes = Nodes::ask(&context.cluster, TRAFFIC).await;
         beside(move || traffic_of(&nodes)).await
     });
     Ok(response::json_text(Bytes::clone(&*all.await)))
 }
 
-/// Works out JSON beside the thread that other calls need.
-async fn beside(work: impl FnOnce() -> Value + Send + 'static) -> Bytes {
-    let made = tokio::task::spawn_blocking(|| Bytes::from(response::json_bytes(&work()))).await;
-    made.expect("it does not panic, and the runtime outlives its calls")
-}
-
 fn traffic_of(nodes: &Nodes<NodeTraffic>) -> Value {
     let mut routes: BTreeMap<&Arc<str>, RouteFlows<'_>> = BTreeMap::new();
     let mut services: BTreeMap<&Arc<str>, ServiceFlows> = BTreeMap::new();
-    let mut budgets: BTreeMap<&Arc<str>, (f64, f64)> = BTreeMap::new();
+    let mut budgets: BTreeMap<&Arc<str>, BudgetFlows> = BTreeMap::new();
     for (_, said) in &nodes.said {
         for (route, service, flow) in &said.routes {
             let all = routes.entry(route).or_default();
@@ -92,7 +80,16 @@ fn traffic_of(nodes: &Nodes<NodeTraffic>) -> Value {
         }
         for (budget, admitted, refused) in &said.budgets {
             let sum = budgets.entry(budget).or_default();
-            *sum = (sum.0 + admitted, sum.1 + refused);
+            sum.admitted_rate += admitted;
+            sum.refused_rate += refused;
+        }
+        for (budget, refusals) in &said.refusals {
+            let sum = &mut budgets.entry(budget).or_default().refusals;
+            sum.tolerated_rate += refusals.tolerated_rate;
+            sum.tolerated += refusals.tolerated;
+            for (key, count) in &refusals.keys {
+                *sum.keys.entry(Arc::clone(key)).or_default() += count;
+            }
         }
     }
     let node = |(name, said): &(String, NodeTraffic)| {
@@ -118,14 +115,26 @@ fn traffic_of(nodes: &Nodes<NodeTraffic>) -> Value {
         row.insert("endpoints".into(), endpoints.collect());
         Value::Object(row)
     };
-    let budget = |(name, (admitted, refused)): (&Arc<str>, (f64, f64))| json!({ "name": name, "admitted_rate": rounded(admitted), "refused_rate": rounded(refused) });
     json!({
         "window_ms": nodes.said.iter().map(|(_, said)| said.window_ms).max().unwrap_or(0),
         "nodes": nodes.said.iter().map(node).collect::<Vec<_>>(),
         "routes": routes.into_iter().map(route).collect::<Vec<_>>(),
         "services": services.into_iter().map(service).collect::<Vec<_>>(),
         "budgets": budgets.into_iter().map(budget).collect::<Vec<_>>(),
+        "omitted_routes": nodes.said.iter().map(|(_, said)| said.omitted_routes).max().unwrap_or(0),
         "missing": nodes.missing,
+    })
+}
+
+fn budget((name, flows): (&Arc<str>, BudgetFlows)) -> Value {
+    let BudgetFlows { admitted_rate, refused_rate, refusals } = flows;
+    let mut keys: Vec<_> = refusals.keys.into_iter().collect();
+    keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    let keys = keys.iter().take(KEYS_MAX).map(|(key, count)| json!({ "key": key, "refused": count }));
+    json!({
+        "name": name, "admitted_rate": rounded(admitted_rate), "refused_rate": rounded(refused_rate),
+        "tolerated_rate": rounded(refusals.tolerated_rate), "tolerated": refusals.tolerated,
+        "top_keys": keys.collect::<Vec<_>>(),
     })
 }
 
@@ -143,7 +152,7 @@ fn named(key: &str, name: &str, flow: &Flow) -> Map<String, Value> {
 }
 
 /// To a thousandth: more digits would only look exact.
-fn rounded(number: f64) -> f64 {
+pub(super) fn rounded(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
 
@@ -173,70 +182,12 @@ pub(super) async fn failures(Request { context, query, .. }: Request<'_>) -> Res
     let told = |(node, request): &(&String, &FailedRequest)| {
         json!({
             "at": rfc3339(request.at_ms), "node": node, "request_id": request.request_id, "client": request.client,
-            "method": known(&request.method), "path": known(&request.path), "status": request.status,
+            "method": known(&request.method), "host": known(&request.host),
+            "path": known(&request.path), "status": request.status,
             "reason": request.reason, "route": known(&request.route), "service": known(&request.service),
             "endpoint": known(&request.endpoint), "duration_ms": rounded(request.duration_ms),
         })
     };
     let failures: Vec<_> = found.iter().map(told).collect();
     Ok(response::json(StatusCode::OK, &json!({ "failures": failures, "missing": nodes.missing })))
-}
-
-/// `GET /v1/backends`
-pub(super) async fn backends(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let wanted = query.text("service")?;
-    let Some(wanted) = wanted else {
-        let all = context.views.all_backends.get(async {
-            let nodes = context.views.backends(&context.cluster).await;
-            beside(move || backends_of(&nodes, None)).await
-        });
-        return Ok(response::json_text(Bytes::clone(&*all.await)));
-    };
-    let nodes = context.views.backends(&context.cluster).await;
-    let is_there = nodes.said.iter().any(|(_, said)| said.iter().any(|backend| *backend.service == *wanted));
-    if !is_there && !context.published.services().contains(&*wanted) {
-        return Err(ApiError::NotFound(format!(
-            "there is no service `{}`: GET /v1/backends lists them",
-            shown(&wanted)
-        )));
-    }
-    let wanted = wanted.into_owned();
-    Ok(response::json_text(beside(move || backends_of(&nodes, Some(&wanted))).await))
-}
-
-/// The endpoints of one service, or of all.
-fn backends_of(nodes: &Nodes<Vec<SeenBackend>>, wanted: Option<&str>) -> Value {
-    let mut services: BTreeMap<&Arc<str>, Endpoints<'_>> = BTreeMap::new();
-    for (node, said) in &nodes.said {
-        for backend in said.iter().filter(|backend| wanted.is_none_or(|name| *name == *backend.service)) {
-            let Endpoints { all, places } = services.entry(&backend.service).or_default();
-            let place = *places.entry(&backend.address).or_insert(all.len());
-            if place == all.len() {
-                all.push(SeenByAll { backend, nodes: Map::new() });
-            }
-            let seen = json!({
-                "health": backend.health,
-                "breaker": backend.breaker.as_deref().map(|phase| phase.replace('-', "_")),
-                "ejected": backend.ejected,
-                "last_error": backend.last_error,
-                "last_error_at": backend.last_error_ms.map(rfc3339),
-                "since": backend.since_ms.map(rfc3339),
-            });
-            all[place].nodes.insert(node.clone(), seen);
-        }
-    }
-    let endpoint = |SeenByAll { backend, nodes }: SeenByAll<'_>| {
-        let source = match backend {
-            SeenBackend { is_declared: true, .. } => "static",
-            SeenBackend { is_discovered: true, .. } => "discovered",
-            _ => "registered",
-        };
-        json!({ "address": backend.address, "source": source, "weight": backend.weight, "nodes": nodes })
-    };
-    let service = |(name, endpoints): (&Arc<str>, Endpoints<'_>)| {
-        let endpoints: Vec<_> = endpoints.all.into_iter().map(endpoint).collect();
-        json!({ "name": name, "endpoints": endpoints })
-    };
-    let services: Vec<_> = services.into_iter().map(service).collect();
-    json!({ "services": services, "missing": nodes.missing })
 }

@@ -146,6 +146,7 @@ fn register_as(
 pub(super) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
     let (context, query) = (request.context, &request.query);
     let (name, tag) = (query.text("name")?, query.text("tag")?);
+    let (search, limit) = (query.text("search")?, query.number("limit")?);
     let known = query.number("index")?;
     let wait = query.duration("wait", WAIT_MAX)?.unwrap_or(WAIT_DEFAULT);
     let stale = query.flag("stale")?;
@@ -167,6 +168,7 @@ pub(super) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
     if let Some(tag) = tag {
         instances.retain(|(_, instance)| instance.tags.iter().any(|own| **own == *tag));
     }
+    let total = instances::select(&mut instances, search.as_deref(), limit);
     drop(turn);
     // Nothing that was asked for has changed: the same index says so.
     let index = unchanged.map_or(index, |known| known.min(index));
@@ -174,6 +176,7 @@ pub(super) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
         Form::Grpc => instances::message(index, instances).await?,
         Form::Json => instances::json(instances),
     };
+    response.headers_mut().insert("x-gogate-total", HeaderValue::from(total));
     response.headers_mut().insert(INDEX, HeaderValue::from(index));
     Ok(response)
 }

@@ -1,31 +1,43 @@
 //! What the nodes of the cluster see, asked for once for all who look.
 //!
 //! Invariants: however many look at this node, it asks the others for a view once in half a second; what takes long is done
-//! beside the thread that other calls need. Neighbours:
-//! `observation` on every node says what it sees, `observed` puts it together.
+//! beside the thread that other calls need. Neighbours: `observation` on every node says what it sees; `observed`,
+//! `backends` and `history` put it together.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use gogate_cluster::{Cluster, Member};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
+use super::response::json_bytes;
 use crate::{
-    control::observation::{BACKENDS, FAILURES, Fresh, NodeTraffic, SeenBackend, TRAFFIC},
+    control::observation::{FAILURES, Fresh, endpoints::Selection},
     telemetry::failures::FailedRequest,
 };
 
 /// How long a node may take to say what it sees.
 const OBSERVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the nodes said last.
+/// Selections of endpoints whose responses are shared; beyond, the one that was asked for least recently is forgotten.
+const SELECTIONS_MAX: usize = 8;
+
+/// The number and the hash of a version of the document, and its routes.
+type Routes = ((u64, String), Bytes);
+
+/// What the nodes said last. Bytes are responses, as they are sent.
 #[derive(Debug, Default)]
 pub struct Views {
     failures: Fresh<Nodes<Vec<FailedRequest>>>,
-    backends: Fresh<Nodes<Vec<SeenBackend>>>,
-    /// What most callers are told, as it is sent.
-    pub(super) all_traffic: Fresh<Bytes>,
-    pub(super) all_backends: Fresh<Bytes>,
+    backends: Mutex<VecDeque<(Selection, Arc<Fresh<Bytes>>)>>,
+    pub(super) traffic: Fresh<Bytes>,
+    pub(super) history: Fresh<Bytes>,
+    pub(super) routes: Arc<tokio::sync::Mutex<Option<Routes>>>,
 }
 
 /// What each node said.
@@ -36,22 +48,31 @@ pub(super) struct Nodes<T> {
     pub(super) missing: Vec<String>,
 }
 
-impl Views {
-    pub(super) async fn traffic(cluster: &Cluster) -> Nodes<NodeTraffic> {
-        Nodes::ask(cluster, TRAFFIC).await
-    }
+/// Works out JSON beside the thread that other calls need.
+pub(super) async fn beside(work: impl FnOnce() -> Value + Send + 'static) -> Bytes {
+    let made = tokio::task::spawn_blocking(|| Bytes::from(json_bytes(&work()))).await;
+    made.expect("it does not panic, and the runtime outlives its calls")
+}
 
+impl Views {
     pub(super) async fn failures(&self, cluster: &Cluster) -> Arc<Nodes<Vec<FailedRequest>>> {
         self.failures.get(Nodes::ask(cluster, FAILURES)).await
     }
 
-    pub(super) async fn backends(&self, cluster: &Cluster) -> Arc<Nodes<Vec<SeenBackend>>> {
-        self.backends.get(Nodes::ask(cluster, BACKENDS)).await
+    /// The response for all who make this selection.
+    pub(super) fn backends(&self, selection: &Selection) -> Arc<Fresh<Bytes>> {
+        let mut kept = self.backends.lock().unwrap_or_else(PoisonError::into_inner);
+        let known =
+            kept.iter().position(|(known, _)| known == selection).and_then(|place| kept.remove(place));
+        let (selection, shared) = known.unwrap_or_else(|| (selection.clone(), Arc::default()));
+        kept.push_front((selection, Arc::clone(&shared)));
+        kept.truncate(SELECTIONS_MAX);
+        shared
     }
 }
 
 impl<T: DeserializeOwned + Send + 'static> Nodes<T> {
-    async fn ask(cluster: &Cluster, view: &str) -> Self {
+    pub(super) async fn ask(cluster: &Cluster, view: &str) -> Self {
         let observations = cluster.member_observations(view, OBSERVE_TIMEOUT).await;
         // Of many endpoints or routes this takes longer than other calls should wait.
         let read = tokio::task::spawn_blocking(|| Self::read(observations));

@@ -142,16 +142,14 @@ fn rendered(event: &Event, form: Form) -> Bytes {
                 let expires_in_ms = (lives && instance.ttl_ms > 0).then_some(instance.ttl_ms);
                 json_bytes(&InstanceJson::new(instance, expires_in_ms, Some(event.index)))
             };
-            let (name, data) = match &event.kind {
-                EventKind::Registered(now) => ("registered", instance(now, true)),
-                EventKind::Updated { now, .. } => ("updated", instance(now, true)),
-                EventKind::Deregistered(was) => ("deregistered", instance(was, false)),
-                EventKind::Expired(was) => ("expired", instance(was, false)),
+            let data = match &event.kind {
+                EventKind::Registered(now) | EventKind::Updated { now, .. } => instance(now, true),
+                EventKind::Deregistered(was) | EventKind::Expired(was) => instance(was, false),
                 EventKind::Config(version) => {
-                    ("config", json_bytes(&ConfigJson { version: *version, index: event.index }))
+                    json_bytes(&ConfigJson { version: *version, index: event.index })
                 }
             };
-            frame(Some(event.index), name, &data)
+            frame(Some(event.index), event.kind.name(), &data)
         })
         .clone()
 }

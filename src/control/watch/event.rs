@@ -9,6 +9,8 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use gogate_cluster::state::{Change, ChangeKind, Instance};
 
+use crate::control::reload::wall_clock_ms;
+
 /// What an event takes beside its texts, for the ring's bound: itself, the instance, its places in maps.
 const OVERHEAD: usize = 400;
 
@@ -17,6 +19,8 @@ const OVERHEAD: usize = 400;
 pub struct Event {
     /// Where it stands in the order of all changes.
     pub index: u64,
+    /// When this node learned of it, in ms since 1970.
+    pub at_ms: u64,
     /// What happened.
     pub kind: EventKind,
     audience: Audience,
@@ -77,12 +81,30 @@ impl Form {
     }
 }
 
+// === impl EventKind ===
+
+impl EventKind {
+    /// As the admin API calls it.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Registered(_) => "registered",
+            Self::Updated { .. } => "updated",
+            Self::Deregistered(_) => "deregistered",
+            Self::Expired(_) => "expired",
+            Self::Config(_) => "config",
+        }
+    }
+}
+
 // === impl Event ===
 
 impl Event {
     /// The events that `change` makes: several if it concerns two services, none if nobody who watches can tell.
     pub(super) fn of(change: &Change) -> Vec<Self> {
-        let event = |kind, audience| Self { index: change.index, kind, audience, frames: Default::default() };
+        let at_ms = wall_clock_ms();
+        let event =
+            |kind, audience| Self { index: change.index, at_ms, kind, audience, frames: Default::default() };
         match &change.kind {
             ChangeKind::Registered(instance) => {
                 vec![event(EventKind::Registered(instance.clone()), Audience::Service)]

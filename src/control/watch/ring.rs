@@ -96,6 +96,11 @@ impl Ring {
         self.reset
     }
 
+    /// The last events of everything, the newest first.
+    pub(super) fn latest(&self, count: usize) -> Vec<Arc<Event>> {
+        self.events.iter().rev().filter(|event| event.is_for(None)).take(count).cloned().collect()
+    }
+
     /// Where a watcher goes on that knows everything up to `index`; none: that is too old.
     pub(super) fn after(&self, index: u64) -> Option<Cursor> {
         if index < self.base {

@@ -23,7 +23,7 @@ use crate::{
         },
         exchange::server::{Server, Shared},
         upstream::backends::SERIES_MAX,
-        worker::{Worker, deadline::TICK, listener_state::ListenerState, memory},
+        worker::{Worker, activity::Activity, deadline::TICK, listener_state::ListenerState, memory},
     },
     telemetry::{access_log, failures::FailedRequest, metrics::Traffic, traces},
 };
@@ -63,6 +63,8 @@ pub(crate) enum Command {
     Close(Vec<u64>),
     /// Copy the metrics.
     Gather(oneshot::Sender<Traffic>),
+    /// Copy a few totals of them.
+    Activity(oneshot::Sender<Activity>),
     /// Copy the last requests that failed.
     Failures(oneshot::Sender<Vec<FailedRequest>>),
     /// Copy the sockets that are accepted on.
@@ -193,6 +195,9 @@ impl Thread {
             Command::Gather(reply) => {
                 let _ = reply.send(self.gather());
             }
+            Command::Activity(reply) => {
+                let _ = reply.send(self.activity());
+            }
             Command::Failures(reply) => {
                 let _ = reply.send(self.server.worker.failures.copy());
             }
@@ -254,6 +259,18 @@ impl Thread {
         self.listeners
             .borrow_mut()
             .retain(|_, listener| listener.open.is_some() || listener.state.counts().1 > 0);
+    }
+
+    fn activity(&self) -> Activity {
+        let connections = self.listeners.borrow().values().map(|listener| listener.state.counts().1).sum();
+        let mut activity = Activity { connections, ..Activity::default() };
+        let worker = &self.server.worker;
+        worker.metrics.refused.add_to(&mut activity.refusals, Instant::now());
+        worker.unrouted.add_to(&mut activity);
+        for metrics in &self.server.view().metrics {
+            metrics.add_to(&mut activity);
+        }
+        activity
     }
 
     fn gather(&self) -> Traffic {

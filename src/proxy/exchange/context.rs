@@ -8,7 +8,11 @@ use std::rc::Rc;
 use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
 use crate::proxy::{
-    exchange::{client::Client, grpc_web::GrpcWeb, record::Record},
+    exchange::{
+        client::Client,
+        grpc_web::GrpcWeb,
+        record::{Record, Target},
+    },
     head::{grpc, headers::RequestId},
     policy::ResponsePolicies,
     routing::view::View,
@@ -69,7 +73,7 @@ impl RequestContext {
     }
 
     /// The request will be among the worker's failures.
-    pub(super) fn note_failure(&mut self, path: &str, status: StatusCode) {
-        self.record.note_failure(&self.request_id.id, path, status);
+    pub(super) fn note_failure(&mut self, target: Target<'_>, status: StatusCode) {
+        self.record.note_failure(&self.request_id.id, target, status);
     }
 }

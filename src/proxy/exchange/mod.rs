@@ -52,6 +52,7 @@ use crate::{
             grpc_web::GrpcWeb,
             mirror::Copy,
             reader::ClientBody,
+            record::Target,
             response::{EndpointResponse, Outcome, Responded},
             routed::RoutedRequest,
             upload::Upload,
@@ -90,7 +91,7 @@ pub(crate) async fn respond(client: &Rc<Client>, parts: &mut Parts, body: Option
         // On a stream, every 2xx says that the WebSocket is open (RFC 8441, section 5), and there is none.
         outcome = Err(ProxyError::UpstreamMalformed);
     }
-    context.respond(client, outcome, parts.uri.path())
+    context.respond(client, outcome, parts)
 }
 
 /// The phases of a request that can fail.
@@ -147,7 +148,7 @@ async fn exchange(
     let response = forward(client, upstream, &mut outgoing, &options, &context.record).await;
     let status = response.as_ref().map_or_else(|error| error.row().status, |response| response.head.status);
     if response.is_err() || status.is_server_error() {
-        context.note_failure(outgoing.path(), status);
+        context.note_failure(Target { host: outgoing.host(), path: outgoing.path() }, status);
     }
     drop(outgoing);
     let UpstreamResponse { mut head, exchange } = response?;

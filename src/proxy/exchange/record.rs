@@ -85,10 +85,18 @@ pub(crate) struct Record {
     failure: Option<Box<FailureNote>>,
 }
 
+/// What a request that failed was for.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) host: &'a str,
+    pub(crate) path: &'a str,
+}
+
 /// What is to be told of a request that failed.
 #[derive(Debug)]
 struct FailureNote {
     request_id: HeaderValue,
+    host: Box<str>,
     path: Box<str>,
 }
 
@@ -262,11 +270,11 @@ impl Record {
     }
 
     /// The request will be among the worker's failures. The first path counts: it is the endpoint's, if one was asked.
-    pub(crate) fn note_failure(&mut self, request_id: &HeaderValue, path: &str, status: StatusCode) {
+    pub(crate) fn note_failure(&mut self, request_id: &HeaderValue, target: Target<'_>, status: StatusCode) {
         let worker = &self.client.worker;
         if self.failure.is_none() && worker.failures.wants(status, worker.deadlines.ticked()) {
-            let (request_id, path) = (request_id.clone(), beginning(path).into());
-            self.failure = Some(Box::new(FailureNote { request_id, path }));
+            let (host, path) = (beginning(target.host).into(), beginning(target.path).into());
+            self.failure = Some(Box::new(FailureNote { request_id: request_id.clone(), host, path }));
         }
     }
 
@@ -347,6 +355,7 @@ impl FailureNote {
             request_id: text(self.request_id.as_bytes()),
             client,
             method: record.method.to_owned(),
+            host: self.host.into(),
             path: self.path.into(),
             status: record.status,
             reason: if record.reason == COMPLETE { UPSTREAM_STATUS } else { record.reason }.to_owned(),
@@ -595,6 +604,7 @@ pub(crate) fn refuse(
             request_id: text(id.as_bytes()),
             client: text(client),
             method: String::new(),
+            host: String::new(),
             path: String::new(),
             status: row.status.as_u16(),
             reason: row.reason.to_owned(),

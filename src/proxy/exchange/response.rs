@@ -7,13 +7,14 @@
 use std::{mem, rc::Rc};
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header, response};
+use http::{HeaderValue, Response, StatusCode, header, request, response};
 
 use crate::proxy::{
     exchange::{
         client::Client,
         context::RequestContext,
         forward::UpstreamExchange,
+        record::Target,
         response_body::ResponseBody,
         upgrade::{self, Opened, Tunnel},
         upload::Upload,
@@ -62,12 +63,12 @@ impl Outcome {
 // === impl RequestContext ===
 
 impl RequestContext {
-    /// Ends the exchange with a response. `path`: what failed, if nobody has said so yet.
+    /// Ends the exchange with a response. `request`: what failed, if nobody has said so yet.
     pub(super) fn respond(
         self,
         client: &Rc<Client>,
         outcome: Result<Outcome, ProxyError>,
-        path: &str,
+        request: &request::Parts,
     ) -> Responded {
         let mut close = client.is_leaving();
         let mut response = match outcome {
@@ -78,7 +79,7 @@ impl RequestContext {
             }
             Ok(Outcome::Upgraded(head, opened)) => return self.switch_protocols(client, head, opened),
             Ok(Outcome::Fixed(response)) => self.respond_by_route(client, response),
-            Err(error) => self.refuse(client, &error, path),
+            Err(error) => self.refuse(client, &error, request),
         };
         if close {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -139,10 +140,17 @@ impl RequestContext {
         self.respond_ourselves(client, response)
     }
 
-    fn refuse(mut self, client: &Rc<Client>, error: &ProxyError, path: &str) -> Response<Box<ResponseBody>> {
+    fn refuse(
+        mut self,
+        client: &Rc<Client>,
+        error: &ProxyError,
+        request: &request::Parts,
+    ) -> Response<Box<ResponseBody>> {
         let row = error.row();
         self.record.failed(&row);
-        self.note_failure(path, row.status);
+        let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+        let host = host.or_else(|| request.uri.host()).unwrap_or_default();
+        self.note_failure(Target { host, path: request.uri.path() }, row.status);
         client.worker.metrics.reject(row.reason);
         if row.blame == Blame::Upstream {
             tracing::debug!(reason = row.reason, service = %self.record.metrics.names().1, "request failed");

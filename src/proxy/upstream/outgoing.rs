@@ -127,6 +127,18 @@ impl Outgoing {
         matches!(self.head, Head::Http1(_))
     }
 
+    /// Its host, as the endpoint reads it.
+    pub(crate) fn host(&self) -> &str {
+        match &self.head {
+            Head::Http1(head) => {
+                let mut lines = head.split(|byte| *byte == b'\n').filter_map(|line| line.split_at_checked(5));
+                let host = lines.find(|(name, _)| name.eq_ignore_ascii_case(b"host:"));
+                host.and_then(|(_, host)| std::str::from_utf8(host.trim_ascii()).ok()).unwrap_or_default()
+            }
+            Head::Http2(request) => request.uri().authority().map_or("", |host| host.as_str()),
+        }
+    }
+
     /// Its target without the query, as the endpoint reads it.
     pub(crate) fn path(&self) -> &str {
         match &self.head {

@@ -73,6 +73,7 @@ mod tests {
             request_id: id.to_string(),
             client: String::new(),
             method: String::new(),
+            host: String::new(),
             path: String::new(),
             status,
             reason: String::new(),

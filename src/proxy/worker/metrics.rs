@@ -12,6 +12,7 @@ use std::{
 
 use http::Method;
 
+use super::{activity::Activity, refused::RefusedKeys};
 use crate::telemetry::metrics::{Bytes, Histogram, OTHER, RequestLabels, RequestTotals, Traffic};
 
 /// What can be decided about a request that spends a budget: the last one passes all the same.
@@ -25,6 +26,7 @@ pub(crate) struct Counter(Cell<u64>);
 #[derive(Debug, Default)]
 pub(crate) struct WorkerMetrics {
     pub(crate) bytes: BodyBytes,
+    pub(crate) refused: RefusedKeys,
     rejections: RefCell<BTreeMap<&'static str, u64>>,
     /// By budget: each of [`DECISIONS`]. A document has few: a short list is cheaper than a map.
     decisions: RefCell<Vec<(Arc<str>, [u64; DECISIONS.len()])>>,
@@ -178,6 +180,15 @@ impl RouteMetrics {
         match responses.iter_mut().find(same) {
             Some((_, _, count)) => *count += 1,
             None => responses.push((method, code, 1)),
+        }
+    }
+
+    pub(crate) fn add_to(&self, activity: &mut Activity) {
+        let responses = self.responses.borrow();
+        if !responses.is_empty() {
+            let from = |least| responses.iter().filter(|(_, code, _)| *code >= least).map(|own| own.2).sum();
+            activity.count(Arc::clone(&self.route), [from(0), from(500)]);
+            activity.durations.add(&self.durations.borrow());
         }
     }
 

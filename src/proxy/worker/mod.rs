@@ -4,6 +4,7 @@
 //! thread and takes no lock. Invariant: it is never seen by another thread, and knows nothing of requests or tables.
 //! Neighbours: `thread` makes it, all that serves clients uses it.
 
+pub(super) mod activity;
 pub(super) mod buffers;
 pub(super) mod copying;
 pub(super) mod deadline;
@@ -17,6 +18,7 @@ pub(super) mod io;
 pub(super) mod listener_state;
 pub(super) mod memory;
 pub(super) mod metrics;
+pub(super) mod refused;
 pub(super) mod relay;
 pub(super) mod sending;
 pub(super) mod socket;
