@@ -1,84 +1,103 @@
 // Calls of the admin API of the node that the page came from.
 //
-// Invariants: the token stays in this tab and goes nowhere but into `Authorization`; one call is under way at a time, so that a
-// slow node is not asked more and more.
+// Invariants: the token goes nowhere but into `X-Gogate-Token`, so `Authorization` is free for a proxy in front; what such a proxy says
+// in the node's place is never taken for the node's word.
 
-const TOKEN = 'gogate-token';
+import { BASE, token } from './session.js';
 
-/** No node answers there. */
+const TIMEOUT_MS = 20_000;
+
+/** No response came from the node. What was sent may have been done all the same. */
 export class Lost extends Error {}
 
-/** The node refused or failed, and says why (RFC 9457). */
+/** The node refused or failed, and says why (RFC 9457); or a proxy in front did. */
 export class Refused extends Error {
   constructor(status, problem) {
-    super(problem.detail || `the node answered with status ${status}`);
-    Object.assign(this, { status, problems: problem.problems ?? [], current: problem.current, nodes: problem.nodes });
+    super(problem?.detail ?? `A proxy in front of the node responded with status ${status}.`);
+    Object.assign(this, { status, kind: problem?.type.split(':').at(-1), problems: problem?.problems ?? [] });
   }
 }
 
-export const token = {
-  get: () => sessionStorage.getItem(TOKEN),
-  set: (value) => sessionStorage.setItem(TOKEN, value),
-  forget: () => sessionStorage.removeItem(TOKEN),
-};
+/** Whether a write that ended so may have been done. */
+export const isUnknown = (error) => error instanceof Lost || error.status === 504;
 
-/** The response, once its head is there. */
-export async function open(path, { headers, ...options } = {}) {
-  const authorization = token.get() ? { authorization: `Bearer ${token.get()}` } : {};
+async function call(path, { headers, ...options } = {}) {
   let response;
+  let text;
   try {
-    response = await fetch(path, { cache: 'no-store', ...options, headers: { ...authorization, ...headers } });
-  } catch (error) {
-    if (options.signal?.aborted && options.signal.reason?.name !== 'TimeoutError') throw error;
+    response = await fetch(new URL(path.slice(1), BASE), {
+      cache: 'no-store',
+      signal: AbortSignal.timeout(TIMEOUT_MS),
+      ...options,
+      headers: { 'x-gogate-token': token.get() ?? '', ...headers },
+    });
+    text = await response.text();
+  } catch {
     throw new Lost('no connection');
   }
-  if (response.ok) return response;
-  throw new Refused(response.status, await response.json().catch(() => ({})));
+  if (response.ok) return { text, headers: response.headers };
+  const problem = parsed(text);
+  if (String(problem?.type).startsWith('urn:gogate:problem:')) throw new Refused(response.status, problem);
+  throw response.status >= 500 ? new Lost('the proxy has no connection') : new Refused(response.status);
 }
 
-let turn = Promise.resolve();
-
-/** What `read` makes of the response, when those before it have theirs. */
-function call(path, options, read) {
-  const answer = turn.then(async () => {
-    const response = await open(path, { signal: AbortSignal.timeout(15_000), ...options });
-    try {
-      return await read(response);
-    } catch {
-      throw new Lost('the connection ended within a response');
-    }
-  });
-  turn = answer.catch(() => {});
-  return answer;
-}
-
-export const get = (path) => call(path, {}, (response) => response.json());
-
-/** Text and the version that it is. */
-export const getText = (path) =>
-  call(path, {}, async (response) => ({ text: await response.text(), version: Number(response.headers.get('x-gogate-version')) }));
-
-export const send = (method, path, body, headers) => call(path, { method, body, headers }, (response) => response.json());
-
-/** The same as `get`; null where there is no such thing, or this node's build does not have the call yet. */
-export async function find(path) {
+function parsed(text) {
   try {
-    return await get(path);
+    return JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+}
+
+function json({ text }) {
+  const value = parsed(text);
+  if (value === undefined) throw new Lost('the response is not from a node');
+  return value;
+}
+
+export const get = async (path) => json(await call(path));
+
+export const send = async (method, path, body, headers) => json(await call(path, { method, body, headers }));
+
+/** Text and the version that it is. A field of a form knows only one kind of line break. */
+export async function getText(path) {
+  const { text, headers } = await call(path);
+  return { text: text.replaceAll('\r\n', '\n'), version: Number(headers.get('x-gogate-version')) };
+}
+
+/** A list that may be cut, and how long it would be. */
+export async function getList(path) {
+  const response = await call(path);
+  return { rows: json(response), total: Number(response.headers.get('x-gogate-total')) };
+}
+
+/** What `asked` gives; null where there is no such thing. */
+export async function orNull(asked) {
+  try {
+    return await asked;
   } catch (error) {
-    if (error.status === 404) return null;
+    if (error.kind === 'not-found') return null;
     throw error;
   }
 }
 
 const kept = new Map();
 
-/** The same as `find` for what changes slowly: asked again after `seconds`. */
-export async function findEvery(seconds, path) {
+/** The same as `get` for what changes slowly: asked again after `seconds`. */
+export async function getEvery(seconds, path) {
   const known = kept.get(path);
-  if (known && Date.now() - known.at < seconds * 1000) return known.found;
-  const found = await find(path);
-  kept.set(path, { at: Date.now(), found });
+  if (known && performance.now() - known.at < seconds * 1000) return known.found;
+  const found = await get(path);
+  kept.set(path, { at: performance.now(), found });
   return found;
+}
+
+export const forgetResponses = () => kept.clear();
+
+/** Waits for all values of an object together. */
+export async function all(asked) {
+  const values = await Promise.all(Object.values(asked));
+  return Object.fromEntries(Object.keys(asked).map((name, place) => [name, values[place]]));
 }
 
 /** A path with those parameters that have a value. */

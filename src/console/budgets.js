@@ -1,43 +1,57 @@
-// Rate limits: how much each admits and refuses now, and how the nodes share it.
+// Rate limits: how much each admits and refuses now, whom it refuses, and how the nodes share it.
 
-import { find } from './api.js';
+import { all, get } from './api.js';
 import { h } from './dom.js';
-import { state, table } from './parts.js';
+import { breakable, state, without } from './parts.js';
+import { table } from './table.js';
 import { NONE, count, rate, span } from './text.js';
-import { stats } from './traffic.js';
+import { byName, stats } from './traffic.js';
 
-const load = async () => ({ budgets: await find('/v1/budgets?stale'), stats: await stats() });
+const load = () => all({ budgets: get('/v1/budgets?stale'), stats: stats() });
 
-function limit({ rate, per_ms: per, burst, in_flight: inFlight }) {
-  if (inFlight != null) return `${count(inFlight)} at a time`;
-  return `${count(rate)} ${per === 1000 ? 'a second' : `per ${span(per)}`}, burst ${count(burst)}`;
+function limit({ rate, per_ms: per, burst, in_flight: inFlight, key, enforce }) {
+  if (!key) return 'not shared among nodes';
+  const amount = inFlight == null ? `${count(rate)} ${per === 1000 ? 'a second' : `per ${span(per)}`}, burst ${count(burst)}` : `${count(inFlight)} at a time`;
+  return [amount, h('small', {}, breakable(key === 'global' ? 'for all together' : `for each ${key}`), !enforce && ', not enforced')];
 }
 
-function view({ budgets, stats }) {
-  const now = (budget) => stats?.budgets.find((one) => one.name === budget.name);
-  const refused = (budget) => (now(budget)?.refused_rate > 0 ? state(rate(now(budget).refused_rate), 'warn') : rate(now(budget)?.refused_rate));
-  const shares = budgets.flatMap((budget) => budget.nodes.map((node) => ({ ...node, budget: budget.name })));
+function refused({ enforce, now }) {
+  if (enforce === false || (enforce == null && now.tolerated > 0)) {
+    return [state(`would be ${rate(now?.tolerated_rate)}`, now?.tolerated_rate > 0 ? 'warn' : ''), h('small', {}, `${count(now?.tolerated ?? 0)} so far`)];
+  }
+  return now?.refused_rate > 0 ? state(rate(now.refused_rate), 'warn') : rate(now?.refused_rate);
+}
+
+function topKeys({ now }) {
+  if (!now?.top_keys.length) return NONE;
+  return h('span', { class: 'views' }, now.top_keys.map(({ key, refused }) => h('span', { 'data-key': key }, breakable(key), `: ${count(refused)}`)));
+}
+
+function view({ budgets, stats }, context) {
+  const [shared, traffic] = [byName(budgets), byName(stats.budgets)];
+  const rows = [...new Set([...shared.keys(), ...traffic.keys()])].map((name) => ({ name, ...shared.get(name), now: traffic.get(name) }));
+  const shares = budgets.flatMap((budget) => budget.nodes.map((node) => ({ ...node, budget })));
   return [
+    without(stats.missing),
     table('Budgets', [
-      { name: 'Budget', cell: (budget) => budget.name },
+      { name: 'Budget', by: (budget) => budget.name, cell: (budget) => budget.name },
       { name: 'Limit', cell: limit },
-      { name: 'For each', cell: (budget) => (budget.key === 'global' ? 'all together' : budget.key) },
-      { name: 'Admitted/s', number: true, cell: (budget) => rate(now(budget)?.admitted_rate) },
-      { name: 'Refused/s', number: true, cell: refused },
-      { name: 'When cut off', wide: true, cell: (budget) => budget.on_partition },
-      { name: 'Enforced', wide: true, cell: (budget) => (budget.enforce ? 'yes' : state('no, only counted', 'warn')) },
-    ], budgets, 'No route uses a budget of the cluster.'),
+      { name: 'Admitted/s', number: true, by: ({ now }) => now?.admitted_rate, cell: ({ now }) => rate(now?.admitted_rate) },
+      { name: 'Refused/s', number: true, by: ({ now }) => now && now.refused_rate + now.tolerated_rate, cell: refused },
+      { name: 'Most over the limit, lately', cell: topKeys },
+      { name: 'When cut off', wide: true, cell: (budget) => budget.on_partition ?? NONE },
+    ], rows, { key: (budget) => budget.name, empty: 'No route uses a budget of the cluster.', context }),
     shares.length > 0 && [
       h('h2', {}, 'Shares of the nodes'),
       table('Shares of the nodes', [
-        { name: 'Budget', cell: (share) => share.budget },
+        { name: 'Budget', cell: (share) => share.budget.name },
         { name: 'Node', cell: (share) => share.node },
         { name: 'Share/s', number: true, cell: (share) => rate(share.lease) },
         { name: 'Demand/s', number: true, cell: (share) => rate(share.demand) },
         { name: 'Admitted', number: true, cell: (share) => count(share.admitted) },
-        { name: 'Refused', number: true, cell: (share) => count(share.refused) },
+        { name: 'Refused', number: true, cell: (share) => `${share.budget.enforce ? '' : 'would be '}${count(share.refused)}` },
         { name: 'Cut off for', cell: (share) => (share.floor_ms == null ? NONE : state(span(share.floor_ms), 'warn')) },
-      ], shares, ''),
+      ], shares, { key: (share) => `${share.budget.name} ${share.id}`, context }),
     ],
   ];
 }

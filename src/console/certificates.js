@@ -1,18 +1,35 @@
-// When each certificate ends, and whether every node has it.
+// When each certificate ends, whether every node has it, and how its orders go.
 
-import { find } from './api.js';
+import { get, isUnknown, send } from './api.js';
 import { h } from './dom.js';
-import { DAYS_MIN } from './overview.js';
-import { state, table } from './parts.js';
-import { NONE, day, daysUntil, plural } from './text.js';
+import { endsSoon } from './overview.js';
+import { breakable, notice, state } from './parts.js';
+import { table } from './table.js';
+import { NONE, day, daysUntil, now, plural, time } from './text.js';
 
-const load = async () => ({ certificates: await find('/v1/certificates') });
+const load = async () => ({ certificates: await get('/v1/certificates') });
 
-function left({ not_after: end }) {
-  if (!end) return state('not there', 'bad');
+/** What became of the last renewal that was asked for here: `{level, message}`; without a level it is under way. */
+let outcome = null;
+
+async function renew(name, context) {
+  outcome = { level: '', message: `Renewing ${name}…` };
+  context.draw();
+  try {
+    await send('POST', `/v1/certificates/${encodeURIComponent(name)}/renew?timeout=15s`);
+    outcome = { level: 'good', message: `Certificate ${name} was renewed at ${time(now())}.` };
+  } catch (error) {
+    outcome = isUnknown(error) ? { level: 'warn', message: `The renewal of ${name} had no result at ${time(now())}: the table shows how it goes on.` } : { level: 'bad', message: error.message };
+  }
+  context.go({});
+}
+
+function left(certificate) {
+  const { not_after: end, state: progress } = certificate;
+  if (!end) return progress === 'pending' ? state('being ordered', 'warn') : state('not there', 'bad');
   const days = daysUntil(end);
   if (days < 0) return state('ended', 'bad');
-  return state(plural(days, 'day'), days < DAYS_MIN ? 'warn' : 'good');
+  return state(plural(days, 'day'), endsSoon(certificate) ? 'warn' : 'good');
 }
 
 function problems({ nodes }) {
@@ -25,17 +42,29 @@ function problems({ nodes }) {
   return h('span', { class: 'views' }, found.map(([name, node]) => state(`${name}: ${node.problem}`, 'bad')));
 }
 
-function view({ certificates }) {
+function served(certificate) {
+  const { error, next_attempt: next, not_after: end, state: progress } = certificate;
+  const order = error && [state(`The order fails: ${error}`, 'bad'), next && h('small', {}, `next attempt: ${time(next)}`)];
+  if (!end && progress === 'pending') return NONE;
+  return order && !end ? order : h('span', { class: 'views' }, problems(certificate), order);
+}
+
+function view({ certificates }, context) {
+  const renewal = ({ name, source }) => source === 'acme' &&
+    h('button', { type: 'button', 'aria-label': `Renew ${name}`, disabled: outcome?.level === '', onclick: () => renew(name, context) }, 'Renew');
+  const mayRenew = context.mayWrite() && certificates.some(({ source }) => source === 'acme');
   const order = (certificate) => (certificate.not_after ? Date.parse(certificate.not_after) : 0);
   const rows = certificates.toSorted((one, other) => order(one) - order(other));
-  return table('Certificates', [
+  const listed = table('Certificates', [
     { name: 'Certificate', cell: (certificate) => certificate.name },
     { name: 'Left', cell: left },
     { name: 'Ends', cell: (certificate) => (certificate.not_after ? day(certificate.not_after) : NONE) },
     { name: 'Domains', cell: (certificate) => certificate.domains.join(', ') || NONE },
-    { name: 'Served', cell: problems },
-    { name: 'From', wide: true, cell: (certificate) => certificate.source },
-  ], rows, 'The configuration has no certificate.');
+    { name: 'Served', cell: served },
+    { name: 'From', wide: true, cell: ({ source, directory }) => [source, directory && h('small', {}, breakable(directory))] },
+    ...(mayRenew ? [{ name: 'Order', cell: renewal }] : []),
+  ], rows, { key: (certificate) => certificate.name, empty: 'The configuration has no certificate.' });
+  return [h('div', { role: 'status' }, outcome && notice(outcome.level, outcome.message)), listed];
 }
 
-export default { title: 'Certificates', load, view };
+export default { title: 'Certificates', load, view, reset: () => { outcome = null; } };

@@ -1,88 +1,140 @@
 // The gateway document: read it, change it, see what that does, apply it.
 //
 // Invariants: what is applied was seen as a diff against the version that it replaces, and the node refuses it if another one came
-// in between; what somebody is typing is never replaced by what came from the node.
+// in between; what somebody is typing is never replaced by what came from the node; a change whose response was lost is neither called
+// done nor failed until it was compared with what runs.
 
-import { find, getText, send } from './api.js';
+import { Lost, get, getText, isUnknown, orNull, send } from './api.js';
+import { merge } from './compare.js';
 import { changes, diff } from './diff.js';
 import { h } from './dom.js';
-import { editor, jump } from './editor.js';
-import { notice, state } from './parts.js';
+import { draft } from './draft.js';
+import { editor, fill, jump } from './editor.js';
+import { merged, overlap } from './overlaps.js';
+import { notice, reveal, state } from './parts.js';
 
 /** After the last key, until the text is checked. */
 const CHECK_AFTER_MS = 400;
+const PROBLEMS_MAX = 50;
+const CHECKING = { level: '', message: 'Checking…', isOpen: true };
 
-/** What is current as far as this page knows, and what is made of it. */
-let base = { text: '', version: 0 };
-let text = '';
-/** What the nodes say of `text`: `{level, message, problems}`. */
+/** The current version, `{text, version}`; null: it has to be read. */
+let newest = null;
+/** What the nodes say of the draft: `{level, message, problems, isValid}`. With `isOpen` they are asked again. */
 let verdict = null;
+/** What was done last, `{level, message, version}`: it is said while that version is the newest and nothing is typed. */
+let outcome = null;
+/** A merge that waits for decisions: `{parts, names, base, message}`. */
+let merging = null;
+/** The diff that is shown, and what it was made of. */
+let compared = { lines: [] };
+/** The element to bring into view. */
+let result = null;
 let isApplying = false;
+let isChecking = false;
 let timer = 0;
 
-const isChanged = () => text !== base.text;
+const isStale = () => newest != null && (newest.version !== draft.base.version || newest.text !== draft.base.text);
+const textOf = (version) => getText(`/v1/config?stale&version=${version}`);
 
-async function current() {
-  try {
-    return await getText('/v1/config?stale');
-  } catch (error) {
-    // There is none yet.
-    if (error.status === 404) return { text: '', version: 0 };
-    throw error;
-  }
+function put(query, text, version) {
+  return send('PUT', `/v1/config${query}`, text, { 'content-type': 'application/yaml', ...(version != null && { 'if-match': `"${version}"` }) });
 }
 
-async function load() {
-  const status = await find('/v1/config/status?stale');
-  if (!isApplying && !isChanged() && status.version !== base.version) {
-    const newest = await current();
-    if (!isChanged()) {
-      base = newest;
-      text = base.text;
-    }
+async function load(context) {
+  const status = await get('/v1/config/status?stale');
+  if (status.version !== newest?.version) {
+    newest = await orNull(getText('/v1/config?stale')) ?? { text: '', version: 0 };
+    if (draft.isChanged()) verdict = CHECKING;
   }
+  if (outcome?.version < newest.version) outcome = null;
+  if (isApplying) return { status };
+  if (isStale() && !draft.isChanged() && !merging) draft.change({ base: newest, text: newest.text, sent: null });
+  if (context.parameters.undo && context.mayWrite()) await undo(Number(context.parameters.undo), context);
+  if (verdict?.isOpen && !timer) check(context);
   return { status };
+}
+
+function reset() {
+  newest = outcome = null;
 }
 
 // === Changing it ===
 
-function edit(value, context) {
-  text = value;
+function edit(parts, context) {
+  draft.change(parts);
+  merging = outcome = null;
+  verdict = draft.isChanged() ? CHECKING : null;
   clearTimeout(timer);
-  verdict = isChanged() ? { level: '', message: 'Checking…' } : null;
-  if (isChanged()) timer = setTimeout(() => check(context), CHECK_AFTER_MS);
+  timer = setTimeout(() => { timer = 0; check(context); }, CHECK_AFTER_MS);
   context.draw();
 }
 
-const put = (path, content) => send('PUT', path, content, { 'content-type': 'application/yaml', 'if-match': `"${base.version}"` });
-
+/** One at a time: a check that is left out here is made after the next `load`. */
 async function check(context) {
-  const checked = text;
+  if (isChecking || isApplying || !draft.isChanged() || !context.mayWrite()) return;
+  isChecking = true;
+  const [{ text, base }, against] = [draft, newest];
   let found;
   try {
-    const { nodes } = await put('/v1/config?dry_run', checked);
-    found = { level: 'good', message: `Valid: every node can run it${except(nodes, 'ready')}.` };
+    found = await judge();
   } catch (error) {
     found = refusal(error);
   }
-  if (checked === text && !isApplying) verdict = found;
+  isChecking = false;
+  if (text === draft.text && base === draft.base && against === newest && !isApplying) verdict = found;
+  else if (!timer) check(context);
   context.draw();
 }
 
+async function judge() {
+  const { text, base, sent } = draft;
+  if (sent != null && await isActive(sent)) return null;
+  if (isStale()) return null;
+  const { nodes } = await put('?dry_run', text, base.version);
+  const valid = `Valid: every node can run it${except(nodes, 'ready')}.`;
+  if (sent == null) return { level: 'good', message: valid, isValid: true };
+  return { level: 'warn', message: `The response was lost, and version ${base.version} still runs. You can apply again: it is done once at most. ${valid}`, isValid: true };
+}
+
+/** Whether the cluster runs this text. The nodes compare, because secrets are not shown here. */
+async function isActive(sent) {
+  if (!isStale()) return false;
+  const { changed, version } = await put('?dry_run', sent).catch((error) => {
+    if (error.status === 409 || error.status === 422) return { changed: true };
+    throw error;
+  });
+  if (!changed) await applied(version, `The response was lost, but your change is active as version ${version}.`);
+  return !changed;
+}
+
+/** Goes on from the version that `draft.sent` has become, with whatever was typed since. */
+async function applied(version, message) {
+  const base = await textOf(version);
+  if (newest?.version <= version) newest = base;
+  // Secrets are shown as marks from now on, too.
+  draft.change({ base, text: draft.text === draft.sent ? base.text : draft.text, sent: null });
+  verdict = draft.isChanged() ? CHECKING : null;
+  outcome = { level: 'good', message, version };
+}
+
 async function apply(context) {
-  const applied = text;
+  const earlier = draft.sent;
+  draft.change({ sent: draft.text });
   isApplying = true;
+  outcome = null;
   context.draw();
+  let done;
   try {
-    const { version, nodes } = await put('/v1/config', applied);
-    base = await current();
-    // Secrets are shown as marks from now on, too.
-    if (text === applied) text = base.text;
-    verdict = { level: 'good', message: `Version ${version} is active on all nodes${except(nodes, 'active')}.` };
+    done = await put('', draft.sent, draft.base.version);
+    await applied(done.version, `Version ${done.version} is active on all nodes${except(done.nodes, 'active')}.`);
   } catch (error) {
-    verdict = refusal(error);
+    const isRefused = !done && !isUnknown(error);
+    if (isRefused) draft.change({ sent: earlier });
+    verdict = isRefused ? { ...refusal(error), isOpen: error.status === 412 } : refusal(new Lost());
   }
   isApplying = false;
+  result = 'verdict';
   context.draw();
 }
 
@@ -93,23 +145,61 @@ function except(nodes, expected) {
 }
 
 function refusal(error) {
-  const isStale = error.status === 412;
-  const message = isStale ? `Version ${error.current} was applied since you began.` : error.message;
-  return { level: 'bad', message, problems: error.problems ?? [], isStale };
+  // The next `load` finds the newer version.
+  if (error.status === 412) return CHECKING;
+  const isOpen = error instanceof Lost || error.status === 429 || error.status >= 500;
+  if (isOpen && draft.sent != null) return { level: 'warn', message: 'The response was lost: your change may be active or not. Comparing it with what runs…', isOpen };
+  if (error instanceof Lost) return { level: 'warn', message: 'Not checked yet: there is no connection. Your text is kept.', isOpen };
+  return { level: 'bad', message: error.message, problems: error.problems, isOpen };
 }
 
-/** Goes on with the text, seen against the newest version. */
-async function rebase(context) {
-  base = await current();
-  edit(text, context);
+// === Merging ===
+
+function mergeIntoNewest(context) {
+  const { version } = newest;
+  const parts = merge(draft.base.text, draft.text, newest.text);
+  const message = (text) => (text === newest?.text ? `Version ${version} has all your changes.` : `Merged: your text has what version ${version} changed, too.`);
+  merging = { parts, names: { mine: 'Mine', theirs: `Version ${version}` }, base: newest, message };
+  decided(context);
 }
 
-function discard(context) {
-  text = base.text;
-  edit(text, context);
+/** Takes what one version changed out of the text, and leaves what came later. */
+async function undo(version, context) {
+  const versions = await get('/v1/config/versions?stale');
+  const before = versions.find((own) => own.version < version);
+  const texts = before && await orNull(Promise.all([textOf(version), textOf(before.version)]));
+  if (Number(context.parameters.undo) !== version) return;
+  context.go({ undo: null });
+  if (!texts) {
+    outcome = { level: 'bad', message: `Version ${version} cannot be undone: it or the one before it is not kept.` };
+    return;
+  }
+  const { text: had } = draft;
+  const secrets = texts[0].text.includes('***') ? ' Secrets stay as they are: only a rollback brings back earlier ones.' : '';
+  const message = (text) => (text === had ? `Nothing of version ${version} is left to undo.` : `Your text lacks what version ${version} changed. It is not applied yet.`) + secrets;
+  merging = { parts: merge(texts[0].text, texts[1].text, had), names: { mine: `Version ${before.version}`, theirs: 'The current text' }, base: draft.base, message };
+  decided(context);
+}
+
+/** The draft changes only when nothing is left to decide. */
+function decided(context) {
+  const { parts, base, message } = merging;
+  const text = merged(parts);
+  if (text != null) {
+    edit({ base, text, sent: null }, context);
+    outcome = { level: '', message: message(text), version: base.version };
+    compare();
+  }
+  result = merging ? 'overlap' : draft.isChanged() ? 'review' : 'verdict';
+  context.draw();
 }
 
 // === View ===
+
+function compare() {
+  const { base, text } = draft;
+  if (compared.base !== base || compared.text !== text) compared = { base, text, lines: changes(base.text, text) };
+}
 
 function problem({ line, path, problem, suggestion }) {
   return h('li', {},
@@ -118,24 +208,36 @@ function problem({ line, path, problem, suggestion }) {
 }
 
 function judged(context) {
-  if (!verdict) return null;
-  return [
+  if (!draft.isChanged() || merging || !context.mayWrite()) return null;
+  // While it is open whether the newer version is one's own, there is nothing to merge.
+  if (isStale() && !isApplying && !(draft.sent != null && verdict?.isOpen)) {
+    return [
+      notice('warn', `Version ${newest.version} was applied since you began. Merge your changes into it: you see the result before you apply it.`),
+      h('p', { class: 'actions' }, h('button', { type: 'button', class: 'main', onclick: () => mergeIntoNewest(context) }, `Merge into version ${newest.version}`)),
+    ];
+  }
+  const problems = verdict?.problems ?? [];
+  return verdict && [
     notice(verdict.level, verdict.message),
-    verdict.isStale && h('button', { type: 'button', onclick: () => rebase(context) }, 'Compare my text with it'),
-    verdict.problems?.length > 0 && h('ul', { class: 'problems' }, verdict.problems.slice(0, 50).map(problem)),
+    problems.length > 0 && h('ul', { class: 'problems' }, problems.slice(0, PROBLEMS_MAX).map(problem),
+      problems.length > PROBLEMS_MAX && h('li', {}, `and ${problems.length - PROBLEMS_MAX} more`)),
   ];
 }
 
 function review(context) {
-  if (!isChanged()) return null;
-  const lines = changes(base.text, text);
-  const isValid = verdict?.level === 'good' && !isApplying;
-  return h('section', { id: 'review' },
-    h('h2', {}, 'Your changes'),
-    diff('Your changes', lines),
+  if (merging) return overlap(merging, () => decided(context), () => { merging = null; context.draw(); });
+  if (!draft.isChanged()) return null;
+  // Not after each key. Apply waits for the check, which comes later still.
+  if (!timer) compare();
+  const mayApply = verdict?.isValid && newest && !isStale() && !isApplying && context.mayWrite();
+  const discard = () => edit({ base: newest ?? draft.base, text: (newest ?? draft.base).text, sent: null }, context);
+  return h('section', { id: 'review', tabindex: '-1' },
+    h('h2', {}, 'Your changes', draft.base.version > 0 && h('small', {}, `to version ${draft.base.version}`)),
+    diff('changes', 'Your changes', compared.lines),
     h('p', { class: 'actions' },
-      h('button', { type: 'button', class: 'main', disabled: !isValid, onclick: () => apply(context) }, isApplying ? 'Applying…' : 'Apply to all nodes'),
-      h('button', { type: 'button', disabled: isApplying, onclick: () => discard(context) }, 'Discard')));
+      h('button', { type: 'button', class: 'main', disabled: !mayApply, onclick: () => apply(context) }, isApplying ? 'Applying…' : 'Apply to all nodes'),
+      h('span', {}, 'of ', h('strong', {}, context.caller().cluster)),
+      h('button', { type: 'button', disabled: isApplying, onclick: discard }, 'Discard')));
 }
 
 function nodes({ nodes }) {
@@ -146,14 +248,26 @@ function nodes({ nodes }) {
 }
 
 function view({ status }, context) {
+  const { version } = newest ?? draft.base;
   const mayWrite = context.mayWrite();
   return [
-    h('p', { class: 'lead' }, base.version ? `Version ${base.version}. ` : 'There is no configuration yet. ', h('a', { href: '#/history' }, 'What changed, when and by whom')),
+    h('p', { class: 'lead', id: 'version' }, version ? `Version ${version}. ` : 'There is no configuration yet. ', h('a', { href: '#/history' }, 'What changed, when and by whom')),
     nodes(status),
-    editor({ label: 'Gateway document', text, oninput: mayWrite && ((value) => edit(value, context)) }),
-    h('div', { role: 'status', class: 'verdict-of-text' }, judged(context)),
+    !mayWrite && notice('', `You cannot edit: your role is ${context.caller().role}. Changes require a token of the role write or admin.`),
+    editor({ label: 'Gateway document', oninput: mayWrite && ((text) => edit({ text }, context)) }),
+    h('div', { role: 'status', id: 'verdict', tabindex: '-1' },
+      !draft.isKept && notice('warn', 'This browser cannot keep your draft: a reload would lose it. Apply it, or copy it to a file.'),
+      outcome && notice(outcome.level, outcome.message),
+      judged(context)),
     review(context),
   ];
 }
 
-export default { title: 'Configuration', load, view };
+function drawn() {
+  fill(draft.text);
+  // Who types on is not interrupted.
+  if (result && document.activeElement.id !== 'document') reveal(result);
+  result = null;
+}
+
+export default { title: 'Configuration', load, view, drawn, reset };

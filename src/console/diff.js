@@ -1,63 +1,44 @@
-// What changed between two texts.
+// Shows what changed between two texts.
 
-import { h } from './dom.js';
+import { edits } from './compare.js';
+import { h, update } from './dom.js';
 
 /** Lines that stay the same and are shown around a change. */
 const AROUND = 3;
 
-/** Pairs of lines that are compared. Beyond it, all lines between the first and the last change count as changed. */
-const PAIRS_MAX = 4_000_000;
+/** Of a longer diff only so many lines are elements: those around what is in sight. */
+const DRAWN_MAX = 300;
+/** As in the style sheet. */
+const LINE_PX = 20;
+
+const KINDS = { '+': 'added', '-': 'removed', '@': 'gap' };
 
 /** The lines of a diff, each with its sign: `+`, `-` or a space, and `@` where lines are left out. None: nothing changed. */
 export function changes(before, after) {
-  const [old, now] = [before.split('\n'), after.split('\n')];
-  let start = 0;
-  while (start < old.length && start < now.length && old[start] === now[start]) start += 1;
-  let end = 0;
-  while (end < old.length - start && end < now.length - start && old.at(-1 - end) === now.at(-1 - end)) end += 1;
-  if (start === old.length && start === now.length) return [];
-  const same = (lines) => lines.map((line) => ` ${line}`);
-  const middle = between(old.slice(start, old.length - end), now.slice(start, now.length - end));
-  return shortened([...same(old.slice(0, start)), ...middle, ...same(old.slice(old.length - end))]);
+  const old = before.split('\n');
+  const found = edits(old, after.split('\n'));
+  const signed = (sign, lines) => lines.map((line) => sign + line);
+  const same = (start, end, head, tail) => (end - start <= head + tail + 1
+    ? signed(' ', old.slice(start, end))
+    : [...signed(' ', old.slice(start, start + head)), '@', ...signed(' ', old.slice(end - tail, end))]);
+  const lines = found.flatMap(({ start, end, lines: added }, place) =>
+    [...same(found[place - 1]?.end ?? 0, start, place ? AROUND : 0, AROUND), ...signed('-', old.slice(start, end)), ...signed('+', added)]);
+  return found.length ? [...lines, ...same(found.at(-1).end, old.length, AROUND, 0)] : [];
 }
 
-/** By the longest common subsequence. */
-function between(old, now) {
-  if (old.length * now.length > PAIRS_MAX) return [...old.map((line) => `-${line}`), ...now.map((line) => `+${line}`)];
-  const width = now.length + 1;
-  const common = new Uint32Array((old.length + 1) * width);
-  for (let i = old.length - 1; i >= 0; i -= 1) {
-    for (let j = now.length - 1; j >= 0; j -= 1) {
-      const place = i * width + j;
-      common[place] = old[i] === now[j] ? common[place + width + 1] + 1 : Math.max(common[place + width], common[place + 1]);
-    }
-  }
-  const lines = [];
-  let [i, j] = [0, 0];
-  while (i < old.length || j < now.length) {
-    if (i < old.length && j < now.length && old[i] === now[j]) {
-      lines.push(` ${old[i]}`);
-      i += 1;
-      j += 1;
-    } else if (j === now.length || (i < old.length && common[(i + 1) * width + j] >= common[i * width + j + 1])) {
-      lines.push(`-${old[i]}`);
-      i += 1;
-    } else {
-      lines.push(`+${now[j]}`);
-      j += 1;
-    }
-  }
-  return lines;
+/** Shows such lines, or those of a unified diff. `id` tells it from other diffs. */
+export function diff(id, label, lines) {
+  const onscroll = lines.length > DRAWN_MAX ? ({ target }) => update(target, inSight(lines, target.scrollTop)) : null;
+  const top = onscroll ? document.getElementById(id)?.scrollTop ?? 0 : 0;
+  return h('pre', { id, class: onscroll ? 'diff windowed' : 'diff', tabindex: '0', role: 'region', 'aria-label': label, onscroll }, inSight(lines, top));
 }
 
-function shortened(lines) {
-  const near = lines.map((line, place) => lines.slice(Math.max(0, place - AROUND), place + AROUND + 1).some((other) => other[0] !== ' '));
-  return lines.flatMap((line, place) => (near[place] ? [line] : near[place - 1] || place === 0 ? ['@'] : []));
-}
-
-/** Shows such lines, or those of a unified diff. */
-export function diff(label, lines) {
-  const kinds = { '+': 'added', '-': 'removed', '@': 'gap' };
-  return h('pre', { class: 'diff', tabindex: '0', role: 'region', 'aria-label': label },
-    lines.map((line) => h('span', { class: kinds[line[0]] ?? null }, line[0] === '@' ? '⋯' : line, '\n')));
+function inSight(lines, top) {
+  const step = DRAWN_MAX / 3;
+  const first = Math.max(0, Math.min((Math.floor(top / LINE_PX / step) - 1) * step, lines.length - DRAWN_MAX));
+  const drawn = lines.slice(first, first + DRAWN_MAX);
+  // Unlike other elements, a picture takes its height from an attribute: pages may have no inline styles.
+  const room = (name, count) => count > 0 && h('svg', { 'data-key': name, width: 1, height: count * LINE_PX, 'aria-hidden': 'true' });
+  const line = (text, place) => h('span', { 'data-key': first + place, class: KINDS[text[0]] ?? null }, text[0] === '@' ? '⋯' : text, '\n');
+  return [room('above', first), ...drawn.map(line), room('below', lines.length - first - drawn.length)].filter(Boolean);
 }

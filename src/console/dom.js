@@ -9,7 +9,7 @@ const HANDLERS = ['onclick', 'oninput', 'onchange', 'onsubmit', 'onscroll'];
 /** An element. Of its attributes `true` is one without a value; null and false are none. Handlers and `value` are properties. */
 export function h(name, attributes, ...children) {
   const element = DRAWN.has(name) ? document.createElementNS(SVG, name) : document.createElement(name);
-  element.append(...children.flat(Infinity).filter((child) => child != null && child !== false));
+  element.append(...children.flat(Infinity).filter((child) => child != null && child !== false && child !== ''));
   for (const [key, value] of Object.entries(attributes ?? {})) {
     if (key === 'value' || HANDLERS.includes(key)) element[key] = value;
     else if (value != null && value !== false) element.setAttribute(key, value === true ? '' : value);
@@ -17,29 +17,59 @@ export function h(name, attributes, ...children) {
   return element;
 }
 
-/** Makes the children of `element` those that are `wanted`, changing as little as possible. */
+/** Text in these is left as it is while some of it is selected. */
+const HELD = new Set(['TABLE', 'PRE', 'P', 'UL', 'DL', 'H2']);
+
+/**
+ * Makes the children of `element` those that are `wanted`, changing as little as possible. An element with an `id` or a `data-key` stays
+ * the same element wherever it goes, and never becomes another one; the others are taken in their order.
+ */
 export function update(element, wanted) {
-  const old = [...element.childNodes];
-  wanted.forEach((child, place) => {
-    if (place >= old.length) element.append(child);
-    else if (!isLike(old[place], child)) old[place].replaceWith(child);
-    else if (child.nodeType === Node.TEXT_NODE) {
-      if (old[place].data !== child.data) old[place].data = child.data;
-    } else become(old[place], child);
+  const selection = getSelection();
+  arrange(element, wanted, selection.isCollapsed ? null : selection.getRangeAt(0));
+}
+
+const identity = (node) => `${node.nodeName} ${node.id || (node.dataset?.key ?? '')}`;
+
+function arrange(element, wanted, selected) {
+  const isSelected = (node) => selected?.intersectsNode(node);
+  const only = element.firstChild;
+  // Most elements have one child.
+  if (wanted.length === 1 && only && !only.nextSibling && identity(only) === identity(wanted[0])) return become(only, wanted[0], selected);
+  const spare = new Map();
+  for (const old of element.childNodes) spare.get(identity(old))?.push(old) ?? spare.set(identity(old), [old]);
+  const children = wanted.map((child) => {
+    const old = spare.get(identity(child))?.shift();
+    if (old) become(old, child, selected);
+    return old ?? child;
   });
-  old.slice(wanted.length).forEach((child) => child.remove());
+  for (const gone of [...spare.values()].flat()) gone.remove();
+  let next = element.firstChild;
+  for (const child of children) {
+    // An element that is moved loses focus and selection: the others move around it.
+    const stays = child === next || (child.parentNode === element && (child.contains(document.activeElement) || isSelected(child)));
+    if (stays) next = child.nextSibling;
+    else element.insertBefore(child, next);
+  }
 }
 
-/** Elements with different ids are different things, and nothing typed into one may turn up in the other. */
-function isLike(old, wanted) {
-  return old.nodeName === wanted.nodeName && old.id === wanted.id;
-}
-
-function become(old, wanted) {
-  for (const { name } of [...old.attributes]) if (!wanted.hasAttribute(name)) old.removeAttribute(name);
-  for (const { name, value } of wanted.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+function become(old, wanted, selected) {
+  if (old.nodeType === Node.TEXT_NODE) {
+    if (old.data !== wanted.data) old.data = wanted.data;
+    return;
+  }
+  if (HELD.has(old.nodeName) && selected?.intersectsNode(old)) {
+    old.toggleAttribute('data-held', true);
+    return;
+  }
+  // A style is the reader's, who has resized a field.
+  for (const name of old.getAttributeNames()) if (!wanted.hasAttribute(name) && name !== 'style') old.removeAttribute(name);
+  for (const name of wanted.getAttributeNames()) {
+    if (old.getAttribute(name) !== wanted.getAttribute(name)) old.setAttribute(name, wanted.getAttribute(name));
+  }
   for (const handler of HANDLERS) if (old[handler] !== wanted[handler]) old[handler] = wanted[handler];
-  update(old, [...wanted.childNodes]);
-  // With `data-own`, what is typed belongs to the field until it is sent.
-  if ('value' in wanted && !wanted.dataset.own && old.value !== wanted.value) old.value = wanted.value;
+  // With `data-own`, what is in an element belongs to it, such as what is typed until it is sent.
+  if (wanted.dataset.own) return;
+  arrange(old, [...wanted.childNodes], selected);
+  if (wanted.nodeName === 'INPUT' && old.value !== wanted.value) old.value = wanted.value;
 }

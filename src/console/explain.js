@@ -1,8 +1,9 @@
 // Where would this request go, and why not elsewhere?
 
-import { find, withQuery } from './api.js';
+import { get, withQuery } from './api.js';
 import { h } from './dom.js';
-import { field, link, notice, table, unknownCall } from './parts.js';
+import { field, link, notice } from './parts.js';
+import { table } from './table.js';
 import { NONE } from './text.js';
 
 const METHODS = ['GET', 'POST', 'PUT', 'PATCH', 'DELETE', 'HEAD', 'OPTIONS'];
@@ -10,7 +11,13 @@ const METHODS = ['GET', 'POST', 'PUT', 'PATCH', 'DELETE', 'HEAD', 'OPTIONS'];
 async function load({ parameters: { method, url, headers } }) {
   if (!url) return {};
   const header = (headers ?? '').split('\n').map((line) => line.trim()).filter(Boolean);
-  return { answer: await find(withQuery('/v1/explain', { method, url, header })) };
+  try {
+    return { answer: await get(withQuery('/v1/explain', { method, url, header })) };
+  } catch (error) {
+    // The form stays, and the last result does not.
+    if ([400, 404, 409, 422].includes(error.status)) return { refusal: error.message };
+    throw error;
+  }
 }
 
 function form({ parameters, go }) {
@@ -26,12 +33,21 @@ function form({ parameters, go }) {
     h('button', { class: 'main', type: 'submit' }, 'Explain'));
 }
 
-function result({ listener, route, service, split, path, policies, response, rejected }) {
+/** A policy with where it comes from, and what it is made of. */
+function policy(name, { listener_policies: ofListener, steps }) {
+  const members = steps?.find((step) => step.policy === name && step.members)?.members;
+  const notes = [ofListener?.includes(name) && 'of the listener', members && `any of ${members.join(', ')}`].filter(Boolean);
+  return notes.length ? `${name} (${notes.join('; ')})` : name;
+}
+
+function result(answer) {
+  const { listener, route, service, split, path, policies, without, response, rejected } = answer;
   const steps = [
     ['Listener', listener],
     ['Route', route],
-    ['Policies', policies?.join(', then ')],
-    ['Service', service ? link('services', { filter: service }, service) : split?.map((part) => `${part.service} ${part.percent}%`).join(', ')],
+    ['Policies', policies?.map((name) => policy(name, answer)).join(', then ')],
+    ['Without', without?.length > 0 && `${without.join(', ')} (of the listener)`],
+    ['Service', service ? link('services', { service }, service) : split?.map((part) => `${part.service} ${part.percent}%`).join(', ')],
     ['Path', path],
     ['Response', response && `${response.status} by the gateway itself${response.detail ? `: ${response.detail}` : ''}`],
   ].filter(([, value]) => value);
@@ -41,15 +57,14 @@ function result({ listener, route, service, split, path, policies, response, rej
     table('Why no other route', [
       { name: 'Route', cell: (other) => other.route || NONE },
       { name: 'Because', cell: (other) => other.because },
-    ], rejected ?? [], 'No other route comes near.'),
+    ], rejected ?? [], { key: (other) => other.route, empty: 'No other route comes near.' }),
   ];
 }
 
-function view({ answer }, context) {
+function view({ answer, refusal }, context) {
   return [
     form(context),
-    answer === null && unknownCall('/v1/explain'),
-    h('div', { role: 'status' }, answer && result(answer)),
+    h('div', { role: 'status' }, refusal && notice('bad', refusal), answer && result(answer)),
     !context.parameters.url && notice('', 'Type an address as a client would: you see the route, the policies and the service that take it, by the configuration in force.'),
   ];
 }

@@ -1,69 +1,124 @@
 // What changed, when and by whom; and the way back.
 
-import { get, getText, send, withQuery } from './api.js';
+import { get, getText, isUnknown, orNull, send, withQuery } from './api.js';
 import { diff } from './diff.js';
 import { h } from './dom.js';
-import { link, notice, state, table } from './parts.js';
+import { link, notice, reveal, state } from './parts.js';
+import { table } from './table.js';
 import { size, time } from './text.js';
 
-/** What became of a rollback. */
+/** What became of a rollback: `{level, message, version}`, said while that version is the newest. */
 let outcome = null;
+/** A rollback whose response was lost: `{to, current}`. */
+let unknown = null;
 let isUnderWay = false;
+/** The last diff, which never changes: `{path, lines}`. */
+let compared = null;
+/** What the reader has asked to see, and the version that was current then. */
+let asked = null;
+let result = null;
 
 /** `to` is the version whose changes are shown; `back` one to go back to, shown against what is current. */
 async function load({ parameters: { to, back } }) {
   const versions = await get('/v1/config/versions?stale');
   const current = versions.find((version) => version.current)?.version;
+  if (unknown) settle(versions);
+  if (outcome?.version < current) outcome = null;
   if (!current) return { versions };
   const shown = back ? { from: current, to: back } : { to: to ?? current };
-  const { text } = await getText(withQuery('/v1/config/diff', { ...shown, stale: 'true' }));
-  // The first two lines name the versions, as the heading does; the third has no gap to tell where the change is at the beginning.
-  const lines = text.trimEnd().split('\n').slice(2);
-  if (/^@@ -[01],/.test(lines[0])) lines.shift();
-  return { versions, current, lines, to: Number(shown.to), isBack: Boolean(back) };
+  const path = withQuery('/v1/config/diff', { ...shown, stale: 'true' });
+  const { lines } = compared = compared?.path === path ? compared : { path, lines: linesOf(await orNull(getText(path))) };
+  return { versions, current, lines, to: Number(shown.to), isBack: Boolean(back), question: to || back ? `${to} ${back}` : null };
 }
 
-async function rollBack(version, current, context) {
+function linesOf(unified) {
+  // The first two lines name the versions, as the heading does; the third has no gap to tell where the change is at the beginning.
+  const lines = unified?.text.trimEnd().split('\n').slice(2);
+  if (/^@@ -[01],/.test(lines?.[0])) lines.shift();
+  return lines;
+}
+
+const rolledBack = (version, to) => ({ level: 'good', message: `Version ${version} is active. It has the content of version ${to}.`, version });
+
+/** Only the version right after the one that was current can be that rollback. */
+function settle(versions) {
+  const { to, current } = unknown;
+  const next = versions.findLast(({ version }) => version > current);
+  if (!next) {
+    outcome = { level: 'warn', message: `The response was lost, and version ${current} still runs. You can roll back again: it is done once at most.` };
+    return;
+  }
+  unknown = null;
+  const isDone = next.by.endsWith(`rollback to ${to}`);
+  outcome = isDone ? rolledBack(next.version, to) : { level: 'bad', message: `Not rolled back: version ${next.version} came first.`, version: next.version };
+}
+
+async function rollBack(to, current, context) {
   isUnderWay = true;
-  outcome = null;
+  outcome = unknown = null;
   context.draw();
   try {
     const headers = { 'content-type': 'application/json', 'if-match': `"${current}"` };
-    const done = await send('POST', '/v1/config/rollback', JSON.stringify({ version }), headers);
-    outcome = notice('good', `Version ${done.version} is active. It has the content of version ${version}.`);
+    outcome = rolledBack((await send('POST', '/v1/config/rollback', JSON.stringify({ version: to }), headers)).version, to);
   } catch (error) {
-    outcome = notice('bad', error.message);
+    if (isUnknown(error)) unknown = { to, current };
+    outcome = unknown ? { level: 'warn', message: 'The response was lost: the rollback may be active or not. Looking at what runs…' } : { level: 'bad', message: error.message };
   }
   isUnderWay = false;
-  context.go({ to: null, back: null });
+  result = 'outcome';
+  if (context.page === 'history') context.go({ to: null, back: null });
 }
 
-function changed({ lines, to, current, isBack }, context) {
-  return h('section', {},
+function changed({ lines, to, current, isBack, question }, context) {
+  const isOvertaken = isBack && !isUnderWay && asked?.question === question && asked.current !== current;
+  const content = lines?.length ? diff(`changes-${to}-${isBack && current}`, 'Changes', lines) : h('p', { class: 'empty' },
+    lines ? 'Nothing that is shown here: the content is the same, or differs in secrets only.' : `Version ${to} is not kept.`);
+  return h('section', { id: 'shown', tabindex: '-1' },
     h('h2', {}, isBack ? `From version ${current} back to ${to}` : `What version ${to} changed`),
-    lines.length ? diff('Changes', lines) : h('p', { class: 'empty' }, 'Nothing: the content is the same.'),
-    isBack && context.mayWrite() && h('p', { class: 'actions' },
+    isOvertaken && notice('warn', `Version ${current} was applied while you looked: a rollback takes that back, too.`),
+    content,
+    // A focused button never comes to mean another change.
+    isBack && lines && context.mayWrite() && h('p', { class: 'actions', 'data-key': `${current} ${to}` },
       h('button', { type: 'button', class: 'main', disabled: isUnderWay, onclick: () => rollBack(to, current, context) },
         isUnderWay ? 'Rolling back…' : `Roll back to version ${to}`),
+      h('span', {}, 'on ', h('strong', {}, context.caller().cluster)),
       h('button', { type: 'button', onclick: () => context.go({ back: null }) }, 'Cancel')));
 }
 
 function view(data, context) {
-  const { versions, to } = data;
-  const back = (version) => !version.current && link('history', { back: version.version }, 'Roll back…');
+  const { versions } = data;
+  // The address stays the same for what is shown already, so nothing else would take the reader there.
+  const own = (parameters, text) => Object.assign(link('history', parameters, text), { onclick: () => setTimeout(reveal, 0, 'shown') });
+  const back = ({ version, current }) => h('span', { class: 'links' },
+    !current && h('span', { 'data-key': 'back' }, own({ back: version }, 'Roll back…')),
+    version !== versions.at(-1).version && h('span', { 'data-key': 'undo' }, link('configuration', { undo: version }, `Undo only version ${version}…`)));
   return [
-    h('div', { role: 'status' }, outcome?.cloneNode(true)),
-    data.lines && changed(data, context),
+    h('div', { role: 'status', id: 'outcome', tabindex: '-1' }, outcome && notice(outcome.level, outcome.message)),
+    data.current && changed(data, context),
     h('h2', {}, 'Versions'),
     table('Versions', [
       { name: 'Version', cell: (version) => [String(version.version), version.current && state('current', 'good')] },
       { name: 'When', cell: (version) => h('time', { datetime: version.at }, time(version.at)) },
       { name: 'By', cell: (version) => version.by },
       { name: 'Size', number: true, wide: true, cell: (version) => size(version.size) },
-      { name: 'Changes', cell: (version) => (version.version === to && !data.isBack ? 'shown above' : link('history', { to: version.version }, 'show')) },
+      { name: 'Changes', cell: ({ version }) => own({ to: version }, 'Show') },
       ...(context.mayWrite() ? [{ name: 'Go back', cell: back }] : []),
-    ], versions, 'There is no configuration yet.'),
+    ], versions, { key: (version) => version.version, empty: 'There is no configuration yet.' }),
   ];
 }
 
-export default { title: 'History', load, view };
+function drawn({ question, current }) {
+  if (question !== asked?.question) {
+    asked = { question, current };
+    if (question) result = 'shown';
+  }
+  if (result) reveal(result);
+  result = null;
+}
+
+function reset() {
+  compared = null;
+  if (!unknown) outcome = null;
+}
+
+export default { title: 'History', load, view, drawn, reset };

@@ -1,38 +1,45 @@
 // Are we fine? If not, what is wrong, and where to look.
 
-import { find, findEvery, get } from './api.js';
+import { all, get, getEvery } from './api.js';
 import { h } from './dom.js';
 import { target } from './failures.js';
-import { link, notice, sparkline, state, table, unknownCall } from './parts.js';
-import { ago, count, daysUntil, latency, percent, plural, rate } from './text.js';
-import { columns, past, stats, total } from './traffic.js';
+import { address, breakable, link, sparkline, state } from './parts.js';
+import { trouble } from './services.js';
+import { table } from './table.js';
+import { NONE, ago, count, daysUntil, latency, percent, plural, rate } from './text.js';
+import { columns, history, stats, total } from './traffic.js';
 
 /** Entries that a node may be behind: more are no matter of moments. */
 const LAG_MAX = 1000;
 
 /** When a certificate's end is near: gogate itself warns from then on, too. */
-export const DAYS_MIN = 14;
+const DAYS_MIN = 14;
 
 /** The share of responses with 5xx that is worth a line, and how many a second there have to be. */
 const ERRORS_MAX = 0.01;
 const ERRORS_MIN = 0.2;
 
-async function load() {
-  return {
-    cluster: await get('/v1/cluster'),
-    stats: await stats(),
-    backends: await find('/v1/backends'),
-    failures: await findEvery(5, '/v1/failures?limit=300'),
-    certificates: await findEvery(30, '/v1/certificates'),
-    status: await findEvery(10, '/v1/config/status?stale'),
-  };
+/** Concerns, and reasons for failures, that are shown. */
+const ROWS_MAX = 8;
+
+function load() {
+  return all({
+    cluster: get('/v1/cluster'),
+    stats: stats(),
+    history: history(),
+    // The counts of each service suffice here, and they cover all its endpoints.
+    backends: getEvery(3, '/v1/backends?limit=0'),
+    failures: getEvery(5, '/v1/failures?limit=300'),
+    certificates: getEvery(30, '/v1/certificates'),
+    status: getEvery(10, '/v1/config/status?stale'),
+  });
 }
 
 // === What is wrong ===
 
 /** Each as `{level, text, page}`, the worst first. */
 function concerns({ cluster, stats, backends, certificates, status }) {
-  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofServices(backends), ...ofTraffic(stats), ...ofCertificates(certificates)];
+  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofMissing(cluster, stats, backends), ...ofServices(backends), ...ofTraffic(stats), ...ofCertificates(certificates)];
   return found.sort((one, other) => (one.level === 'bad' ? 0 : 1) - (other.level === 'bad' ? 0 : 1));
 }
 
@@ -50,27 +57,30 @@ function ofCluster({ leader, nodes }) {
 }
 
 function ofStatus(status) {
-  return Object.entries(status?.nodes ?? {}).flatMap(([name, { error, file_error: refused }]) => [
+  return Object.entries(status.nodes).flatMap(([name, { error, file_error: refused }]) => [
     error && { level: 'bad', text: `Node ${name} cannot run the current configuration: ${error}`, page: 'configuration' },
     refused && { level: 'warn', text: `The gateway file of node ${name} is refused: ${refused}`, page: 'configuration' },
   ].filter(Boolean));
 }
 
-function ofServices(backends) {
-  const isOut = (node) => node.health === 'unhealthy' || node.ejected || (node.breaker ?? 'closed') !== 'closed';
-  const isAway = ({ nodes }) => Object.values(nodes).some(isOut);
-  const isAwayForAll = ({ nodes }) => Object.values(nodes).every(isOut);
-  return (backends?.services ?? []).flatMap(({ name, endpoints }) => {
-    const away = endpoints.filter(isAway).length;
-    if (!away) return [];
-    const isDown = endpoints.every(isAwayForAll);
-    const text = isDown ? `No endpoint of service ${name} is healthy` : `${away} of ${plural(endpoints.length, 'endpoint')} of service ${name} ${away === 1 ? 'is' : 'are'} not healthy`;
-    return [{ level: isDown ? 'bad' : 'warn', text, page: 'services', parameters: { filter: name } }];
+/** What a node has not said may be anything. */
+function ofMissing({ nodes }, ...responses) {
+  const missing = new Set(responses.flatMap((response) => response.missing));
+  const slow = nodes.filter((node) => missing.has(node.name) && node.state !== 'unreachable');
+  return slow.map(({ name }) => ({ level: 'warn', text: `Node ${name} did not tell its traffic and endpoints in time: they are left out here` }));
+}
+
+function ofServices({ services }) {
+  return services.filter(trouble).map((service) => {
+    const { name, available, total, failing } = service;
+    let text = `${count(failing)} of ${plural(total, 'endpoint')} of service ${name} ${failing === 1 ? 'is' : 'are'} not healthy`;
+    if (!available) text = total ? `No endpoint of service ${name} is healthy` : `Service ${name} has no endpoint, and requests are routed to it`;
+    return { level: available ? 'warn' : 'bad', text, page: 'services', parameters: { service: name } };
   });
 }
 
 function ofTraffic(stats) {
-  const failing = (stats?.routes ?? []).filter((route) => route.error_rate > ERRORS_MIN && route.error_rate > ERRORS_MAX * route.rate);
+  const failing = stats.routes.filter((route) => route.error_rate > ERRORS_MIN && route.error_rate > ERRORS_MAX * route.rate);
   return failing.map((route) => ({
     level: 'bad',
     text: `${percent(route.error_rate / route.rate)} of the requests of ${route.name ? `route ${route.name}` : 'no route'} fail`,
@@ -79,11 +89,19 @@ function ofTraffic(stats) {
   }));
 }
 
+/** One that gogate renews may have a short life. */
+export function endsSoon({ not_after: end, source, error }) {
+  return Boolean(end) && daysUntil(end) < (source === 'acme' && !error ? 0 : DAYS_MIN);
+}
+
 function ofCertificates(certificates) {
-  return (certificates ?? []).flatMap(({ name, not_after: end, nodes }) => {
+  return certificates.flatMap((certificate) => {
+    const { name, not_after: end, nodes, error, state } = certificate;
     const problem = Object.values(nodes).find((node) => node.problem)?.problem;
     const days = end && daysUntil(end);
-    if (end && days < DAYS_MIN) return [{ level: days < 3 ? 'bad' : 'warn', text: `Certificate ${name} ${days < 0 ? 'has ended' : `ends in ${plural(days, 'day')}`}`, page: 'certificates' }];
+    if (endsSoon(certificate)) return [{ level: days < 3 ? 'bad' : 'warn', text: `Certificate ${name} ${days < 0 ? 'has ended' : `ends in ${plural(days, 'day')}`}`, page: 'certificates' }];
+    if (error) return [{ level: end ? 'warn' : 'bad', text: `The order of certificate ${name} fails: ${error}`, page: 'certificates' }];
+    if (state === 'pending' && !end) return [{ level: 'warn', text: `Certificate ${name} is being ordered`, page: 'certificates' }];
     return problem ? [{ level: 'bad', text: `Certificate ${name}: ${problem}`, page: 'certificates' }] : [];
   });
 }
@@ -92,66 +110,74 @@ function ofCertificates(certificates) {
 
 function verdict(data) {
   const found = concerns(data);
-  if (!found.length) return h('p', { class: 'verdict' }, data.stats && data.backends ? 'All is well.' : 'The cluster is well.');
-  return h('ul', { class: 'concerns', 'aria-label': 'What needs attention' }, found.slice(0, 8).map(({ level, text, page, parameters }) =>
-    h('li', { class: level }, page ? link(page, parameters, text) : text)),
-  found.length > 8 && h('li', {}, `and ${found.length - 8} more`));
+  if (!found.length) return h('p', { class: 'verdict' }, 'All is well.');
+  return h('ul', { class: 'concerns', 'aria-label': 'What needs attention' }, found.slice(0, ROWS_MAX).map(({ level, text, page, parameters }) =>
+    h('li', { class: level, 'data-key': page ? address(page, parameters) : null }, page ? link(page, parameters, text) : text)),
+  found.length > ROWS_MAX && h('li', {}, `and ${count(found.length - ROWS_MAX)} more`));
 }
 
 function tile(name, value, detail, values) {
   return h('div', { class: 'tile' }, h('dt', {}, name), h('dd', {}, h('strong', {}, value), h('span', {}, detail), sparkline(values)));
 }
 
-function tiles(now) {
+function tiles(now, past) {
   const failing = now.error_rate > 0 ? `${percent(now.error_rate / now.rate)} of all` : '';
   return h('dl', { class: 'tiles' },
-    tile('Requests a second', rate(now.rate), '', past('')),
-    tile('Errors a second', rate(now.error_rate), failing, past('', 'error_rate')),
-    tile('Latency, p95', latency(now.p95), now.p99 == null ? '' : `p99: ${latency(now.p99)}`, past('', 'p95')),
-    tile('Connections', count(now.connections), '', past('', 'connections')));
+    tile('Requests a second', rate(now.rate ?? past.rate.at(-1)), '', past.rate),
+    tile('Errors a second', rate(now.error_rate ?? past.error_rate.at(-1)), failing, past.error_rate),
+    tile('Latency, p95', latency(now.p95), now.p99 == null ? '' : `p99: ${latency(now.p99)}`, past.p95_ms),
+    tile('Connections', count(now.connections), '', past.connections));
 }
 
 function nodes({ cluster, stats }) {
   const level = { leader: 'good', follower: 'good', learner: 'good', unreachable: 'bad' };
-  const totals = (node) => stats?.nodes.find((one) => one.name === node.name);
+  const totals = (node) => stats.nodes.find((one) => one.name === node.name);
   return table('Nodes', [
     { name: 'Node', cell: (node) => node.name },
     { name: 'State', cell: (node) => state(node.draining ? 'draining' : node.state, node.draining ? 'warn' : level[node.state] ?? 'warn') },
     { name: 'Behind', number: true, cell: (node) => count(node.lag) },
     { name: 'Configuration', number: true, cell: (node) => count(node.config_version) },
     { name: 'Build', wide: true, cell: (node) => node.build ?? '–' },
-    ...(stats ? columns(totals) : []),
-  ], cluster.nodes, 'There are no nodes.');
+    ...columns(totals),
+  ], cluster.nodes, { key: (node) => node.id, empty: 'There are no nodes.' });
 }
 
-/** Failed requests that have everything but the moment in common are one row. */
+/** Failed requests that have everything but the moment and the client in common are one row; the latest come first. */
 function reasons({ failures }) {
   const alike = new Map();
   for (const failure of failures) {
-    const key = JSON.stringify([failure.status, failure.reason, target(failure)]);
+    // Scanners make up hosts: without a route these are no reason for rows of their own.
+    const key = JSON.stringify([failure.status, failure.reason, target(failure), failure.route && failure.host]);
     // The first is the newest.
-    const row = alike.get(key) ?? { ...failure, times: 0 };
-    alike.set(key, { ...row, times: row.times + 1 });
+    if (!alike.has(key)) alike.set(key, { ...failure, key, all: [] });
+    alike.get(key).all.push(failure);
   }
-  const rows = [...alike.values()].sort((one, other) => (other.status >= 500) - (one.status >= 500));
-  return table('Why requests fail', [
-    { name: 'Reason', cell: ({ reason }) => link('failures', { reason }, reason.replaceAll('_', ' ')) },
-    { name: 'Status', cell: ({ status }) => state(String(status), status >= 500 ? 'bad' : 'warn') },
-    { name: 'Route → endpoint', cell: target },
-    { name: 'Lately', number: true, cell: ({ times }) => plural(times, 'time') },
-    { name: 'Last', number: true, cell: ({ at }) => ago(at) },
-  ], rows.slice(0, 8), 'No request has failed.');
+  const latest = (field) => (row) => {
+    const others = new Set(row.all.map((failure) => failure[field])).size - 1;
+    return [breakable(row[field] ?? NONE), others > 0 && h('small', {}, `and ${count(others)} more`)];
+  };
+  return [
+    table('Why requests fail', [
+      { name: 'Reason', cell: ({ reason }) => link('failures', { reason }, reason.replaceAll('_', ' ')) },
+      { name: 'Status', cell: ({ status }) => state(String(status), status >= 500 ? 'bad' : 'warn') },
+      { name: 'Host', cell: latest('host') },
+      { name: 'Route → endpoint', cell: target },
+      { name: 'Client', cell: latest('client') },
+      { name: 'Lately', number: true, cell: (row) => plural(row.all.length, 'time') },
+      { name: 'Last', number: true, cell: ({ at }) => ago(at) },
+    ], [...alike.values()].slice(0, ROWS_MAX), { key: (row) => row.key, empty: 'No request has failed.' }),
+    alike.size > ROWS_MAX && h('p', { class: 'empty' }, link('failures', {}, 'Earlier failures')),
+  ];
 }
 
 function view(data) {
-  const { stats, failures } = data;
   return [
     verdict(data),
-    stats ? tiles(total(stats)) : unknownCall('/v1/stats'),
-    stats?.missing.length > 0 && notice('warn', `Without the numbers of ${stats.missing.join(', ')}, which did not respond in time.`),
+    tiles(total(data.stats), data.history),
     h('h2', {}, 'Nodes'),
     nodes(data),
-    failures && [h('h2', {}, 'Why requests fail'), reasons(failures)],
+    h('h2', {}, 'Why requests fail'),
+    reasons(data.failures),
   ];
 }
 

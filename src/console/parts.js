@@ -1,31 +1,22 @@
 // What several pages are made of.
 
 import { h } from './dom.js';
-import { count } from './text.js';
 
-/** Rows that are shown; of more, a filter finds the one. */
-const ROWS_MAX = 300;
+/** Characters without a space from which on a line may break within them. An address of IPv4 with its port has fewer. */
+const WORD_MAX = 24;
 
-/**
- * A table. A column is `{name, cell, number, wide}`: `cell` makes its content of a row, `number` sets it to the right, and `wide` ones are
- * only there on wide screens.
- */
-export function table(caption, columns, rows, empty) {
-  if (!rows.length) return h('p', { class: 'empty' }, empty);
-  const kind = (column) => [column.number && 'number', column.wide && 'wide'].filter(Boolean).join(' ') || null;
-  return [
-    h('table', {},
-      h('caption', { class: 'unseen' }, caption),
-      h('thead', {}, h('tr', {}, columns.map((column) => h('th', { scope: 'col', class: kind(column) }, column.name)))),
-      h('tbody', {}, rows.slice(0, ROWS_MAX).map((row) => h('tr', {}, columns.map((column, place) =>
-        h(place ? 'td' : 'th', { scope: place ? null : 'row', class: kind(column), 'data-name': column.name }, h('div', {}, column.cell(row)))))))),
-    rows.length > ROWS_MAX && h('p', { class: 'empty' }, `${count(rows.length - ROWS_MAX)} more are not shown.`),
-  ];
+/** Values that a sparkline has room for: as many as a node remembers. */
+const SAMPLES = 60;
+
+/** A text whose long words, such as a URL, may break anywhere. Numbers and other short words never do. */
+export function breakable(text) {
+  if (text.length <= WORD_MAX) return text;
+  return text.split(/(\s+)/).map((word) => (word.length > WORD_MAX ? h('span', { class: 'long' }, word) : word));
 }
 
 /** A word with a mark beside it: `good`, `warn`, `bad`, or neither. */
 export function state(word, level) {
-  return h('span', { class: `state ${level ?? ''}` }, word);
+  return h('span', { class: `state ${level ?? ''}` }, h('span', {}, breakable(word)));
 }
 
 /** How a value went; old ones are at the left. */
@@ -43,20 +34,30 @@ export function sparkline(values) {
     h('path', { class: 'line', d: line }));
 }
 
-/** Values that a sparkline has room for. */
-export const SAMPLES = 60;
-
 export function notice(level, ...content) {
   return h('p', { class: `notice ${level}` }, ...content);
 }
 
-/** For a call that is not there: the nodes of a cluster are updated one after the other. */
-export function unknownCall(path) {
-  return notice('', 'This node does not have ', h('code', {}, path), ' yet: newer builds do.');
+/** Names the nodes whose word a page lacks. */
+export function without(missing) {
+  return missing.length > 0 && notice('warn', `Without what ${missing.join(', ')} ${missing.length > 1 ? 'see' : 'sees'}: no response in time.`);
+}
+
+/** Of a page with those parameters that have a value. */
+export function address(page, parameters = {}) {
+  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value));
+  return `#/${page}${query.size ? `?${query}` : ''}`;
 }
 
 export function link(page, parameters, text) {
-  return h('a', { href: `#/${page}?${new URLSearchParams(parameters)}` }, text);
+  return h('a', { href: address(page, parameters) }, breakable(text));
+}
+
+/** Takes the reader to a result that may be out of sight. */
+export function reveal(id) {
+  const result = document.getElementById(id);
+  result?.focus({ preventScroll: true });
+  result?.scrollIntoView({ block: 'nearest' });
 }
 
 /** A labelled field; `input` is made by the caller. */
@@ -66,13 +67,13 @@ export function field(label, input) {
 
 /** Rows in one of whose `texts` the filter is. */
 export function matching(filter, rows, texts) {
-  const wanted = (filter ?? '').toLowerCase();
+  const wanted = (filter ?? '').trim().toLowerCase();
   return wanted ? rows.filter((row) => texts(row).some((text) => text?.toLowerCase().includes(wanted))) : rows;
 }
 
 /** The field of the parameter `filter`. */
 export function filterField(context, label) {
-  const oninput = (event) => context.go({ filter: event.target.value });
+  const oninput = (event) => context.go({ filter: event.target.value, service: null });
   return h('form', { class: 'filter', role: 'search', onsubmit: (event) => event.preventDefault() },
     field(label, h('input', { id: 'filter', type: 'search', value: context.parameters.filter ?? '', oninput })));
 }

@@ -1,30 +1,64 @@
-// Routes with their traffic; the services of a split beside each other.
+// The routes of the document with their traffic; the services of a split beside each other.
 
+import { all, getEvery } from './api.js';
 import { h } from './dom.js';
-import { filterField, link, matching, sparkline, table, unknownCall } from './parts.js';
-import { columns, past, stats } from './traffic.js';
+import { breakable, filterField, link, matching, sparkline, without } from './parts.js';
+import { table } from './table.js';
+import { byName, columns, history, omitted, stats } from './traffic.js';
 
-const load = async () => ({ stats: await stats() });
+const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats(), history: history() });
 
-function view({ stats }, context) {
-  if (!stats) return unknownCall('/v1/stats');
-  const routes = matching(context.parameters.filter, stats.routes, (route) => [route.name, ...route.services.map((service) => service.name)]);
+/** Host and path in one text. */
+function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
+  if (regex) return `${host} ~ ${regex}`.trim();
+  return host + (path ?? `${prefix ?? '/'}…`);
+}
+
+function conditions({ methods, headers, query, listeners }) {
+  const named = (word, names) => names.length > 0 && `${word} ${names.join(', ')}`;
+  return [methods.join(', '), named('header', headers), named('query', query), named('on', listeners)].filter(Boolean).join('; ');
+}
+
+const service = (name) => link('services', { service: name }, name);
+
+/** Rows are routes, the services of a split (`of`), and what no route of the document took (`other`). */
+function name(row) {
+  if (row.of) return h('span', { class: 'part' }, service(row.name));
+  if (row.other) return row.name ? [row.name, h('small', {}, 'not in the document')] : h('em', {}, 'no route');
+  return [row.name, row.policies?.length > 0 && h('small', {}, breakable(row.policies.join(', ')))];
+}
+
+function destination({ of, other, services, status }) {
+  if (of || other) return '';
+  return status ? `responds ${status}` : services.map((own, place) => [place > 0 && ', ', service(own)]);
+}
+
+function view({ document: { routes }, stats, history }, context) {
+  const [traffic, past, known] = [byName(stats.routes), byName(history.routes), byName(routes)];
+  const rows = matching(context.parameters.filter, [
+    ...routes.map((route) => ({ ...route, place: place(route), totals: traffic.get(route.name) })),
+    ...stats.routes.filter((totals) => !known.has(totals.name)).map((totals) => ({ name: totals.name, other: true, services: [], totals })),
+  ], (row) => [row.name, row.place, ...row.services, ...row.policies ?? []]);
   // Of a split each service has a row of its own, to compare them.
-  const rows = routes.flatMap((route) => [route, ...(route.services.length > 1 ? route.services.map((service) => ({ ...service, part: true })) : [])]);
-  const name = (row) => {
-    if (row.part) return h('span', { class: 'part' }, link('services', { filter: row.name }, row.name));
-    return row.name || h('em', {}, 'no route');
-  };
-  const services = (row) => (row.part ? '' : row.services.map((service, place) => [place > 0 && ', ', link('services', { filter: service.name }, service.name)]));
+  const below = (route) => (route.services.length > 1 ? route.services : []).map((own) =>
+    ({ name: own, of: route.name, totals: route.totals?.services.find((totals) => totals.name === own) }));
   return [
-    filterField(context, 'Route or service'),
+    filterField(context, 'Route, host, path or service'),
+    without(stats.missing),
+    omitted(stats),
     table('Routes', [
-      { name: 'Route', cell: name },
-      { name: 'Service', wide: true, cell: services },
+      { name: 'Route', by: (row) => row.name, cell: name },
+      { name: 'Host and path', by: (row) => row.place, cell: (row) => row.place && [row.place, h('small', {}, breakable(conditions(row)))] },
+      { name: 'Service', by: (row) => row.services[0], cell: destination },
       ...columns(),
-      { name: 'Last minutes', wide: true, cell: (row) => !row.part && sparkline(past(`routes ${row.name}`)) },
-      { name: 'Failures', cell: (row) => !row.part && link('failures', row.name ? { route: row.name } : { reason: 'no_route' }, 'show') },
-    ], rows, context.parameters.filter ? 'No route has this in its name.' : 'No route has had a request yet.'),
+      { name: 'Last minutes', wide: true, cell: (row) => !row.of && past.has(row.name) && sparkline(past.get(row.name).rate) },
+      { name: 'Failures', cell: (row) => !row.of && link('failures', row.name ? { route: row.name } : { reason: 'no_route' }, 'show') },
+    ], rows, {
+      key: (row) => `${row.of ?? ''} ${row.name}`,
+      empty: routes.length ? 'No route has this in its name, host, path, service or policies.' : 'The configuration has no route.',
+      context,
+      below,
+    }),
   ];
 }
 

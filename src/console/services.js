@@ -1,13 +1,31 @@
 // Services, their endpoints as every node sees them, and the registered instances: what fails and what expires next come first.
 
-import { find, get } from './api.js';
+import { all, get, getList, orNull, withQuery } from './api.js';
 import { h } from './dom.js';
-import { filterField, link, matching, notice, state, table, unknownCall } from './parts.js';
-import { NONE, ago, plural, rate, span, time } from './text.js';
-import { columns, errors, stats } from './traffic.js';
+import { filterField, link, notice, state, without } from './parts.js';
+import { table } from './table.js';
+import { NONE, ago, count, plural, rate, span, time } from './text.js';
+import { byName, columns, errors, omitted, stats } from './traffic.js';
 
-async function load() {
-  return { stats: await stats(), backends: await find('/v1/backends'), instances: await get('/v1/services?stale') };
+/** Endpoints that are asked for, of all services and of one; instances; services that are shown with their endpoints. */
+const ENDPOINTS_MAX = 100;
+const OWN_ENDPOINTS_MAX = 500;
+const INSTANCES_MAX = 50;
+const OPENED_MAX = 10;
+
+/** `service` is the name of one, `filter` a part of a name or an address. The nodes filter: there may be too many to send. */
+function load({ parameters: { service, filter } }) {
+  const search = filter?.trim();
+  return all({
+    stats: stats(),
+    backends: orNull(get(withQuery('/v1/backends', { service, search, limit: service ? OWN_ENDPOINTS_MAX : ENDPOINTS_MAX }))),
+    instances: getList(withQuery('/v1/services', { name: service, search, limit: INSTANCES_MAX, stale: 'true' })),
+  });
+}
+
+/** How bad a service is off: 2 if its requests cannot be served, 1 if some endpoints fail, else 0. */
+export function trouble({ routed, available, total, failing }) {
+  return !available && (routed || total > 0) ? 2 : Number(failing > 0);
 }
 
 /** How one node sees an endpoint, in a word and how bad that is. */
@@ -17,11 +35,6 @@ function seen({ health, breaker, ejected }) {
   if (breaker === 'open') return ['breaker open', 'bad'];
   if (breaker === 'half_open') return ['breaker half open', 'warn'];
   return health === 'healthy' ? ['healthy', 'good'] : ['not checked', ''];
-}
-
-/** Whether an endpoint gets no requests from some node. */
-function isOut({ nodes = {} }) {
-  return Object.values(nodes).some((node) => seen(node)[1] === 'bad');
 }
 
 /** One word if all nodes see the same, else what each sees. */
@@ -45,67 +58,79 @@ function lastError({ nodes = {} }) {
   return [last.last_error, h('small', { title: `${time(last.last_error_at)}, ${name}` }, ago(last.last_error_at), where)];
 }
 
-function services({ stats, backends }) {
-  const known = new Map();
-  for (const { name, endpoints } of backends?.services ?? []) known.set(name, { name, endpoints });
-  for (const { endpoints, ...totals } of stats?.services ?? []) {
-    const service = known.get(totals.name) ?? { name: totals.name, endpoints: endpoints ?? [] };
-    const withTotals = service.endpoints.map((endpoint) => ({ ...endpoint, totals: endpoints?.find((one) => one.address === endpoint.address) }));
-    known.set(totals.name, { ...service, totals, endpoints: withTotals });
-  }
-  const sorted = [...known.values()].map((service) => ({ ...service, endpoints: service.endpoints.toSorted((one, other) => isOut(other) - isOut(one)) }));
-  return sorted.sort((one, other) => other.endpoints.some(isOut) - one.endpoints.some(isOut));
-}
-
-function service({ name, endpoints, totals }) {
-  return h('section', {},
+function opened({ name, endpoints, total, failing, routed, totals }, { parameters }) {
+  const traffic = new Map(totals?.endpoints.map((own) => [own.address, own]));
+  const unlisted = total - endpoints.length;
+  const unlistedFailing = failing - endpoints.filter(({ nodes }) => Object.values(nodes).some((node) => ['bad', 'warn'].includes(seen(node)[1]))).length;
+  const empty = routed ? 'It has no endpoint: requests get 503. Register an instance, or add one to the configuration.' : 'It has no endpoint, and no route leads to it.';
+  return h('section', { 'data-key': name },
     h('h2', {}, name, totals && h('small', {}, rate(totals.rate), ' requests/s', totals.error_rate > 0 && [', ', errors(totals), ' errors/s'])),
-    table(`Endpoints of ${name}`, [
-      { name: 'Endpoint', cell: ({ address, source }) => [address, source && source !== 'static' && h('small', {}, source)] },
+    !total && (routed ? notice('bad', empty) : h('p', { class: 'empty' }, empty)),
+    endpoints.length > 0 && table(`Endpoints of ${name}`, [
+      { name: 'Endpoint', cell: ({ address, source }) => [address, source !== 'static' && h('small', {}, source)] },
       { name: 'Health', cell: health },
       { name: 'Last error', cell: lastError },
-      ...columns((endpoint) => endpoint.totals),
-    ], endpoints, 'It has no endpoint: requests get 503. Register an instance, or add one to the configuration.'));
+      ...columns(({ address }) => traffic.get(address)),
+    ], endpoints, { key: ({ address }) => address }),
+    unlisted > 0 && h('p', { class: 'empty' },
+      `${count(unlisted)} of its ${plural(total, 'endpoint')} ${unlisted === 1 ? 'is' : 'are'} not shown, ${unlistedFailing > 0 ? count(unlistedFailing) : 'none'} of them failing. `,
+      parameters.service ? 'Search for an address to find one.' : link('services', { service: name }, 'Show this service')));
 }
 
-/** Those that fit, what expires next first. */
-function byExpiry(all, filter) {
-  const order = (instance) => instance.expires_in_ms ?? Infinity;
-  return matching(filter, all, (instance) => [instance.name, instance.id, instance.address]).toSorted((one, other) => order(one) - order(other) || 0);
+function up(service) {
+  const { total, failing } = service;
+  return state(total ? `${count(total - failing)} of ${count(total)}` : 'none', [total ? 'good' : '', 'warn', 'bad'][trouble(service)]);
 }
 
-/** The same in a line above the services, which may be many. */
-function expiresNext([next]) {
-  return next?.expires_in_ms != null && h('p', { class: 'hint' }, 'Expires next: ', link('services', { filter: next.name }, next.id), ` in ${span(next.expires_in_ms)}`);
-}
-
-function instances(all, rows, filter) {
+function list(services, context) {
   return [
-    h('h2', {}, 'Registered instances', h('small', {}, all.length > 0 && plural(all.length, 'instance'))),
-    table('Registered instances', [
-      { name: 'Instance', cell: (instance) => instance.id },
-      { name: 'Service', cell: (instance) => instance.name },
-      { name: 'Address', cell: (instance) => instance.address },
-      { name: 'Expires in', number: true, cell: (instance) => (instance.expires_in_ms == null ? 'never' : span(instance.expires_in_ms)) },
-      { name: 'Tags', wide: true, cell: (instance) => instance.tags.join(', ') || NONE },
-    ], rows, filter && all.length ? 'No instance has this in its name.' : 'No instance is registered.'),
+    h('h2', { id: 'all' }, context.parameters.filter ? 'Services that fit' : 'All services', h('small', {}, count(services.length))),
+    table('Services', [
+      { name: 'Service', by: ({ name }) => name, cell: ({ name }) => link('services', { service: name }, name) },
+      { name: 'Endpoints up', by: ({ total, failing }) => (total ? 1 - failing / total : 0), cell: up },
+      ...columns(),
+    ], services, { key: ({ name }) => name, context }),
   ];
 }
 
-function view(data, context) {
-  const { filter } = context.parameters;
-  const all = services(data);
-  const registered = byExpiry(data.instances, filter);
-  const shown = matching(filter, all, (service) => [service.name, ...service.endpoints.map((endpoint) => endpoint.address)]);
+/** In a line above the services, which may be many. */
+function expiresNext([next]) {
+  return next?.expires_in_ms != null && h('p', { class: 'hint', id: 'next' }, 'Expires next: ', link('services', { filter: next.name }, next.id), ` in ${span(next.expires_in_ms)}`);
+}
+
+function registered({ rows, total }, isFiltered) {
+  return [
+    h('h2', { id: 'instances' }, 'Registered instances', h('small', {}, total > 0 && count(total))),
+    table('Registered instances', [
+      { name: 'Instance', cell: (instance) => instance.id },
+      { name: 'Service', cell: (instance) => instance.name },
+      { name: 'Address', cell: ({ address, held_back: held }) => [address, held && h('small', {}, `gets no requests: ${held.reason.replaceAll('_', ' ')}`)] },
+      { name: 'Expires in', number: true, cell: (instance) => (instance.expires_in_ms == null ? 'never' : span(instance.expires_in_ms)) },
+      { name: 'Tags', wide: true, cell: (instance) => instance.tags.join(', ') || NONE },
+    ], rows, { key: (instance) => instance.id, empty: isFiltered ? 'No instance fits.' : 'No instance is registered.' }),
+    total > rows.length && h('p', { class: 'empty' }, `${count(total - rows.length)} more, which expire later, are not shown: search for one.`),
+  ];
+}
+
+function view({ stats, backends, instances }, context) {
+  const { filter, service } = context.parameters;
+  const traffic = byName(stats.services);
+  const services = (backends?.services ?? []).map((own) => ({ ...own, totals: traffic.get(own.name) }));
+  // Those with failing endpoints come first as they are, and theirs are the endpoints that were sent.
+  const troubled = services.filter(trouble);
+  const others = services.length <= OPENED_MAX ? services.filter((own) => !trouble(own)) : [];
+  const unopened = troubled.length - OPENED_MAX;
   return [
     filterField(context, 'Service, instance or address'),
-    expiresNext(registered),
-    !data.backends && unknownCall('/v1/backends'),
-    data.backends?.missing.length > 0 && notice('warn', `Without what ${data.backends.missing.join(', ')} sees: no response in time.`),
-    data.backends && !shown.length && h('p', { class: 'empty' }, all.length ? 'No service has this in its name.' : 'No service has an endpoint yet.'),
-    shown.slice(0, 100).map(service),
-    shown.length > 100 && h('p', { class: 'empty' }, `${plural(shown.length - 100, 'more service')} are not shown.`),
-    instances(data.instances, registered, filter),
+    service && h('p', { class: 'hint' }, `Only the service ${service}. `, link('services', {}, 'Show all')),
+    expiresNext(instances.rows),
+    without(backends?.missing ?? []),
+    !services.length && h('p', { class: 'empty' }, filter || service ? 'No service of the configuration fits.' : 'The configuration has no service.'),
+    troubled.slice(0, OPENED_MAX).map((own) => opened(own, context)),
+    unopened > 0 && notice('warn', `${plural(unopened, 'more service needs', 'more services need')} attention: see the list below.`),
+    services.length > 1 && [list(services.toSorted((one, other) => trouble(other) - trouble(one)), context), omitted(stats)],
+    others.map((own) => opened(own, context)),
+    registered(instances, filter || service),
   ];
 }
 

@@ -2,6 +2,8 @@
 
 const whole = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
 const fraction = new Intl.NumberFormat('en', { maximumSignificantDigits: 2 });
+const clocks = new Intl.DateTimeFormat('en-GB', { timeStyle: 'long' });
+const days = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium' });
 const DAY = 86_400_000;
 
 export const NONE = '–';
@@ -34,27 +36,39 @@ export function span(ms) {
   return `${Math.max(0, Math.round(ms / 1000))} s`;
 }
 
+/** What the node's clock is ahead of the reader's. */
+let aheadMs = 0;
+
+/** Takes the node's time, which is in whole seconds. */
+export function setClock(at) {
+  const ahead = Date.parse(at) + 500 - Date.now();
+  aheadMs = Math.abs(ahead) > 2000 ? ahead : 0;
+}
+
+/** By the node's clock, as all times that it tells. */
+export const now = () => Date.now() + aheadMs;
+
 export function ago(at) {
-  return `${span(Date.now() - Date.parse(at))} ago`;
+  return `${span(now() - Date.parse(at))} ago`;
 }
 
 export function daysUntil(at) {
-  return Math.floor((Date.parse(at) - Date.now()) / DAY);
+  return Math.floor((Date.parse(at) - now()) / DAY);
 }
 
-/** The time where the reader is; with its day unless that is today. */
+/** The time where the reader is, with its zone; with its day unless that is today. A line breaks between the two at most. */
 export function time(at) {
   const date = new Date(at);
-  const clock = date.toLocaleTimeString('en-GB');
-  return date.toDateString() === new Date().toDateString() ? clock : `${day(at)} ${clock}`;
+  const clock = clocks.format(date).replaceAll(' ', '\u00a0');
+  return date.toDateString() === new Date(now()).toDateString() ? clock : `${day(at)} ${clock}`;
 }
 
 export function day(at) {
-  return new Date(at).toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year: 'numeric' });
+  return days.format(new Date(at)).replaceAll(' ', '\u00a0');
 }
 
 export function size(bytes) {
-  return bytes < 1024 ? `${bytes} B` : `${fraction.format(bytes / 1024)} KiB`;
+  return bytes < 1024 ? `${bytes} B` : `${rate(bytes / 1024)} KiB`;
 }
 
 export function plural(number, one, many = `${one}s`) {

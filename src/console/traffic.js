@@ -1,55 +1,54 @@
-// What the cluster does now and did in the last minutes, as far as this tab has seen it.
+// What the cluster does now, and did in the last minutes.
 
-import { find } from './api.js';
-import { SAMPLES, state } from './parts.js';
-import { latency, rate } from './text.js';
+import { get, getEvery } from './api.js';
+import { notice, state } from './parts.js';
+import { latency, plural, rate } from './text.js';
 
-/** The newest last: rates by what they belong to. */
-const samples = [];
-
-/** `/v1/stats`, remembered for the sparklines; null: this node does not have it. */
+/** `/v1/stats`. The first response after a while has no window yet, and so no rates: they are unknown, not 0. */
 export async function stats() {
-  const stats = await find('/v1/stats');
-  // The first answer after a while has no window yet, and so no rates.
-  if (stats?.window_ms) {
-    const rates = new Map([['', total(stats)]]);
-    for (const kind of ['routes', 'services']) {
-      for (const one of stats[kind]) rates.set(`${kind} ${one.name}`, { rate: one.rate });
-    }
-    samples.push(rates);
-    samples.splice(0, samples.length - SAMPLES);
+  const stats = await get('/v1/stats');
+  if (stats.window_ms) return stats;
+  const parts = [...stats.routes.flatMap((route) => route.services), ...stats.services.flatMap((service) => service.endpoints)];
+  for (const row of [stats.nodes, stats.routes, stats.services, stats.budgets, parts].flat()) {
+    for (const name of Object.keys(row)) if (name.endsWith('rate')) row[name] = null;
   }
   return stats;
 }
 
-/** How a value of the cluster, or the rate of `kind` and `name`, went. */
-export function past(of, value = 'rate') {
-  return samples.map((rates) => rates.get(of)?.[value] ?? 0);
+export const history = () => getEvery(9, '/v1/stats/history');
+
+export const byName = (rows) => new Map(rows.map((row) => [row.name, row]));
+
+/** Says so if some routes have traffic that is not counted in here. */
+export function omitted({ omitted_routes: routes }) {
+  return routes > 0 && notice('', `The numbers are those of the busiest routes: ${plural(routes, 'quieter one is', 'quieter ones are')} left out.`);
 }
 
 /** All nodes together. Latencies cannot be added: those of the slowest node count. */
 export function total(stats) {
   const sum = (value) => stats.nodes.reduce((sum, node) => sum + (value(node) ?? 0), 0);
-  const most = (value) => stats.nodes.map(value).reduce((most, one) => (one != null && !(most >= one) ? one : most), null);
+  const most = (value) => stats.nodes.map(value).reduce((most, one) => (one != null && (most == null || one > most) ? one : most), null);
   return {
-    rate: sum((node) => node.rate),
-    error_rate: sum((node) => node.error_rate),
+    rate: stats.window_ms ? sum((node) => node.rate) : null,
+    error_rate: stats.window_ms ? sum((node) => node.error_rate) : null,
     connections: sum((node) => node.connections?.active),
-    p50: most((node) => node.latency_ms?.p50),
     p95: most((node) => node.latency_ms?.p95),
     p99: most((node) => node.latency_ms?.p99),
   };
 }
 
 /** Columns of whatever has requests; `totals` finds them in a row. */
-export function columns(totals = (row) => row) {
-  const latencies = (which) => (row) => latency(totals(row)?.latency_ms?.[which]);
+export function columns(totals = (row) => row.totals) {
+  const latencies = (name, wide) => {
+    const by = (row) => totals(row)?.latency_ms?.[name];
+    return { name, number: true, wide, by, cell: (row) => latency(by(row)) };
+  };
   return [
-    { name: 'Requests/s', number: true, cell: (row) => rate(totals(row)?.rate) },
-    { name: 'Errors/s', number: true, cell: (row) => errors(totals(row)) },
-    { name: 'p50', number: true, wide: true, cell: latencies('p50') },
-    { name: 'p95', number: true, cell: latencies('p95') },
-    { name: 'p99', number: true, wide: true, cell: latencies('p99') },
+    { name: 'Requests/s', number: true, by: (row) => totals(row)?.rate, cell: (row) => rate(totals(row)?.rate) },
+    { name: 'Errors/s', number: true, by: (row) => totals(row)?.error_rate, cell: (row) => errors(totals(row)) },
+    latencies('p50', true),
+    latencies('p95', false),
+    latencies('p99', true),
   ];
 }
 
