@@ -7,6 +7,7 @@
 
 mod direct;
 pub mod self_signed;
+mod subject;
 
 use std::{
     collections::HashSet,
@@ -179,7 +180,7 @@ impl Certified {
 #[must_use]
 pub fn described(certificate: &CertificateDer<'_>) -> String {
     let hash = sha256_hex(certificate);
-    let subject = parsed(certificate).map(|parsed| parsed.subject().to_string()).unwrap_or_default();
+    let subject = parsed(certificate).map(|parsed| subject::text(parsed.subject())).unwrap_or_default();
     let subject = subject.replace('\\', "\\\\").replace('"', "\\\"");
     format!("Hash={hash};Subject=\"{subject}\"")
 }
