@@ -5,6 +5,8 @@
 //! has no backslash (`path`), the document has no placeholder where another host could begin (`config::document::action`), and
 //! a field's value holds no line end. Neighbours: `action` compiles, `exchange` answers.
 
+use std::fmt::Write;
+
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri, header};
 
@@ -37,6 +39,29 @@ pub(crate) struct Repeatable<'a> {
     /// Its path in the normal form.
     pub(crate) uri: &'a Uri,
     pub(crate) scheme: &'a str,
+}
+
+/// Where in a redirect's place a placeholder stands, by the operator's text before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Position {
+    BeforeQuery,
+    Name,
+    /// Of a parameter: whoever reads it decodes it once, and ends it at the next `&`.
+    Value,
+    Fragment,
+}
+
+// === impl Position ===
+
+impl Position {
+    fn after(self, byte: u8) -> Self {
+        match (self, byte) {
+            (_, b'#') => Self::Fragment,
+            (Self::BeforeQuery, b'?') | (Self::Value, b'&') => Self::Name,
+            (Self::Name, b'=') => Self::Value,
+            _ => self,
+        }
+    }
 }
 
 // === impl FixedResponse ===
@@ -98,31 +123,49 @@ fn place(to: &[Part], request: &Repeatable<'_>) -> Result<HeaderValue, ProxyErro
     let path = if request.uri.path().starts_with('/') { request.uri.path() } else { "/" };
     let query = request.uri.query().unwrap_or("");
     let mut place = String::with_capacity(64 + path.len() + query.len());
+    let mut position = Position::BeforeQuery;
+    // The `?` before an empty query is gone, and a parameter follows it.
+    let mut lacks_mark = false;
     for part in to {
-        match part {
-            Part::Text(text) => place.push_str(text),
-            Part::Scheme => place.push_str(request.scheme),
+        let repeated = match part {
+            Part::Text(text) => {
+                match text.strip_prefix('&').filter(|_| lacks_mark) {
+                    Some(rest) => place.extend(["?", rest]),
+                    None => place.push_str(text),
+                }
+                (position, lacks_mark) = (text.bytes().fold(position, Position::after), false);
+                continue;
+            }
+            Part::Scheme => [request.scheme, "", ""],
             Part::Host if request.host.is_empty() => {
                 return Err(ProxyError::Malformed("the redirect needs the Host header, which is missing"));
             }
-            Part::Host => place.push_str(request.host),
-            Part::Path => place.push_str(path),
+            Part::Host => [request.host, "", ""],
             Part::Query if query.is_empty() => {
                 if place.ends_with(['?', '&']) {
-                    place.pop();
+                    lacks_mark = place.pop() == Some('?') && position != Position::Value;
                 }
+                continue;
             }
-            Part::Query => place.push_str(query),
-            Part::Uri => {
-                place.push_str(path);
-                if !query.is_empty() {
-                    place.push('?');
-                    place.push_str(query);
-                }
-            }
+            Part::Query => [query, "", ""],
+            Part::Uri if !query.is_empty() => [path, "?", query],
+            Part::Path | Part::Uri => [path, "", ""],
+        };
+        if position == Position::Value {
+            repeated.iter().flat_map(|text| text.bytes()).for_each(|byte| push_encoded(&mut place, byte));
+        } else {
+            place.extend(repeated);
         }
     }
     place.try_into().map_err(|_| ProxyError::Malformed("the request target cannot be used in a redirect"))
+}
+
+fn push_encoded(place: &mut String, byte: u8) {
+    if byte.is_ascii_alphanumeric() || b"-._~/:".contains(&byte) {
+        place.push(char::from(byte));
+    } else {
+        write!(place, "%{byte:02X}").expect("writing to a String cannot fail");
+    }
 }
 
 #[cfg(test)]
@@ -140,6 +183,16 @@ mod tests {
             (vec![text("/new"), Part::Path, text("?"), Part::Query], "/a", "/new/a"),
             (vec![text("/new?old="), Part::Path, text("&"), Part::Query], "/a", "/new?old=/a"),
             (vec![text("/new"), Part::Path], "*", "/new/"),
+            (vec![text("/in?next="), Part::Uri], "/a%20b?c=1+2&d", "/in?next=/a%2520b%3Fc%3D1%2B2%26d"),
+            (
+                vec![text("/in?next="), Part::Path, text("?"), Part::Query],
+                "/a&b?c&d",
+                "/in?next=/a%26b?c%26d",
+            ),
+            (vec![text("/in?a=1&"), Part::Query], "/?b=2&c", "/in?a=1&b=2&c"),
+            (vec![text("/a=b"), Part::Uri], "/c?d&e", "/a=b/c?d&e"),
+            (vec![text("/in?a=1#"), Part::Uri], "/c?d&e", "/in?a=1#/c?d&e"),
+            (vec![text("/in?"), Part::Query, text("&a=1")], "/", "/in?a=1"),
         ] {
             let uri = uri.parse().unwrap();
             let request = Repeatable { host: "h.example", uri: &uri, scheme: "http" };
