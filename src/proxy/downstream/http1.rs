@@ -11,7 +11,7 @@ use std::{
     pin::pin,
     rc::Rc,
     sync::Arc,
-    task::{Poll, ready},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -22,7 +22,7 @@ use hyper::ext::ReasonPhrase;
 use crate::{
     config::document::Limits,
     proxy::{
-        downstream::{http2, permit::Permit},
+        downstream::{http2, linger::Linger, permit::Permit},
         exchange::{
             client::{Client, ClientTls},
             reader::{ClientBody, Reader},
@@ -45,9 +45,8 @@ use crate::{
     telemetry::metrics::OTHER,
 };
 
-/// For how long what a client still sends is read after the last response. Closing at once would reset the connection,
-/// and the reset overtakes the response.
-const LINGER: Duration = Duration::from_secs(1);
+/// For how long a client may take to read why its head is refused.
+const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
 const LINGER_BUFFER: usize = 16 << 10;
 
 /// For how long a connection that rests stays open after the drain began.
@@ -303,7 +302,7 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
             }
             Poll::Ready(io::Result::Ok(()))
         });
-        if !matches!(tokio::time::timeout(LINGER, write).await, Ok(Ok(()))) {
+        if !matches!(tokio::time::timeout(REFUSAL_WITHIN, write).await, Ok(Ok(()))) {
             return;
         }
     }
@@ -311,12 +310,12 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
         return;
     }
     let mut buffer = Vec::with_capacity(LINGER_BUFFER);
-    let discard = poll_fn(|cx| {
-        while matches!(ready!(io.poll_read(cx, &mut buffer)), Ok(1..)) {
-            buffer.clear();
-        }
-        Poll::Ready(())
-    });
-    // Whatever happens, the connection is closed next.
-    let _ = tokio::time::timeout(LINGER, discard).await;
+    let read = |cx: &mut Context<'_>| {
+        buffer.clear();
+        io.poll_read(cx, &mut buffer).map(|read| read.ok().filter(|bytes| *bytes > 0))
+    };
+    // Its place may go to a new client.
+    client.deadline.mark_idle();
+    let linger = if refusal.is_some() { Linger::BRIEF } else { Linger::UPLOAD };
+    linger.run(client, read).await;
 }

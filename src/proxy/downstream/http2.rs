@@ -26,7 +26,7 @@ use http_body::Body;
 use crate::{
     config::document::Limits,
     proxy::{
-        downstream::permit::Permit,
+        downstream::{linger::Linger, permit::Permit},
         exchange::{
             client::Client,
             reader::ClientBody,
@@ -55,8 +55,6 @@ const STREAM_WINDOW_MAX: u32 = 4 << 20;
 /// Requests that a client may give up beyond those that it let end: a client that goes on costs, and gets nothing.
 const RESETS_MAX: u32 = 200;
 
-/// For how long what a client still sends is read after its response.
-const LINGER: Duration = Duration::from_secs(1);
 /// How long a client may take to agree that nothing more comes.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
@@ -312,9 +310,11 @@ async fn exchange(
         Box::pin(switch(&client, &stream, response, tunnel)).await;
         return Ended::Responded;
     }
+    // The client of a call that has ended well has nothing more to send, and its stream is needed.
+    let linger = if response.status().is_success() { Linger::BRIEF } else { Linger::UPLOAD };
     let ended = send(&client, &stream, response, is_head).await;
     if ended == Ended::Responded {
-        pass_over(&client, &stream).await;
+        pass_over(&client, &stream, linger).await;
     }
     ended
 }
@@ -337,12 +337,14 @@ async fn switch(
 
 /// Lets what the client still sends run out. Resetting the stream at once would say that the response counts all the same,
 /// but some clients drop it then.
-async fn pass_over(client: &Client, stream: &ClientStream) {
+async fn pass_over(client: &Client, stream: &ClientStream, linger: Linger) {
     if stream.has_ended() {
         return;
     }
-    let rest = async { while let Some(Ok(_)) = poll_fn(|cx| stream.poll_frame(cx)).await {} };
-    client.deadline.within(LINGER, rest).await;
+    let read = |cx: &mut Context<'_>| {
+        stream.poll_frame(cx).map(|frame| Some(frame?.ok()?.data_ref().map_or(0, Bytes::len)))
+    };
+    linger.run(client, read).await;
 }
 
 /// A head that breaks the rules ends its stream; one that only asks for too much is told so.
