@@ -8,6 +8,8 @@ listeners:
     connections: 1000
     connection_rate: { rate: 50, burst: 100 }
     budget: all
+    # For all its routes, before their own.
+    policies: [inside]
   secure:
     address: "0.0.0.0:8443"
     tls: { certificates: [shop], min_version: "1.2", client_auth: optional, client_ca_file: /etc/gogate/clients.pem }
@@ -82,7 +84,7 @@ routes:
     service: api
     policies: [browsers, fair-use, uploads, traced, small, tidy]
     timeout: 15s
-    retries: { attempts: 2, on: [connect, reset, "502", "503", "504"], backoff: 25ms, budget_percent: 20 }
+    retries: { attempts: 2, "on": [connect, reset, "502", "503", "504"], backoff: 25ms, budget_percent: 20 }
   - name: api-beta
     match: { host: api.example.com, path_prefix: /v1, headers: { x-beta: "1" }, query: { trace: "*" } }
     service: api
@@ -97,7 +99,7 @@ routes:
     match: { path_prefix: /shop.Cart }
     service: cart-calls
     policies: [web-calls]
-    retries: { on: ["grpc:unavailable"] }
+    retries: { "on": ["grpc:unavailable"] }
   - name: sessions
     match: { path_prefix: /session }
     service: sessions
@@ -106,6 +108,7 @@ routes:
     match: { path: /status }
     service: api
     policies: [office]
+    without: [inside]
   - name: canary
     match: { path_prefix: /search }
     split: [{ service: api, weight: 95 }, { service: cart, weight: 5 }]
@@ -131,6 +134,8 @@ policies:
       audience: [shop]
       clock_skew: 30s
       require_exp: true
+      cookie: session
+      query: access_token
       optional: false
       skip_paths: [/cart/health, /cart/public/*]
       forward_claims: { sub: X-User, scope: X-Scope }
@@ -154,6 +159,7 @@ policies:
   sessions:
     forward_auth: { service: api, path: /session, request_headers: [Cookie], response_headers: [X-User], timeout: 2s }
   office: { ip_allow: [10.0.0.0/8, "::1"], ip_deny: [10.0.0.13] }
+  inside: { any_of: [partners, staff] }
   browsers:
     cors:
       allowed_origins: ["https://app.example.com", "https://*.shop.example.com"]
@@ -180,7 +186,7 @@ budgets:
   all: { rate: 5000, burst: 500, on_partition: floor, enforce: false }
   slots: { in_flight: 200 }
 
-trusted_proxies: [10.0.0.0/8, "::1"]
+trusted_proxies: [{ address: 10.0.0.0/8, sets: [X-Forwarded-Proto] }, "::1"]
 
 forwarded: true
 

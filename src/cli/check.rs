@@ -69,11 +69,27 @@ fn check(file: &Path) -> Result<Valid, Vec<Problem>> {
 
 fn summary(document: &Document) -> String {
     format!(
-        "a valid gateway document: {}, {}, {}",
+        "a valid gateway document: {}, {}, {}{}",
         counted(document.listeners.len(), "listener"),
         counted(document.services.len(), "service"),
-        counted(document.routes.len(), "route")
+        counted(document.routes.len(), "route"),
+        inherited(document)
     )
+}
+
+/// The policies of listeners, and the routes that leave them out.
+fn inherited(document: &Document) -> String {
+    let mut text = String::new();
+    for (name, listener) in &document.listeners {
+        for policy in &listener.policies {
+            let routes =
+                document.routes.iter().filter(|route| route.is_on(name) && route.without.contains(policy));
+            let routes: Vec<&str> = routes.map(|route| route.name.as_str()).collect();
+            let but = if routes.is_empty() { String::new() } else { format!(" but {}", routes.join(", ")) };
+            text.push_str(&format!("; {policy} on all routes of {name}{but}"));
+        }
+    }
+    text
 }
 
 fn counted(count: usize, what: &str) -> String {
@@ -104,6 +120,17 @@ mod tests {
     fn a_valid_document_is_summed_up() {
         let expected = "f.yaml: a valid gateway document: 1 listener, 1 service, 1 route\n";
         check(EXAMPLE.as_bytes(), expected, true);
+    }
+
+    #[test]
+    fn the_policies_of_a_listener_are_told_with_the_routes_that_leave_them_out() {
+        check(
+            b"listeners: { web: { address: '0.0.0.0:80', policies: [office] } }
+policies: { office: { ip_allow: [10.0.0.0/8] } }
+routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, respond: {}, without: [office] }]",
+            "f.yaml: a valid gateway document: 1 listener, 0 services, 2 routes; office on all routes of web but health\n",
+            true,
+        );
     }
 
     #[test]

@@ -70,7 +70,9 @@ fn outcome(explained: &Value) -> Table {
     for (step, result) in [
         ("listener", format!("{} ({})", text("listener"), text("address"))),
         ("route", text("route")),
-        ("policies", list("steps", &|step| format!("{}.{}", cell(&step["policy"]), cell(&step["kind"])))),
+        ("policies", list("steps", &step)),
+        ("of listener", list("listener_policies", &cell)),
+        ("without", list("without", &cell)),
         ("service", service),
         ("path", text("path")),
         ("response", response(&explained["response"])),
@@ -80,6 +82,13 @@ fn outcome(explained: &Value) -> Table {
         }
     }
     table
+}
+
+/// `login.jwt`, or `inside.any_of(office | login)`.
+fn step(step: &Value) -> String {
+    let members: Vec<String> = step["members"].as_array().into_iter().flatten().map(cell).collect();
+    let members = if members.is_empty() { String::new() } else { format!("({})", members.join(" | ")) };
+    format!("{}.{}{members}", cell(&step["policy"]), cell(&step["kind"]))
 }
 
 /// What the gateway responds itself; empty: a service responds.

@@ -28,6 +28,8 @@ routes:
     service: api
 ";
 
+const EMPTY: &str = "the document is empty";
+
 /// Reads and checks a gateway document, YAML or JSON.
 ///
 /// # Errors
@@ -54,13 +56,15 @@ pub fn stored_document(text: &str) -> Result<(Document, Vec<Problem>), Vec<Probl
 
 fn read(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
+    let example = || Some(format!("a minimal one:\n{}", EXAMPLE.trim_end()));
     let Some(root) = root.filter(|root| !field::is_null(root)) else {
-        return Err(vec![Problem::general(
-            "the document is empty",
-            Some(format!("a minimal one:\n{}", EXAMPLE.trim_end())),
-        )]);
+        return Err(vec![Problem::general(EMPTY, example())]);
     };
     let field = Field { node: &root, path: String::new(), report: &report };
+    // Templates make it of a value that is missing, and it would take every route away.
+    if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
+        field.mistake(EMPTY, example());
+    }
     let document = field.section(Document::keys()).and_then(|top| document::read(&top)).unwrap_or_default();
     redact::refuse_marks(&root, &report);
     if report.is_empty() { Ok((document, report.into_warnings())) } else { Err(report.into_problems()) }

@@ -7,6 +7,7 @@
 
 mod acme;
 mod action;
+mod any_of;
 mod auth;
 mod balance;
 mod budget;
@@ -15,6 +16,7 @@ mod cors;
 mod health_check;
 mod hidden;
 mod hosts;
+mod identity;
 mod jwt;
 mod limits;
 mod listener;
@@ -22,8 +24,10 @@ mod policy;
 mod retries;
 mod route;
 mod route_match;
+mod route_policies;
 mod service;
 mod tls;
+mod trusted_proxy;
 mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,13 +43,14 @@ use listener::ListenerKeys;
 use policy::PolicyKeys;
 use route::RouteKeys;
 use tls::CertificateKeys;
-use values::NETWORK;
+use trusted_proxy::TRUSTED_PROXY;
 
 pub use self::{
     acme::{Acme, Challenge, Directory, ExternalAccount},
     action::{Action, Mirror, Part, Redirect, Respond, Share},
     auth::{
-        ApiKey, BasicAuth, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, decoded_fully, parse_api_keys, sha256_hash,
+        ApiKey, BasicAuth, CredentialPlace, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, decoded_fully,
+        parse_api_keys, sha256_hash,
     },
     balance::{Balance, HashOn},
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},
@@ -66,6 +71,7 @@ pub use self::{
         ServiceProtocol, Sticky, Timeouts,
     },
     tls::{Certificate, ClientAuth, ListenerTls, ServiceTls, TlsVersion},
+    trusted_proxy::TrustedProxy,
 };
 pub use super::address::{HostPattern, IpNetwork, Origin};
 
@@ -85,7 +91,7 @@ section! {
         /// How much may be requested.
         budgets: BTreeMap<String, Budget> = open(later(named(inner::<BudgetKeys>()))).or_empty(),
         /// Addresses of proxies whose `X-Forwarded-*` header fields are believed.
-        trusted_proxies: Vec<IpNetwork> = open(list("addresses and ranges", NETWORK)).or_empty(),
+        trusted_proxies: Vec<TrustedProxy> = open(list("addresses and ranges", TRUSTED_PROXY)).or_empty(),
         /// Sends `Forwarded` (RFC 7239) to endpoints, beside `X-Forwarded-*`.
         forwarded: bool = open(BOOLEAN).or("false"),
         /// Bounds on what a client may send.
@@ -121,7 +127,10 @@ pub(super) fn read(top: &Section<'_>) -> Option<Document> {
     let (services, budgets) = (&document.services, &document.budgets);
     document.listeners = listener::listeners(top, &certificates, services, budgets);
     document.policies = policy::policies(top, services, budgets);
+    any_of::check(top, &document.policies);
+    route_policies::read_for_listeners(top, &mut document.listeners, &document.policies);
     document.routes = route::routes(top, &document.listeners, services, &document.policies);
+    identity::reserve_fields(&mut document.routes, &document.listeners, &document.policies);
     name_probed_hosts(&mut document);
     document.certificates =
         certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect();

@@ -31,6 +31,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("keyauth", "api_key"),
     ("authrequest", "forward_auth"),
     ("extauth", "forward_auth"),
+    ("satisfy", "any_of"),
     ("headers", "request_headers"),
     ("clientmaxbodysize", "body_limit"),
     ("middlewares", "policies"),
@@ -113,6 +114,10 @@ impl<'a> Field<'a> {
         };
         let mut entries = Vec::new();
         for (name, place, field) in self.pairs("a mapping")? {
+            // Helm and other readers of YAML 1.1 make `true` of the key `on`.
+            let is_on =
+                name == "true" && keys.iter().any(|key| key.name == "on") && self.exactly("on").is_none();
+            let name = if is_on { "on" } else { name };
             if keys.iter().any(|key| key.name == name) {
                 if !field.is_null() {
                     entries.push((name, place, field));
@@ -137,9 +142,17 @@ impl<'a> Field<'a> {
 
     /// The value of a key, if this is a mapping that has it. Nothing is reported.
     pub fn child(&self, key: &str) -> Option<Field<'a>> {
+        self.find(|text| text.eq_ignore_ascii_case(key))
+    }
+
+    /// The same for a name that an operator chose, in which upper and lower case differ.
+    pub fn exactly(&self, name: &str) -> Option<Field<'a>> {
+        self.find(|text| text == name)
+    }
+
+    fn find(&self, is_wanted: impl Fn(&str) -> bool) -> Option<Field<'a>> {
         let Value::Map(pairs) = &self.node.value else { return None };
-        let is_key =
-            |node: &Node| matches!(&node.value, Value::Scalar { text, .. } if text.eq_ignore_ascii_case(key));
+        let is_key = |node: &Node| matches!(&node.value, Value::Scalar { text, .. } if is_wanted(text));
         let (name, node) = pairs.iter().find(|(node, _)| is_key(node))?;
         let Value::Scalar { text, .. } = &name.value else { return None };
         Some(Field { node, path: join(&self.path, text), report: self.report })

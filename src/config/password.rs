@@ -143,10 +143,10 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// Whether `name` can name a user: printable ASCII without a colon, so that it can be sent as a header field.
+/// Whether `name` can name a user: it is sent in UTF-8 before a colon, and forwarded in a header field.
 #[must_use]
 pub fn is_user(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
+    !name.is_empty() && !name.contains(|c: char| c.is_control() || c.is_whitespace() || c == ':')
 }
 
 /// The users of an htpasswd file: `name:hash` a line; empty lines and those that begin with `#` are skipped. One that cannot be used
@@ -165,7 +165,10 @@ pub fn htpasswd(text: &str, mut report: impl FnMut(Refusal)) -> BTreeMap<String,
             continue;
         };
         if !is_user(name) {
-            report(on_line(("the name cannot be a user's".into(), Some("use ASCII without spaces".into()))));
+            report(on_line((
+                "the name cannot be a user's".into(),
+                Some("use no spaces or control characters".into()),
+            )));
         } else if users.contains_key(name) {
             report(on_line((format!("`{name}` is a user already"), Some("keep one of them".into()))));
         } else {

@@ -72,11 +72,18 @@ pub(super) fn take_out(document: &mut Document, unfit: &Unfit) -> Option<FailedP
     }
 }
 
-/// Pages are left out; whatever else a policy does may be a guard.
+/// Pages are left out; whatever else a policy does may be a guard. Its name stays where a listener or `any_of` has it: the
+/// routes that get it from there refuse their requests, on that listener alone.
 fn without_policy(document: &mut Document, name: &str) {
     let policy = document.policies.remove(name);
     let is_guard = policy
         .is_none_or(|policy| policy.kinds.iter().any(|kind| !matches!(kind, PolicyKind::ErrorPages(_))));
+    if !is_guard {
+        document
+            .listeners
+            .values_mut()
+            .for_each(|listener| listener.policies.retain(|policy| policy != name));
+    }
     for route in &mut document.routes {
         let before = route.policies.len();
         route.policies.retain(|policy| policy != name);

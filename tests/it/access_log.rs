@@ -296,7 +296,7 @@ fn an_upgraded_request_is_a_line_with_what_it_carried() {
 fn a_trusted_proxy_says_whose_request_is_logged() {
     let upstream = Upstream::echo();
     let mut trusting = document(&[upstream.address]);
-    trusting.trusted_proxies.push(IpNetwork { address: "127.0.0.0".parse().unwrap(), prefix: 8 });
+    trusting.trusted_proxies.push(IpNetwork { address: "127.0.0.0".parse().unwrap(), prefix: 8 }.into());
     let logged = Logged::start(&trusting);
     let mut client = logged.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 192.0.2.7\r\n\r\n");

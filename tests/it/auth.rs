@@ -222,13 +222,29 @@ fn passwords_are_hashed_beside_the_requests_of_others() {
 }
 
 #[test]
+fn the_panels_of_a_dashboard_wait_for_one_hash() {
+    let (gateway, _upstream) = gateway(&format!("basic_auth: {{ users: {{ jürgen: '{BCRYPT}' }} }}"));
+    let mut clients: Vec<_> = (0..100).map(|_| gateway.client()).collect();
+    for client in &mut clients {
+        client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{}\r\n", basic("jürgen", "secret")));
+    }
+    for client in &mut clients {
+        let answer = client.answer();
+        assert!(answer.status() == 200 && answer.text().contains("x-user: jürgen\n"), "{answer:?}");
+    }
+}
+
+#[test]
 fn more_passwords_than_can_be_hashed_are_shed() {
     let slow = "$2b$12$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
     let (gateway, _upstream) = gateway(&format!("basic_auth: {{ users: {{ ada: '{slow}' }} }}"));
     let threads = std::thread::available_parallelism().unwrap().get().div_ceil(2);
     let mut clients: Vec<_> = (0..2 + 17 * threads).map(|_| gateway.client()).collect();
-    for client in &mut clients {
-        client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{}\r\n", basic("ada", "x")));
+    for (number, client) in clients.iter_mut().enumerate() {
+        client.send(&format!(
+            "GET / HTTP/1.1\r\nHost: gate.example\r\n{}\r\n",
+            basic("ada", &number.to_string())
+        ));
     }
     // Those who are not let wait hear so at once; the others leave and cost nothing more.
     gateway.await_metric("gogate_rejections_total{reason=\"auth_overload\"}");
@@ -248,7 +264,7 @@ fn a_flood_of_passwords_from_one_network_leaves_a_place_for_others() {
     let threads = std::thread::available_parallelism().unwrap().get().div_ceil(2);
     for number in 0..2 * 17 * threads {
         let mut client = gateway.client();
-        let lines = from(&format!("2001:db8::{number:x}"), "u0", "wrong");
+        let lines = from(&format!("2001:db8::{number:x}"), "u0", &format!("wrong{number}"));
         std::thread::spawn(move || while ask(&mut client, "/", &lines).status() != 0 {});
     }
     gateway.await_metric("gogate_rejections_total{reason=\"auth_overload\"}");
@@ -263,7 +279,7 @@ fn a_flood_of_passwords_from_one_network_leaves_a_place_for_others() {
 // === forward_auth ===
 
 /// A service that answers each question with what `answers` says of it.
-fn guard(answers: impl Fn(&Message) -> String + Send + Sync + 'static) -> Upstream {
+pub fn guard(answers: impl Fn(&Message) -> String + Send + Sync + 'static) -> Upstream {
     Upstream::start(move |mut peer| {
         while let Some(question) = peer.request() {
             let answer = answers(&question);
@@ -369,15 +385,38 @@ fn what_the_other_service_answers_is_the_clients_answer() {
     assert_eq!((answer.field("www-authenticate"), answer.field("x-hop")), (Some("Digest realm=\"x\""), None));
     let answer = ask(&mut client, "/500", "");
     assert_eq!((answer.status(), answer.text().as_str()), (500, "broken"));
-    // More than the gateway holds is left out.
     let answer = ask(&mut client, "/403", "");
-    assert_eq!((answer.status(), answer.field("content-length"), answer.body.len()), (403, Some("0"), 0));
+    assert_eq!((answer.status(), answer.body.len()), (403, 70 << 10));
     client.send("HEAD /401 HTTP/1.1\r\nHost: gate.example\r\n\r\n");
     let answer = client.answer_to_head();
     assert_eq!((answer.status(), answer.field("content-length")), (401, Some("4")));
     assert_eq!(ask(&mut client, "/500", "").status(), 500);
     assert_eq!(upstream.connections.load(Ordering::SeqCst), 0, "nothing reached the endpoint");
     gateway.await_metric("gogate_rejections_total{reason=\"auth_denied\"} 6");
+}
+
+#[test]
+fn nobody_waits_for_the_body_of_a_response_that_lets_pass() {
+    // As services that take X-Forwarded-Method for the method respond to HEAD.
+    let guard = guard(|_| "HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n".to_owned());
+    let (gateway, _upstream) = guarded(&guard, "timeout: 1h");
+    let mut client = gateway.client();
+    for _ in 0..3 {
+        assert_eq!(ask(&mut client, "/", "").status(), 200);
+    }
+}
+
+#[test]
+fn conditions_on_the_requested_resource_do_not_reach_the_other_service() {
+    let guard = guard(|question| {
+        let is_conditional =
+            ["if-match", "if-none-match", "range"].iter().any(|name| question.field(name).is_some());
+        format!("HTTP/1.1 {}\r\n\r\n", if is_conditional { "304 Not Modified" } else { "204 No Content" })
+    });
+    let (gateway, _upstream) = guarded(&guard, "");
+    let seen =
+        ask(&mut gateway.client(), "/", "If-Match: *\r\nIf-None-Match: *\r\nRange: bytes=0-1\r\n").text();
+    assert!(seen.contains("if-none-match: *") && seen.contains("range: bytes=0-1"), "{seen}");
 }
 
 #[test]

@@ -154,6 +154,27 @@ fn the_examples_of_the_documentation_take_the_routes_that_it_says() {
 }
 
 #[test]
+fn it_names_the_policies_of_the_listener_and_those_that_the_route_leaves_out() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(
+        0,
+        "listeners: { web: { address: '127.0.0.1:80', policies: [small, inside] } }
+policies:
+  { inside: { any_of: [a, b] }, a: { ip_allow: ['::1'] }, b: { ip_allow: [127.0.0.1] }, small: { body_limit: 1 }, large: { body_limit: 2 } }
+routes: [{ name: a, respond: {}, policies: [large], without: [small] }]",
+    );
+    let (_, told) = explained(&cluster, "GET", &format!("http://{}/", cluster.web(0)), &[]);
+    let steps = json!([
+        { "policy": "inside", "kind": "any_of", "from": "listener", "members": ["a", "b"] },
+        { "policy": "large", "kind": "body_limit", "from": "route" },
+    ]);
+    assert_eq!(
+        [&told["steps"], &told["listener_policies"], &told["without"]],
+        [&steps, &json!(["inside"]), &json!(["small"])]
+    );
+}
+
+#[test]
 fn it_names_policies_shares_and_the_routes_that_do_not_take_the_request() {
     let cluster = TestCluster::start(1);
     let side = free_address();
@@ -191,10 +212,12 @@ routes:
         "path": "/v1/x",
         "policies": ["pages", "fair"],
         "steps": [
-            { "policy": "pages", "kind": "cors" },
-            { "policy": "fair", "kind": "rate_limit" },
-            { "policy": "fair", "kind": "compress" },
+            { "policy": "pages", "kind": "cors", "from": "route" },
+            { "policy": "fair", "kind": "rate_limit", "from": "route" },
+            { "policy": "fair", "kind": "compress", "from": "route" },
         ],
+        "listener_policies": [],
+        "without": [],
         "response": null,
         "rejected": [
             { "route": "all", "because": "api takes precedence: its path is more specific" },

@@ -186,7 +186,8 @@ async fn a_document_is_applied_compared_and_rolled_back() {
     assert_eq!(applied.nodes, HashMap::from([("n1".to_owned(), "active".to_owned())]));
     let read = config.get(current).await.unwrap().into_inner();
     assert_eq!((read.content.as_str(), read.version), (DOCUMENT, 1));
-    let stale = config.apply(v1::ApplyConfigRequest { content: "{}".to_owned(), ..first }).await.unwrap_err();
+    let stale =
+        config.apply(v1::ApplyConfigRequest { content: "routes: []".to_owned(), ..first }).await.unwrap_err();
     assert_eq!(stale.code(), Code::FailedPrecondition, "{stale:?}");
 
     let content = r#"{ "services": { "other": {} } }"#.to_owned();

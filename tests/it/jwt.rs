@@ -158,8 +158,11 @@ fn claims_reach_the_endpoint_from_the_gateway_alone() {
     // A claim that would end the field, or change on its way, is not sent.
     for name in ["a\r\nX-Roles: admin", "a\u{0}", " ada", "a\u{7f}"] {
         let answer = ask(&mut client, "/", &bearer(&hs256(&json!({ "sub": name, "exp": in_seconds(60) }))));
-        assert_eq!(answer.status(), 401, "{name:?}");
+        assert!(answer.status() == 200 && !answer.text().contains("x-user"), "{name:?}: {answer:?}");
     }
+    // Only the subject would be somebody else without its spaces.
+    let padded = bearer(&hs256(&json!({ "roles": " a b ", "exp": in_seconds(60) })));
+    assert!(ask(&mut client, "/", &padded).text().contains("x-roles: a b\n"));
     // No token is no lie; a bad one is.
     assert_eq!(ask(&mut client, "/", &bearer("x")).status(), 401);
     assert_eq!(ask(&mut client, "/", &basic("ada", "x")).status(), 200);
@@ -341,16 +344,39 @@ fn fetched_keys_are_kept_and_fetched_again_for_a_key_that_is_new() {
     issuer.says(&Issuer::keys(&["one", "two"]));
     assert_eq!(status("two"), 200);
     assert_eq!((status("one"), issuer.fetches()), (200, 2));
-    // Nobody makes it ask again so soon.
-    for number in 0..20 {
-        assert_eq!(status(&format!("unknown-{number}")), 401);
+    // Stale tokens ask once in ten seconds, and are not in the way of the next key.
+    let began = Instant::now();
+    for _ in 0..20 {
+        assert_eq!(status("stale"), 401);
     }
-    assert_eq!(issuer.fetches(), 2);
+    issuer.says(&Issuer::keys(&["two", "three"]));
+    assert_eq!(status("three"), 200);
+    assert!(issuer.fetches() as u64 <= 4 + began.elapsed().as_secs() / 10, "{}", issuer.fetches());
+    // Keys that nobody has ask once a second, however many they are.
+    let (began, before) = (Instant::now(), issuer.fetches());
+    let mut clients: Vec<_> = (0..20).map(|_| gateway.client()).collect();
+    for (number, client) in clients.iter_mut().enumerate() {
+        let token = bearer(&eddsa(&format!("unknown-{number}"), &good_claims()));
+        client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{token}\r\n"));
+    }
+    assert!(clients.iter_mut().all(|client| client.answer().status() == 401));
+    assert!((issuer.fetches() - before) as u64 <= 1 + began.elapsed().as_secs());
     // A reload that does not change the policy keeps the keys.
     let document = document(&issuer.policy(), "other: {}", _upstream.address);
     issuer.says("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
     gateway.publish(&yaml(&document));
-    assert_eq!((status("two"), issuer.fetches()), (200, 2));
+    assert_eq!(status("two"), 200);
+}
+
+#[test]
+fn the_token_of_another_issuer_waits_for_no_keys() {
+    let issuer = Issuer::with_keys(&["one"]);
+    let (gateway, _upstream) = gateway(&issuer.policy().replace("jwt: {", "jwt: { issuer: ours,"));
+    let token = |key_id, issuer| bearer(&eddsa(key_id, &json!({ "iss": issuer, "exp": in_seconds(60) })));
+    assert_eq!(ask(&mut gateway.client(), "/", &token("one", "ours")).status(), 200);
+    let answer = ask(&mut gateway.client(), "/", &token("other", "theirs"));
+    assert!(answer.status() == 401 && answer.text().contains("another issuer"), "{answer:?}");
+    assert_eq!(issuer.fetches(), 1);
 }
 
 #[test]

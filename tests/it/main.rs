@@ -11,6 +11,7 @@ mod auth;
 mod backup;
 mod bad_input;
 mod balance;
+mod browsers;
 mod budgets;
 mod bypass;
 mod certificate_list;
@@ -37,6 +38,8 @@ mod imports;
 #[path = "../../src/config/tests/json_schema.rs"]
 mod json_schema;
 mod jwt;
+mod listener_policies;
+mod logins;
 mod membership;
 mod metrics;
 mod observed;

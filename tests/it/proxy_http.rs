@@ -62,7 +62,7 @@ fn a_request_reaches_the_endpoint_with_who_asked() {
 fn a_trusted_proxys_account_is_continued() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
-    document.trusted_proxies.push(IpNetwork { address: "127.0.0.0".parse().unwrap(), prefix: 8 });
+    document.trusted_proxies.push(IpNetwork { address: "127.0.0.0".parse().unwrap(), prefix: 8 }.into());
     let gateway = Gateway::start(&document);
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 10.9.9.9\r\nX-Forwarded-Proto: https\r\n\r\n");

@@ -227,7 +227,7 @@ fn only_what_is_sampled_is_recorded_and_the_next_one_is_told() {
     assert!(told(&client.get("/").text()).ends_with("-00"), "it begins here, and nobody records it");
     for (flags, is_trusted, is_recorded) in [("01", false, false), ("00", true, false), ("01", true, true)] {
         if is_trusted && document.trusted_proxies.is_empty() {
-            document.trusted_proxies = vec![IpNetwork { address: [127, 0, 0, 1].into(), prefix: 32 }];
+            document.trusted_proxies = vec![IpNetwork { address: [127, 0, 0, 1].into(), prefix: 32 }.into()];
             traced.gateway.publish(&document);
         }
         let theirs = format!("{}{flags}", &CLIENTS[..53]);

@@ -398,6 +398,8 @@ pub fn route(name: &str, path: PathPattern, methods: &[&str]) -> Route {
         mirror: None,
         allow_encoded_slash: false,
         policies: Vec::new(),
+        without: Vec::new(),
+        reserved_fields: [].into(),
         timeout: None,
         retries: None,
     }

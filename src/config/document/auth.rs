@@ -30,10 +30,10 @@ use super::{
 section! {
     /// A key that a client sends.
     pub struct ApiKey: Default {
-        /// The header field that has the key.
-        header: HeaderName = open(FORWARDED_HEADER).or("X-API-Key"),
+        /// The header field that has the key; `Authorization` has it after `Bearer`.
+        header: HeaderName = open(by(key_header, text_schema)).or("X-API-Key"),
         /// The query parameter that may have the key where the header field is missing.
-        query: Option<String> = open(by(query, text_schema)),
+        query: Option<String> = open(QUERY),
         /// The keys, by their hashes.
         keys: Vec<(String, [u8; 32])> = open(by(api_keys, || KEYS.schema()).or_section::<ApiKeyItem>()).or_empty(),
         /// A file with `NAME:HASH` lines.
@@ -95,6 +95,9 @@ pub(super) const REALM: By<String> = by(realm, text_schema);
 /// A field that the gateway alone may set: what clients send under its name is removed.
 pub(super) const FORWARDED_HEADER: By<HeaderName> = by(forwarded_header, text_schema);
 
+/// The name of a query parameter, as it stands in a URL.
+pub(super) const QUERY: By<String> = by(query, text_schema);
+
 const KEYS: List<Inner<ApiKeyItem, ApiKeyItem>> = list("keys", inner())
     .not_empty("the list is empty, so no key would be accepted", "add { name: NAME, sha256: HASH }");
 
@@ -104,6 +107,35 @@ pub const HOW_TO_HASH_A_KEY: &str = "printf %s KEY | sha256sum prints the hash, 
 /// Text that is shown to nobody.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
+
+/// Where a policy looks for a credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CredentialPlace {
+    /// `Authorization: Bearer …`
+    Bearer,
+    /// `Authorization: Basic …`
+    Basic,
+    /// The whole of this field.
+    Header(HeaderName),
+    /// The cookie of this name.
+    Cookie(String),
+    /// The query parameter of this name.
+    Query(String),
+}
+
+// === impl CredentialPlace ===
+
+impl CredentialPlace {
+    /// The field that it takes up: no other policy of a route can read that.
+    #[must_use]
+    pub fn field(&self) -> Option<HeaderName> {
+        match self {
+            Self::Bearer | Self::Basic => Some(header::AUTHORIZATION),
+            Self::Header(name) => Some(name.clone()),
+            Self::Cookie(_) | Self::Query(_) => None,
+        }
+    }
+}
 
 // === impl Secret ===
 
@@ -240,7 +272,11 @@ fn api_key_hash(field: &Field<'_>) -> Option<[u8; 32]> {
     hash
 }
 
-/// The name of a query parameter, as it stands in a URL.
+fn key_header(field: &Field<'_>) -> Option<HeaderName> {
+    let is_bearer = field.scalar().is_some_and(|name| name.eq_ignore_ascii_case("authorization"));
+    if is_bearer { Some(header::AUTHORIZATION) } else { forwarded_header(field) }
+}
+
 fn query(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("the name of a query parameter")?;
     if !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)) {
@@ -269,7 +305,7 @@ fn users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
     let mut users = BTreeMap::new();
     for (name, field) in pairs {
         if !password::is_user(name) {
-            let rule = "users have printable ASCII characters without a `:`";
+            let rule = "users have no spaces, control characters or `:`";
             field.problem(format!("`{}` cannot be a user", shown(name)), Some(rule.into()));
             continue;
         }

@@ -20,7 +20,8 @@ use super::{
         table::{open, secret, secret_query, section},
         yaml,
     },
-    auth::{FORWARDED_HEADER, REALM, Secret, decoded_fully, hidden_text},
+    auth::{FORWARDED_HEADER, QUERY, REALM, Secret, decoded_fully, hidden_text},
+    balance::cookie_name,
 };
 
 section! {
@@ -54,6 +55,10 @@ section! {
         clock_skew: Duration = open(time(Duration::ZERO, CLOCK_SKEW_MAX)).or("60s"),
         /// Refuses tokens that never expire.
         require_exp: bool = open(BOOLEAN).or("true"),
+        /// The cookie that may have the token where `Authorization` has none.
+        cookie: Option<String> = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema)),
+        /// The query parameter that may have the token where `Authorization` has none.
+        query: Option<String> = open(QUERY),
         /// Lets requests without a token pass.
         optional: bool = open(BOOLEAN).or("false"),
         /// Paths for which no token is required; `/public/*` is everything below `/public/`.
@@ -98,6 +103,10 @@ pub struct Jwt {
     pub clock_skew: Duration,
     /// Whether a token without `exp` is refused. Default true.
     pub require_exp: bool,
+    /// The cookie that may have the token.
+    pub cookie: Option<String>,
+    /// The query parameter that may have it.
+    pub query: Option<String>,
     /// Whether a request without a token passes. Default false.
     pub optional: bool,
     /// Where no token is required.
@@ -249,6 +258,8 @@ pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
         required: policy.require,
         clock_skew: policy.clock_skew,
         require_exp: policy.require_exp,
+        cookie: policy.cookie,
+        query: policy.query,
         optional: policy.optional,
         skip_paths: policy.skip_paths,
         forward_claims: policy.forward_claims,

@@ -12,7 +12,7 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{BOOLEAN, LISTEN, NAME, TIMEOUT, by, judged, later, name_schema, whole, words},
+        kind::{BOOLEAN, LISTEN, NAME, TIMEOUT, by, judged, later, list, name_schema, whole, words},
         problem::{Refusal, shown},
         table::{Table, open, section},
     },
@@ -44,6 +44,8 @@ section! {
         budget: Option<String> = open(NAME),
         /// Closes a stream on which nothing has moved for this long; by default what the service says.
         idle_timeout: Option<Duration> = open(TIMEOUT),
+        /// Names of policies that apply to all its routes, before their own.
+        policies: () = open(later(list("names of policies", NAME))).or_empty(),
     }
 }
 
@@ -76,6 +78,8 @@ pub struct Listener {
     pub budget: Option<String>,
     /// For how long nothing may move on a stream; none: what the service says.
     pub idle_timeout: Option<Duration>,
+    /// Names of policies that its routes have before their own.
+    pub policies: Vec<String>,
 }
 
 /// What a listener's clients speak.
@@ -135,6 +139,7 @@ impl Listener {
             connection_rate: None,
             budget: None,
             idle_timeout: None,
+            policies: Vec::new(),
         }
     }
 
@@ -153,6 +158,19 @@ impl Listener {
         };
         sni.iter().map(|(_, service)| service).chain(service)
     }
+}
+
+/// The different lists of policies that a route on these listeners inherits, each with a listener that has it. No name stands
+/// for every HTTP listener.
+pub(super) fn inherited_lists<'a>(
+    names: &[String],
+    listeners: &'a BTreeMap<String, Listener>,
+) -> BTreeMap<&'a [String], &'a str> {
+    let entry = |(name, listener): (&'a String, &'a Listener)| (&listener.policies[..], name.as_str());
+    if names.is_empty() {
+        return listeners.iter().filter(|(_, listener)| listener.is_http()).map(entry).collect();
+    }
+    names.iter().filter_map(|name| listeners.get_key_value(name)).map(entry).collect()
 }
 
 // === reading ===
@@ -217,6 +235,7 @@ fn listener(
         connection_rate: keys.connection_rate,
         budget: budget(keys.budget, &section, budgets),
         idle_timeout: keys.idle_timeout,
+        policies: Vec::new(),
     })
 }
 

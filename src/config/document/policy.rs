@@ -20,7 +20,7 @@ use super::{
         table::{Table, open, secret_fields, section},
         yaml,
     },
-    auth::{self, ApiKey, BasicAuth, ForwardAuth},
+    auth::{self, ApiKey, BasicAuth, CredentialPlace, ForwardAuth},
     budget::{Budget, declared_budget},
     compress::{Compress, compress},
     cors::{Cors, cors},
@@ -52,6 +52,8 @@ section! {
         basic_auth: Option<BasicAuth> = open(judged(auth::basic_auth)),
         /// Another service decides whether a request may pass.
         forward_auth: Option<ForwardAuth> = open(inner()),
+        /// Names of policies, of which the first that accepts a request suffices.
+        any_of: Option<Vec<String>> = open(MEMBERS),
         /// The longest body of a request, in place of `limits.body_bytes`.
         body_limit: Option<u64> = open(size(1, 1 << 50)),
         /// Reads bodies of unknown length before they are sent.
@@ -147,6 +149,9 @@ section! {
 
 const NETWORKS: List<By<IpNetwork>> = list("addresses and ranges", NETWORK)
     .not_empty("the list is empty", "name an address or a range such as 10.0.0.0/8");
+const MEMBERS: List<By<String>> = list("names of policies", NAME)
+    .not_empty("the list is empty, so nobody would be accepted", "name policies, such as [office, login]")
+    .unique();
 /// A path that others are put below or taken from.
 const PREFIX: By<String> = by(prefix, path_schema);
 const REPLACE_PATH: &str = "write { regex: \"^/old/(.*)$\", with: \"/new/$1\" }";
@@ -188,6 +193,8 @@ pub enum PolicyKind {
     BasicAuth(BasicAuth),
     /// Only if another service says so.
     ForwardAuth(ForwardAuth),
+    /// Only if one of the policies of these names accepts the request; each of them has one kind.
+    AnyOf(Vec<String>),
     /// The longest body, in place of the document's bound.
     BodyLimit(u64),
     /// Sends bodies with their length, which may be so long if the client does not say it.
@@ -253,6 +260,7 @@ impl PolicyKind {
             Self::ApiKey(_) => "api_key",
             Self::BasicAuth(_) => "basic_auth",
             Self::ForwardAuth(_) => "forward_auth",
+            Self::AnyOf(_) => "any_of",
             Self::BodyLimit(_) => "body_limit",
             Self::Buffer(_) => "buffer",
             Self::ReplacePath(_) => "replace_path",
@@ -266,13 +274,50 @@ impl PolicyKind {
         }
     }
 
-    /// The field with the credential that it asks for, if it asks for one.
+    /// Where it looks for a credential.
     #[must_use]
-    pub fn credential(&self) -> Option<HeaderName> {
+    pub fn credential_places(&self) -> Vec<CredentialPlace> {
+        let (first, cookie, query) = match self {
+            Self::Jwt(jwt) => (CredentialPlace::Bearer, &jwt.cookie, &jwt.query),
+            Self::BasicAuth(_) => (CredentialPlace::Basic, &None, &None),
+            Self::ApiKey(ApiKey { header, query, .. }) if header == header::AUTHORIZATION => {
+                (CredentialPlace::Bearer, &None, query)
+            }
+            Self::ApiKey(ApiKey { header, query, .. }) => {
+                (CredentialPlace::Header(header.clone()), &None, query)
+            }
+            _ => return Vec::new(),
+        };
+        let others = [cookie.clone().map(CredentialPlace::Cookie), query.clone().map(CredentialPlace::Query)];
+        std::iter::once(first).chain(others.into_iter().flatten()).collect()
+    }
+
+    /// Itself, or the members of `any_of`, each with the name of its policy; `name` is that of its own.
+    pub fn ways<'a>(
+        &'a self,
+        name: &'a str,
+        policies: &'a BTreeMap<String, Policy>,
+    ) -> impl Iterator<Item = (&'a str, &'a PolicyKind)> {
+        let (own, members) = match self {
+            Self::AnyOf(members) => (None, &members[..]),
+            _ => (Some((name, self)), &[][..]),
+        };
+        let members = members.iter().filter_map(|member| policies.get_key_value(member));
+        let kinds = members.flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (&**name, kind)));
+        own.into_iter().chain(kinds)
+    }
+
+    /// The fields in which it tells a service who it is. Those in which clients have a word of their own are left out.
+    pub(super) fn identity_fields(&self) -> Vec<&HeaderName> {
         match self {
-            Self::Jwt(_) | Self::BasicAuth(_) => Some(header::AUTHORIZATION),
-            Self::ApiKey(policy) => Some(policy.header.clone()),
-            _ => None,
+            Self::Jwt(jwt) => jwt.forward_claims.iter().map(|(_, field)| field).collect(),
+            Self::ApiKey(api_key) => vec![&api_key.forward_name],
+            Self::BasicAuth(basic_auth) => vec![&basic_auth.forward_user],
+            Self::ForwardAuth(forward_auth) => {
+                let shared = [header::AUTHORIZATION, header::COOKIE, header::SET_COOKIE];
+                forward_auth.response_headers.iter().filter(|field| !shared.contains(field)).collect()
+            }
+            _ => Vec::new(),
         }
     }
 
@@ -285,6 +330,7 @@ impl PolicyKind {
             | Self::MaxInFlight(_)
             | Self::InFlightOf(_)
             | Self::RateLimit(_)
+            | Self::AnyOf(_)
             | Self::RequestHeaders(_)
             | Self::ResponseHeaders(_) => true,
             Self::RequestId(_)
@@ -327,7 +373,7 @@ fn policy(
     let before = field.report.len();
     let section = field.section(PolicyKeys::keys())?;
     // Valid, as programs write null for what they leave out; but people get here by deleting the last entry of a list.
-    let guards = ["ip_allow", "jwt", "api_key", "basic_auth", "forward_auth"];
+    let guards = ["ip_allow", "jwt", "api_key", "basic_auth", "forward_auth", "any_of"];
     for guard in guards.into_iter().filter_map(|key| field.child(key)).filter(Field::is_null) {
         guard.warning("without a value it lets everybody in", Some("give it one, or remove the key".into()));
     }
@@ -355,6 +401,7 @@ fn policy(
         keys.api_key.map(PolicyKind::ApiKey),
         keys.basic_auth.map(PolicyKind::BasicAuth),
         keys.forward_auth.map(PolicyKind::ForwardAuth),
+        keys.any_of.map(PolicyKind::AnyOf),
         keys.body_limit.map(PolicyKind::BodyLimit),
         keys.buffer.map(PolicyKind::Buffer),
         keys.replace_path.map(PolicyKind::ReplacePath),
@@ -388,7 +435,7 @@ fn max_in_flight_schema() -> Value {
 
 // === error_pages ===
 
-/// `{ "502": { file: sorry.html }, "500-599": { … } }`; the first that has a code is for it.
+/// `{ "502": { file: sorry.html }, "500-599": { … } }`; the narrowest range comes first, as tools sort keys their own way.
 fn error_pages(field: &Field<'_>) -> Option<Vec<ErrorPage>> {
     let mut pages = Vec::new();
     for (text, field) in field.texts("a mapping from status codes to pages")? {
@@ -402,6 +449,7 @@ fn error_pages(field: &Field<'_>) -> Option<Vec<ErrorPage>> {
         let Some(ErrorPageKeys { file, content_type }) = ErrorPageKeys::of(&field) else { continue };
         pages.push(ErrorPage { codes: from..=to, file, content_type });
     }
+    pages.sort_by_key(|page| (page.codes.len(), *page.codes.start()));
     Some(pages)
 }
 

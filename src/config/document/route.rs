@@ -2,9 +2,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    sync::Arc,
     time::Duration,
 };
 
+use http::HeaderName;
 use regex_automata::MatchKind;
 
 use super::{
@@ -17,10 +19,11 @@ use super::{
     },
     action::{self, Action, Mirror, Redirect, Respond, SPLIT},
     hidden,
-    listener::Listener,
+    listener::{Listener, inherited_lists},
     policy::Policy,
     retries::Retries,
     route_match::{Match, MatchKeys, PathPattern, matches},
+    route_policies::{POLICIES, read_for_route},
     service::Service,
     values::undeclared,
 };
@@ -46,6 +49,8 @@ section! {
         mirror: Option<Mirror> = open(inner()),
         /// Names of policies that apply.
         policies: () = open(later(POLICIES)).or_empty(),
+        /// Names of policies of its listeners that do not apply.
+        without: () = open(later(POLICIES)).or_empty(),
         /// Accepts paths with `%2F`.
         allow_encoded_slash: bool = open(BOOLEAN).or("false"),
         /// Until the head of the response, retries included; by default the service's `timeouts.request`.
@@ -59,7 +64,7 @@ const LISTENERS: List<By<String>> = list("listener names", NAME).not_empty(
     "the list is empty, so the route could not be reached",
     "leave `listeners` out for every HTTP listener, or name one",
 );
-const POLICIES: List<By<String>> = list("names of policies", NAME);
+
 /// Which requests go where.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
@@ -77,6 +82,10 @@ pub struct Route {
     pub allow_encoded_slash: bool,
     /// Names of policies; the data plane has its own order for what they do.
     pub policies: Vec<String>,
+    /// Names of policies of its listeners that it does not have.
+    pub without: Vec<String>,
+    /// Header fields by which some route tells this one's services who it is: no client may send them.
+    pub reserved_fields: Arc<[HeaderName]>,
     /// Bounds the whole of a request up to the response's head; overrides the service's `timeouts.request`.
     pub timeout: Option<Duration>,
     /// When a request is sent again; none: only where it never left.
@@ -90,6 +99,12 @@ impl Route {
     #[must_use]
     pub fn is_on(&self, listener: &str) -> bool {
         self.listeners.is_empty() || self.listeners.iter().any(|name| name == listener)
+    }
+
+    /// Names of its policies on a listener that has these: the listener's first, each once.
+    pub fn policies_with<'a>(&'a self, inherited: &'a [String]) -> impl Iterator<Item = &'a String> {
+        let own = self.policies.iter().filter(|name| !inherited.contains(name));
+        inherited.iter().filter(|name| !self.without.contains(name)).chain(own)
     }
 
     /// The services that its requests, and their copies, are sent to.
@@ -130,6 +145,7 @@ pub(in crate::config) fn routes(
         let suggestion = "add listeners: { web: { address: \"0.0.0.0:8080\" } }";
         field.problem(format!("no {kind} is declared, so no route can be reached"), Some(suggestion.into()));
     }
+    let everywhere = inherited_lists(&[], listeners);
     let mut routes = Vec::with_capacity(items.len());
     let mut places = Vec::with_capacity(items.len());
     let mut names: HashMap<String, usize> = HashMap::new();
@@ -143,7 +159,7 @@ pub(in crate::config) fn routes(
             let name = section.get("name").unwrap_or(&item);
             name.problem(problem, Some("give each route a name of its own".into()));
         }
-        let route = route(keys, &section, listeners, services, policies);
+        let route = route(keys, &section, listeners, &everywhere, services, policies);
         // A match that was read with problems is not what the operator meant, so it is not compared.
         if item.report.len() != before {
             continue;
@@ -164,10 +180,12 @@ pub(in crate::config) fn routes(
     routes
 }
 
+/// `everywhere`: the lists of policies that a route inherits if it names no listener.
 fn route(
     keys: RouteKeys,
     section: &Section<'_>,
-    listeners: &BTreeMap<String, Listener>,
+    declared: &BTreeMap<String, Listener>,
+    everywhere: &BTreeMap<&[String], &str>,
     services: &BTreeMap<String, Service>,
     policies: &BTreeMap<String, Policy>,
 ) -> Option<Route> {
@@ -177,8 +195,9 @@ fn route(
     }
     let allow_encoded_slash = keys.allow_encoded_slash;
     let matches = section.get("match").and_then(|field| matches(field, allow_encoded_slash));
-    let listeners = section.get("listeners").map(|field| route_listeners(field, listeners));
-    let policies = section.get("policies").map(|field| route_policies(field, policies));
+    let listeners = section.get("listeners").map(|field| route_listeners(field, declared));
+    let inherited = listeners.as_ref().map(|names| inherited_lists(names, declared));
+    let (policies, without) = read_for_route(section, inherited.as_ref().unwrap_or(everywhere), policies);
     Some(Route {
         name: keys.name?,
         listeners: listeners.unwrap_or_default(),
@@ -186,7 +205,9 @@ fn route(
         action: action?,
         mirror: keys.mirror,
         allow_encoded_slash,
-        policies: policies.unwrap_or_default(),
+        policies,
+        without,
+        reserved_fields: Arc::default(),
         timeout: keys.timeout,
         retries: keys.retries,
     })
@@ -212,33 +233,6 @@ fn route_listeners(field: &Field<'_>, declared: &BTreeMap<String, Listener>) -> 
         } else {
             names.push(name.to_owned());
         }
-    }
-    names
-}
-
-/// The policies that a route names; each must be there, and kinds that cannot add up occur once.
-fn route_policies(field: &Field<'_>, declared: &BTreeMap<String, Policy>) -> Vec<String> {
-    let mut names: Vec<String> = Vec::new();
-    let mut seen: BTreeMap<&str, &str> = BTreeMap::new();
-    for item in POLICIES.items(field).unwrap_or_default() {
-        let Some(name) = item.name() else { continue };
-        let Some((name, policy)) = declared.get_key_value(name) else {
-            undeclared(&item, "policy", name, declared, "declare it under `policies`");
-            continue;
-        };
-        if names.contains(name) {
-            item.problem(format!("`{name}` is in the list already"), Some("remove it".into()));
-            continue;
-        }
-        for kind in policy.kinds.iter().filter(|kind| !kind.adds_up()) {
-            if let Some(other) = seen.insert(kind.name(), name) {
-                item.problem(
-                    format!("`{name}` has `{}`, which the route has of `{other}` already", kind.name()),
-                    Some("a route has it once: keep one of them".into()),
-                );
-            }
-        }
-        names.push(name.clone());
     }
     names
 }

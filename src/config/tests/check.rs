@@ -92,7 +92,7 @@ forwarded: true
     let every = Match { path: PathPattern::Prefix("/".into()), ..Match::default() };
     assert_eq!(document.routes[2].matches, every);
     assert_eq!(document.trusted_proxies.len(), 3);
-    assert_eq!(document.trusted_proxies[1].prefix, 128);
+    assert_eq!(document.trusted_proxies[1].address.prefix, 128);
     let limits = &document.limits;
     assert_eq!((limits.header_bytes, limits.headers, limits.uri_bytes), (64 << 10, 50, 1024));
     assert_eq!((limits.body_bytes, limits.connections), (Some(10_000_000), 9));
@@ -206,7 +206,8 @@ fn every_key_has_a_test_of_what_it_does() {
 
 #[test]
 fn an_empty_document_is_refused_with_an_example() {
-    for text in ["", "\n\n", "# nothing\n", "null", "~", "---\n", "\u{feff}"] {
+    assert!(document("routes: []").is_ok() && stored_document("{}").is_ok());
+    for text in ["", "\n\n", "# nothing\n", "null", "~", "---\n", "\u{feff}", "{}"] {
         let problems = document(text).unwrap_err();
         assert_eq!(problems.len(), 1, "for {text:?}");
         assert_eq!(problems[0].problem, "the document is empty");

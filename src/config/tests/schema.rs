@@ -146,13 +146,15 @@ fn parts() -> Vec<(&'static str, Value)> {
     for route in example["routes"].as_array().unwrap() {
         let mut part = with(&["listeners", "services", "budgets"]);
         let mut route = route.clone();
-        // Only their names matter here, and reading them takes most of the time.
         if route.get("policies").is_some() {
-            part["policies"] = json!({ "office": { "body_limit": 1 } });
             route["policies"] = json!(["office"]);
         }
         part["routes"] = json!([route]);
         parts.push(("routes", part));
+    }
+    // Only their names matter here, and reading them takes most of the time.
+    for (_, part) in parts.iter_mut().filter(|(_, part)| part.get("listeners").is_some()) {
+        part["policies"] = json!({ "office": { "body_limit": 1 }, "inside": { "strip_prefix": "/a" } });
     }
     parts
 }

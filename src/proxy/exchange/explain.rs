@@ -28,7 +28,7 @@ use crate::{
             find_route::{Routed, Target, host_of, preflight_method, without_port},
         },
         framing::request::RequestFraming,
-        head::{headers, path::Readings},
+        head::headers,
         policy::{PolicyStep, in_order},
         routing::{
             action::{Action, Branch, CompiledRoute},
@@ -62,6 +62,10 @@ pub struct Explanation {
     pub policies: Vec<String>,
     /// What they do, in the order they do it.
     pub steps: Vec<PolicyStep>,
+    /// Those of `policies` that the listener names.
+    pub listener_policies: Vec<String>,
+    /// The listener's policies that the route leaves out.
+    pub without: Vec<String>,
     /// What the gateway responds itself.
     pub response: Option<OwnResponse>,
     /// The routes that come nearest to taking it.
@@ -109,6 +113,8 @@ pub(crate) fn explain(document: &Document, table: &RoutingTable, at: At<'_>, req
         path: None,
         policies: Vec::new(),
         steps: Vec::new(),
+        listener_policies: Vec::new(),
+        without: Vec::new(),
         response: None,
         rejected: Vec::new(),
     };
@@ -169,8 +175,9 @@ impl Explanation {
         headers::remove_shadows(&mut parts.headers);
         let host = host_of(&parts);
         let target = Target::of(&parts, host.as_ref())?;
-        let found = target.clone().route(routing, table.index(LISTENER));
-        let answers_preflights = |found: &Routed| routing.routes[found.place].answers_preflights();
+        let routes = table.routes(LISTENER).ok_or(ProxyError::NoRoute)?;
+        let found = target.clone().route(routing, routes);
+        let answers_preflights = |found: &Routed| routes.answers_preflights(found.place);
         let preflight = preflight_method(&parts).filter(|_| found.as_ref().is_ok_and(answers_preflights));
         if let Ok(_) | Err(ProxyError::NoRoute | ProxyError::MethodNotAllowed(_)) = &found {
             let asked = target.asked(preflight.as_ref().unwrap_or(&parts.method));
@@ -181,11 +188,15 @@ impl Explanation {
                 found.as_ref().ok().map(|found| found.place),
             );
         }
-        let Routed { place, uri, readings } = found?;
-        let route = &routing.routes[place];
+        let Routed { place, mut uri, readings, .. } = found?;
+        let (route, policies) = (&routing.routes[place], routes.policies(place));
         self.route = Some(route.name.to_string());
         if let Some(written) = document.routes.get(place) {
-            self.steps = in_order(document, written);
+            let inherited =
+                document.listeners.get(&self.listener).map_or(&[][..], |listener| &listener.policies);
+            (self.without, self.listener_policies) =
+                inherited.iter().cloned().partition(|name| written.without.contains(name));
+            self.steps = in_order(document, written, inherited);
             self.split = shares(&written.action);
         }
         for step in &self.steps {
@@ -193,7 +204,7 @@ impl Explanation {
                 self.policies.push(step.policy.clone());
             }
         }
-        if let (Some(policies), Some(_)) = (&route.policies, preflight) {
+        if let (Some(policies), Some(_)) = (policies, preflight) {
             let response = policies.preflight(&parts.headers);
             self.response =
                 response.map(|response| OwnResponse::new(&response, "cors answers the preflight"));
@@ -201,7 +212,10 @@ impl Explanation {
         }
         let host = host.as_ref().and_then(|host| host.to_str().ok()).map_or("", without_port);
         let scheme = request.uri.scheme_str().unwrap_or("http");
-        self.act(table, route, &parts.headers, &Repeatable { host, uri: &uri, scheme }, &readings)
+        if let Some(policies) = policies {
+            policies.rewrite(&mut uri, &readings, &mut HeaderMap::new())?;
+        }
+        self.act(table, route, &parts.headers, &Repeatable { host, uri: &uri, scheme })
     }
 
     /// Says what the route does with the request.
@@ -211,12 +225,7 @@ impl Explanation {
         route: &CompiledRoute,
         headers: &HeaderMap,
         request: &Repeatable<'_>,
-        readings: &Readings,
     ) -> Result<(), ProxyError> {
-        let mut uri = request.uri.clone();
-        if let Some(policies) = &route.policies {
-            policies.rewrite(&mut uri, readings, &mut HeaderMap::new())?;
-        }
         let service = |branch: &Branch| table.upstreams[branch.upstream].name.to_string();
         match &route.action {
             Action::Send(branch) => self.service = Some(service(branch)),
@@ -226,11 +235,11 @@ impl Explanation {
                 self.service = stuck.map(|place| service(&split.branches[place]));
             }
             Action::Respond(fixed) => {
-                self.response = Some(OwnResponse::fixed(fixed, &Repeatable { uri: &uri, ..*request })?);
+                self.response = Some(OwnResponse::fixed(fixed, request)?);
                 return Ok(());
             }
         }
-        self.path = Some(uri.path().to_owned());
+        self.path = Some(request.uri.path().to_owned());
         Ok(())
     }
 }

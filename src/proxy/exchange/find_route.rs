@@ -14,7 +14,8 @@ use crate::proxy::{
     policy,
     routing::{
         action::Action,
-        route_match::{Asked, Found, RouteIndex},
+        listener_routes::ListenerRoutes,
+        route_match::{Asked, Found},
         table::Routing,
     },
     worker::error::ProxyError,
@@ -42,6 +43,16 @@ pub(super) struct Routed {
     pub(super) uri: Uri,
     /// Of the path in `uri`.
     pub(super) readings: Readings,
+    pub(super) doubt: Option<PreflightDoubt>,
+}
+
+/// A preflight names fields without their values, so it may be answered by another route than its request takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PreflightDoubt {
+    /// This is such a preflight: its response holds for one request.
+    NotToBeKept,
+    /// This may be such a request, and its route does not allow its Origin.
+    NeedsOwnOrigin,
 }
 
 const BAD_PATH: ProxyError =
@@ -70,24 +81,25 @@ impl<'a> Target<'a> {
         Asked { host: self.host, path, query: self.uri.query(), method, headers: &self.parts.headers }
     }
 
-    /// The route that takes the request, and what its service gets. `index`: the listener's routes, if there is still such a
-    /// listener.
-    pub(super) fn route(self, routing: &Routing, index: Option<&RouteIndex>) -> Result<Routed, ProxyError> {
-        let found = self.route_of(self.uri.path(), routing, index);
+    /// The route that takes the request, and what its service gets. `routes`: the listener's.
+    pub(super) fn route(self, routing: &Routing, routes: &ListenerRoutes) -> Result<Routed, ProxyError> {
+        let found = self.route_of(self.uri.path(), routing, routes);
+        let doubt = found.as_ref().ok().and_then(|place| self.doubt(*place, routes));
         if self.is_plain {
-            return Ok(Routed { place: found?, uri: self.uri, readings: Readings::default() });
+            return Ok(Routed { place: found?, uri: self.uri, readings: Readings::default(), doubt });
         }
         let route = found.as_ref().ok().map(|place| &routing.routes[*place]);
         let splits_names = !route.is_some_and(|route| route.allow_encoded_slash);
         let readings = |path: &str| path::readings(path, splits_names).map_err(|_| BAD_PATH);
         let (written, normal) = (self.parts.uri.path(), self.uri.path());
         let is_same =
-            |reading: &str| self.route_of(reading, routing, index).ok().as_ref() == found.as_ref().ok();
-        let leads_nowhere = |reading: &str| self.route_of(reading, routing, index).is_err();
+            |reading: &str| self.route_of(reading, routing, routes).ok().as_ref() == found.as_ref().ok();
+        let leads_nowhere = |reading: &str| self.route_of(reading, routing, routes).is_err();
         // Whoever judges by the path is told the normal one, and that is then what the service gets. So is what clients are
         // redirected to.
-        let is_judged =
-            route.and_then(|route| route.policies.as_ref()).is_some_and(|p| p.forward_auth().is_some());
+        let is_judged = found
+            .as_ref()
+            .is_ok_and(|place| routes.policies(*place).is_some_and(|policies| policies.asks_service()));
         if is_judged && splits_names && self.encoded_slash {
             return Err(AMBIGUOUS_PATH);
         }
@@ -96,42 +108,51 @@ impl<'a> Target<'a> {
         if as_written.all(written, is_same) {
             let place = found?;
             if as_written.is_resolved || is_rewritten {
-                return Ok(Routed { place, readings: readings(normal)?, uri: self.uri });
+                return Ok(Routed { place, readings: readings(normal)?, uri: self.uri, doubt });
             }
             let uri = self.parts.uri.path_and_query().cloned().map_or_else(|| self.uri.clone(), Uri::from);
-            return Ok(Routed { place, uri, readings: as_written });
+            return Ok(Routed { place, uri, readings: as_written, doubt });
         }
         // Where a doubled slash leads nowhere, it is one too many.
         let as_normal = readings(normal)?;
         if as_normal.all(normal, is_same)
             && as_written.all(written, |reading| is_same(reading) || leads_nowhere(reading))
         {
-            return Ok(Routed { place: found?, readings: as_normal, uri: self.uri });
+            return Ok(Routed { place: found?, readings: as_normal, uri: self.uri, doubt });
         }
         Err(AMBIGUOUS_PATH)
     }
 
     /// The place of the route that takes a request for this path.
-    fn route_of(
-        &self,
-        path: &str,
-        routing: &Routing,
-        index: Option<&RouteIndex>,
-    ) -> Result<usize, ProxyError> {
-        let find = |method: &Method| {
-            let index = index.ok_or(ProxyError::NoRoute)?;
-            match index.find(&self.asked_for(path, method)) {
-                Found::Route(place) => Ok(place),
-                Found::OtherMethods(methods) => Err(ProxyError::MethodNotAllowed(methods)),
-                Found::Nothing if routing.is_elsewhere(index, self.host) => Err(ProxyError::Misdirected),
-                Found::Nothing => Err(ProxyError::NoRoute),
+    fn route_of(&self, path: &str, routing: &Routing, routes: &ListenerRoutes) -> Result<usize, ProxyError> {
+        let headers = &self.parts.headers;
+        if let Some(method) = preflight_method(self.parts)
+            && let Some(origin) = headers.get(header::ORIGIN)
+            && let Some(place) = routes.of_preflight(&self.asked_for(path, &method), origin)
+        {
+            return Ok(place);
+        }
+        match routes.index.find(&self.asked_for(path, &self.parts.method)) {
+            Found::Route(place) => Ok(place),
+            Found::OtherMethods(methods) => Err(ProxyError::MethodNotAllowed(methods)),
+            Found::Nothing if routing.is_elsewhere(&routes.index, self.host) => Err(ProxyError::Misdirected),
+            Found::Nothing => Err(ProxyError::NoRoute),
+        }
+    }
+
+    fn doubt(&self, place: usize, routes: &ListenerRoutes) -> Option<PreflightDoubt> {
+        if !routes.has_uncertain_preflights {
+            return None;
+        }
+        let origin = self.parts.headers.get(header::ORIGIN)?;
+        match preflight_method(self.parts) {
+            Some(method) => {
+                routes.depends_on_names(&self.asked(&method), origin).then_some(PreflightDoubt::NotToBeKept)
             }
-        };
-        // The route of a preflight is the one that takes the request which it asks about, whatever methods that takes,
-        // if it answers preflights.
-        let answers = |place: &usize| routing.routes[*place].answers_preflights();
-        let preflight = preflight_method(self.parts).and_then(|method| find(&method).ok());
-        preflight.filter(answers).map_or_else(|| find(&self.parts.method), Ok)
+            None => routes
+                .was_promised_in_error(place, &self.asked(&self.parts.method), origin)
+                .then_some(PreflightDoubt::NeedsOwnOrigin),
+        }
     }
 }
 

@@ -14,7 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::{Bytes, BytesMut};
 use http::{StatusCode, response};
 
 use crate::{
@@ -25,7 +24,7 @@ use crate::{
             record::{LogFields, Record},
             upload::Upload,
         },
-        framing::{proxy_protocol, response::Part},
+        framing::proxy_protocol,
         head::grpc,
         upstream::{
             EndpointQuery, LocalUpstream, SelectedEndpoint,
@@ -399,52 +398,6 @@ fn judge(selected: &SelectedEndpoint, status: RetryReason) {
         RetryReason::Grpc(grpc::UNAVAILABLE) => selected.failed("it responded with grpc-status 14"),
         _ => selected.succeeded(),
     }
-}
-
-/// Sends the request and reads the whole response, for the gateway's own use. A body that is longer than `bytes_max`
-/// or breaks off is left out.
-pub(crate) async fn ask(
-    client: &Client,
-    upstream: &Rc<LocalUpstream>,
-    mut outgoing: Outgoing,
-    record: &Record,
-    limit: Limit,
-    bytes_max: usize,
-) -> Result<(response::Parts, Option<Bytes>), ProxyError> {
-    let options = ForwardOptions {
-        hash: None,
-        pinned: None,
-        retries: None,
-        response_within: limit.time,
-        idle: limit.time,
-        until: limit.until,
-        call_until: None,
-        is_grpc: false,
-        upload: None,
-    };
-    let UpstreamResponse { head, exchange } =
-        forward(client, upstream, &mut outgoing, &options, record).await?;
-    let UpstreamExchange { mut pooled, selected } = exchange;
-    selected.count(head.status);
-    let mut body = BytesMut::new();
-    while let Some(connection) = pooled.connection().filter(|connection| !connection.has_ended()) {
-        let part = client.deadline.within(limit, poll_fn(|cx| connection.poll_part(cx))).await;
-        match part.ok_or(ProxyError::UpstreamTimeout)? {
-            Ok(Some(Part::Body(frame))) => {
-                let data = frame.into_data().unwrap_or_default();
-                if body.len() + data.len() > bytes_max {
-                    return Ok((head, None));
-                }
-                body.extend_from_slice(&data);
-            }
-            Err(_) => return Ok((head, None)),
-            Ok(Some(Part::Head(_) | Part::Hints(_))) => {}
-            // At the end, or where another protocol begins.
-            Ok(None) => break,
-        }
-    }
-    pooled.give_back();
-    Ok((head, Some(body.freeze())))
 }
 
 /// A connection that is new, or that another request just gave back.

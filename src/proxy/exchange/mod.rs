@@ -57,7 +57,10 @@ use crate::{
             routed::RoutedRequest,
             upload::Upload,
         },
-        head::{grpc, headers::X_FORWARDED_PROTO},
+        head::{
+            grpc,
+            headers::{self, X_FORWARDED_PROTO},
+        },
         policy::recovery,
         routing::{
             action::{Action, Branch, Split},
@@ -78,6 +81,7 @@ use crate::{
 /// The life of one request. Failures are responses, too.
 pub(crate) async fn respond(client: &Rc<Client>, parts: &mut Parts, body: Option<ClientBody>) -> Responded {
     let view = client.server.view();
+    headers::remove_unvouched(&mut parts.headers, client.address, &view.table.routing.trusted_proxies);
     let mut context = RequestContext::new(client, &view, parts);
     let opens_websocket = upgrade::is_on_stream(parts);
     let mut outcome = {
@@ -109,11 +113,11 @@ async fn exchange(
         return Ok(Outcome::Fixed(response));
     }
     let mut request = RoutedRequest::find(client, view, parts, body.as_ref(), context)?;
-    request.prepare_head(client, view, parts, context);
-    if let Some(policies) = &request.route.policies
-        && let Some(response) = admit(policies, client, view, parts, &mut request, context).await?
+    request.prepare_head(client, view, parts, context)?;
+    if let Some(policies) = request.policies
+        && let Some(outcome) = admit(policies, client, view, parts, &mut request, context).await?
     {
-        return Ok(Outcome::Fixed(response));
+        return Ok(outcome);
     }
     if let Some(upgrade) = &request.upgrade {
         upgrade::ask(&mut parts.headers, upgrade.protocols.clone());
@@ -130,7 +134,7 @@ async fn exchange(
     let upload = body.map(|body| begin_upload(body, view, upstream, &request, &options, context));
     options.upload = upload.as_deref();
     begin_mirror(client, view, parts, &request, upload.as_deref());
-    let buffered_max = request.route.policies.as_ref().and_then(|policies| policies.buffered_max());
+    let buffered_max = request.policies.and_then(|policies| policies.buffered_max());
     let body = match (&upload, buffered_max) {
         (None, _) => RequestBody::None,
         (Some(upload), Some(bytes_max)) if upload.length().is_none() => {
@@ -141,7 +145,11 @@ async fn exchange(
         (Some(upload), _) => RequestBody::Streamed(Rc::clone(upload) as _),
     };
     let mut outgoing = outgoing(client, upstream, parts, &request, body);
-    let is_https = upstream.plan.service.sticky.is_some() && is_https(&parts.headers);
+    let session =
+        upstream.plan.service.sticky.as_ref().map(|sticky| {
+            sticky::Session::of(sticky, &upstream.plan, &parts.headers, is_https(&parts.headers))
+        });
+    options.pinned = session.as_ref().and_then(|session| session.pinned);
     // What a thousand requests hold while they wait is not in the processor's caches when they go on.
     let upgrade = request.upgrade.take();
     drop((request, mem::take(&mut parts.uri), mem::take(&mut parts.headers)));
@@ -153,11 +161,8 @@ async fn exchange(
     drop(outgoing);
     let UpstreamResponse { mut head, exchange } = response?;
     context.record.served_by(&exchange.selected);
-    if let Some(sticky) = &upstream.plan.service.sticky {
-        let pin = exchange.selected.pin();
-        if options.pinned != Some(pin) {
-            sticky::set(sticky, pin, is_https, &mut head.headers);
-        }
+    if let Some(session) = session {
+        session.renew(exchange.selected.pin(), &view.table.upstreams, &mut head.headers);
     }
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
         // A route's time is for the head, a call's for all of it.
@@ -214,7 +219,7 @@ fn forward_options<'a>(
     };
     ForwardOptions {
         hash,
-        pinned: service.sticky.as_ref().and_then(|sticky| sticky::pin_of(sticky, &parts.headers)),
+        pinned: None,
         retries,
         response_within,
         idle,
@@ -243,7 +248,7 @@ fn begin_upload(
         options.idle,
         options.response_within,
     );
-    if request.route.policies.is_some() {
+    if request.policies.is_some() || !request.route.reserved_fields.is_empty() {
         upload.drop_trailers();
     }
     if context.web == Some(GrpcWeb::Text) {

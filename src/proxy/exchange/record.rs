@@ -310,9 +310,11 @@ impl Record {
         }
     }
 
-    /// How the endpoint's response ended.
+    /// How the endpoint's response ended. A refusal that is passed on keeps its reason.
     pub(crate) fn ended(&mut self, reason: &'static str) {
-        self.reason = reason;
+        if reason != COMPLETE || self.reason == CLIENT_LEFT_REASON {
+            self.reason = reason;
+        }
     }
 }
 

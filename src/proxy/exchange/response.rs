@@ -19,7 +19,7 @@ use crate::proxy::{
         upgrade::{self, Opened, Tunnel},
         upload::Upload,
     },
-    head::headers,
+    head::headers::{self, X_REQUEST_ID},
     worker::{
         deadline::Limit,
         error::{Blame, ProxyError},
@@ -126,6 +126,10 @@ impl RequestContext {
             // RFC 9110, section 8.6. Over HTTP/2, some clients take it for a promise that is not kept.
             head.headers.remove(header::CONTENT_LENGTH);
         }
+        if head.status.is_server_error() {
+            // `gogate failures` finds the request by it.
+            head.headers.entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
+        }
         if let Some(policies) = &self.policies {
             policies.finish(&mut head.headers);
         }
@@ -134,18 +138,15 @@ impl RequestContext {
     fn respond_by_route(
         mut self,
         client: &Rc<Client>,
-        response: Response<Bytes>,
+        mut response: Response<Bytes>,
     ) -> Response<Box<ResponseBody>> {
         self.record.responded_by_route(response.status());
+        response.headers_mut().entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
         self.respond_ourselves(client, response)
     }
 
-    fn refuse(
-        mut self,
-        client: &Rc<Client>,
-        error: &ProxyError,
-        request: &request::Parts,
-    ) -> Response<Box<ResponseBody>> {
+    /// The request is refused or has failed, whoever words the response.
+    pub(super) fn count_failure(&mut self, client: &Client, error: &ProxyError, request: &request::Parts) {
         let row = error.row();
         self.record.failed(&row);
         let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
@@ -155,9 +156,18 @@ impl RequestContext {
         if row.blame == Blame::Upstream {
             tracing::debug!(reason = row.reason, service = %self.record.metrics.names().1, "request failed");
         }
+    }
+
+    fn refuse(
+        mut self,
+        client: &Rc<Client>,
+        error: &ProxyError,
+        request: &request::Parts,
+    ) -> Response<Box<ResponseBody>> {
+        self.count_failure(client, error, request);
         let mut response = if self.is_grpc {
             error.grpc_response(self.id())
-        } else if self.wants_page && !matches!(error, ProxyError::AuthDenied(_)) {
+        } else if self.wants_page {
             let mut page = error.page(self.id());
             if let Some(policies) = &self.policies {
                 policies.put_page(&mut page, error, self.id());

@@ -3,7 +3,7 @@
 //! Job: [`RoutedRequest`] has what the route and the client's head say of the request before any policy has a word in it.
 //! Neighbours: `find_route` has the rules, `exchange` goes on with it, `admission` judges it.
 
-use std::{rc::Rc, time::Instant};
+use std::{rc::Rc, sync::Arc, time::Instant};
 
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 
@@ -11,16 +11,17 @@ use crate::proxy::{
     exchange::{
         client::Client,
         context::RequestContext,
-        find_route::{Routed, Target, host_of},
+        find_route::{PreflightDoubt, Routed, Target, host_of},
         reader::ClientBody,
         upgrade::{self, UpgradeRequest},
     },
     head::{
         grpc,
         headers::{self, RequestId},
+        origin,
         path::Readings,
     },
-    policy,
+    policy::{self, RoutePolicies},
     routing::{action::CompiledRoute, view::View},
     worker::error::ProxyError,
 };
@@ -28,6 +29,9 @@ use crate::proxy::{
 /// A request whose route is known.
 pub(super) struct RoutedRequest<'a> {
     pub(super) route: &'a CompiledRoute,
+    /// Those that the route has on this listener.
+    pub(super) policies: Option<&'a Arc<RoutePolicies>>,
+    pub(super) doubt: Option<PreflightDoubt>,
     /// As the endpoint will see it.
     pub(super) uri: Uri,
     /// Of its path, until a policy rewrites it.
@@ -56,23 +60,26 @@ impl<'a> RoutedRequest<'a> {
         let routing = &*view.table.routing;
         headers::remove_shadows(&mut parts.headers);
         let host = host_of(parts);
-        let index = view.table.index(client.listener.id);
-        let Routed { place, uri, readings } = Target::of(parts, host.as_ref())?.route(routing, index)?;
-        let route = &routing.routes[place];
+        let target = Target::of(parts, host.as_ref())?;
+        let routes = view.table.routes(client.listener.id).ok_or(ProxyError::NoRoute)?;
+        let Routed { place, uri, readings, doubt } = target.route(routing, routes)?;
+        let (route, policies) = (&routing.routes[place], routes.policies(place));
         context.record.metrics = Rc::clone(&view.metrics[route.counted]);
         let body_bytes_min = body.and_then(ClientBody::length).unwrap_or(0);
-        let own_bytes_max = route.policies.as_ref().and_then(|policies| policies.body_bytes_max());
+        let own_bytes_max = policies.and_then(|policies| policies.body_bytes_max());
         let body_bytes_max = own_bytes_max.or(routing.limits.body_bytes);
         if own_bytes_max.is_none() && body_bytes_max.is_some_and(|bytes_max| body_bytes_min > bytes_max) {
             return Err(ProxyError::BodyTooLarge);
         }
-        if route.policies.as_ref().is_some_and(|policies| policies.takes_grpc_web()) {
+        if policies.is_some_and(|policies| policies.takes_grpc_web()) {
             context.translate_grpc_web(&mut parts.headers);
         }
         let call_time = if context.is_grpc { grpc::timeout(&parts.headers) } else { None };
         let after = |time| context.record.started + time;
         Ok(Self {
             route,
+            policies,
+            doubt,
             uri,
             readings,
             host,
@@ -93,9 +100,9 @@ impl<'a> RoutedRequest<'a> {
         view: &View,
         parts: &mut Parts,
         context: &mut RequestContext,
-    ) {
+    ) -> Result<(), ProxyError> {
         let (trusted, host) = (view.table.trusts(client.address), self.host.take());
-        if let Some(policies) = &self.route.policies {
+        if let Some(policies) = self.policies {
             let new = || RequestId::of(&HeaderMap::new(), || client.worker.random(), |_| false).id;
             if let Some(id) = policies.request_id(&parts.headers, trusted, context.id(), new) {
                 context.rename(id);
@@ -103,6 +110,9 @@ impl<'a> RoutedRequest<'a> {
         }
         let trusted_proxies = &view.table.routing.trusted_proxies;
         let vouched = trusted.then(|| context.record.client_address(&parts.headers, trusted_proxies));
+        if !self.route.reserved_fields.is_empty() {
+            policy::strip(&mut parts.headers, &self.route.reserved_fields);
+        }
         headers::prepare_request(
             &mut parts.headers,
             &client.peer,
@@ -119,5 +129,10 @@ impl<'a> RoutedRequest<'a> {
             // HTTP/1.0 does without; HTTP/1.1, which the endpoint is spoken to in, does not.
             None => drop(parts.headers.insert(header::HOST, HeaderValue::from_static(""))),
         }
+        // Only now is it known which host and scheme the client used.
+        if self.doubt == Some(PreflightDoubt::NeedsOwnOrigin) && origin::is_foreign(&parts.headers) {
+            return Err(ProxyError::OriginDenied);
+        }
+        Ok(())
     }
 }

@@ -5,12 +5,15 @@
 //! address for themselves. Neighbours: `record` keeps the answer for a request, `connection_rate` and
 //! `policy::rate_limit` count clients.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    cmp::Reverse,
+    net::{IpAddr, SocketAddr},
+};
 
 use http::{HeaderMap, HeaderName};
 
 use crate::{
-    config::document::IpNetwork,
+    config::document::TrustedProxy,
     proxy::head::networks::{Networks, number},
 };
 
@@ -22,12 +25,28 @@ pub(crate) const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 pub(crate) struct TrustedProxies {
     ipv4: Networks,
     ipv6: Networks,
+    /// Empty unless some entry says what its proxies set. Then all entries, the narrowest first.
+    entries: Vec<(Networks, TrustedProxy)>,
 }
 
 impl TrustedProxies {
-    pub(crate) fn new(networks: &[IpNetwork]) -> Self {
-        let (ipv4, ipv6): (Vec<_>, Vec<_>) = networks.iter().partition(|network| network.address.is_ipv4());
-        Self { ipv4: Networks::new(ipv4), ipv6: Networks::new(ipv6) }
+    pub(crate) fn new(proxies: &[TrustedProxy]) -> Self {
+        let networks = proxies.iter().map(|proxy| &proxy.address);
+        let (ipv4, ipv6): (Vec<_>, Vec<_>) = networks.partition(|network| network.address.is_ipv4());
+        let mut entries = Vec::new();
+        if proxies.iter().any(|proxy| proxy.sets.is_some()) {
+            entries.extend(proxies.iter().map(|proxy| (Networks::new([&proxy.address]), proxy.clone())));
+            entries.sort_by_key(|(_, proxy)| (Reverse(proxy.address.prefix), proxy.sets.is_none()));
+        }
+        Self { ipv4: Networks::new(ipv4), ipv6: Networks::new(ipv6), entries }
+    }
+
+    /// The fields that the proxy at this address sets. None: it is not trusted, or believed in all.
+    pub(crate) fn sets(&self, address: IpAddr) -> Option<&[HeaderName]> {
+        let (_, proxy) = self.entries.iter().find(|(network, proxy)| {
+            proxy.address.address.is_ipv4() == address.to_canonical().is_ipv4() && network.contain(address)
+        })?;
+        proxy.sets.as_deref()
     }
 
     pub(crate) fn contain(&self, address: IpAddr) -> bool {
@@ -105,9 +124,13 @@ mod tests {
     use super::*;
     use crate::proxy::head::networks::networks;
 
+    fn trusting(texts: &[&str]) -> TrustedProxies {
+        TrustedProxies::new(&networks(texts).into_iter().map(TrustedProxy::from).collect::<Vec<_>>())
+    }
+
     #[track_caller]
     fn check(peer: &str, forwarded_for: &[&'static str], expected: &str) {
-        let trusted = TrustedProxies::new(&networks(&["10.0.0.0/8", "::/0"]));
+        let trusted = trusting(&["10.0.0.0/8", "::/0"]);
         let mut headers = HeaderMap::new();
         for value in forwarded_for {
             headers.append(X_FORWARDED_FOR, HeaderValue::from_static(value));
@@ -118,7 +141,7 @@ mod tests {
 
     #[test]
     fn forwarded_counts_where_there_is_no_other_field() {
-        let trusted = TrustedProxies::new(&networks(&["10.0.0.0/8"]));
+        let trusted = trusting(&["10.0.0.0/8"]);
         let client = |fields: &[(&'static str, &'static str)]| {
             let fields =
                 fields.iter().map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value)));

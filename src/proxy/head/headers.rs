@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
 
 use crate::proxy::head::{
-    client_address::{FORWARDED, X_FORWARDED_FOR, forwarded_for, parameter},
+    client_address::{FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_for, parameter},
     trace_context::{self, TRACEPARENT, TraceContext},
 };
 
@@ -19,7 +19,7 @@ pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-i
 /// How the names of all fields begin in which a proxy describes its client.
 const X_FORWARDED: &str = "x-forwarded-";
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+pub(super) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// Envoy's field, as services know it.
@@ -144,6 +144,17 @@ pub(crate) fn is_well_formed_id(id: &[u8]) -> bool {
 }
 
 // === requests ===
+
+/// Takes away what a trusted proxy has only passed on from its client, before anything reads it.
+pub(crate) fn remove_unvouched(headers: &mut HeaderMap, peer: IpAddr, trusted: &TrustedProxies) {
+    let Some(sets) = trusted.sets(peer) else { return };
+    let is_set = |name: &str| sets.iter().any(|set| set == name);
+    // A proxy that names its client in Forwarded may leave the other field to that client.
+    let names_client = |name: &str| X_FORWARDED_FOR == name && !sets.contains(&FORWARDED);
+    remove_if(headers, |name| {
+        (name.starts_with(X_FORWARDED) || FORWARDED == name) && !is_set(name) && !names_client(name)
+    });
+}
 
 /// Makes a client's head the endpoint's. `vouched`: the peer is a proxy whose word is believed, and the client's
 /// address is this as far as trusted proxies vouch for it.

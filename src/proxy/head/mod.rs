@@ -8,6 +8,7 @@ pub(super) mod cookie;
 pub(super) mod grpc;
 pub(super) mod headers;
 pub(super) mod networks;
+pub(super) mod origin;
 pub(super) mod path;
 pub(super) mod query;
 pub(super) mod trace_context;

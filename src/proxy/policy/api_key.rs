@@ -1,13 +1,13 @@
-//! `api_key`: a key that a client sends in a field or a query parameter.
+//! `api_key`: a key that a client sends in a field, as a bearer token, or in a query parameter.
 //!
 //! Only SHA-256 hashes are known here: keys are random and long, so that a fast hash is as good as a slow one. The
 //! key is taken away before the endpoint sees the request; whose it was is told in a field that no client may send.
-//! Neighbours: `auth` calls, `config::document` reads files of keys.
+//! Neighbours: `guard` calls, `config::document` reads files of keys.
 
 use std::{borrow::Cow, sync::Arc};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use http::{HeaderMap, HeaderValue, Uri, header};
 
 use crate::{
     config::{
@@ -15,9 +15,8 @@ use crate::{
         sha256,
     },
     proxy::{
-        head::query::{decoded, leave_out, parameters},
         policy::{
-            credential::{challenge, strip},
+            credential::{Cause, Grant, Proof, Refusal, VerifiedCredential, challenge, credential, in_query},
             refresher::{Kept, Watched},
         },
         worker::error::ProxyError,
@@ -31,7 +30,6 @@ const KEY_BYTES_MAX: usize = 1024;
 pub(super) struct ApiKey {
     policy: document::ApiKey,
     keys: Keys,
-    forwarded: [HeaderName; 1],
     challenge: HeaderValue,
 }
 
@@ -55,10 +53,10 @@ impl ApiKey {
                 Keys::File(Watched::open(path, |text| parse_api_keys(text).map(|keys| Names::new(&keys)))?)
             }
         };
+        let scheme = if policy.header == header::AUTHORIZATION { "Bearer" } else { "ApiKey" };
         Ok(ApiKey {
             keys,
-            forwarded: [policy.forward_name.clone()],
-            challenge: challenge(&format!("ApiKey realm=\"{}\"", policy.realm)),
+            challenge: challenge(&format!("{scheme} realm=\"{}\"", policy.realm)),
             policy: policy.clone(),
         })
     }
@@ -71,74 +69,61 @@ impl ApiKey {
         }
     }
 
-    /// Whose key the request has.
-    pub(super) fn check(&self, headers: &mut HeaderMap, uri: &mut Uri) -> Result<HeaderValue, ProxyError> {
-        strip(headers, &self.forwarded);
-        let key = self.presented(headers, uri).map_err(|reason| self.refuse(reason))?;
-        let key = key.ok_or_else(|| self.refuse("an API key is required"))?;
+    /// Whose key the request has. `bearer_is_free`: no other policy of the route reads Authorization, so that a key may
+    /// be there if it is nowhere else.
+    pub(super) fn check(
+        &self,
+        headers: &HeaderMap,
+        uri: &Uri,
+        bearer_is_free: bool,
+    ) -> Result<Grant, Refusal> {
+        let wrong = |reason| self.refuse(Cause::WrongCredential, reason);
+        let (key, is_in_authorization) = match self.presented(headers, uri).map_err(wrong)? {
+            Some(key) => (key, self.policy.header == header::AUTHORIZATION),
+            None => match credential(headers, "bearer") {
+                Ok(Some(key)) if bearer_is_free => (Cow::Borrowed(key.as_bytes()), true),
+                _ => return Err(self.refuse(Cause::NoCredential, "an API key is required")),
+            },
+        };
         let name = match &self.keys {
+            _ if key.len() > KEY_BYTES_MAX => None,
             Keys::Fixed(names) => names.of(&key).cloned(),
             Keys::File(file) => file.value().of(&key).cloned(),
         };
-        let name = name.ok_or_else(|| self.refuse("the API key is unknown"))?;
-        if !self.policy.forward_credential {
-            headers.remove(&self.policy.header);
-            if let Some(name) = &self.policy.query {
-                remove_parameter(uri, name);
-            }
-        }
-        headers.insert(self.policy.forward_name.clone(), name.clone());
-        Ok(name)
+        let name = name.ok_or_else(|| wrong("the API key is unknown"))?;
+        Ok(Grant {
+            proof: Proof::Credential(VerifiedCredential {
+                text: key.into_owned(),
+                field: self.policy.header.clone(),
+                is_in_authorization,
+                is_forwarded: self.policy.forward_credential,
+            }),
+            user: Some(name.as_bytes().to_vec()),
+            fields: vec![(self.policy.forward_name.clone(), name)],
+        })
     }
 
-    /// The one key that was sent.
+    /// The one key that was sent where the policy says.
     fn presented<'a>(
-        &self,
+        &'a self,
         headers: &'a HeaderMap,
         uri: &'a Uri,
     ) -> Result<Option<Cow<'a, [u8]>>, &'static str> {
-        const SEVERAL: &str = "there is more than one API key";
-        let mut fields = headers.get_all(&self.policy.header).iter();
-        let mut found = fields.next().map(|value| Cow::Borrowed(value.as_bytes()));
-        if fields.next().is_some() {
-            return Err(SEVERAL);
-        }
-        if let Some(name) = &self.policy.query {
-            for (_, value) in parameters(uri.query().unwrap_or_default()).filter(|(sent, _)| is(sent, name)) {
-                if found.is_some() {
-                    return Err(SEVERAL);
-                }
-                found = Some(key(value));
-            }
-        }
-        match found {
-            Some(key) if key.is_empty() => Ok(None),
-            Some(key) if key.len() > KEY_BYTES_MAX => Err("the API key is unknown"),
-            found => Ok(found),
+        let is_bearer = self.policy.header == header::AUTHORIZATION;
+        let bearer = if is_bearer { credential(headers, "bearer")? } else { None };
+        let fields = headers.get_all(&self.policy.header).iter().filter(|_| !is_bearer);
+        let in_head = bearer.map(str::as_bytes).into_iter().chain(fields.map(HeaderValue::as_bytes));
+        let mut keys =
+            in_head.map(Cow::Borrowed).chain(self.policy.query.iter().flat_map(|name| in_query(uri, name)));
+        match (keys.next(), keys.next()) {
+            (key, None) => Ok(key.filter(|key| !key.is_empty())),
+            _ => Err("there is more than one API key"),
         }
     }
 
-    fn refuse(&self, reason: &'static str) -> ProxyError {
-        ProxyError::unauthorized(self.challenge.clone(), reason)
+    fn refuse(&self, cause: Cause, reason: &'static str) -> Refusal {
+        Refusal { error: ProxyError::unauthorized(self.challenge.clone(), reason), cause }
     }
-}
-
-/// Whether a parameter's name, as it was sent, is this one: an endpoint decodes it before it looks.
-fn is(sent: &str, name: &str) -> bool {
-    decoded(sent).eq(name.bytes())
-}
-
-/// The key that a value is. Many have a `+`, and none a space, which it stands for in forms.
-fn key(value: &str) -> Cow<'_, [u8]> {
-    if value.contains('%') {
-        Cow::Owned(decoded(&value.replace('+', "%2B")).collect())
-    } else {
-        Cow::Borrowed(value.as_bytes())
-    }
-}
-
-fn remove_parameter(uri: &mut Uri, name: &str) {
-    leave_out(uri, |pair| is(pair.split_once('=').map_or(pair, |(sent, _)| sent), name));
 }
 
 // === impl Names ===
@@ -165,31 +150,6 @@ impl Names {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_parameter_goes_and_the_others_stay_as_they_are() {
-        for (target, expected) in [
-            ("/a?key=1", "/a"),
-            ("/a?x=%2F&key=1&y", "/a?x=%2F&y"),
-            ("/a?key", "/a"),
-            ("/a?key=1&key=2", "/a"),
-            ("/a?%6bey=1&k%65y&x&key=2", "/a?x"),
-            ("/a?%256bey=1", "/a?%256bey=1"),
-            ("/a?keys=1", "/a?keys=1"),
-            ("/a", "/a"),
-        ] {
-            let mut uri: Uri = target.parse().unwrap();
-            remove_parameter(&mut uri, "key");
-            assert_eq!(uri, expected, "{target}");
-        }
-    }
-
-    #[test]
-    fn a_key_is_decoded_and_keeps_its_pluses() {
-        for (value, expected) in [("a", "a"), ("a+b", "a+b"), ("%41+%2b%20", "A++ "), ("%zz", "%zz")] {
-            assert_eq!(&*key(value), expected.as_bytes());
-        }
-    }
 
     #[test]
     fn a_key_is_found_among_many_by_its_whole_hash() {

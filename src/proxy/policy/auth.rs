@@ -1,9 +1,9 @@
-//! Policies that ask who it is and answer themselves: `jwt`, `api_key`, `basic_auth`, in this order; and `error_pages`, which
+//! Policies that ask who it is and answer themselves: `jwt`, `api_key`, `basic_auth`; and `error_pages`, which
 //! has files as they do.
 //!
 //! Job: their state for a table: compiled once a policy, carried over from table to table
-//! while the document says the same, so that fetched keys and read files live on. Invariant: a request that any of
-//! them does not let in goes no further. Neighbours: `policy` calls, `table` compiles, `refresher` keeps fresh.
+//! while the document says the same, so that fetched keys and read files live on.
+//! Neighbours: `guard` calls, `table` compiles, `refresher` keeps fresh.
 
 use std::{collections::BTreeMap, path::PathBuf, slice, sync::Arc};
 
@@ -91,20 +91,21 @@ impl Auths {
         Ok(Auths(auths))
     }
 
-    pub(super) fn of(&self, policy: &str) -> impl Iterator<Item = &Auth> {
-        self.0.get(policy).into_iter().flatten().filter_map(|(_, opened)| match opened {
-            Opened::Auth(auth) => Some(auth),
-            Opened::Pages(_) => None,
+    pub(super) fn of(&self, policy: &str, kind: &PolicyKind) -> Option<&Auth> {
+        self.0.get(policy)?.iter().find_map(|(known, opened)| match opened {
+            Opened::Auth(auth) if known.name() == kind.name() => Some(auth),
+            Opened::Auth(_) | Opened::Pages(_) => None,
         })
     }
 
     /// The pages of the first policy that has some.
-    pub(super) fn pages_of(&self, policies: &[String]) -> Option<Arc<ErrorPages>> {
-        policies.iter().filter_map(|policy| self.0.get(policy)).flatten().find_map(|(_, opened)| match opened
-        {
-            Opened::Auth(_) => None,
-            Opened::Pages(pages) => Some(Arc::clone(pages)),
-        })
+    pub(super) fn pages_of(&self, policies: &[&str]) -> Option<Arc<ErrorPages>> {
+        policies.iter().filter_map(|policy| self.0.get(*policy)).flatten().find_map(
+            |(_, opened)| match opened {
+                Opened::Auth(_) => None,
+                Opened::Pages(pages) => Some(Arc::clone(pages)),
+            },
+        )
     }
 
     /// What must be kept fresh for all of them.
@@ -135,19 +136,6 @@ impl Opened {
             Self::Auth(Auth::ApiKey(api_key)) => api_key.kept(),
             Self::Auth(Auth::Basic(basic_auth)) => basic_auth.kept(),
             Self::Pages(pages) => Some(pages.kept()),
-        }
-    }
-}
-
-// === impl Auth ===
-
-impl Auth {
-    /// The place in the order they run in: what costs least first.
-    pub(super) fn place(&self) -> usize {
-        match self {
-            Self::Jwt(_) => 0,
-            Self::ApiKey(_) => 1,
-            Self::Basic(_) => 2,
         }
     }
 }

@@ -17,10 +17,12 @@ pub(super) struct Cors {
     any_origin: bool,
     origins: Vec<Origin>,
     credentials: bool,
-    /// None: what the preflight asks for.
+    /// None: what the preflight asks for. So also for `*`, which to browsers is never Authorization, and with credentials only a name.
     methods: Option<HeaderValue>,
     headers: Option<HeaderValue>,
     exposed: Option<HeaderValue>,
+    /// With credentials, browsers take `*` for a name: the response's fields are listed instead.
+    lists_all_fields: bool,
     max_age: Option<HeaderValue>,
 }
 
@@ -41,13 +43,18 @@ pub(crate) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
 
 impl Cors {
     pub(super) fn new(settings: &Settings) -> Self {
+        let methods = settings.allowed_methods.iter().map(Method::as_str);
+        let headers = settings.allowed_headers.iter().map(HeaderName::as_str);
+        let exposed = settings.exposed_headers.iter().map(HeaderName::as_str);
+        let is_star = |name: &str| name == "*";
         Self {
             any_origin: settings.any_origin,
             origins: settings.allowed_origins.clone(),
             credentials: settings.credentials,
-            methods: list(settings.allowed_methods.iter().map(Method::as_str)),
-            headers: list(settings.allowed_headers.iter().map(HeaderName::as_str)),
-            exposed: list(settings.exposed_headers.iter().map(HeaderName::as_str)),
+            methods: list(methods.clone()).filter(|_| !methods.clone().any(is_star)),
+            headers: list(headers.clone()).filter(|_| !headers.clone().any(is_star)),
+            exposed: list(exposed.clone()),
+            lists_all_fields: settings.credentials && exposed.clone().any(is_star),
             max_age: settings.max_age.map(|age| HeaderValue::from(age.as_secs())),
         }
     }
@@ -83,18 +90,24 @@ impl Cors {
             headers.append(header::VARY, VARY_ORIGIN);
         }
         let Some(origin) = origin.filter(|origin| self.allows(origin)) else { return };
+        let all = self.lists_all_fields.then(|| list(headers.keys().map(HeaderName::as_str)));
+        if let Some(exposed) = all.unwrap_or_else(|| self.exposed.clone()) {
+            headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
+        }
         let allowed = if self.any_origin { ANY } else { origin.clone() };
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
         if self.credentials {
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, TRUE);
         }
-        if let Some(exposed) = &self.exposed {
-            headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed.clone());
-        }
     }
 
-    fn allows(&self, origin: &HeaderValue) -> bool {
-        self.any_origin || self.origins.iter().any(|allowed| matches(allowed, origin.as_bytes()))
+    pub(super) fn allows(&self, origin: &HeaderValue) -> bool {
+        self.any_origin || self.names(origin)
+    }
+
+    /// Whether it is allowed, and not just as everybody is.
+    pub(super) fn names(&self, origin: &HeaderValue) -> bool {
+        self.origins.iter().any(|allowed| matches(allowed, origin.as_bytes()))
     }
 }
 

@@ -1,9 +1,90 @@
 //! What the policies that ask who it is have in common: credentials in, fields out.
 //!
 //! Invariant: a field by which an endpoint is told who it is comes from the gateway alone, under whatever name servers
-//! could read it. Neighbours: `jwt`, `api_key`, `basic_auth`, `forward_auth`.
+//! could read it. Neighbours: `guard`, `jwt`, `api_key`, `basic_auth`, `forward_auth`.
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use std::borrow::Cow;
+
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
+
+use crate::{
+    config::document::CredentialPlace,
+    proxy::{
+        head::{
+            cookie,
+            query::{decoded, leave_out, parameters},
+        },
+        worker::error::ProxyError,
+    },
+};
+
+/// A policy accepts a request. Nothing of the request has changed yet.
+#[derive(Debug)]
+pub(super) struct Grant {
+    pub(super) proof: Proof,
+    /// Whose request it is, for the log.
+    pub(super) user: Option<Vec<u8>>,
+    /// What the endpoint is told.
+    pub(super) fields: Vec<(HeaderName, HeaderValue)>,
+}
+
+/// Why a request is accepted.
+#[derive(Debug)]
+pub(super) enum Proof {
+    /// Its path needs no credential, and nothing was looked at.
+    SkippedPath,
+    /// It has no credential, and needs none.
+    Optional,
+    Address,
+    /// Another service says so.
+    Service,
+    Credential(VerifiedCredential),
+}
+
+#[derive(Debug)]
+pub(super) struct VerifiedCredential {
+    pub(super) text: Vec<u8>,
+    /// The field that budgets know it by, wherever it was sent.
+    pub(super) field: HeaderName,
+    pub(super) is_in_authorization: bool,
+    /// Whether the endpoint gets it.
+    pub(super) is_forwarded: bool,
+}
+
+/// A policy does not accept a request.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    pub(super) error: ProxyError,
+    pub(super) cause: Cause,
+}
+
+/// Why it does not. Of several refusals, the client learns most from the last kind in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    Address,
+    NoCredential,
+    /// Nobody chose to send it, and a login page is the way to a new one.
+    Cookie,
+    Service,
+    WrongCredential,
+    /// The token is this policy's, by its signature.
+    Claims,
+    /// The credential may be right.
+    Unavailable,
+}
+
+impl Grant {
+    /// One that says nothing of who it is.
+    pub(super) fn by(proof: Proof) -> Self {
+        Self { proof, user: None, fields: Vec::new() }
+    }
+}
+
+impl From<ProxyError> for Refusal {
+    fn from(error: ProxyError) -> Self {
+        Self { error, cause: Cause::Unavailable }
+    }
+}
 
 /// WWW-Authenticate.
 pub(super) fn challenge(text: &str) -> HeaderValue {
@@ -12,7 +93,7 @@ pub(super) fn challenge(text: &str) -> HeaderValue {
 }
 
 /// Takes fields away that only the gateway may set, and their twins.
-pub(super) fn strip(headers: &mut HeaderMap, names: &[HeaderName]) {
+pub(crate) fn strip(headers: &mut HeaderMap, names: &[HeaderName]) {
     for name in names {
         headers.remove(name);
     }
@@ -64,6 +145,51 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
     Ok(Some(credential))
 }
 
+/// The values of a query parameter. An endpoint decodes its name before it looks.
+pub(super) fn in_query<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = Cow<'a, [u8]>> {
+    let named =
+        parameters(uri.query().unwrap_or_default()).filter(move |(sent, _)| decoded(sent).eq(name.bytes()));
+    named.map(|(_, value)| query_value(value))
+}
+
+/// Many credentials have a `+`, and none a space, which it stands for in forms.
+fn query_value(value: &str) -> Cow<'_, [u8]> {
+    if value.contains('%') {
+        Cow::Owned(decoded(&value.replace('+', "%2B")).collect())
+    } else {
+        Cow::Borrowed(value.as_bytes())
+    }
+}
+
+/// Takes a parameter away, unless its value is `kept`.
+pub(super) fn remove_parameter(uri: &mut Uri, name: &str, kept: Option<&[u8]>) {
+    leave_out(uri, |pair| {
+        let (sent, value) = pair.split_once('=').unwrap_or((pair, ""));
+        decoded(sent).eq(name.bytes()) && Some(&*query_value(value)) != kept
+    });
+}
+
+/// Takes away what stands in a place, unless it is the credential `kept`.
+pub(super) fn withdraw(place: &CredentialPlace, kept: Option<&[u8]>, headers: &mut HeaderMap, uri: &mut Uri) {
+    match place {
+        CredentialPlace::Basic if credential(headers, "basic") == Ok(None) => {}
+        // Of any scheme: services that read a token often take the second word, whatever the first one is.
+        CredentialPlace::Basic | CredentialPlace::Bearer => {
+            let is_kept = |scheme| matches!(credential(headers, scheme), Ok(Some(text)) if Some(text.as_bytes()) == kept);
+            if !is_kept("bearer") && !is_kept("basic") {
+                headers.remove(header::AUTHORIZATION);
+            }
+        }
+        CredentialPlace::Header(name) => {
+            let verified = headers.get(name).filter(|value| Some(value.as_bytes()) == kept).cloned();
+            strip(headers, std::slice::from_ref(name));
+            headers.extend(verified.map(|value| (name.clone(), value)));
+        }
+        CredentialPlace::Cookie(name) => cookie::remove(headers, name, kept),
+        CredentialPlace::Query(name) => remove_parameter(uri, name, kept),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,6 +204,31 @@ mod tests {
         let mut left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
         left.sort_unstable();
         assert_eq!(left, ["x-user_", "x-users"]);
+    }
+
+    #[test]
+    fn the_parameter_goes_and_the_others_stay_as_they_are() {
+        for (target, expected) in [
+            ("/a?key=1", "/a"),
+            ("/a?x=%2F&key=1&y", "/a?x=%2F&y"),
+            ("/a?key", "/a"),
+            ("/a?key=1&key=2", "/a"),
+            ("/a?%6bey=1&k%65y&x&key=2", "/a?x"),
+            ("/a?%256bey=1", "/a?%256bey=1"),
+            ("/a?keys=1", "/a?keys=1"),
+            ("/a", "/a"),
+        ] {
+            let mut uri: Uri = target.parse().unwrap();
+            remove_parameter(&mut uri, "key", None);
+            assert_eq!(uri, expected, "{target}");
+        }
+    }
+
+    #[test]
+    fn a_key_is_decoded_and_keeps_its_pluses() {
+        for (value, expected) in [("a", "a"), ("a+b", "a+b"), ("%41+%2b%20", "A++ "), ("%zz", "%zz")] {
+            assert_eq!(&*query_value(value), expected.as_bytes());
+        }
     }
 
     #[test]

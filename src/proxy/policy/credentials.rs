@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 use http::{HeaderMap, HeaderName, Uri, header};
 
 use crate::{
-    config::document::{Document, PolicyKind},
+    config::document::{CredentialPlace, Document, PolicyKind},
     proxy::{
         head::query::{leave_out, whole},
         policy::credential::remove_underscore_aliases,
@@ -27,15 +27,16 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     pub(crate) fn new(document: &Document) -> Credentials {
-        let kinds = || document.policies.values().flat_map(|policy| &policy.kinds);
-        let parameter = |kind: &PolicyKind| match kind {
-            PolicyKind::ApiKey(policy) => policy.query.clone(),
+        let kinds = document.policies.values().flat_map(|policy| &policy.kinds);
+        let places: Vec<CredentialPlace> = kinds.flat_map(PolicyKind::credential_places).collect();
+        let parameter = |place: &CredentialPlace| match place {
+            CredentialPlace::Query(name) => Some(name.clone()),
             _ => None,
         };
         let always = [header::AUTHORIZATION, header::COOKIE];
         Credentials {
-            fields: always.into_iter().chain(kinds().filter_map(PolicyKind::credential)).collect(),
-            parameters: kinds().filter_map(parameter).collect(),
+            fields: always.into_iter().chain(places.iter().filter_map(CredentialPlace::field)).collect(),
+            parameters: places.iter().filter_map(parameter).collect(),
         }
     }
 

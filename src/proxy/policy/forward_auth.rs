@@ -2,19 +2,18 @@
 //!
 //! The service is one of the document's, with its own endpoints, pool and deadlines. 2xx lets the request pass; any
 //! other response goes to the client. Invariants: nobody passes unasked: where it cannot be asked, or not in time, the
-//! request fails; what the endpoint is told of the service's response no client may send. Neighbour: `admission`
-//! asks.
+//! request fails; what the endpoint is told of the service's response no client may send. Neighbours: `guard`
+//! calls, `admission` sends the question.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, response};
 
 use crate::{
-    config::document,
+    config::document::{self, CredentialPlace},
     proxy::{
         head::headers,
-        policy::credential::strip,
+        policy::credential::{Grant, Proof, strip},
         worker::error::{Denial, ProxyError},
     },
 };
@@ -86,40 +85,43 @@ impl ForwardAuth {
         &self.policy.service
     }
 
-    /// Judges the service's response: the request passes with some of its fields, or its client gets it. Returns the cookies that the
-    /// client is to keep, a renewed session for one.
-    pub(crate) fn judge(
+    /// The fields that it replaces in a request, and that clients may have a word in until it has judged.
+    pub(super) fn replaced_credentials(&self) -> impl Iterator<Item = CredentialPlace> {
+        let replaced = [header::AUTHORIZATION, header::COOKIE].into_iter();
+        replaced.filter(|name| self.policy.response_headers.contains(name)).map(CredentialPlace::Header)
+    }
+
+    /// Judges the head of the service's response: the request passes with some of its fields, or its client gets it.
+    /// `cookies`: those that the client is to keep, a renewed session for one.
+    pub(super) fn judge(
         &self,
-        mut head: response::Parts,
-        body: Option<Bytes>,
-        request: &mut HeaderMap,
-    ) -> Result<Vec<HeaderValue>, ProxyError> {
+        head: &response::Parts,
+        cookies: &mut Vec<HeaderValue>,
+    ) -> Result<Grant, ProxyError> {
         if head.status.is_informational() {
             // 101: nobody asked it to speak another protocol.
             return Err(ProxyError::AuthUnavailable("the authorization service gave no valid response"));
         }
         if !head.status.is_success() {
-            headers::prepare_response(&mut head.headers, head.version);
-            head.headers.remove(header::CONTENT_LENGTH);
-            let (status, headers, body) = (head.status, head.headers, body.unwrap_or_default());
-            return Err(ProxyError::AuthDenied(Box::new(Denial { status, headers, body })));
+            let mut headers = head.headers.clone();
+            headers::prepare_response(&mut headers, head.version);
+            return Err(ProxyError::AuthDenied(Box::new(Denial { status: head.status, headers })));
         }
-        strip(request, &self.policy.response_headers);
-        let mut cookies = Vec::new();
+        let mut grant = Grant::by(Proof::Service);
         for name in &self.policy.response_headers {
             for value in head.headers.get_all(name) {
                 if *name == header::SET_COOKIE {
                     cookies.push(value.clone());
                 } else {
-                    request.append(name.clone(), value.clone());
+                    grant.fields.push((name.clone(), value.clone()));
                 }
             }
         }
-        Ok(cookies)
+        Ok(grant)
     }
 
     /// What the service is told of the request.
-    pub(crate) fn question(&self, parts: &Parts, uri: &Uri) -> HeaderMap {
+    pub(super) fn question(&self, parts: &Parts, uri: &Uri) -> HeaderMap {
         let mut headers = match &self.asked_with {
             None => parts.headers.clone(),
             Some(names) => {

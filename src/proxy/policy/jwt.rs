@@ -1,24 +1,23 @@
 //! `jwt`: a bearer token that the gateway verifies itself.
 //!
-//! The algorithm is the policy's, never the token's. What the endpoint hears of a token it hears from the gateway
-//! alone: fields that claims are forwarded as are taken from the client first, on every path and with or without a
-//! token. Claims stay with the request, for limits by claim. Neighbours: `token` judges, `jwks` fetches keys,
-//! `config::jose` reads them, `auth` calls.
+//! The algorithm is the policy's, never the token's. Claims stay with the request, for limits by claim. Neighbours: `token`
+//! judges, `jwks` fetches keys, `config::jose` reads them, `guard` calls.
 
 mod jwks;
 mod token;
 
 use std::{
+    borrow::Cow,
     path::Path,
     sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderMap, HeaderValue, Uri, header};
 
 use self::{
     jwks::Jwks,
-    token::{Reason, Token},
+    token::{OTHER_ISSUER, Reason, Token},
 };
 use crate::{
     config::{
@@ -26,9 +25,9 @@ use crate::{
         jose::{self, Algorithm, KeySet},
     },
     proxy::{
-        head::path::Readings,
+        head::{cookie, path::Readings},
         policy::{
-            credential::{self, credential, strip},
+            credential::{self, Cause, Grant, Proof, Refusal, VerifiedCredential, credential, in_query},
             refresher::{Kept, Watched},
         },
         worker::error::ProxyError,
@@ -37,12 +36,13 @@ use crate::{
 
 pub(super) use self::token::Claims;
 
+const NO_KEYS: ProxyError = ProxyError::AuthUnavailable("the keys to verify tokens are not available yet");
+const FOREIGN_COOKIE: Reason = "the token in the cookie does not count for this request of another origin";
+
 #[derive(Debug)]
 pub(super) struct Jwt {
     policy: document::Jwt,
     keys: Keys,
-    /// Fields that no client may send.
-    forwarded: Vec<HeaderName>,
 }
 
 #[derive(Debug)]
@@ -52,15 +52,21 @@ enum Keys {
     Fetched(Arc<Jwks>),
 }
 
+/// Where a token was sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Authorization,
+    Query,
+    Cookie,
+}
+
+type Presented<'a> = (Cow<'a, [u8]>, Source);
+
 // === impl Jwt ===
 
 impl Jwt {
     pub(super) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
-        Ok(Jwt {
-            keys: Keys::new(name, policy)?,
-            forwarded: policy.forward_claims.iter().map(|(_, field)| field.clone()).collect(),
-            policy: policy.clone(),
-        })
+        Ok(Jwt { keys: Keys::new(name, policy)?, policy: policy.clone() })
     }
 
     /// What must be kept fresh for it.
@@ -72,43 +78,84 @@ impl Jwt {
         }
     }
 
-    /// The claims of the request's token; none where it needs none and has none.
+    /// Accepts a request by its token, or because it needs none. `cookies_count`: no page of another origin can have made
+    /// the browser send them to change something.
     pub(super) async fn check(
         &self,
-        headers: &mut HeaderMap,
-        path: &str,
+        headers: &HeaderMap,
+        uri: &Uri,
         readings: &Readings,
-    ) -> Result<Option<Box<Claims>>, ProxyError> {
-        strip(headers, &self.forwarded);
+        cookies_count: bool,
+    ) -> Result<(Grant, Option<Box<Claims>>), Refusal> {
         let is_skipped = |path: &str| self.policy.skip_paths.iter().any(|skipped| skipped.matches(path));
-        if readings.all(path, is_skipped) {
-            return Ok(None);
+        if readings.all(uri.path(), is_skipped) {
+            return Ok((Grant::by(Proof::SkippedPath), None));
         }
-        let text = match credential(headers, "bearer") {
-            Ok(Some(text)) => text,
-            Ok(None) if self.policy.optional => return Ok(None),
-            Ok(None) => return Err(self.refuse(None, "a bearer token is required")),
-            Err(reason) => return Err(self.refuse(Some("invalid_request"), reason)),
+        let (text, source) = match self.presented(headers, uri) {
+            Ok(Some((text, source))) if cookies_count || source != Source::Cookie => (text, source),
+            Ok(_) if self.policy.optional => return Ok((Grant::by(Proof::Optional), None)),
+            Ok(Some(_)) => return Err(self.refuse(Cause::Cookie, None, FOREIGN_COOKIE)),
+            Ok(None) => return Err(self.refuse(Cause::NoCredential, None, "a bearer token is required")),
+            Err(reason) => return Err(self.refuse(Cause::WrongCredential, Some("invalid_request"), reason)),
         };
-        let invalid = |reason| self.refuse(Some("invalid_token"), reason);
-        let token = Token::read(text, &self.policy.algorithms).map_err(invalid)?;
-        let keys = self.keys.for_token(token.key_id.as_deref()).await?;
-        let claims = token.verify(&keys).map_err(invalid)?;
+        let claims = self.verify(&text, source).await?;
+        let forwarded = self.policy.forward_claims.iter();
+        let mut fields: Vec<_> = forwarded
+            .filter_map(|(claim, field)| Some((field.clone(), field_value(claim, &claims)?)))
+            .collect();
+        if source == Source::Query && self.policy.forward_credential {
+            // No URL goes on with it.
+            let bearer = HeaderValue::try_from([b"Bearer ", &*text].concat());
+            fields.extend(bearer.ok().map(|bearer| (header::AUTHORIZATION, bearer)));
+        }
+        let proof = Proof::Credential(VerifiedCredential {
+            text: text.into_owned(),
+            field: header::AUTHORIZATION,
+            is_in_authorization: source == Source::Authorization,
+            is_forwarded: self.policy.forward_credential,
+        });
+        let user = claims.text("sub").map(|subject| subject.as_bytes().to_vec());
+        Ok((Grant { proof, user, fields }, Some(Box::new(claims))))
+    }
+
+    /// The token in the first place that has one.
+    fn presented<'a>(
+        &'a self,
+        headers: &'a HeaderMap,
+        uri: &'a Uri,
+    ) -> Result<Option<Presented<'a>>, Reason> {
+        if let Some(text) = credential(headers, "bearer")? {
+            return Ok(Some((text.as_bytes().into(), Source::Authorization)));
+        }
+        let query = self.policy.query.as_ref().and_then(|name| in_query(uri, name).next());
+        let cookie = self.policy.cookie.as_ref().and_then(|name| cookie::value(headers, name));
+        let all = [query.zip(Some(Source::Query)), cookie.map(|text| (text.into(), Source::Cookie))];
+        Ok(all.into_iter().flatten().find(|(text, _)| !text.is_empty()))
+    }
+
+    /// What a token says, if it is valid.
+    async fn verify(&self, text: &[u8], source: Source) -> Result<Claims, Refusal> {
+        let refuse = |cause, reason| {
+            let cause = if source == Source::Cookie { Cause::Cookie } else { cause };
+            self.refuse(cause, Some("invalid_token"), reason)
+        };
+        let wrong = |reason| refuse(Cause::WrongCredential, reason);
+        let text = std::str::from_utf8(text).map_err(|_| wrong("the token is malformed"))?;
+        let token = Token::read(text, &self.policy.algorithms).map_err(wrong)?;
+        let keys = match self.keys.at_hand(token.key_id.as_deref()) {
+            Ok(keys) => keys,
+            // Where a route has two issuers, the tokens of one do not wait for the keys of the other.
+            Err(_) if !token.claims_to_be_from(&self.policy.issuers) => return Err(wrong(OTHER_ISSUER)),
+            Err(jwks) => jwks.fetched_for(token.key_id.as_deref()).await.ok_or(NO_KEYS)?,
+        };
+        let claims = token.verify(&keys).map_err(wrong)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        claims.check(&self.policy, now.as_secs_f64()).map_err(invalid)?;
-        if !self.policy.forward_credential {
-            headers.remove(header::AUTHORIZATION);
-        }
-        for (claim, field) in &self.policy.forward_claims {
-            let Some(text) = claims.text(claim) else { continue };
-            let value = field_value(&text).ok_or_else(|| invalid("a claim cannot be forwarded"))?;
-            headers.insert(field.clone(), value);
-        }
-        Ok(Some(Box::new(claims)))
+        claims.check(&self.policy, now.as_secs_f64()).map_err(|reason| refuse(Cause::Claims, reason))?;
+        Ok(claims)
     }
 
     /// RFC 6750, section 3: without a token there is no error to name.
-    fn refuse(&self, error: Option<&str>, reason: Reason) -> ProxyError {
+    fn refuse(&self, cause: Cause, error: Option<&str>, reason: Reason) -> Refusal {
         let realm = &self.policy.realm;
         let challenge = match error {
             Some(error) => {
@@ -116,15 +163,19 @@ impl Jwt {
             }
             None => format!("Bearer realm=\"{realm}\""),
         };
-        ProxyError::unauthorized(credential::challenge(&challenge), reason)
+        Refusal { error: ProxyError::unauthorized(credential::challenge(&challenge), reason), cause }
     }
 }
 
-/// A claim as a field: control characters would end it, spaces at its ends would be lost.
-fn field_value(text: &str) -> Option<HeaderValue> {
-    let trimmed = text.trim_matches([' ', '\t']).len() == text.len();
-    let clean = !text.bytes().any(|byte| byte.is_ascii_control());
-    if trimmed && clean { HeaderValue::from_bytes(text.as_bytes()).ok() } else { None }
+/// A claim as a field, which has no spaces at its ends. None: it has control characters, which would end the field, or it
+/// is the subject, which would be somebody else without its spaces.
+fn field_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
+    let text = claims.text(claim)?;
+    let trimmed = text.trim_matches(' ');
+    if text.bytes().any(|byte| byte.is_ascii_control()) || (claim == "sub" && trimmed != text) {
+        return None;
+    }
+    HeaderValue::from_bytes(trimmed.as_bytes()).ok()
 }
 
 // === impl Keys ===
@@ -158,24 +209,15 @@ impl Keys {
         }
     }
 
-    /// The keys to verify a token with: where its own is not known and may have come meanwhile, they are fetched.
-    async fn for_token(&self, key_id: Option<&str>) -> Result<Arc<KeySet>, ProxyError> {
-        const NO_KEYS: ProxyError =
-            ProxyError::AuthUnavailable("the keys to verify tokens are not available yet");
-        let jwks = match self {
-            Self::Fixed(keys) => return Ok(Arc::clone(keys)),
-            Self::File(file) => return Ok(Arc::clone(&file.value())),
-            Self::Fetched(jwks) => jwks,
-        };
-        let mut keys = jwks.keys();
-        if keys.is_none() {
-            jwks.first().await;
-            keys = jwks.keys();
-        } else if key_id.is_some_and(|id| keys.as_ref().is_none_or(|keys| !keys.has(id))) {
-            jwks.another().await;
-            keys = jwks.keys();
+    /// The keys to verify a token with, or else the set that may have its key by now.
+    fn at_hand(&self, key_id: Option<&str>) -> Result<Arc<KeySet>, &Jwks> {
+        match self {
+            Self::Fixed(keys) => Ok(Arc::clone(keys)),
+            Self::File(file) => Ok(Arc::clone(&file.value())),
+            Self::Fetched(jwks) => {
+                jwks.keys().filter(|keys| key_id.is_none_or(|id| keys.has(id))).ok_or(&**jwks)
+            }
         }
-        keys.ok_or(NO_KEYS)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The order of a route's policies, told by name.
 //!
 //! Job: [`in_order`] lists what the policies of a route do, as `policy` has it in its documentation and does it.
-//! Neighbour: `exchange::explain` tells operators.
+//! Neighbours: `exchange::explain` tells operators, `compiler` puts guards in this order.
 
 use serde::Serialize;
 
@@ -9,7 +9,7 @@ use crate::config::document::{Document, PolicyKind, Route};
 
 /// Kinds of policies in the order they run in. `rate_limit` is there twice: budgets that count by who asks wait until that
 /// is known.
-const ORDER: [&str; 21] = [
+const ORDER: [&str; 22] = [
     "grpc_web",
     "request_id",
     "ip_deny",
@@ -17,6 +17,7 @@ const ORDER: [&str; 21] = [
     "cors",
     "max_in_flight",
     "rate_limit",
+    "any_of",
     "jwt",
     "api_key",
     "basic_auth",
@@ -40,22 +41,32 @@ pub struct PolicyStep {
     pub policy: String,
     /// The key under which the policy has it.
     pub kind: &'static str,
+    /// Who names the policy: `listener` or `route`.
+    pub from: &'static str,
+    /// The policies of `any_of`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<String>,
 }
 
-/// What the policies of `route` do, in the order they do it.
-pub(crate) fn in_order(document: &Document, route: &Route) -> Vec<PolicyStep> {
+/// What the policies of `route` do on a listener that has `inherited`, in the order they do it.
+pub(crate) fn in_order(document: &Document, route: &Route, inherited: &[String]) -> Vec<PolicyStep> {
     let mut steps = Vec::new();
-    for name in &route.policies {
+    for name in route.policies_with(inherited) {
+        let from = if inherited.contains(name) { "listener" } else { "route" };
         for kind in document.policies.get(name).into_iter().flat_map(|policy| &policy.kinds) {
-            steps.push((place(document, kind), PolicyStep { policy: name.clone(), kind: kind.name() }));
+            let members = if let PolicyKind::AnyOf(members) = kind { members.clone() } else { Vec::new() };
+            steps.push((
+                place(document, kind),
+                PolicyStep { policy: name.clone(), kind: kind.name(), from, members },
+            ));
         }
     }
-    // Stable: where several policies do the same, the route's list has the order.
+    // Stable: where several policies do the same, the lists have the order.
     steps.sort_by_key(|(place, _)| *place);
     steps.into_iter().map(|(_, step)| step).collect()
 }
 
-fn place(document: &Document, kind: &PolicyKind) -> Option<usize> {
+pub(super) fn place(document: &Document, kind: &PolicyKind) -> Option<usize> {
     let is_of_kind = |name: &&str| *name == kind.name();
     match kind {
         PolicyKind::RateLimit(budget)
@@ -86,7 +97,7 @@ policies:
 routes: [{ name: r, match: { path: /a }, service: s, policies: [tidy, user, login, more, fair] }]",
         );
         let document = document.unwrap_or_else(|problems| panic!("{problems:#?}"));
-        let steps: Vec<String> = in_order(&document, &document.routes[0])
+        let steps: Vec<String> = in_order(&document, &document.routes[0], &[])
             .iter()
             .map(|step| format!("{}.{}", step.policy, step.kind))
             .collect();

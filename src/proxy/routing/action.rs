@@ -6,12 +6,11 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use http::HeaderName;
+
 use crate::{
     config::document::{self, Retries, Route},
-    proxy::{
-        policy::{Compiler, RoutePolicies},
-        routing::{fixed::FixedResponse, split::Turns},
-    },
+    proxy::routing::{fixed::FixedResponse, split::Turns},
 };
 
 /// A route as requests use it.
@@ -28,8 +27,8 @@ pub(crate) struct CompiledRoute {
     pub(crate) allow_encoded_slash: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) retries: Option<Retries>,
-    /// None costs a request nothing.
-    pub(crate) policies: Option<Arc<RoutePolicies>>,
+    /// Fields in which its services are told who it is, by whichever route.
+    pub(crate) reserved_fields: Arc<[HeaderName]>,
 }
 
 /// What a route does with a request.
@@ -80,22 +79,12 @@ pub(crate) struct RouteCompiler<'a> {
     /// By route.
     pub(crate) previous: HashMap<&'a str, PreviousTurns<'a>>,
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
-    pub(crate) policies: Compiler<'a>,
-}
-
-// === impl CompiledRoute ===
-
-impl CompiledRoute {
-    /// Whether it takes the preflights of its requests, whatever methods it is for.
-    pub(crate) fn answers_preflights(&self) -> bool {
-        self.policies.as_ref().is_some_and(|policies| policies.answers_preflights())
-    }
 }
 
 // === impl RouteCompiler ===
 
-impl<'a> RouteCompiler<'a> {
-    pub(crate) fn compile(&mut self, route: &'a Route) -> CompiledRoute {
+impl RouteCompiler<'_> {
+    pub(crate) fn compile(&mut self, route: &Route) -> CompiledRoute {
         let name: Arc<str> = route.name.as_str().into();
         let previous = self.previous.get(&*name).copied().unwrap_or_default();
         let counted = self.counted.len();
@@ -136,7 +125,7 @@ impl<'a> RouteCompiler<'a> {
             allow_encoded_slash: route.allow_encoded_slash,
             timeout: route.timeout,
             retries: route.retries.clone(),
-            policies: self.policies.compile(route),
+            reserved_fields: Arc::clone(&route.reserved_fields),
         }
     }
 

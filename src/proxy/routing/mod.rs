@@ -3,6 +3,7 @@
 pub(super) mod action;
 pub(super) mod certificates;
 pub(super) mod fixed;
+pub(super) mod listener_routes;
 pub(super) mod listener_tls;
 pub(super) mod managed;
 pub(super) mod rejected;

@@ -4,7 +4,8 @@
 //! host; then an exact path, then the longest prefix, then regular expressions in order, then no path at all; then
 //! routes that ask for a method, then more conditions on header fields, then more on the query; then the document's
 //! order. A route whose method, fields or query do not fit gives way to the next one, of a less specific host too.
-//! Invariant: the cost of a match depends on the length of what is matched, never on the number of routes: hosts and
+//! Invariant: the cost of a match depends on the length of what is matched, never on the number of routes (but for
+//! [`RouteIndex::find_by_names`], which tries those of one path in turn): hosts and
 //! each segment of a path are looked up by hash, a host's expressions are one automaton, and where one path has many
 //! routes, their first conditions are looked up by hash as well. Keys are the operator's and the hashes are seeded, so
 //! that no client can make them collide. Neighbours: `table` builds the index, `find_route` asks, `path` gives paths
@@ -46,6 +47,14 @@ pub(crate) struct Asked<'a> {
     pub(crate) query: Option<&'a str>,
     pub(crate) method: &'a Method,
     pub(crate) headers: &'a HeaderMap,
+}
+
+/// Fields of which a preflight tells the names alone.
+#[derive(Clone, Copy)]
+pub(crate) struct Announced<'a> {
+    pub(crate) names: &'a [HeaderName],
+    /// Whether the route at this place, which matches by one of them, is taken to match.
+    pub(crate) may_take: &'a dyn Fn(usize) -> bool,
 }
 
 /// What a match found.
@@ -156,6 +165,9 @@ enum Kind {
 struct Search<'a> {
     asked: &'a Asked<'a>,
     other_methods: Vec<Method>,
+    announced: Option<Announced<'a>>,
+    /// Whether the route that was found matches by an announced field.
+    is_by_name: bool,
 }
 
 /// Candidates of one path that are tried one by one; more are looked up.
@@ -200,13 +212,8 @@ impl RouteIndex {
 
     /// The route for a request.
     pub(crate) fn find(&self, asked: &Asked<'_>) -> Found {
-        let host: Cow<'_, str> = if asked.host.bytes().any(|byte| byte.is_ascii_uppercase()) {
-            asked.host.to_ascii_lowercase().into()
-        } else {
-            asked.host.into()
-        };
-        let mut search = Search { asked, other_methods: Vec::new() };
-        match self.find_by_host(&host, &mut search) {
+        let mut search = Search { asked, other_methods: Vec::new(), announced: None, is_by_name: false };
+        match self.find_by_host(&mut search) {
             Some(route) => Found::Route(route),
             None if search.other_methods.is_empty() => Found::Nothing,
             None => {
@@ -216,12 +223,26 @@ impl RouteIndex {
         }
     }
 
+    /// The route for a request with fields whose values are not known, and whether it matches by one of these.
+    pub(crate) fn find_by_names(&self, asked: &Asked<'_>, announced: Announced<'_>) -> Option<(usize, bool)> {
+        let announced = Some(announced).filter(|announced| !announced.names.is_empty());
+        let mut search = Search { asked, other_methods: Vec::new(), announced, is_by_name: false };
+        self.find_by_host(&mut search).map(|route| (route, search.is_by_name))
+    }
+
     /// Whether some of its routes are for this host alone.
     pub(crate) fn has_host(&self, host: &str) -> bool {
         self.exact_hosts.contains_key(&*host.to_ascii_lowercase())
     }
 
-    fn find_by_host(&self, host: &str, search: &mut Search<'_>) -> Option<usize> {
+    fn find_by_host(&self, search: &mut Search<'_>) -> Option<usize> {
+        let host = search.asked.host;
+        let host: Cow<'_, str> = if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            host.to_ascii_lowercase().into()
+        } else {
+            host.into()
+        };
+        let host = &*host;
         if !self.exact_hosts.is_empty()
             && let Some(route) = self.exact_hosts.get(host).and_then(|paths| paths.find(search))
         {
@@ -481,7 +502,9 @@ fn bytes_of(wanted: &Wanted) -> Option<&[u8]> {
 
 impl Search<'_> {
     fn choose(&mut self, candidates: &Candidates) -> Option<usize> {
-        if let Some(by_condition) = &candidates.by_condition {
+        if let Some(by_condition) = &candidates.by_condition
+            && self.announced.is_none()
+        {
             return self.look_up(&candidates.list, by_condition);
         }
         candidates.list.iter().find(|candidate| self.takes(candidate)).map(|candidate| candidate.route)
@@ -514,12 +537,22 @@ impl Search<'_> {
     fn takes(&mut self, candidate: &Candidate) -> bool {
         let Some(conditions) = &candidate.conditions else { return true };
         let asked = self.asked;
-        if !conditions.headers.iter().all(|(name, wanted)| has_field(asked.headers, name, wanted))
+        let announced = self.announced;
+        let mut is_by_name = false;
+        let mut is_met = |name: &HeaderName, wanted: &Wanted| match announced {
+            Some(Announced { names, may_take }) if names.contains(name) => {
+                is_by_name = true;
+                may_take(candidate.route)
+            }
+            _ => has_field(asked.headers, name, wanted),
+        };
+        if !conditions.headers.iter().all(|(name, wanted)| is_met(name, wanted))
             || !conditions.query.iter().all(|(name, wanted)| has_parameter(asked.query, name, wanted))
         {
             return false;
         }
         if conditions.methods.is_empty() || conditions.methods.contains(asked.method) {
+            self.is_by_name = is_by_name;
             return true;
         }
         for method in &conditions.methods {

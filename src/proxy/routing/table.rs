@@ -24,6 +24,7 @@ use crate::{
         routing::{
             action::{Action, CompiledRoute, PreviousTurns, RouteCompiler},
             certificates::Certificates,
+            listener_routes::ListenerRoutes,
             listener_tls::{self, ListenerTls},
             route_match::RouteIndex,
         },
@@ -40,7 +41,7 @@ pub struct RoutingTable {
     /// Indexed by [`Branch::upstream`](crate::proxy::routing::action::Branch::upstream).
     pub(crate) upstreams: Vec<Arc<Upstream>>,
     /// By the number of the open listener: a listener takes its new name in the same swap as its routes.
-    indexes: Arc<HashMap<u64, Arc<RouteIndex>>>,
+    indexes: Arc<HashMap<u64, Arc<ListenerRoutes>>>,
     /// By the number of the open listener, too.
     served: Arc<HashMap<u64, Arc<CompiledListener>>>,
     names: Arc<Names>,
@@ -53,7 +54,7 @@ pub struct RoutingTable {
 pub(crate) struct Routing {
     pub(crate) listeners: BTreeMap<String, Listener>,
     /// By listener name; those for HTTP.
-    indexes: HashMap<Box<str>, Arc<RouteIndex>>,
+    indexes: HashMap<Box<str>, Arc<ListenerRoutes>>,
     /// By listener name.
     compiled: HashMap<Box<str>, Arc<CompiledListener>>,
     pub(crate) routes: Vec<CompiledRoute>,
@@ -318,7 +319,7 @@ impl RoutingTable {
     }
 
     /// The routes of an open listener.
-    pub(crate) fn index(&self, listener: u64) -> Option<&RouteIndex> {
+    pub(crate) fn routes(&self, listener: u64) -> Option<&ListenerRoutes> {
         self.indexes.get(&listener).map(|index| &**index)
     }
 
@@ -350,12 +351,9 @@ impl Routing {
         previous: &Routing,
     ) -> Result<Routing, CompileError> {
         let mut routes = Vec::with_capacity(document.routes.len());
-        let mut compiler = RouteCompiler {
-            services: &services,
-            previous: previous.turns(),
-            counted: Vec::new(),
-            policies: Compiler::new(document, &auths, &services, &previous.memory),
-        };
+        let mut compiler =
+            RouteCompiler { services: &services, previous: previous.turns(), counted: Vec::new() };
+        let mut policies = Compiler::new(document, &auths, &services, &previous.memory);
         for route in &document.routes {
             if let Some(listener) =
                 route.listeners.iter().find(|name| !document.listeners.contains_key(*name))
@@ -369,17 +367,18 @@ impl Routing {
             .map_err(|(certificate, reason)| CompileError::Certificate { certificate, reason })?;
         let mut compiled: HashMap<Box<str>, _> = HashMap::new();
         for (name, listener) in &document.listeners {
-            let budget = compiler.policies.of_listener(name, listener);
+            let budget = policies.of_listener(name, listener);
             let before = previous.compiled.get(name.as_str()).and_then(|before| before.tls.as_ref());
             let tls = ListenerTls::compile(listener, &certificates, before)
                 .map_err(|reason| CompileError::ListenerTls { listener: name.clone(), reason })?;
             let listener = CompiledListener::new(listener, budget, tls, &services);
             compiled.insert(name.as_str().into(), Arc::new(listener));
         }
-        let (counted, memory) = (compiler.counted, compiler.policies.into_memory());
+        let indexes = Self::indexes(document, &mut policies)?;
+        let (counted, memory) = (compiler.counted, policies.into_memory());
         Ok(Routing {
             listeners: document.listeners.clone(),
-            indexes: Self::indexes(document)?,
+            indexes,
             compiled,
             routes,
             counted,
@@ -398,7 +397,7 @@ impl Routing {
 
     /// Whether another listener has routes for this host, and the one with these routes has none.
     pub(crate) fn is_elsewhere(&self, own: &RouteIndex, host: &str) -> bool {
-        !own.has_host(host) && self.indexes.values().any(|index| index.has_host(host))
+        !own.has_host(host) && self.indexes.values().any(|routes| routes.index.has_host(host))
     }
 
     /// What must be kept fresh for as long as this is in force.
@@ -410,12 +409,15 @@ impl Routing {
         kept
     }
 
-    /// One index for each listener; listeners that no route names share one.
-    fn indexes(document: &Document) -> Result<HashMap<Box<str>, Arc<RouteIndex>>, CompileError> {
+    /// The routes of each listener; listeners that no route names share one index.
+    fn indexes<'a>(
+        document: &'a Document,
+        policies: &mut Compiler<'a>,
+    ) -> Result<HashMap<Box<str>, Arc<ListenerRoutes>>, CompileError> {
         let mut shared: Option<Arc<RouteIndex>> = None;
         let mut indexes = HashMap::new();
         let http = document.listeners.iter().filter(|(_, listener)| listener.is_http());
-        for (listener, _) in http {
+        for (listener, settings) in http {
             let named = document.routes.iter().any(|route| route.listeners.contains(listener));
             let index = match &shared {
                 Some(shared) if !named => Arc::clone(shared),
@@ -427,7 +429,8 @@ impl Routing {
             if !named {
                 shared = Some(Arc::clone(&index));
             }
-            indexes.insert(listener.as_str().into(), index);
+            let routes = ListenerRoutes::new(listener, &settings.policies, &document.routes, index, policies);
+            indexes.insert(listener.as_str().into(), Arc::new(routes));
         }
         Ok(indexes)
     }

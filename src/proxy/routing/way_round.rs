@@ -33,9 +33,7 @@ struct Left {
 /// A warning for each guard that requests go round, and for a route that alone of its host has no login.
 #[must_use]
 pub fn ways_round(document: &Document) -> Vec<Problem> {
-    let guarded: Vec<bool> =
-        document.routes.iter().map(|route| has_policy(document, route, keeps_out)).collect();
-    if !guarded.contains(&true) {
+    if !document.policies.values().flat_map(|policy| &policy.kinds).any(keeps_out) {
         return Vec::new();
     }
     let hosts: BTreeSet<&String> = document
@@ -46,9 +44,16 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
             HostPattern::Any | HostPattern::Wildcard(_) => None,
         })
         .collect();
-    let mut warnings = without_login(document);
+    let mut warnings = BTreeMap::new();
     let mut left = TRIED_MAX;
-    for (listener, _) in document.listeners.iter().filter(|(_, listener)| listener.is_http()) {
+    for (listener, settings) in document.listeners.iter().filter(|(_, listener)| listener.is_http()) {
+        let inherited = &settings.policies;
+        let guarded: Vec<bool> =
+            document.routes.iter().map(|route| has_policy(document, route, inherited, keeps_out)).collect();
+        if !guarded.contains(&true) {
+            continue;
+        }
+        warnings.extend(without_login(document, listener, inherited));
         let Ok(index) = RouteIndex::new(&document.routes, |route| route.is_on(listener)) else { continue };
         for (place, guard) in document.routes.iter().enumerate() {
             if !guarded[place] || !guard.is_on(listener) || warnings.contains_key(&place) {
@@ -65,7 +70,8 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
                 if guarded[other] || !is_same || !is_wider(&open.matches.path, &guard.matches.path) {
                     continue;
                 }
-                let (name, policies) = (&open.name, guard.policies.join(", "));
+                let policies: Vec<&str> = guard.policies_with(inherited).map(String::as_str).collect();
+                let (name, policies) = (&open.name, policies.join(", "));
                 let problem = format!("{method} {host}{path} goes to route `{name}`, without {policies}");
                 warnings.insert(place, warning(place, problem, remedy.clone()));
                 break;
@@ -79,15 +85,23 @@ fn warning(place: usize, problem: String, suggestion: String) -> Problem {
     Problem { path: format!("routes[{place}]"), ..Problem::general(problem, Some(suggestion)) }
 }
 
-fn has_policy(document: &Document, route: &Route, is_one: fn(&PolicyKind) -> bool) -> bool {
-    let policies = route.policies.iter().filter_map(|name| document.policies.get(name));
+fn has_policy(
+    document: &Document,
+    route: &Route,
+    inherited: &[String],
+    is_one: fn(&PolicyKind) -> bool,
+) -> bool {
+    let policies = route.policies_with(inherited).filter_map(|name| document.policies.get(name));
     policies.flat_map(|policy| &policy.kinds).any(is_one)
 }
 
 fn asks_for_login(kind: &PolicyKind) -> bool {
     match kind {
         PolicyKind::Jwt(jwt) => !jwt.optional,
-        PolicyKind::ApiKey(_) | PolicyKind::BasicAuth(_) | PolicyKind::ForwardAuth(_) => true,
+        PolicyKind::ApiKey(_)
+        | PolicyKind::BasicAuth(_)
+        | PolicyKind::ForwardAuth(_)
+        | PolicyKind::AnyOf(_) => true,
         _ => false,
     }
 }
@@ -96,19 +110,23 @@ fn keeps_out(kind: &PolicyKind) -> bool {
     asks_for_login(kind) || matches!(kind, PolicyKind::IpAllow(_) | PolicyKind::IpDeny(_))
 }
 
-/// The one route of a host that sends requests to a service without a login, where two or more have one.
-fn without_login(document: &Document) -> BTreeMap<usize, Problem> {
+/// The one route of a host that sends requests to a service without a login, where two or more have one; unless it says so itself.
+fn without_login(document: &Document, listener: &str, inherited: &[String]) -> BTreeMap<usize, Problem> {
     let mut hosts: HashMap<&HostPattern, (Vec<usize>, usize)> = HashMap::new();
-    for (place, route) in document.routes.iter().enumerate() {
+    for (place, route) in document.routes.iter().enumerate().filter(|(_, route)| route.is_on(listener)) {
         let (open, logins) = hosts.entry(&route.matches.host).or_default();
-        match has_policy(document, route, asks_for_login) {
+        match has_policy(document, route, inherited, asks_for_login) {
             true => *logins += 1,
             false if route.services().next().is_some() => open.push(place),
             false => {}
         }
     }
     let alone = |(open, logins): (Vec<usize>, usize)| match open[..] {
-        [place] if logins > 1 && !has_policy(document, &document.routes[place], keeps_out) => {
+        [place]
+            if logins > 1
+                && document.routes[place].without.is_empty()
+                && !has_policy(document, &document.routes[place], inherited, keeps_out) =>
+        {
             let problem =
                 format!("the {logins} other routes of its host have a login, and this one has none");
             Some((place, warning(place, problem, "add it to `policies` unless everybody may come".into())))
@@ -246,6 +264,20 @@ routes:
             ),
             &[],
         );
+    }
+
+    #[test]
+    fn a_listeners_guard_counts_for_the_routes_that_do_not_leave_it_out() {
+        let routes = |keys: &str| {
+            format!(
+                "  - {{ name: admin, match: {{ path: /admin }}, service: shop }}
+  - {{ name: shop, service: shop, {keys} }}
+listeners: {{ web: {{ address: '0.0.0.0:80', policies: [office] }} }}"
+            )
+        };
+        check(&routes(""), &[]);
+        let said = "routes[0]: GET /admin/ goes to route `shop`, without office (write path_prefix: /admin to guard what is below, too)";
+        check(&routes("without: [office]"), &[said]);
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! Requests of one client to one endpoint, by a cookie.
 //!
-//! Job: the cookie's value stands for an endpoint of a service ([`pin_of`]); it is the same on every node and says
-//! nothing to the client. A cookie for an endpoint that may not be used, or that is no longer there, is
-//! replaced. A client of a split stays with the service whose cookie it has. Neighbours: `exchange` reads it and sets
-//! it, `upstream` finds the endpoint.
+//! Job: the cookie's value has a pin for each service that uses its name, with dots between them. A pin stands for an
+//! endpoint of a service; it is the same on every node and says nothing to the client. One for an endpoint that may not be
+//! used, or that is no longer there, is replaced. A client of a split stays with the service that it has had a pin of for
+//! longest. Neighbours: `exchange` reads it and sets it, `upstream` finds the endpoint.
+
+use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, header::SET_COOKIE};
 
@@ -12,28 +14,64 @@ use crate::{
     proxy::{head::cookie, upstream::plan::Upstream},
 };
 
-/// What the client's cookie says, if it can be one of ours.
-pub(crate) fn pin_of(sticky: &Sticky, headers: &HeaderMap) -> Option<u64> {
-    let value = cookie::value(headers, &sticky.cookie)?;
-    let is_ours = value.len() == 16 && value.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    let text = std::str::from_utf8(value).ok().filter(|_| is_ours)?;
-    u64::from_str_radix(text, 16).ok()
+/// Pins in one cookie; the oldest goes for one more.
+const PINS_MAX: usize = 32;
+
+/// What a request's cookie says to one service.
+pub(crate) struct Session<'a> {
+    sticky: &'a Sticky,
+    /// The endpoint of this service that the client had.
+    pub(crate) pinned: Option<u64>,
+    /// The other pins, the oldest first.
+    others: Vec<u64>,
+    is_https: bool,
 }
 
-/// Which of several services the client has an endpoint of, by the services' own cookies.
-pub(crate) fn owner<'a>(
-    mut upstreams: impl Iterator<Item = &'a Upstream>,
-    headers: &HeaderMap,
-) -> Option<usize> {
-    upstreams.position(|upstream| {
-        let sticky = upstream.service.sticky.as_ref();
-        let pin = sticky.and_then(|sticky| pin_of(sticky, headers));
-        pin.is_some_and(|pin| upstream.place_of(pin).is_some())
+impl<'a> Session<'a> {
+    /// `is_https`: what the client speaks.
+    pub(crate) fn of(sticky: &'a Sticky, upstream: &Upstream, headers: &HeaderMap, is_https: bool) -> Self {
+        let mut session = Self { sticky, pinned: None, others: Vec::new(), is_https };
+        for pin in pins(sticky, headers) {
+            match upstream.place_of(pin) {
+                Some(_) => session.pinned = session.pinned.or(Some(pin)),
+                None => session.others.push(pin),
+            }
+        }
+        session
+    }
+
+    /// Tells the client its endpoint, if that is another one now. It keeps its endpoints of other services among `all`.
+    pub(crate) fn renew(mut self, pin: u64, all: &[Arc<Upstream>], response: &mut HeaderMap) {
+        if self.pinned == Some(pin) {
+            return;
+        }
+        self.others.retain(|other| all.iter().any(|upstream| upstream.place_of(*other).is_some()));
+        self.others.push(pin);
+        set(self.sticky, &self.others[self.others.len().saturating_sub(PINS_MAX)..], self.is_https, response);
+    }
+}
+
+/// What the client's cookie says, as far as it can be ours.
+fn pins<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64> + use<'a> {
+    let value = cookie::value(headers, &sticky.cookie).unwrap_or_default();
+    value.split(|byte| *byte == b'.').take(PINS_MAX).filter_map(|pin| {
+        let is_ours = pin.len() == 16 && pin.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        let text = std::str::from_utf8(pin).ok().filter(|_| is_ours)?;
+        u64::from_str_radix(text, 16).ok()
     })
 }
 
-/// Tells the client its endpoint. `is_https`: what it speaks.
-pub(crate) fn set(sticky: &Sticky, pin: u64, is_https: bool, headers: &mut HeaderMap) {
+/// Which of several services the client has an endpoint of, by the services' own cookies.
+pub(crate) fn owner<'a>(upstreams: impl Iterator<Item = &'a Upstream>, headers: &HeaderMap) -> Option<usize> {
+    let known = upstreams.enumerate().filter_map(|(place, upstream)| {
+        let mut pins = pins(upstream.service.sticky.as_ref()?, headers);
+        Some((pins.position(|pin| upstream.place_of(pin).is_some())?, place))
+    });
+    known.min().map(|(_, place)| place)
+}
+
+fn set(sticky: &Sticky, pins: &[u64], is_https: bool, headers: &mut HeaderMap) {
+    let value = pins.iter().map(|pin| format!("{pin:016x}")).collect::<Vec<_>>().join(".");
     let name = &sticky.cookie;
     let age = sticky.ttl.map_or_else(String::new, |ttl| format!("; Max-Age={}", ttl.as_secs()));
     let same_site = match sticky.same_site {
@@ -47,7 +85,7 @@ pub(crate) fn set(sticky: &Sticky, pin: u64, is_https: bool, headers: &mut Heade
         Secure::Fixed(is_secure) => is_secure,
     };
     let secure = if is_secure { "; Secure" } else { "" };
-    let cookie = format!("{name}={pin:016x}; Path=/{age}; HttpOnly; SameSite={same_site}{secure}");
+    let cookie = format!("{name}={value}; Path=/{age}; HttpOnly; SameSite={same_site}{secure}");
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         headers.append(SET_COOKIE, cookie);
     }
@@ -64,17 +102,18 @@ mod tests {
         let ttl = Some(Duration::from_secs(3600));
         let mut sticky = Sticky { cookie: "sid".into(), ttl, same_site: SameSite::Lax, secure: Secure::Auto };
         let mut response = HeaderMap::new();
-        set(&sticky, 0xab, false, &mut response);
+        set(&sticky, &[0xab], false, &mut response);
         assert_eq!(
             response[SET_COOKIE],
             "sid=00000000000000ab; Path=/; Max-Age=3600; HttpOnly; SameSite=Lax"
         );
         let request = |cookie: &str| HeaderMap::from_iter([(http::header::COOKIE, cookie.parse().unwrap())]);
-        assert_eq!(pin_of(&sticky, &request("sid=00000000000000ab")), Some(0xab));
+        assert!(pins(&sticky, &request("sid=00000000000000ab")).eq([0xab]));
+        assert!(pins(&sticky, &request("sid=00000000000000ab.x.00000000000000cd")).eq([0xab, 0xcd]));
         for other in
             ["sid=ab", "sid=00000000000000AB", "sid=+0000000000000ab", "tid=00000000000000ab", "sid="]
         {
-            assert_eq!(pin_of(&sticky, &request(other)), None, "{other}");
+            assert_eq!(pins(&sticky, &request(other)).next(), None, "{other}");
         }
         sticky.ttl = None;
         for (same_site, secure, is_https, end) in [
@@ -86,7 +125,7 @@ mod tests {
         ] {
             (sticky.same_site, sticky.secure) = (same_site, secure);
             let mut response = HeaderMap::new();
-            set(&sticky, 1, is_https, &mut response);
+            set(&sticky, &[1], is_https, &mut response);
             let expected = format!("sid=0000000000000001; Path=/; HttpOnly; SameSite={end}");
             assert_eq!(response[SET_COOKIE], expected);
         }

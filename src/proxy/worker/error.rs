@@ -29,6 +29,8 @@ pub(crate) enum ProxyError {
     AuthOverload,
     /// A policy of the route does not let the client's address in.
     IpDenied,
+    /// A page has sent it to a route that does not allow its origin, after a preflight that another route may have answered.
+    OriginDenied,
     /// This budget is spent; in so many seconds there is more.
     RateLimited(Arc<str>, u64),
     /// As many requests are under way as a policy allows.
@@ -106,17 +108,16 @@ pub(crate) enum ProxyError {
 /// How a client may say who it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Challenge {
-    /// WWW-Authenticate.
-    challenge: HeaderValue,
+    /// WWW-Authenticate, one for each scheme.
+    challenges: Vec<HeaderValue>,
     reason: &'static str,
 }
 
-/// Another service's response, handed on.
+/// The head of another service's response, handed on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Denial {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
 }
 
 /// Who failed.
@@ -158,10 +159,9 @@ const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
 
 impl Denial {
     fn response(&self) -> Response<Bytes> {
-        let mut response = Response::new(self.body.clone());
+        let mut response = Response::new(Bytes::new());
         *response.status_mut() = self.status;
         *response.headers_mut() = self.headers.clone();
-        response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(self.body.len()));
         response
     }
 }
@@ -171,7 +171,19 @@ impl Denial {
 impl ProxyError {
     /// Who it is must be said as `challenge` says.
     pub(crate) fn unauthorized(challenge: HeaderValue, reason: &'static str) -> ProxyError {
-        Self::Unauthorized(Box::new(Challenge { challenge, reason }))
+        Self::Unauthorized(Box::new(Challenge { challenges: vec![challenge], reason }))
+    }
+
+    /// Offers the schemes that `other` offers, too, if both ask who it is.
+    pub(crate) fn offer_schemes_of(&mut self, other: &ProxyError) {
+        let (Self::Unauthorized(own), Self::Unauthorized(other)) = (self, other) else { return };
+        let scheme =
+            |challenge: &HeaderValue| challenge.as_bytes().split(|byte| *byte == b' ').next().map(Vec::from);
+        for challenge in &other.challenges {
+            if !own.challenges.iter().any(|known| scheme(known) == scheme(challenge)) {
+                own.challenges.push(challenge.clone());
+            }
+        }
     }
 
     /// The table.
@@ -213,6 +225,13 @@ impl ProxyError {
             Self::IpDenied => {
                 row(403, "ip_denied", "http_request_denied", Client, "this client address is not allowed")
             }
+            Self::OriginDenied => row(
+                403,
+                "origin_denied",
+                "http_request_denied",
+                Client,
+                "pages of this origin may not send this request",
+            ),
             Self::RateLimited(..) => row(
                 429,
                 "rate_limited",
@@ -498,7 +517,9 @@ impl ProxyError {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if let Self::Unauthorized(challenge) = self {
-            headers.insert(header::WWW_AUTHENTICATE, challenge.challenge.clone());
+            for challenge in &challenge.challenges {
+                headers.append(header::WWW_AUTHENTICATE, challenge.clone());
+            }
         }
         if let Self::MethodNotAllowed(methods) = self {
             let names: Vec<&str> = methods.iter().map(Method::as_str).collect();

@@ -1,18 +1,20 @@
 //! A JWK set that is fetched.
 //!
 //! Job: fetch, keep, fetch again when the response's Cache-Control says so or when a token names a key that is not
-//! known, the latter at most once in [`UNKNOWN_KEY_PAUSE`]: nobody makes a node fetch by sending tokens. Keys live
+//! known. Invariants: tokens make a node fetch once in [`NEW_KEY_PAUSE`] at most; those whose key a fetch has not brought have
+//! their own, slower pace, so that stale tokens do not stand in the way of an issuer's new key. Keys live
 //! until a fetch succeeds without them; a failed one changes nothing. One fetch at a time. Redirects are not followed,
 //! so that `https://` never becomes `http://`. Neighbours: `refresher` runs it, `jwt` waits for news.
 
 use std::{
+    collections::VecDeque,
     error::Error,
     future::Future,
     path::PathBuf,
     pin::Pin,
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -32,6 +34,7 @@ use crate::{
         certificates::connector,
         document::HttpUrl,
         jose::{Algorithm, KeySet},
+        sha256,
     },
     proxy::policy::refresher::Kept,
 };
@@ -47,8 +50,12 @@ const LIFETIME: Duration = Duration::from_secs(300);
 /// What a response may say.
 const LIFETIME_MIN: Duration = Duration::from_secs(30);
 const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Between two fetches for keys that are not known.
-const UNKNOWN_KEY_PAUSE: Duration = Duration::from_secs(10);
+/// Between two fetches for keys that no token has named before.
+const NEW_KEY_PAUSE: Duration = Duration::from_secs(1);
+/// Before a fetch for a key that an earlier one did not bring.
+const STALE_KEY_PAUSE: Duration = Duration::from_secs(10);
+/// Such keys that are remembered; the oldest is new again.
+const UNKNOWN_KEYS_MAX: usize = 256;
 /// After a failed fetch, doubled with each.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
@@ -59,14 +66,23 @@ pub(super) struct Jwks {
     ca_file: Option<PathBuf>,
     algorithms: Vec<Algorithm>,
     keys: ArcSwapOption<KeySet>,
-    /// Fetches that have ended, well or not.
+    /// The number of the last fetch that has ended, well or not.
     ended: watch::Sender<u64>,
-    /// A fetch is under way or about to be.
-    busy: AtomicBool,
-    wanted: Notify,
-    born: Instant,
-    /// When a key was last asked for that was not known, in milliseconds since `born`; 0: never.
-    asked_ms: AtomicU64,
+    /// Fetches that have begun.
+    begun: AtomicU64,
+    /// A token names a key for the first time.
+    new_key: Notify,
+    /// A token names a key again that was not there, and may be by now.
+    stale_key: Notify,
+    unknown: Mutex<UnknownKeys>,
+}
+
+#[derive(Debug)]
+struct UnknownKeys {
+    /// The hashes of their ids, the oldest first, each with the number of the first fetch after it was named.
+    ids: VecDeque<([u8; 32], u64)>,
+    /// When a token last asked for a fetch.
+    asked_at: Instant,
 }
 
 // === impl Jwks ===
@@ -87,10 +103,10 @@ impl Jwks {
             algorithms,
             keys: ArcSwapOption::empty(),
             ended: watch::Sender::new(0),
-            busy: AtomicBool::new(true),
-            wanted: Notify::new(),
-            born: Instant::now(),
-            asked_ms: AtomicU64::new(0),
+            begun: AtomicU64::new(0),
+            new_key: Notify::new(),
+            stale_key: Notify::new(),
+            unknown: Mutex::new(UnknownKeys { ids: VecDeque::new(), asked_at: Instant::now() }),
         }))
     }
 
@@ -99,36 +115,39 @@ impl Jwks {
         self.keys.load_full()
     }
 
-    /// Waits for the fetch that is under way, if there is one.
-    pub(super) async fn first(&self) {
-        let ended = self.ended.subscribe();
-        if self.busy.load(Ordering::Acquire) {
-            news(ended).await;
-        }
+    /// The keys after the fetch that a token waits for whose key is not at hand, if there is one.
+    pub(super) async fn fetched_for(&self, key_id: Option<&str>) -> Option<Arc<KeySet>> {
+        let fetch = match key_id {
+            Some(id) if self.keys.load().is_some() => self.ask_for(id, Instant::now()),
+            // The first one, or the one that is under way.
+            _ => self.begun.load(Ordering::Acquire).max(1),
+        };
+        let mut ended = self.ended.subscribe();
+        // Late is as good as no news.
+        drop(tokio::time::timeout(NEWS_MAX, ended.wait_for(|ended| *ended >= fetch)).await);
+        self.keys()
     }
 
-    /// A token has a key that is not known: waits for a fetch, unless there was one for this reason lately.
-    pub(super) async fn another(&self) {
-        // Before the question, so that a fetch that ends meanwhile is news.
-        let ended = self.ended.subscribe();
-        if self.busy.load(Ordering::Acquire) || self.ask() {
-            news(ended).await;
+    /// The number of the fetch that says whether there is this key; it may have ended.
+    fn ask_for(&self, key_id: &str, now: Instant) -> u64 {
+        // No change under this lock can panic halfway.
+        let mut unknown = self.unknown.lock().unwrap_or_else(PoisonError::into_inner);
+        let (id, next) = (sha256(key_id), self.begun.load(Ordering::Acquire) + 1);
+        let Some(&(_, fetch)) = unknown.ids.iter().find(|(known, _)| *known == id) else {
+            if unknown.ids.len() == UNKNOWN_KEYS_MAX {
+                unknown.ids.pop_front();
+            }
+            unknown.ids.push_back((id, next));
+            unknown.asked_at = now;
+            self.new_key.notify_one();
+            return next;
+        };
+        if now.saturating_duration_since(unknown.asked_at) < STALE_KEY_PAUSE {
+            return fetch;
         }
-    }
-
-    fn ask(&self) -> bool {
-        // Never 0.
-        let now = u64::try_from(self.born.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1;
-        let last = self.asked_ms.load(Ordering::Relaxed);
-        let pause = u64::try_from(UNKNOWN_KEY_PAUSE.as_millis()).unwrap_or(u64::MAX);
-        if last != 0 && now.saturating_sub(last) < pause {
-            return false;
-        }
-        if self.asked_ms.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
-            self.busy.store(true, Ordering::Release);
-            self.wanted.notify_one();
-        }
-        true
+        unknown.asked_at = now;
+        self.stale_key.notify_one();
+        next
     }
 
     async fn refresh(&self, failures: u32) -> Result<Duration, Duration> {
@@ -190,9 +209,9 @@ impl Kept for Jwks {
 
     fn keep(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
-            let mut failures = 0;
+            let (mut failures, mut new_key_from) = (0, tokio::time::Instant::now());
             loop {
-                self.busy.store(true, Ordering::Release);
+                let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
                 let pause = match self.refresh(failures).await {
                     Ok(lifetime) => {
                         failures = 0;
@@ -203,20 +222,19 @@ impl Kept for Jwks {
                         pause
                     }
                 };
-                self.busy.store(false, Ordering::Release);
-                self.ended.send_modify(|ended| *ended += 1);
+                self.ended.send_replace(number);
+                let new_key = async {
+                    self.new_key.notified().await;
+                    tokio::time::sleep_until(new_key_from).await;
+                };
                 tokio::select! {
                     () = tokio::time::sleep(pause) => {}
-                    () = self.wanted.notified() => {}
+                    () = self.stale_key.notified() => {}
+                    () = new_key => new_key_from = tokio::time::Instant::now() + NEW_KEY_PAUSE,
                 }
             }
         })
     }
-}
-
-async fn news(mut ended: watch::Receiver<u64>) {
-    // Late is as good as no news.
-    let _ = tokio::time::timeout(NEWS_MAX, ended.changed()).await;
 }
 
 /// The client itself only says at which step it failed.
@@ -267,18 +285,21 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_key_that_is_not_known_is_asked_for_once_in_a_while() {
+    #[test]
+    fn a_new_key_asks_at_once_and_a_stale_one_once_in_a_while() {
         let url =
             HttpUrl { is_secure: false, address: "127.0.0.1:1".into(), host: "h".into(), target: "/".into() };
-        let jwks = Jwks::new(url, None, Vec::new()).unwrap();
-        jwks.busy.store(false, Ordering::Release);
-        assert!(jwks.ask());
-        assert!(!jwks.ask());
-        // A fetch under way is waited for, whoever began it.
-        tokio::join!(jwks.another(), async { jwks.ended.send_modify(|ended| *ended += 1) });
-        jwks.busy.store(false, Ordering::Release);
-        // Too soon for the next one, so this does not wait.
-        jwks.another().await;
+        let (jwks, now) = (Jwks::new(url, None, Vec::new()).unwrap(), Instant::now());
+        let fetch = || jwks.begun.fetch_add(1, Ordering::AcqRel);
+        assert_eq!([jwks.ask_for("stale", now), jwks.ask_for("stale", now)], [1, 1]);
+        fetch();
+        assert_eq!([jwks.ask_for("stale", now), jwks.ask_for("new", now)], [1, 2]);
+        fetch();
+        let later = now + STALE_KEY_PAUSE;
+        assert_eq!([jwks.ask_for("stale", later), jwks.ask_for("new", later)], [3, 2]);
+        for number in 0..2 * UNKNOWN_KEYS_MAX {
+            jwks.ask_for(&number.to_string(), later);
+        }
+        assert_eq!(jwks.unknown.lock().unwrap().ids.len(), UNKNOWN_KEYS_MAX);
     }
 }

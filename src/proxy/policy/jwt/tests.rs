@@ -23,6 +23,8 @@ fn policy(algorithms: &[Algorithm]) -> Jwt {
         required: Vec::new(),
         clock_skew: Duration::from_secs(60),
         require_exp: true,
+        cookie: None,
+        query: None,
         optional: false,
         skip_paths: Vec::new(),
         forward_claims: Vec::new(),

@@ -21,6 +21,8 @@ pub(super) const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// Why a token is not let in, as the client is told.
 pub(super) type Reason = &'static str;
 
+pub(super) const OTHER_ISSUER: Reason = "the token is from another issuer";
+
 /// A token whose signature was not looked at yet.
 #[derive(Debug)]
 pub(super) struct Token<'a> {
@@ -65,6 +67,11 @@ impl<'a> Token<'a> {
         Ok(Token { key_id, algorithm, message, payload, signature })
     }
 
+    /// Whether it names one of these issuers, if there are any. That is a reason to look for its key, and no more.
+    pub(super) fn claims_to_be_from(&self, issuers: &[String]) -> bool {
+        issuers.is_empty() || object(self.payload).is_ok_and(|claims| Claims(claims).is_from(issuers))
+    }
+
     /// What the token says, if one of the keys signed it.
     pub(super) fn verify(&self, keys: &KeySet) -> Result<Claims, Reason> {
         let mut candidates = keys.candidates(self.key_id.as_deref(), self.algorithm).peekable();
@@ -105,10 +112,8 @@ impl Claims {
         if self.moment("iat")?.is_some_and(|made| now + skew < made) {
             return Err("the token was issued in the future");
         }
-        if !policy.issuers.is_empty()
-            && !self.names("iss", false).any(|name| policy.issuers.iter().any(|i| i == name))
-        {
-            return Err("the token is from another issuer");
+        if !policy.issuers.is_empty() && !self.is_from(&policy.issuers) {
+            return Err(OTHER_ISSUER);
         }
         if !policy.audiences.is_empty()
             && !self.names("aud", true).any(|name| policy.audiences.iter().any(|a| a == name))
@@ -131,6 +136,10 @@ impl Claims {
             Value::String(text) => Some(Cow::Borrowed(text)),
             other => Some(Cow::Owned(other.to_string())),
         }
+    }
+
+    fn is_from(&self, issuers: &[String]) -> bool {
+        self.names("iss", false).any(|name| issuers.iter().any(|issuer| issuer == name))
     }
 
     /// A NumericDate (RFC 7519, section 2).

@@ -64,6 +64,8 @@ fn route(written: &Written) -> Route {
         action: Action::Service(String::new()),
         mirror: None,
         policies: Vec::new(),
+        without: Vec::new(),
+        reserved_fields: [].into(),
         allow_encoded_slash: false,
         timeout: None,
         retries: None,

@@ -1,0 +1,67 @@
+//! `any_of`: several ways in, of which one suffices.
+//!
+//! Invariant: each member does one thing, and that is to refuse whoever does not qualify: one that lets everybody in would
+//! open the route, and anything else that it does would be left undone.
+
+use std::collections::BTreeMap;
+
+use super::{
+    super::field::{Field, Section},
+    policy::{Policy, PolicyKind},
+    values::undeclared,
+};
+
+/// A request that is refused is put to each of them.
+const MEMBERS_MAX: usize = 16;
+
+/// Reports the members that cannot be ones, in all policies.
+pub(super) fn check(top: &Section<'_>, policies: &BTreeMap<String, Policy>) {
+    for (name, policy) in policies {
+        for kind in &policy.kinds {
+            if let PolicyKind::AnyOf(members) = kind
+                && let Some(field) = top.get("policies").and_then(|all| all.exactly(name)?.child("any_of"))
+            {
+                check_members(&field, members, policies);
+            }
+        }
+    }
+}
+
+fn check_members(field: &Field<'_>, members: &[String], policies: &BTreeMap<String, Policy>) {
+    if members.len() > MEMBERS_MAX {
+        field.problem(format!("{} policies are more than {MEMBERS_MAX}", members.len()), None);
+        return;
+    }
+    for item in field.list("names of policies").unwrap_or_default() {
+        let Some(name) = item.scalar().filter(|name| members.iter().any(|member| member == name)) else {
+            continue;
+        };
+        let Some(policy) = policies.get(name) else {
+            undeclared(&item, "policy", name, policies, "declare it under `policies`");
+            continue;
+        };
+        let (problem, suggestion) = match &policy.kinds[..] {
+            [PolicyKind::Jwt(jwt)] if jwt.optional || !jwt.skip_paths.is_empty() => (
+                format!("`{name}` accepts requests without a token, by `optional` or `skip_paths`"),
+                "remove that key, and give open paths a route of their own",
+            ),
+            // One without a kind is reported where it stands.
+            []
+            | [
+                PolicyKind::IpAllow(_)
+                | PolicyKind::Jwt(_)
+                | PolicyKind::ApiKey(_)
+                | PolicyKind::BasicAuth(_)
+                | PolicyKind::ForwardAuth(_),
+            ] => continue,
+            kinds => {
+                let kinds: Vec<&str> = kinds.iter().map(PolicyKind::name).collect();
+                (
+                    format!("`{name}` has `{}`", kinds.join("` and `")),
+                    "a member has one of `ip_allow`, `jwt`, `api_key`, `basic_auth` and `forward_auth`, and nothing else",
+                )
+            }
+        };
+        item.problem(problem, Some(suggestion.into()));
+    }
+}

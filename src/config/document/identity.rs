@@ -1,0 +1,70 @@
+//! The header fields in which services are told who it is.
+//!
+//! Invariant: a service cannot tell by which route a request came, so a field by which any route gives it an identity is
+//! reserved on all routes to it. This is settled when the document is read: it still holds on a node where the policy that
+//! sets the field cannot run.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
+
+use http::HeaderName;
+
+use super::{
+    listener::{Listener, inherited_lists},
+    policy::{Policy, PolicyKind},
+    route::Route,
+};
+
+/// Fills in [`Route::reserved_fields`].
+pub(super) fn reserve_fields(
+    routes: &mut [Route],
+    listeners: &BTreeMap<String, Listener>,
+    policies: &BTreeMap<String, Policy>,
+) {
+    let ways = |names: Vec<&String>| -> Vec<&PolicyKind> {
+        let named = names.into_iter().filter_map(|name| policies.get_key_value(name));
+        let kinds = named.flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (name, kind)));
+        kinds.flat_map(|(name, kind)| kind.ways(name, policies)).map(|(_, kind)| kind).collect()
+    };
+    let everywhere = inherited_lists(&[], listeners);
+    let mut by_service: HashMap<&str, HashSet<&HeaderName>> = HashMap::new();
+    let mut receivers = Vec::with_capacity(routes.len());
+    for route in routes.iter() {
+        let named = (!route.listeners.is_empty()).then(|| inherited_lists(&route.listeners, listeners));
+        let lists = named.as_ref().unwrap_or(&everywhere).keys();
+        let kinds = ways(lists.flat_map(|inherited| route.policies_with(inherited)).collect());
+        // The service of `forward_auth` is told what the route's other policies have found out.
+        let asked = kinds.iter().filter_map(|kind| match kind {
+            PolicyKind::ForwardAuth(forward_auth) => Some(&forward_auth.service),
+            _ => None,
+        });
+        let services: Vec<&str> = route.services().chain(asked).map(String::as_str).collect();
+        for service in &services {
+            by_service
+                .entry(service)
+                .or_default()
+                .extend(kinds.iter().flat_map(|kind| kind.identity_fields()));
+        }
+        // What one route sets may be what another one verifies.
+        let places =
+            ways(route.policies.iter().collect()).into_iter().flat_map(PolicyKind::credential_places);
+        receivers.push((services, places.filter_map(|place| place.field()).collect::<Vec<_>>()));
+    }
+    let mut shared = HashMap::new();
+    let reserved = receivers.iter().map(|key @ (services, verified)| {
+        Arc::clone(shared.entry(key).or_insert_with(|| {
+            let fields = services.iter().flat_map(|service| &by_service[service]);
+            let mut fields: Vec<HeaderName> =
+                fields.filter(|field| !verified.contains(field)).map(|field| (*field).clone()).collect();
+            fields.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
+            fields.dedup();
+            Arc::<[HeaderName]>::from(fields)
+        }))
+    });
+    let reserved: Vec<_> = reserved.collect();
+    for (route, fields) in routes.iter_mut().zip(reserved) {
+        route.reserved_fields = fields;
+    }
+}

@@ -1,0 +1,170 @@
+//! Which policies a route has: those of its listeners that it does not leave out, and its own.
+//!
+//! Invariant: on each of its listeners, a route's policies fit together: a kind that does not add up occurs once, and no two
+//! logins need the same header field.
+
+use std::collections::{BTreeMap, HashMap};
+
+use http::HeaderName;
+
+use super::{
+    super::{
+        field::{Field, Section},
+        kind::{By, List, NAME, list},
+    },
+    listener::Listener,
+    policy::{Policy, PolicyKind},
+    values::undeclared,
+};
+
+pub(super) const POLICIES: List<By<String>> = list("names of policies", NAME);
+
+/// Policies of one listener: they are compared with those of each of its routes.
+const INHERITED_MAX: usize = 32;
+
+type Declared = BTreeMap<String, Policy>;
+
+/// What the policies so far take up, each with its policy and the listener that this comes from.
+#[derive(Default)]
+struct Taken<'a> {
+    kinds: HashMap<&'static str, (&'a str, Option<&'a str>)>,
+    fields: HashMap<HeaderName, (&'a str, Option<&'a str>)>,
+}
+
+/// Reads `policies` of each listener.
+pub(super) fn read_for_listeners(
+    top: &Section<'_>,
+    listeners: &mut BTreeMap<String, Listener>,
+    declared: &Declared,
+) {
+    for (name, listener) in listeners {
+        let field = top.get("listeners").and_then(|all| all.exactly(name)?.exactly("policies"));
+        let Some(field) = field.filter(|field| !field.is_null()) else { continue };
+        let items = named(&field, declared);
+        if !listener.is_http() && !items.is_empty() {
+            let problem = "policies apply to requests, which only an `http` listener has";
+            field.problem(problem, Some("remove `policies`".into()));
+        } else if items.len() > INHERITED_MAX {
+            field.problem(format!("{} policies are more than {INHERITED_MAX}", items.len()), None);
+        } else {
+            let mut taken = Taken::default();
+            for (item, name) in &items {
+                taken.add(name, None, declared, Some(item));
+            }
+            listener.policies = items.into_iter().map(|(_, name)| name.to_owned()).collect();
+        }
+    }
+}
+
+/// Reads `policies` and `without` of a route. `inherited`: the lists of its listeners, each with the name of one.
+pub(super) fn read_for_route(
+    section: &Section<'_>,
+    inherited: &BTreeMap<&[String], &str>,
+    declared: &Declared,
+) -> (Vec<String>, Vec<String>) {
+    let read = |key| section.get(key).map(|field| named(field, declared)).unwrap_or_default();
+    let (own, without) = (read("policies"), read("without"));
+    let has = |items: &[(Field<'_>, &str)], name: &str| items.iter().any(|(_, known)| *known == name);
+    for (item, name) in &without {
+        if has(&own, name) {
+            item.problem(format!("`{name}` is in `policies`, too"), Some("keep one of them".into()));
+        } else if !inherited.keys().any(|list| list.iter().any(|known| known == name)) {
+            let problem = format!("no listener of this route has `{name}` in its `policies`");
+            item.warning(problem, Some("name the listener's policy, or remove it".into()));
+        }
+    }
+    let before = section.field.report.len();
+    let alone = inherited.is_empty().then_some((&[][..], ""));
+    for (list, listener) in inherited.iter().map(|(list, listener)| (*list, *listener)).chain(alone) {
+        let mut taken = Taken::default();
+        for name in list.iter().filter(|name| !has(&without, name)) {
+            taken.add(name, Some(listener), declared, None);
+        }
+        for (item, name) in own.iter().filter(|(_, name)| !list.iter().any(|known| known == name)) {
+            taken.add(name, None, declared, Some(item));
+        }
+        // The next listener would repeat it.
+        if section.field.report.len() != before {
+            break;
+        }
+    }
+    let names = |items: Vec<(Field<'_>, &str)>| items.into_iter().map(|(_, name)| name.to_owned()).collect();
+    (names(own), names(without))
+}
+
+/// The policies that a list names: each is declared, and there once.
+fn named<'a>(field: &Field<'a>, declared: &Declared) -> Vec<(Field<'a>, &'a str)> {
+    let mut items: Vec<(Field<'a>, &str)> = Vec::new();
+    for item in POLICIES.items(field).unwrap_or_default() {
+        let Some(name) = item.name() else { continue };
+        if !declared.contains_key(name) {
+            undeclared(&item, "policy", name, declared, "declare it under `policies`");
+        } else if items.iter().any(|(_, known)| *known == name) {
+            item.problem(format!("`{name}` is in the list already"), Some("remove it".into()));
+        } else {
+            items.push((item, name));
+        }
+    }
+    items
+}
+
+// === impl Taken ===
+
+impl<'a> Taken<'a> {
+    /// Adds a policy; what it does not fit with is reported at `item`, if there is one.
+    fn add(
+        &mut self,
+        name: &'a str,
+        listener: Option<&'a str>,
+        declared: &Declared,
+        item: Option<&Field<'_>>,
+    ) {
+        let leave_out = |(other, listener): (&str, Option<&str>)| {
+            listener.map(|listener| format!("listener `{listener}` has it: add without: [{other}]"))
+        };
+        for kind in &declared[name].kinds {
+            let same = if kind.adds_up() { None } else { self.kinds.insert(kind.name(), (name, listener)) };
+            let places = kind.ways(name, declared).flat_map(|(_, way)| way.credential_places());
+            let fields: Vec<HeaderName> = places.filter_map(|place| place.field()).collect();
+            let rival = fields.iter().find_map(|field| Some((field, *self.fields.get(field)?)));
+            match (item, same, rival) {
+                (Some(item), Some(other), _) => {
+                    let is_login = !fields.is_empty() || matches!(kind, PolicyKind::ForwardAuth(_));
+                    let suggestion = match is_login {
+                        true => either(other.0, name),
+                        false => "a route has it once: keep one of them".to_owned(),
+                    };
+                    item.problem(
+                        format!(
+                            "`{name}` has `{}`, which the route has of `{}` already",
+                            kind.name(),
+                            other.0
+                        ),
+                        leave_out(other).or(Some(suggestion)),
+                    );
+                }
+                (Some(item), None, Some((field, other))) if other.0 == name => item.mistake(
+                    format!("`{name}` has two logins that read `{field}`, and no request can satisfy both"),
+                    Some("make a policy of each, and one with any_of: that names both".into()),
+                ),
+                (Some(item), None, Some((field, other))) => item.mistake(
+                    format!(
+                        "`{name}` and `{}` both read `{field}`, and no request can satisfy both",
+                        other.0
+                    ),
+                    leave_out(other).or_else(|| Some(either(other.0, name))),
+                ),
+                (None, ..) | (Some(_), None, None) => {}
+            }
+            self.fields.extend(fields.into_iter().map(|field| (field, (name, listener))));
+        }
+    }
+}
+
+fn either(one: &str, other: &str) -> String {
+    format!("to accept either, name one policy with any_of: [{one}, {other}]")
+}
+
+#[cfg(test)]
+#[path = "../tests/check_route_policies.rs"]
+mod tests;

@@ -1,0 +1,173 @@
+//! What pages need beside logins: preflights, sticky cookies of one site, refusals that can be read.
+
+use std::{collections::BTreeSet, io::Write, time::Duration};
+
+use crate::{
+    auth::{ask, gateway},
+    upstream::{Gateway, Message, Upstream, yaml},
+};
+
+fn send(gateway: &Gateway, start: &str, lines: &str) -> Message {
+    let mut client = gateway.client();
+    client.send(&format!("{start} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
+    client.answer()
+}
+
+fn preflight(origin: &str, fields: &str) -> String {
+    format!(
+        "Origin: {origin}\r\nAccess-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: {fields}\r\n"
+    )
+}
+
+/// Versions 2 and 3 of an API allow an origin each; version 1 allows none. `more`: so many routes beside them.
+fn versions(more: usize) -> (Gateway, Upstream) {
+    let echo = Upstream::echo();
+    let route = |number| {
+        format!(
+            "  - {{ name: t{number}, match: {{ headers: {{ X-Version: 't{number}' }} }}, service: api }}\n"
+        )
+    };
+    let document = yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ api: {{ endpoints: ['{}'] }} }}
+policies:
+  a: {{ cors: {{ allowed_origins: ['https://a.example'] }} }}
+  b: {{ cors: {{ allowed_origins: ['https://b.example'] }} }}
+routes:
+{}  - {{ name: v2, match: {{ headers: {{ X-Version: '2' }} }}, service: api, policies: [a] }}
+  - {{ name: v3, match: {{ headers: {{ X-Version: '3' }} }}, service: api, policies: [b] }}
+  - {{ name: web, match: {{ headers: {{ Content-Type: application/grpc-web }} }}, service: api, policies: [a] }}
+  - {{ name: v1, service: api }}",
+        echo.address,
+        (0..more).map(route).collect::<String>()
+    ));
+    (Gateway::start(&document), echo)
+}
+
+#[test]
+fn a_preflight_finds_a_route_by_the_names_of_fields() {
+    for more in [0, 20] {
+        let (gateway, _echo) = versions(more);
+        for origin in ["https://a.example", "https://b.example"] {
+            let answer = send(&gateway, "OPTIONS /", &preflight(origin, "x-other, X-Version"));
+            assert_eq!((answer.status(), answer.field("access-control-allow-origin")), (204, Some(origin)));
+            // Kept, it would hold for a PUT without the field, which is version 1's.
+            assert_eq!(answer.field("access-control-max-age"), Some("0"));
+        }
+        for lines in [preflight("https://a.example", "x-other"), preflight("https://c.example", "x-version")]
+        {
+            let answer = send(&gateway, "OPTIONS /", &lines);
+            assert!(answer.text().starts_with("OPTIONS / "), "it is version 1's own affair: {answer:?}");
+        }
+    }
+}
+
+#[test]
+fn a_preflight_for_one_route_opens_no_other() {
+    for more in [0, 20] {
+        let (gateway, _echo) = versions(more);
+        for (origin, lines, status) in [
+            ("https://a.example", "X-Version: 2\r\n", 200),
+            ("https://a.example", "X-Version: 1\r\n", 403),
+            ("https://a.example", "X-Version: 3\r\n", 403),
+            ("https://a.example", "X-Version: t1\r\n", 403),
+            ("https://a.example", "X-Version: 1\r\nX-Forwarded-Host: a.example\r\n", 403),
+            ("https://a.example", "Content-Type: application/json\r\n", 403),
+            ("https://a.example", "Content-Type: text/plain; a=\"\"\r\n", 403),
+            ("https://c.example", "X-Version: 2\r\n", 403),
+            // No preflight was about these.
+            ("http://gate.example", "X-Version: 1\r\n", 200),
+            ("https://a.example", "Content-Type: application/x-www-form-urlencoded\r\n", 200),
+            ("https://a.example", "", 200),
+        ] {
+            let answer = send(&gateway, "POST /", &format!("Origin: {origin}\r\n{lines}"));
+            assert_eq!(answer.status(), status, "{origin} {lines}");
+        }
+    }
+}
+
+#[test]
+fn a_star_stands_for_all_names_also_with_credentials() {
+    let (gateway, _echo) = gateway(
+        "cors: { allowed_origins: ['https://a.example'], credentials: true,
+                 allowed_headers: ['*'], allowed_methods: ['*'], exposed_headers: ['*'] }",
+    );
+    let answer = send(&gateway, "OPTIONS /", &preflight("https://a.example", "authorization,x-own"));
+    let allowed =
+        ["methods", "headers", "origin"].map(|what| answer.field(&format!("access-control-allow-{what}")));
+    assert_eq!(allowed, ["PUT", "authorization,x-own", "https://a.example"].map(Some));
+    let answer = send(&gateway, "OPTIONS /", &preflight("https://b.example", "x-own"));
+    assert!(!answer.fields.iter().any(|(name, _)| name.starts_with("access-control-")), "{answer:?}");
+    let answer = send(&gateway, "GET /", "Origin: https://a.example\r\n");
+    assert!(answer.field("access-control-expose-headers").unwrap().contains("via"), "{answer:?}");
+}
+
+#[test]
+fn two_services_of_one_site_share_a_sticky_cookie() {
+    let servers = ["1", "2", "3", "4", "5", "6"].map(|name| {
+        crate::auth::guard(move |_| format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{name}"))
+    });
+    let document = |shop: &[Upstream]| {
+        let list = |servers: &[Upstream]| {
+            servers.iter().map(|server| server.address.to_string()).collect::<Vec<_>>()
+        };
+        yaml(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services:
+  shop: {{ endpoints: {:?}, sticky: {{ cookie: sid }} }}
+  cart: {{ endpoints: {:?}, sticky: {{ cookie: sid }} }}
+routes: [{{ name: shop, service: shop }}, {{ name: cart, match: {{ path: /cart }}, service: cart }}]",
+            list(shop),
+            list(&servers[4..])
+        ))
+    };
+    let gateway = Gateway::start(&document(&servers[..2]));
+    let (mut client, mut cookie, mut carts) = (gateway.client(), String::new(), BTreeSet::new());
+    for round in 0..6 {
+        // The shop is deployed anew, and the client keeps its cart.
+        gateway.publish(&document(&servers[round % 2 * 2..][..2]));
+        let mut shops = BTreeSet::new();
+        for turn in 0..8 {
+            let (path, served) = if turn % 2 == 0 { ("/", &mut shops) } else { ("/cart", &mut carts) };
+            let answer = ask(&mut client, path, &format!("Cookie: {cookie}\r\n"));
+            served.insert(answer.text());
+            if let Some(set) = answer.field("set-cookie") {
+                cookie = set.split(';').next().unwrap().to_owned();
+            }
+        }
+        assert_eq!((shops.len(), carts.len(), cookie.split('.').count()), (1, 1, 2), "{cookie}");
+    }
+}
+
+#[test]
+fn a_client_that_first_sends_and_then_reads_gets_its_refusal() {
+    const PIECES: usize = 12;
+    let (gateway, _echo) = gateway("body_limit: 1KiB");
+    let mut client = gateway.client();
+    client
+        .send(&format!("POST / HTTP/1.1\r\nHost: gate.example\r\nContent-Length: {}\r\n\r\n", PIECES << 16));
+    for _ in 0..PIECES {
+        // A slow line: the upload takes longer than what was on its way already would.
+        std::thread::sleep(Duration::from_millis(200));
+        client.0.get_mut().write_all(&vec![0; 1 << 16]).unwrap();
+    }
+    assert_eq!(client.answer().status(), 413);
+}
+
+#[test]
+fn the_id_of_a_request_is_in_a_services_failure_and_in_the_routes_own_responses() {
+    let failing = Upstream::says("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
+    let gateway = Gateway::start(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ api: {{ endpoints: ['{}'] }} }}
+routes:
+  - {{ name: api, service: api }}
+  - {{ name: own, match: {{ path: /own }}, respond: {{}} }}
+  - {{ name: to, match: {{ path: /to }}, redirect: {{ to: /own }} }}",
+        failing.address
+    )));
+    for path in ["/", "/own", "/to"] {
+        let answer = ask(&mut gateway.client(), path, "X-Request-ID: |a;b~1\r\n");
+        assert_eq!(answer.field("x-request-id"), Some("|a;b~1"), "{path}");
+    }
+}

@@ -1,0 +1,97 @@
+//! Policies of a listener: they hold for all its routes, and for no other listener's.
+
+use gogate::config::document::Document;
+
+use crate::{
+    auth::{BCRYPT, ask, basic},
+    upstream::{Gateway, Message, Peer, Upstream, yaml},
+};
+
+fn document(echo: &Upstream) -> Document {
+    yaml(&format!(
+        "listeners:
+  web: {{ address: '127.0.0.1:0' }}
+  inner: {{ address: '127.0.0.1:0', policies: [inside, first] }}
+services: {{ api: {{ endpoints: ['{}'] }} }}
+policies:
+  office: {{ ip_allow: [10.0.0.0/8] }}
+  login: {{ basic_auth: {{ users: {{ ada: '{BCRYPT}' }} }} }}
+  inside: {{ any_of: [office, login] }}
+  first: {{ response_headers: {{ add: {{ X-By: listener }} }} }}
+  second: {{ response_headers: {{ add: {{ X-By: route }} }} }}
+routes:
+  - {{ name: health, match: {{ path_prefix: /health }}, service: api, without: [inside] }}
+  - {{ name: own, match: {{ path: /own }}, respond: {{ body: private }} }}
+  - {{ name: both, match: {{ path: /both }}, service: api, policies: [second, first] }}
+  - {{ name: rest, service: api }}",
+        echo.address
+    ))
+}
+
+fn get(gateway: &Gateway, listener: &str, path: &str, lines: &str) -> Message {
+    ask(&mut Peer::connect(gateway.proxy.addresses()[listener]), path, lines)
+}
+
+fn statuses(gateway: &Gateway, listener: &str, lines: &str) -> [u16; 4] {
+    ["/health", "/own", "/both", "/"].map(|path| get(gateway, listener, path, lines).status())
+}
+
+#[test]
+fn a_listeners_policies_hold_for_its_routes_but_those_that_leave_them_out() {
+    let echo = Upstream::echo();
+    let gateway = Gateway::start(&document(&echo));
+    assert_eq!(statuses(&gateway, "inner", ""), [200, 401, 401, 401]);
+    assert_eq!(statuses(&gateway, "inner", &basic("ada", "secret")), [200; 4]);
+    assert_eq!(statuses(&gateway, "web", ""), [200; 4]);
+    let by = |listener, path| -> Vec<String> {
+        let fields = get(&gateway, listener, path, "").fields.into_iter();
+        fields.filter(|(name, _)| name == "x-by").map(|(_, value)| value).collect()
+    };
+    assert_eq!(by("inner", "/both"), ["listener", "route"]);
+    assert_eq!(by("web", "/both"), ["route", "listener"]);
+    assert_eq!(by("inner", "/health"), ["listener"]);
+}
+
+#[test]
+fn a_route_without_the_login_is_no_way_to_the_others() {
+    let echo = Upstream::echo();
+    let gateway = Gateway::start(&document(&echo));
+    for path in
+        ["/health/../admin", "/health/..%2Fadmin", "/health/%2e%2e/admin", "/health;/../admin", "/healthy"]
+    {
+        let status = get(&gateway, "inner", path, "").status();
+        assert!(matches!(status, 400 | 401), "{path}: {status}");
+    }
+    for (listener, path) in [("inner", "/health"), ("web", "/")] {
+        let seen = get(&gateway, listener, path, "X-User: boss\r\n").text();
+        assert!(seen.starts_with("GET ") && !seen.contains("boss"), "{seen}");
+    }
+}
+
+#[test]
+fn policies_move_between_listeners_also_for_open_connections() {
+    let echo = Upstream::echo();
+    let mut document = document(&echo);
+    let gateway = Gateway::start(&document);
+    let mut clients = ["web", "inner"].map(|listener| Peer::connect(gateway.proxy.addresses()[listener]));
+    for expected in [[200, 401], [401, 200], [200, 401]] {
+        assert_eq!(clients.each_mut().map(|client| ask(client, "/", "").status()), expected);
+        let mut lists = document.listeners.values_mut().map(|listener| &mut listener.policies);
+        std::mem::swap(lists.next().unwrap(), lists.next().unwrap());
+        gateway.publish(&document);
+    }
+}
+
+/// A node takes a policy out of the document whose file it lacks.
+#[test]
+fn where_a_guard_cannot_run_the_routes_of_its_listener_refuse() {
+    let echo = Upstream::echo();
+    for missing in ["inside", "login"] {
+        let mut document = document(&echo);
+        document.policies.remove(missing);
+        let gateway = Gateway::start(&document);
+        assert_eq!(statuses(&gateway, "inner", ""), [200, 503, 503, 503], "{missing}");
+        assert_eq!(statuses(&gateway, "web", ""), [200; 4]);
+        assert!(!get(&gateway, "web", "/", "X-User: boss\r\n").text().contains("boss"));
+    }
+}

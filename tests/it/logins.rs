@@ -1,0 +1,432 @@
+//! Several ways in, tokens outside of `Authorization`, and what services believe: each with the ways round it.
+
+use std::sync::{Arc, Mutex};
+
+use serde_json::json;
+
+use crate::{
+    auth::{BCRYPT, ask, basic, guard, sha256},
+    jwt::{SECRET, bearer, good_claims, hs256, in_seconds},
+    upstream::{Gateway, Message, Upstream, yaml},
+};
+
+const OFFICE: &str = "X-Forwarded-For: 10.0.0.7\r\n";
+const LIES: &str = "X-User: boss\r\nX_User: boss\r\nX-Subject: boss\r\nX-Consumer: boss\r\nX-Email: boss\r\n";
+const OTHER_SECRET: &str = "another secret of 32 bytes, no!!";
+
+/// An echo behind these routes, and a login service that knows the cookie `sid=1`.
+struct Site {
+    gateway: Gateway,
+    /// What the login service was asked.
+    questions: Arc<Mutex<Vec<Message>>>,
+    _servers: [Upstream; 2],
+}
+
+impl Site {
+    /// `policies`: further ones.
+    fn new(policies: &str, routes: &str) -> Self {
+        let questions = Arc::new(Mutex::new(Vec::new()));
+        let asked = Arc::clone(&questions);
+        let sso = guard(move |question| {
+            asked.lock().unwrap().push(question.clone());
+            match question.field("cookie") {
+                Some("sid=1") => {
+                    "HTTP/1.1 204 Yes\r\nX-Email: ada@example.com\r\nAuthorization: Inner ada\r\n\r\n"
+                }
+                _ => "HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 5\r\n\r\nlogin",
+            }
+            .to_owned()
+        });
+        let echo = Upstream::echo();
+        let jwt = format!("algorithms: [HS256], secret: '{SECRET}', forward_claims: {{ sub: X-Subject }}");
+        let keys = format!("keys: [{{ name: shop, sha256: {} }}]", sha256("k-shop"));
+        let document = yaml(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services:
+  api: {{ endpoints: ['{echo}'] }}
+  other: {{ endpoints: ['{echo}'] }}
+  sso: {{ endpoints: ['{sso}'] }}
+  gone: {{}}
+trusted_proxies: [127.0.0.1]
+budgets:
+  by-key: {{ rate: 1, per: 1h, key: 'header:X-API-Key', scope: node }}
+  by-token: {{ rate: 1, per: 1h, key: 'header:Authorization', scope: node }}
+routes: [{routes}]
+policies:
+  office: {{ ip_allow: [10.0.0.0/8] }}
+  login: {{ basic_auth: {{ users: {{ ada: '{BCRYPT}' }} }} }}
+  token: {{ jwt: {{ {jwt} }} }}
+  theirs: {{ jwt: {{ algorithms: [HS256], secret: '{OTHER_SECRET}' }} }}
+  browser: {{ jwt: {{ {jwt}, cookie: session, query: access_token }} }}
+  hidden: {{ jwt: {{ {jwt}, cookie: session, query: access_token, forward_credential: false }} }}
+  maybe: {{ jwt: {{ {jwt}, cookie: session, query: access_token, optional: true, skip_paths: [/open] }} }}
+  key: {{ api_key: {{ {keys}, query: key }} }}
+  openai: {{ api_key: {{ {keys}, header: Authorization }} }}
+  sso: {{ forward_auth: {{ service: sso, response_headers: [X-Email, Authorization] }} }}
+  down: {{ forward_auth: {{ service: gone }} }}
+  {policies}",
+            echo = echo.address,
+            sso = sso.address
+        ));
+        Self { gateway: Gateway::start(&document), questions, _servers: [echo, sso] }
+    }
+
+    /// One route with one policy that accepts whom any of these accept.
+    fn any_of(members: &str) -> Self {
+        Self::new(&format!("p: {{ any_of: [{members}] }}"), "{ name: a, service: api, policies: [p] }")
+    }
+
+    fn with(policies: &str, more: &str) -> Self {
+        Self::new(more, &format!("{{ name: a, service: api, policies: [{policies}] }}"))
+    }
+
+    /// `start`: method and target.
+    fn send(&self, start: &str, lines: &str) -> Message {
+        let mut client = self.gateway.client();
+        client.send(&format!("{start} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
+        client.answer()
+    }
+
+    fn status(&self, lines: &str) -> u16 {
+        self.send("GET /", lines).status()
+    }
+
+    /// What the service got of a request that must pass.
+    #[track_caller]
+    fn seen(&self, start: &str, lines: &str) -> String {
+        let answer = self.send(start, lines);
+        assert_eq!(answer.status(), 200, "{start} {lines}: {answer:?}");
+        answer.text()
+    }
+}
+
+fn challenges(answer: &Message) -> Vec<&str> {
+    let all = answer.fields.iter().filter(|(name, _)| name == "www-authenticate");
+    all.map(|(_, value)| value.split(' ').next().unwrap()).collect()
+}
+
+// === any_of ===
+
+#[test]
+fn the_first_policy_that_accepts_suffices_and_alone_says_who_it_is() {
+    let token = bearer(&hs256(&good_claims()));
+    for members in ["office, login, token, key, sso", "sso, key, token, login, office"] {
+        let site = Site::any_of(members);
+        for (lines, identity) in [
+            (OFFICE, None),
+            (&basic("ada", "secret"), Some("x-user: ada")),
+            (&token, Some("x-subject: ada")),
+            ("X-API-Key: k-shop\r\n", Some("x-consumer: shop")),
+            ("Cookie: sid=1\r\n", Some("x-email: ada@example.com")),
+        ] {
+            let seen = site.seen("GET /", &format!("{LIES}{lines}"));
+            let is_identity = |line: &&str| {
+                ["x-user", "x-subject", "x-consumer", "x-email"].iter().any(|name| line.starts_with(name))
+            };
+            assert_eq!(
+                seen.lines().filter(is_identity).collect::<Vec<_>>(),
+                Vec::from_iter(identity),
+                "{members}"
+            );
+            assert!(!seen.contains("boss"), "{seen}");
+        }
+        assert!(!format!("{:?}", site.questions.lock().unwrap()).contains("boss"));
+    }
+}
+
+#[test]
+fn whoever_no_member_accepts_stays_out() {
+    let site = Site::any_of("office, login, token, key");
+    let forged = format!("{}x", hs256(&good_claims()));
+    for lines in [
+        String::new(),
+        LIES.to_owned(),
+        "X-Forwarded-For: 10.0.0.7, 192.0.2.1\r\nX-Real-IP: 10.0.0.7\r\n".to_owned(),
+        basic("ada", "wrong"),
+        basic("eve", "secret"),
+        bearer(&forged),
+        // Authorization is the token's here.
+        bearer("k-shop"),
+        "X-API-Key: wrong\r\n".to_owned(),
+        format!("{}{}", basic("ada", "secret"), bearer(&forged)),
+    ] {
+        let answer = site.send("GET /", &lines);
+        let mut schemes = challenges(&answer);
+        schemes.sort_unstable();
+        assert_eq!((answer.status(), schemes), (401, vec!["ApiKey", "Basic", "Bearer"]), "{lines}");
+    }
+    assert_eq!(Site::any_of("office").status(""), 403);
+}
+
+#[test]
+fn a_credential_that_nobody_verified_does_not_reach_the_service() {
+    let site = Site::any_of("office, login, browser, key");
+    for way_in in [OFFICE, "X-API-Key: k-shop\r\n"] {
+        for forged in [
+            "Authorization: Bearer forged\r\n",
+            "Authorization: Token forged\r\n",
+            "Authorization: Bearer\tforged\r\n",
+            "Authorization: Basic forged\r\n",
+            "Authorization: Bearer forged\r\nAuthorization: Bearer forged\r\n",
+            "Cookie: a=1; session=forged\r\n",
+        ] {
+            let seen = site.seen("GET /?access_token=forged", &format!("{way_in}{forged}"));
+            assert!(!seen.contains("forged"), "{seen}");
+        }
+    }
+    let seen = site.seen("GET /?key=forged", &format!("{OFFICE}X_API_Key: forged\r\n"));
+    assert!(!seen.contains("forged"), "{seen}");
+    // What the login service would have replaced.
+    let site = Site::any_of("office, sso");
+    assert!(!site.seen("GET /", &format!("{OFFICE}Authorization: Inner boss\r\n")).contains("boss"));
+    let seen = site.seen("GET /", "Cookie: sid=1\r\nAuthorization: Inner boss\r\n");
+    assert!(seen.contains("authorization: Inner ada\n") && !seen.contains("boss"), "{seen}");
+    // What no member reads is the service's own affair.
+    let seen = Site::any_of("office, login").seen("GET /", &format!("{OFFICE}{}", bearer("its-own")));
+    assert!(seen.contains("authorization: Bearer its-own\n"), "{seen}");
+}
+
+#[test]
+fn a_refusal_is_that_of_the_member_that_the_client_tried() {
+    let expired = hs256(&json!({ "sub": "ada", "exp": in_seconds(-600) }));
+    for members in ["theirs, token, login", "login, token, theirs"] {
+        let site = Site::any_of(members);
+        site.seen("GET /", &bearer(&hs256(&good_claims())));
+        let answer = site.send("GET /", &bearer(&expired));
+        assert!(
+            answer.text().contains("has expired") && challenges(&answer) == ["Bearer", "Basic"],
+            "{answer:?}"
+        );
+        assert!(site.send("GET /", &basic("ada", "x")).text().contains("the password is wrong"));
+    }
+    for members in ["browser, key, sso", "sso, key, browser"] {
+        let site = Site::any_of(members);
+        for lines in [String::new(), format!("Cookie: session={expired}\r\n")] {
+            let answer = site.send("GET /?access_token=", &lines);
+            assert_eq!((answer.status(), answer.text().as_str()), (302, "login"), "{members}");
+        }
+        assert_eq!(site.status("X-API-Key: wrong\r\n"), 401);
+        site.send("GET /?access_token=private", "");
+        assert!(!format!("{:?}", site.questions.lock().unwrap()).contains("private"));
+    }
+}
+
+#[test]
+fn a_member_that_cannot_be_asked_lets_nobody_in_and_keeps_nobody_out() {
+    for members in ["down, login", "login, down"] {
+        let site = Site::any_of(members);
+        assert_eq!(
+            [&*basic("ada", "secret"), &*basic("ada", "x"), ""].map(|lines| site.status(lines)),
+            [200, 401, 503]
+        );
+    }
+}
+
+#[test]
+fn other_guards_of_the_route_hold_beside_any_of() {
+    let site = Site::with(
+        "p, key, not-seven",
+        "p: { any_of: [office, login] }\n  not-seven: { ip_deny: [10.0.0.7] }",
+    );
+    let (key, login) = ("X-API-Key: k-shop\r\n", basic("ada", "secret"));
+    let all = [key, &login, &format!("{key}{login}"), &format!("{key}{login}{OFFICE}")];
+    assert_eq!(all.map(|lines| site.status(lines)), [401, 401, 200, 403]);
+}
+
+#[test]
+fn a_path_with_several_meanings_is_not_put_to_a_service_in_any_of() {
+    assert_eq!(Site::any_of("sso, login").send("GET /a%2Fb", "Cookie: sid=1\r\n").status(), 400);
+}
+
+// === tokens in cookies and queries ===
+
+#[test]
+fn a_cookie_changes_nothing_for_a_page_of_another_origin() {
+    let cookie = format!("Cookie: a=1; session={}\r\n", hs256(&good_claims()));
+    let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n";
+    let named = "pages: { cors: { allowed_origins: ['https://app.example'], credentials: true } }";
+    let (site, for_all) = (
+        Site::with("browser, pages", named),
+        Site::with("browser, pages", "pages: { cors: { allowed_origins: ['*'] } }"),
+    );
+    for (lines, status) in [
+        ("", 200),
+        ("Origin: http://gate.example\r\n", 200),
+        ("Origin: https://gate.example\r\nX-Forwarded-Proto: https\r\n", 200),
+        ("Origin: https://shop.example\r\nX-Forwarded-Host: shop.example:443\r\n", 200),
+        ("Origin: https://app.example\r\nSec-Fetch-Site: cross-site\r\n", 200),
+        ("Origin: null\r\nSec-Fetch-Site: same-origin\r\n", 200),
+        ("Origin: https://evil.example\r\n", 401),
+        ("Origin: http://gate.example:81\r\n", 401),
+        ("Origin: http://gate.example.evil.example\r\n", 401),
+        ("Origin: http://sub.gate.example\r\n", 401),
+        ("Origin: http://gate.example\r\nX-Forwarded-Proto: https\r\n", 401),
+        ("Origin: null\r\n", 401),
+        ("Sec-Fetch-Site: same-site\r\n", 401),
+        (
+            "Origin: https://evil.example\r\nX-Forwarded-Host: evil.example\r\nSec-Fetch-Site: cross-site\r\n",
+            401,
+        ),
+    ] {
+        for (start, more) in [("POST /", ""), ("DELETE /", ""), ("PROPPATCH /", ""), ("GET /", upgrade)] {
+            assert_eq!(
+                site.send(start, &format!("{cookie}{lines}{more}")).status(),
+                status,
+                "{start} {lines}"
+            );
+        }
+        assert_eq!(site.status(&format!("{cookie}{lines}")), 200, "links work: {lines}");
+    }
+    let evil = format!("{cookie}Origin: https://evil.example\r\n");
+    assert_eq!(for_all.send("POST /", &evil).status(), 401);
+    let seen = Site::with("maybe", "").seen("POST /", &evil);
+    assert!(seen.contains("cookie: a=1\n") && !seen.contains("x-subject"), "{seen}");
+}
+
+#[test]
+fn the_service_gets_the_verified_token_and_no_other() {
+    let token = hs256(&good_claims());
+    let site = Site::with("browser", "");
+    let seen = site.seen(
+        &format!("GET /a?b=1&access%5Ftoken={token}&access_token=forged"),
+        "Cookie: session=forged\r\n",
+    );
+    assert!(
+        seen.starts_with("GET /a?b=1 ") && seen.contains(&format!("authorization: Bearer {token}\n")),
+        "{seen}"
+    );
+    assert!(!seen.contains("forged") && !seen.contains("cookie"), "{seen}");
+    for forged in
+        ["session=forged", "SESSION=forged", "session =forged", "b=2 session=forged", "b=2,session=forged"]
+    {
+        let lines =
+            format!("Cookie: a=session; session={token}; {forged}\r\nAuthorization: Token forged\r\n");
+        let seen = site.seen("GET /", &lines);
+        assert!(
+            seen.contains(&format!("cookie: a=session; session={token}\n")) && !seen.contains("forged"),
+            "{seen}"
+        );
+    }
+    // A wrong token is not made up for by a right one elsewhere.
+    assert_eq!(site.status(&format!("{}Cookie: session={token}\r\n", bearer("x"))), 401);
+    let lines = format!("{}Cookie: session={token}\r\n", bearer(&token));
+    let hidden = Site::with("hidden", "");
+    for (start, lines) in [("GET /".to_owned(), &*lines), (format!("GET /?access_token={token}"), "")] {
+        let seen = hidden.seen(&start, lines);
+        assert!(seen.contains("x-subject: ada\n") && !seen.contains(&token), "{seen}");
+    }
+    assert!(Site::with("maybe", "").seen("GET /open?access_token=x", "").starts_with("GET /open "));
+}
+
+#[test]
+fn a_token_in_a_query_is_in_no_log_and_no_redirect() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("access.log");
+    let document = yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+policies: {{ p: {{ jwt: {{ algorithms: [HS256], secret: '{SECRET}', query: t }} }} }}
+routes: [{{ name: a, match: {{ path: /a }}, redirect: {{ to: '/new{{uri}}' }}, policies: [p] }}]"
+    ));
+    let (gateway, log) =
+        Gateway::start_logging(&gogate::config::node::AccessTarget::File(file.clone()), &document);
+    let token = hs256(&good_claims());
+    let answer = ask(&mut gateway.client(), &format!("/a?x=1&t={token}"), "");
+    assert_eq!(answer.field("location"), Some("/new/a?x=1"));
+    assert_eq!(ask(&mut gateway.client(), &format!("/a?x=1&t={token}x"), "").status(), 401);
+    assert_eq!(ask(&mut gateway.client(), &format!("/b?x=1&t={token}"), "").status(), 404);
+    gateway.runtime.block_on(async {
+        gateway.proxy.drain().await;
+        log.close().await;
+    });
+    let text = std::fs::read_to_string(&file).unwrap();
+    assert_eq!((text.matches("?x=1").count(), text.matches(&token).count()), (3, 0), "{text}");
+}
+
+// === API keys as bearer tokens ===
+
+#[test]
+fn an_api_key_may_be_a_bearer_token() {
+    for site in [Site::with("key", ""), Site::with("openai", ""), Site::any_of("token, openai")] {
+        let seen = site.seen("GET /", &bearer("k-shop"));
+        assert!(seen.contains("x-consumer: shop\n") && !seen.contains("k-shop"), "{seen}");
+        assert_eq!(
+            [bearer("k-sho"), "Authorization: k-shop\r\n".into()].map(|lines| site.status(&lines)),
+            [401; 2]
+        );
+    }
+    assert_eq!(challenges(&Site::with("openai", "").send("GET /", "")), ["Bearer"]);
+    let seen = Site::with("key", "").seen("GET /", &format!("X-API-Key: k-shop\r\n{}", bearer("its-own")));
+    assert!(seen.contains("authorization: Bearer its-own\n"), "{seen}");
+}
+
+#[test]
+fn a_budget_knows_a_credential_wherever_it_is_sent() {
+    let site = Site::with("key, few", "few: { rate_limit: { budget: by-key } }");
+    assert_eq!(site.status("X-API-Key: k-shop\r\n"), 200);
+    assert_eq!([site.status(&bearer("k-shop")), site.send("GET /?key=k-shop", "").status()], [429; 2]);
+    let site = Site::with("browser, few", "few: { rate_limit: { budget: by-token } }");
+    let token = hs256(&good_claims());
+    assert_eq!(site.status(&bearer(&token)), 200);
+    for lines in
+        [bearer(&format!(" {token}")), format!("Cookie: session={token}\r\nAuthorization: Other 1\r\n")]
+    {
+        assert_eq!(site.status(&lines), 429, "{lines}");
+    }
+}
+
+// === what services believe ===
+
+#[test]
+fn no_route_to_a_service_lets_a_client_say_who_it_is() {
+    let site = Site::new(
+        "inside: { any_of: [login, token] }",
+        "{ name: a, match: { path: /a }, service: api, policies: [inside] },
+         { name: b, match: { path: /b }, split: [{ service: api, weight: 1 }], policies: [key] },
+         { name: c, match: { path: /c }, service: api, policies: [sso] },
+         { name: other, match: { path: /other }, service: other },
+         { name: open, service: api }",
+    );
+    for (start, lines) in
+        [("GET /", ""), ("GET /a", &*basic("ada", "secret")), ("GET /b", "X-API-Key: k-shop\r\n")]
+    {
+        let seen = site.seen(start, &format!("{LIES}{lines}"));
+        assert!(!seen.contains("boss"), "{seen}");
+    }
+    let trailers = "Transfer-Encoding: chunked\r\nTrailer: x-user\r\n\r\n1\r\na\r\n0\r\nx-user: boss\r\n";
+    assert!(!site.seen("POST /", trailers).contains("boss"));
+    // Authorization is the client's on all routes but the one that sets it, and another service has no such fields.
+    assert!(site.seen("GET /", &bearer("its-own")).contains("authorization: Bearer its-own\n"));
+    assert!(site.seen("GET /other", LIES).contains("x-user: boss\n"));
+}
+
+#[test]
+fn a_trusted_proxy_is_believed_in_what_it_sets() {
+    let echo = Upstream::echo();
+    let seen = |proxies: &str, lines: &str| {
+        let gateway = Gateway::start(&yaml(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ api: {{ endpoints: ['{}'] }} }}
+routes: [{{ name: a, service: api }}]
+trusted_proxies: [{proxies}]",
+            echo.address
+        )));
+        ask(&mut gateway.client(), "/", lines).text()
+    };
+    let said = "X-Forwarded-For: 192.0.2.7\r\nX-Real-IP: 10.0.0.1\r\nX-Forwarded-Proto: https\r\n\
+                X-Forwarded-Host: evil\r\nX-Forwarded-User: evil\r\nForwarded: for=192.0.2.8;host=evil\r\n";
+    let listed = "{ address: 127.0.0.1, sets: [X-Forwarded-Proto] }";
+    for proxies in [listed.to_owned(), format!("127.0.0.0/8, {listed}"), format!("{listed}, 127.0.0.0/8")] {
+        let seen = seen(&proxies, said);
+        for line in
+            ["x-real-ip: 192.0.2.7\n", "x-forwarded-proto: https\n", "x-forwarded-host: gate.example\n"]
+        {
+            assert!(seen.contains(line) && !seen.contains("evil"), "{seen}");
+        }
+    }
+    assert!(seen(listed, "Forwarded: for=10.0.0.1\r\n").contains("x-real-ip: 127.0.0.1\n"));
+    assert!(seen("{ address: 127.0.0.1, sets: [Forwarded] }", said).contains("x-real-ip: 192.0.2.8\n"));
+    let without_list = seen("{ address: 127.0.0.0/8, sets: [] }, 127.0.0.1", said);
+    assert!(
+        without_list.contains("x-forwarded-host: evil\n") && without_list.contains("x-real-ip: 192.0.2.7\n")
+    );
+}
