@@ -42,7 +42,8 @@ fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Respon
     let name = without_port(written);
     let host = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let secure = routing.certificates.listener_of(&host)?;
-    let routed = Target::of(parts, Some(&authority)).and_then(|to| to.route(routing, table.index(listener)));
+    let routes = table.routes(listener)?;
+    let routed = Target::of(parts, Some(&authority)).and_then(|to| to.route(routing, routes));
     if routed.is_ok_and(|routed| routing.routes[routed.place].names_listeners) {
         return None;
     }
