@@ -207,7 +207,7 @@ fn routes_are_listed_before_they_have_had_a_request_and_without_secrets() {
         cluster.apply(0, &format!("routes: [{{ name: {name}, match: {matches}, service: api }}]"));
         let expected = json!([{
             "name": name, "listeners": [], "host": "*.shop.example", "path_prefix": "/v1", "methods": [],
-            "headers": ["authorization"], "query": [], "services": ["api"],
+            "headers": ["authorization"], "query": [], "policies": [], "services": ["api"],
         }]);
         assert_eq!(ask(&cluster, 0, "/v1/routes")["routes"], expected);
     }

@@ -16,14 +16,14 @@ use super::{
 };
 use crate::config::{
     check,
-    document::{Action, HostPattern, PathPattern, Route, Wanted},
+    document::{Action, Document, HostPattern, PathPattern, Route, Wanted},
 };
 
 /// `GET /v1/routes`
 pub(super) async fn list(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let mut kept = Arc::clone(&context.views.routes).lock_owned().await;
     let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
-        return Ok(response::json_text(listed(0, &[])));
+        return Ok(response::json_text(listed(0, &Document::default())));
     };
     // After a restore, the same number may be another document's.
     let identity = (current.version, current.sha256.clone());
@@ -32,25 +32,33 @@ pub(super) async fn list(Request { context, .. }: Request<'_>) -> Result<Respons
     }
     let read = blocking("the routes could not be read", move || -> Result<Bytes, ApiError> {
         let (document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
-        let json = listed(current.version, &document.routes);
+        let json = listed(current.version, &document);
         *kept = Some((identity, json.clone()));
         Ok(json)
     });
     Ok(response::json_text(read.await??))
 }
 
-fn listed(version: u64, routes: &[Route]) -> Bytes {
-    let routes: Vec<Value> = routes.iter().map(route).collect();
+fn listed(version: u64, document: &Document) -> Bytes {
+    let routes: Vec<Value> = document.routes.iter().map(|own| route(own, document)).collect();
     response::json_bytes(&json!({ "version": version, "routes": routes })).into()
 }
 
-fn route(route: &Route) -> Value {
+fn route(route: &Route, document: &Document) -> Value {
     let matches = &route.matches;
     let names =
         |conditions: &[(String, Wanted)]| conditions.iter().map(|(name, _)| name.as_str()).collect::<Value>();
+    let listeners =
+        document.listeners.iter().filter(|(name, listener)| listener.is_http() && route.is_on(name));
+    let mut policies = Vec::new();
+    for name in listeners.flat_map(|(_, listener)| route.policies_with(&listener.policies)) {
+        if !policies.contains(&name) {
+            policies.push(name);
+        }
+    }
     let mut told = json!({
         "name": route.name, "listeners": route.listeners, "methods": matches.methods,
-        "headers": names(&matches.headers), "query": names(&matches.query), "services": [],
+        "headers": names(&matches.headers), "query": names(&matches.query), "policies": policies, "services": [],
     });
     match &matches.host {
         HostPattern::Any => {}

@@ -70,6 +70,7 @@ pub(super) async fn admit(
         claims: None,
         credentials: None,
         is_anonymous: false,
+        consumer: None,
     };
     if let Some(mut response) = policies.admit(&mut input, response_policies)? {
         if request.doubt == Some(PreflightDoubt::NotToBeKept) {
@@ -80,7 +81,7 @@ pub(super) async fn admit(
     // Boxed, both: requests that nobody is asked about have no room for it in their tasks.
     if policies.asks_owners() {
         let _span = record.begin_policy("rate_limit");
-        Box::pin(policies.ask_owners(&client.worker.metrics, response_policies)).await?;
+        Box::pin(policies.ask_owners(address, &client.worker.metrics, response_policies)).await?;
     }
     if policies.authenticates() {
         let authenticate =

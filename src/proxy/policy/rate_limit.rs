@@ -5,12 +5,21 @@
 //! what remains of it; they are lists, so an endpoint's own stay beside them.
 //! Invariant: an IPv6 client is its /64, for it can choose among the addresses in there.
 
-use std::{borrow::Cow, hash::Hash, net::IpAddr, sync::Arc, time::Instant};
+use std::{
+    borrow::Cow,
+    hash::Hash,
+    net::{IpAddr, Ipv6Addr},
+    sync::Arc,
+    time::Instant,
+};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
-    config::document::{Budget, BudgetKey},
+    config::{
+        document::{Budget, BudgetKey},
+        sha256_hex,
+    },
     proxy::{
         head::client_address::subscriber,
         limiter::{Decision, Limiter},
@@ -22,6 +31,9 @@ use crate::{
 const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
+/// Of the hash of a key that is shown: enough to tell a few keys apart.
+const HASH_DIGITS: usize = 6;
+
 /// A budget that a route spends.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
@@ -30,6 +42,15 @@ pub(crate) struct RateLimit {
     policy: HeaderValue,
     /// How what remains of it is told, up to the number.
     remaining: String,
+}
+
+/// Whose request was refused.
+pub(super) struct Refused<'a> {
+    pub(super) headers: &'a HeaderMap,
+    pub(super) client: IpAddr,
+    pub(super) claims: Option<&'a Claims>,
+    /// The name of its API key, or of its user.
+    pub(super) consumer: Option<&'a [u8]>,
 }
 
 /// Whom a request is counted for. The kinds are apart: no header can pass for an address.
@@ -62,7 +83,42 @@ impl RateLimit {
         claims: Option<&Claims>,
         at: Instant,
     ) -> Decision {
-        let key = match &self.limiter.budget().key {
+        self.limiter.spend(self.key(headers, client, claims), at)
+    }
+
+    /// Counts a refusal for whom operators can recognise: the consumer, else the key's hash, else the client. The value of a
+    /// header or a claim may be a secret.
+    #[cold]
+    pub(super) fn count_refusal(&self, who: &Refused<'_>, metrics: &WorkerMetrics, at: Instant) {
+        let key = match self.key(who.headers, who.client, who.claims) {
+            Key::Everybody => Key::Address(subscriber(who.client)),
+            key => key,
+        };
+        let hashed = |value: &[u8]| format!("sha256:{}", &sha256_hex(value)[..HASH_DIGITS]);
+        let name = || match &key {
+            Key::Header(values) => hashed(&values.join(&b", "[..])),
+            Key::Claim(claim) => hashed(claim.as_bytes()),
+            Key::Everybody | Key::Address(_) => match who.client.to_canonical() {
+                IpAddr::V4(address) => address.to_string(),
+                IpAddr::V6(address) => format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64)),
+            },
+        };
+        match who.consumer {
+            Some(name) => {
+                metrics.refused.count(&self.name, name, || String::from_utf8_lossy(name).into(), at)
+            }
+            None => metrics.refused.count(&self.name, &key, name, at),
+        }
+    }
+
+    /// The same where only the client's address is known.
+    pub(super) fn count_refusal_of(&self, client: IpAddr, metrics: &WorkerMetrics, at: Instant) {
+        let who = Refused { headers: &HeaderMap::new(), client, claims: None, consumer: None };
+        self.count_refusal(&who, metrics, at);
+    }
+
+    fn key<'a>(&self, headers: &'a HeaderMap, client: IpAddr, claims: Option<&'a Claims>) -> Key<'a> {
+        match &self.limiter.budget().key {
             BudgetKey::Global | BudgetKey::Route => Key::Everybody,
             BudgetKey::ClientAddress => Key::Address(subscriber(client)),
             BudgetKey::Header(name) => {
@@ -74,8 +130,7 @@ impl RateLimit {
                 let claim = claims.and_then(|claims| claims.text(name));
                 claim.map_or_else(|| Key::Address(subscriber(client)), Key::Claim)
             }
-        };
-        self.limiter.spend(key, at)
+        }
     }
 
     /// Spends one connection; false: it may not be opened.
@@ -83,6 +138,9 @@ impl RateLimit {
         let decision = self.spend(&HeaderMap::new(), client, None, at);
         let enforced = self.limiter.budget().enforce;
         metrics.decide(&self.name, decision.allowed, enforced);
+        if !decision.allowed {
+            self.count_refusal_of(client, metrics, at);
+        }
         decision.allowed || !enforced
     }
 

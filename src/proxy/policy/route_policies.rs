@@ -84,6 +84,8 @@ pub(crate) struct PolicyInput<'a> {
     pub(crate) credentials: Option<Box<HeaderMap>>,
     /// It could have said who it is, and did not: no budget goes by what it says of itself.
     pub(crate) is_anonymous: bool,
+    /// The name of its API key or of its user, once that was verified.
+    pub(crate) consumer: Option<Vec<u8>>,
 }
 
 /// What a request's policies know when its response comes, and hold until its body is gone.
@@ -214,6 +216,10 @@ impl RoutePolicies {
             if let Some(user) = &grant.user {
                 called_by(user);
             }
+            // A token's subject is a claim, whose value may be a budget's key.
+            if applicant.claims.is_none() && request.consumer.is_none() {
+                request.consumer = grant.user;
+            }
             request.is_anonymous &= !matches!(grant.proof, Proof::Credential(_) | Proof::Service);
             if let Proof::Credential(credential) = grant.proof
                 && self.counts_by(&credential.field)
@@ -286,6 +292,7 @@ impl RoutePolicies {
     /// Spends budgets that are too small to be divided among nodes.
     pub(crate) async fn ask_owners(
         &self,
+        client: IpAddr,
         metrics: &WorkerMetrics,
         response_policies: &mut ResponsePolicies,
     ) -> Result<(), ProxyError> {
@@ -294,6 +301,9 @@ impl RoutePolicies {
             let decision = limit.limiter.ask().await;
             let enforced = limit.limiter.budget().enforce;
             metrics.decide(&limit.name, decision.allowed, enforced);
+            if !decision.allowed {
+                limit.count_refusal_of(client, metrics, Instant::now());
+            }
             if enforced && !decision.allowed {
                 response_policies.decisions.push((place, decision));
                 return Err(ProxyError::RateLimited(Arc::clone(&limit.name), rate_limit::seconds(&decision)));
@@ -323,6 +333,15 @@ impl RoutePolicies {
             let decision = limit.spend(headers, request.client, claims, request.at);
             let enforced = limit.limiter.budget().enforce;
             request.metrics.decide(&limit.name, decision.allowed, enforced);
+            if !decision.allowed {
+                let who = rate_limit::Refused {
+                    headers,
+                    client: request.client,
+                    claims,
+                    consumer: request.consumer.as_deref(),
+                };
+                limit.count_refusal(&who, request.metrics, request.at);
+            }
             if !enforced {
                 continue;
             }
