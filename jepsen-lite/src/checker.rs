@@ -6,6 +6,7 @@
 //! `history` the records, `report` tells.
 
 mod budgets;
+mod certificates;
 mod contended;
 mod documents;
 mod leadership;
@@ -122,6 +123,10 @@ pub fn check_work(work: Work, events: &[Event], demands: &Demands) -> Judgement 
             Work::Budgets => {
                 documents::check(operations, judgement);
                 budgets::check(events, operations, judgement);
+            }
+            Work::Certificates => {
+                documents::check(operations, judgement);
+                certificates::check(operations, &members, judgement);
             }
             Work::StartFirst => start_first::check(operations, judgement),
             Work::Watches => watches::check(events, operations, judgement),
@@ -270,6 +275,8 @@ fn unexpected_answer(operation: &Operation) -> Option<(u16, &str)> {
                 | Call::Wait { .. }
                 | Call::Status
                 | Call::Members
+                | Call::Renew { .. }
+                | Call::Handshake { .. }
                 | Call::Request => false,
             } || status == 429
                 || status == 503;
@@ -305,6 +312,8 @@ impl Call {
             Self::Change(Change::Transfer { .. }) => "transfer",
             Self::Serve => "what the proxy serves",
             Self::Request => "request",
+            Self::Renew { .. } => "renew",
+            Self::Handshake { .. } => "handshake",
         }
     }
 
@@ -312,7 +321,10 @@ impl Call {
     pub fn is_write(&self) -> bool {
         matches!(
             self,
-            Self::Register { flaw: None, .. } | Self::Deregister { .. } | Self::PutConfig { flaw: None, .. }
+            Self::Register { flaw: None, .. }
+                | Self::Deregister { .. }
+                | Self::PutConfig { flaw: None, .. }
+                | Self::Renew { .. }
         )
     }
 }

@@ -7,6 +7,7 @@
 
 mod events;
 mod grpc;
+mod handshake;
 mod http;
 mod http2;
 
@@ -301,6 +302,21 @@ impl Client {
         self.call(node, &Call::Request, "GET", path, None, None, |answer| {
             (answer.text() == expected).then_some(Seen::Nothing)
         })
+    }
+
+    /// Has the cluster replace a certificate.
+    pub fn renew(&mut self, node: usize, name: &str) -> Outcome {
+        let (call, path) = (Call::Renew { name: name.to_owned() }, format!("/v1/certificates/{name}/renew"));
+        self.call(node, &call, "POST", &path, None, None, |_| Some(Seen::Nothing))
+    }
+
+    /// Asks the proxy for its certificate. This client's nodes are addresses with TLS.
+    pub fn shake_hands(&self, node: usize, host: &str) -> Outcome {
+        let (name, address) = &self.nodes[node];
+        let op = self.recorder.invoke(&self.name, name, Call::Handshake { host: host.to_owned() });
+        let outcome = handshake::shake_hands(*address, host, self.patience.own);
+        self.recorder.done(op, outcome.clone());
+        outcome
     }
 
     /// Follows all changes from behind the index `since` on, or from a snapshot on, and records them, until then

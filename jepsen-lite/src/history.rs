@@ -159,6 +159,10 @@ pub enum Call {
     Serve,
     /// A request through the proxy, to a service that is always there.
     Request,
+    /// Have a certificate replaced.
+    Renew { name: String },
+    /// Ask the proxy for its certificate for a host.
+    Handshake { host: String },
 }
 
 /// A change of the members.
@@ -262,6 +266,14 @@ pub enum Seen {
         /// The marker of the document that it runs.
         marker: String,
     },
+    /// What the proxy showed, and had the key for.
+    Certificate {
+        fingerprint: String,
+        /// False: it is self-signed.
+        is_issued: bool,
+    },
+    /// The proxy's part of a handshake was wrong.
+    BadHandshake { reason: String },
     /// The number of a new document.
     Version {
         /// The number.

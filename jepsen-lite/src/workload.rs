@@ -6,6 +6,7 @@
 //! `client` asks and records; a scenario starts and stops it.
 
 pub mod budgets;
+pub mod certificates;
 mod contended;
 mod documents;
 mod leases;
@@ -70,6 +71,8 @@ pub enum Work {
     Membership,
     /// processes that are replaced: the new one registers, then the old one sends a heartbeat and deregisters
     StartFirst,
+    /// certificates that are renewed, and what each proxy shows
+    Certificates,
 }
 
 /// Where clients work, and as who.
@@ -115,7 +118,7 @@ impl Work {
         match self {
             Self::Registry | Self::Watches | Self::Membership => 300,
             Self::StartFirst => 100,
-            Self::Leases | Self::Documents => 15,
+            Self::Leases | Self::Documents | Self::Certificates => 15,
             Self::Traffic | Self::Budgets => 10,
         }
     }
@@ -163,6 +166,7 @@ impl Workload {
             Work::Documents => Box::new(documents::clients(site)),
             Work::Traffic => Box::new(traffic::clients(site)?),
             Work::Budgets => Box::new(budgets::clients(site)?),
+            Work::Certificates => Box::new(certificates::clients(site)?),
             Work::StartFirst => Box::new(start_first::clients(site)),
             Work::Watches => Box::new(watches::clients(site)),
         };

@@ -3,6 +3,7 @@
 use super::*;
 use crate::history::Seen;
 
+mod certificates;
 mod membership;
 mod start_first;
 mod watches;

@@ -21,7 +21,7 @@ use crate::{
     history::{Event, Fault, FaultKind, FaultStatus, Outcome},
     links::Links,
     nemesis::{Nemesis, Victims},
-    workload::{Site, Work, Workload},
+    workload::{Site, Work, Workload, certificates},
 };
 
 /// The records with which faults end.
@@ -54,7 +54,7 @@ pub(super) fn run(mut stage: Stage, faults: &Faults, clients: usize, seed: u64) 
         nemeses.retain(|nemesis| !nemesis.sets_a_clock());
     }
     // Until such a node has caught up, its proxy serves what its disk has; while members change, the others may be no majority.
-    if faults.at_once > 1 || matches!(faults.work, Work::Documents | Work::Membership) {
+    if faults.at_once > 1 || matches!(faults.work, Work::Documents | Work::Certificates | Work::Membership) {
         nemeses.retain(|nemesis| !nemesis.is_alone());
     }
     if nemeses.iter().any(|nemesis| nemesis.cuts_power()) {
@@ -111,8 +111,12 @@ pub(super) fn run(mut stage: Stage, faults: &Faults, clients: usize, seed: u64) 
     }
     let whole = workload.stop();
     let all = stage.all();
-    if stage.serve(&all) && matches!(faults.work, Work::Documents | Work::Traffic) {
-        look_at_proxies(&stage, &site);
+    if stage.serve(&all) {
+        match faults.work {
+            Work::Documents | Work::Traffic => look_at_proxies(&stage, &site),
+            Work::Certificates => certificates::look_until_equal(&site, FINAL_CLIENT),
+            _ => {}
+        }
     }
     let events = stage.finish();
     if whole { events } else { Err(io::Error::other("a client of the harness failed")) }
