@@ -12,7 +12,7 @@ const WIDTH: usize = 110;
 const SHOWN_MAX: usize = 160;
 /// Keys that come first; the others follow by name.
 const FIRST: &str = "name listeners address match host path path_prefix path_regex service split redirect respond \
-                     to status regex cert_file endpoints rate per burst";
+                     to status regex cert_file domains endpoints rate per burst";
 
 /// A line of the original that somebody has to translate by hand.
 #[derive(Debug, Clone, PartialEq)]

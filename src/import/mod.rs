@@ -48,8 +48,8 @@ pub enum Format {
 /// Why a route to files is closed.
 const FILES: &str = "gogate serves no files: write the `service` of a file server";
 
-const CERTIFICATES: &str = "Certificates: get them by certbot, and name their files below. The user `gogate` must be able to read \
-    them on each node; it cannot read /etc/letsencrypt. See docs/configuration.md#https.";
+const CERTIFICATES: &str = "Certificates: the user `gogate` must be able to read their files on each node, and cannot read \
+    /etc/letsencrypt. To have gogate renew them instead, see docs/https.md.";
 
 /// The gateway document for files of another program.
 ///

@@ -17,8 +17,9 @@ pub(super) struct Listener {
     pub(super) name: Option<String>,
     /// `IP:PORT`
     pub(super) address: String,
-    /// Empty: it has no TLS.
     pub(super) certificates: Vec<String>,
+    /// How the certificates of its other hosts are ordered.
+    pub(super) acme: Option<Json>,
     pub(super) proxy_protocol: bool,
     /// What is for whom; the highest rank is asked first, and of equal ones the first in the list.
     pub(super) sites: Vec<(Rank, Condition, Cases)>,
@@ -32,17 +33,59 @@ type Group = (Host, Cases, Vec<String>);
 /// The key and the value of a path; none: the route has no path.
 type Written = Option<(&'static str, String)>;
 
+/// Of a challenge by a DNS provider.
+pub(super) const BY_DNS: &str = "write `dns` beside `challenge: dns-01`";
+
+const TAKE_OVER: &str =
+    "To keep the certificates that you have, run `gogate certificate import` before you apply this.";
+
+impl Listener {
+    pub(super) fn has_tls(&self) -> bool {
+        !self.certificates.is_empty() || self.acme.is_some()
+    }
+
+    pub(super) fn show(&mut self, certificate: String) {
+        if !self.certificates.contains(&certificate) {
+            self.certificates.push(certificate);
+        }
+    }
+
+    /// Has a certificate ordered: by the listener, if it is for one host and no other way was the first.
+    pub(super) fn order(&mut self, document: &mut Document, domains: &[String], acme: &Json) {
+        let Some(first) = domains.first() else { return };
+        if acme["directory"] != "internal" {
+            document.say_first(TAKE_OVER);
+        }
+        if domains.len() == 1
+            && !first.starts_with('*')
+            && self.acme.get_or_insert_with(|| acme.clone()) == acme
+        {
+            return;
+        }
+        let mut acme = acme.clone();
+        acme["domains"] = json!(domains);
+        self.show(named(
+            &mut document.certificates,
+            &first.replace('*', "wildcard"),
+            json!({ "acme": acme }),
+        ));
+    }
+}
+
 /// Declares listeners, and writes their routes.
 pub(super) fn listen(document: &mut Document, listeners: Vec<Listener>, ignore_case: bool) {
+    // Hosts with a certificate of a listener's are served in clear text only by routes that name the listener.
+    let names_all = listeners.len() > 1 && listeners.iter().any(|listener| listener.acme.is_some());
     let mut lists = Vec::new();
     for mut listener in listeners {
-        let is_tls = !listener.certificates.is_empty();
+        let is_tls = listener.has_tls();
         let usual = match (is_tls, listener.address.rsplit(':').next().unwrap_or_default()) {
             (false, "80") => "web".to_owned(),
             (true, "443") => "secure".to_owned(),
             (_, port) => format!("{}-{port}", if is_tls { "secure" } else { "web" }),
         };
-        let tls = is_tls.then(|| json!({ "certificates": listener.certificates }));
+        let certificates = Some(&listener.certificates).filter(|names| !names.is_empty());
+        let tls = is_tls.then(|| json!({ "certificates": certificates, "acme": listener.acme }));
         let proxy_protocol = listener.proxy_protocol.then_some(true);
         let value = json!({ "address": listener.address, "tls": tls, "proxy_protocol": proxy_protocol });
         let name = added(&mut document.listeners, listener.name.as_deref().unwrap_or(&usual), value);
@@ -52,7 +95,7 @@ pub(super) fn listen(document: &mut Document, listeners: Vec<Listener>, ignore_c
         let sites = listener.sites.into_iter();
         lists.push((name, sites.fold(none, |other, (_, condition, cases)| choose(&condition, cases, other))));
     }
-    write(document, lists, ignore_case);
+    write(document, lists, names_all, ignore_case);
 }
 
 /// The listener whose address is meant, or a new one.
@@ -65,7 +108,7 @@ pub(super) fn listener_at(listeners: &mut Vec<Listener>, is_it: impl Fn(&String)
 }
 
 /// Writes the cases of each listener, which is named.
-fn write(document: &mut Document, lists: Vec<(String, Cases)>, ignore_case: bool) {
+fn write(document: &mut Document, lists: Vec<(String, Cases)>, names_all: bool, ignore_case: bool) {
     let count = lists.len();
     let mut groups: Vec<Group> = Vec::new();
     for (listener, cases) in lists {
@@ -83,7 +126,7 @@ fn write(document: &mut Document, lists: Vec<(String, Cases)>, ignore_case: bool
             Host::Below(suffix) => Some(format!("*.{suffix}")),
         };
         let paths = paths(&cases, ignore_case);
-        let listeners = json!((listeners.len() < count).then_some(listeners));
+        let listeners = json!((names_all || listeners.len() < count).then_some(listeners));
         for (case, path) in cases.into_iter().zip(paths) {
             route(document, &listeners, host.as_deref(), path, case);
         }

@@ -285,15 +285,67 @@ fn mistakes_have_a_place() {
 }
 
 #[test]
-fn certificates_are_named_or_left_to_the_operator() {
-    let document = import(Format::Caddy, "a.b {\nreverse_proxy a:1\n}");
+fn certificates_that_nobody_orders_are_left_to_the_operator() {
+    let text = "{\nauto_https disable_certs\n}\na.b {\nreverse_proxy a:1\n}";
+    let document = import(Format::Caddy, text);
     assert!(document.lines().nth(1).unwrap().starts_with("# Certificates: "), "{document}");
     assert!(document.contains("certificates:\n  a.b: {}\n"), "{document}");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("Caddyfile");
-    fs::write(&file, "a.b {\nreverse_proxy a:1\n}").unwrap();
+    fs::write(&file, text).unwrap();
     let (code, _, said) = run(gogate().args(["import", "caddy"]).arg(&file));
     assert!(code == Some(0) && said.contains("certificates.a.b"), "{code:?} {said}");
+}
+
+#[test]
+fn the_automatic_https_of_caddy_becomes_acme() {
+    let site = |address: &str, tls: &str| format!("{address} {{\n{tls}\nreverse_proxy a:1\n}}\n");
+    let plain = ["tls: { acme: {} }", "!certificates:", "gogate certificate import"];
+    check(Format::Caddy, &site("a.b", ""), &plain);
+    let options = "{\nemail o@a.b\nacme_ca https://ca.b/dir\nacme_eab {\nkey_id k\nmac_key c2Vj\n}\n}\n";
+    check(
+        Format::Caddy,
+        &[options, &site("a.b", ""), &site("c.b", "tls internal")].concat(),
+        &[
+            "email: \"o@a.b\"",
+            "directory: \"https://ca.b/dir\"",
+            "{ hmac: c2Vj, key_id: k }",
+            "c.b: { acme: { domains: [c.b], directory: internal } }",
+        ],
+    );
+    let by_dns =
+        ["wildcard.a.b: { acme: { domains: [\"*.a.b\"], challenge: dns-01 } }", "write `dns`", "!TOKEN"];
+    check(Format::Caddy, &site("*.a.b", "tls {\ndns cloudflare TOKEN\n}"), &by_dns);
+    // Without the name of the listener in clear text, its requests would be redirected.
+    check(Format::Caddy, &site("http://a.b, https://a.b", ""), &["listeners: [web, secure]"]);
+    check(Format::Caddy, &site("https://10.0.0.1", ""), &["!acme"]);
+}
+
+#[test]
+fn a_resolver_of_traefik_becomes_acme() {
+    let compose = |labels: &str| {
+        format!(
+            "services:\n  traefik:\n    image: traefik\n    command: ['--entrypoints.secure.address=:443', '--certificatesresolvers.le.acme.email=o@a.b']\n  \
+             shop:\n    labels:\n      traefik.http.routers.shop.rule: Host(`a.b`)\n      traefik.http.routers.shop.tls.certresolver: le\n{labels}"
+        )
+    };
+    check(
+        Format::Compose,
+        &compose(""),
+        &["tls: { acme: { email: \"o@a.b\" } }", "!certificates:", "!by hand"],
+    );
+    let domains = "      traefik.http.routers.shop.tls.domains[0].main: a.b\n      traefik.http.routers.shop.tls.domains[0].sans: c.b,d.b\n";
+    let declared =
+        ["tls: { certificates: [a.b] }", "a.b: { acme: { domains: [a.b, c.b, d.b], email: \"o@a.b\" } }"];
+    check(Format::Compose, &compose(domains), &declared);
+    let resolver = "{ le: { acme: { caServer: 'https://ca.b/dir', dnsChallenge: { provider: ovh } } } }";
+    let text = traefik("routers: { r: { rule: 'Host(`a.b`)', service: s } }")
+        .replace("':80'", "':443', http: { tls: { certResolver: le } }");
+    let document = import(Format::Traefik, &format!("{text}\ncertificatesResolvers: {resolver}"));
+    for text in ["challenge: dns-01", "https://ca.b/dir", "not translated: dnsChallenge"] {
+        assert!(document.contains(text), "{text}\n{document}");
+    }
+    assert!(problems(&document)[0].contains("`dns` is missing"), "{document}");
 }
 
 fn samples() -> Vec<(Format, String, String)> {

@@ -1,11 +1,12 @@
 //! Caddyfile → gateway document.
 //!
-//! `matchers` says for which requests a directive is, `steps` what it does with them, `proxy` where it sends them. A
-//! directive that is not known closes what it is for.
+//! `matchers` says for which requests a directive is, `steps` what it does with them, `proxy` where it sends them, `tls` how its
+//! certificate is ordered. A directive that is not known closes what it is for.
 
 mod matchers;
 mod proxy;
 mod steps;
+mod tls;
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -98,10 +99,13 @@ impl<'a> Caddy<'a> {
                 let cases = self.site(site);
                 let files = site.all("tls").find(|tls| tls.arguments.len() == 2);
                 let files = files.map(|tls| (tls.argument(0), tls.argument(1)));
-                let name = address.tls.then(|| certificate(&mut self.document, address.host, files));
                 let listener = listener_at(&mut listeners, SocketAddr::new(ip, address.port));
-                let is_new = |name: &String| !listener.certificates.contains(name);
-                listener.certificates.extend(name.filter(is_new));
+                let is_automatic = address.tls && files.is_none();
+                if is_automatic && let Some(acme) = self.acme(site, address.host) {
+                    listener.order(&mut self.document, &[address.host.to_owned()], &acme);
+                } else if address.tls {
+                    listener.show(certificate(&mut self.document, address.host, files));
+                }
                 let condition = address.condition(site);
                 listener.sites.push((address.rank(), condition.clone(), cases));
                 // Caddy redirects to HTTPS what arrives at port 80, unless a site is there.

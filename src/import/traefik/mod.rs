@@ -1,11 +1,12 @@
 //! Traefik's configuration → gateway document.
 //!
 //! `tree` holds files, labels and flags alike; `rule` says for which requests a router is, `middlewares` what comes before
-//! its service. `compose` makes the tree of containers. What is not known closes its router.
+//! its service, `tls` which certificates there are. `compose` makes the tree of containers. What is not known closes its router.
 
 pub(super) mod compose;
 mod middlewares;
 mod rule;
+mod tls;
 mod tree;
 
 use self::{rule::User, tree::Tree};
@@ -122,7 +123,8 @@ impl<'a> Traefik<'a> {
         let mut own = routers.clone().filter(|(_, router)| !router.items_at("entryPoints").is_empty());
         let is_tls = all_tls || address.ends_with(":443") || own.any(|(_, router)| has_tls(router));
         let mut sites = Vec::new();
-        for (name, router) in routers.filter(|(_, router)| (has_tls(router) || all_tls) == is_tls) {
+        let routers = routers.filter(|(_, router)| (has_tls(router) || all_tls) == is_tls);
+        for (name, router) in routers.clone() {
             let condition = rule::condition(router);
             let user = User { condition: &condition, is_tls, place: &router.place };
             let cases = self.router(name, router, user, point);
@@ -132,9 +134,15 @@ impl<'a> Traefik<'a> {
         }
         let redirection = point.get("http.redirections.entryPoint").map(|to| always(self.redirection(to)));
         sites.extend(redirection.map(|cases| ((usize::MAX, 0, 0), Condition::constant(true), cases)));
-        let certificates = if is_tls && !sites.is_empty() { self.certificates() } else { Vec::new() };
+        if sites.is_empty() {
+            return None;
+        }
         let (name, proxy_protocol) = (Some(name.to_owned()), point.get("proxyProtocol").is_some());
-        (!sites.is_empty()).then_some(Listener { name, address, certificates, proxy_protocol, sites })
+        let mut listener = Listener { name, address, proxy_protocol, sites, ..Listener::default() };
+        if is_tls {
+            self.certificates(&mut listener, point, &routers.map(|(_, router)| router).collect::<Vec<_>>());
+        }
+        Some(listener)
     }
 
     fn redirection(&self, redirection: &Tree) -> Outcome {
@@ -145,17 +153,6 @@ impl<'a> Traefik<'a> {
         let scheme = redirection.text_at("scheme").unwrap_or("https");
         let status = if redirection.is_false("permanent") { 302 } else { 301 };
         Outcome::redirect(&format!("{scheme}://{{host}}{}{{uri}}", port.unwrap_or_default()), status)
-    }
-
-    fn certificates(&mut self) -> Vec<String> {
-        let listed = self.root.list_at("tls.certificates").iter();
-        let all = self.root.get("tls.stores.default.defaultCertificate").into_iter().chain(listed);
-        let files = all.filter_map(|one| one.text_at("certFile").zip(one.text_at("keyFile")));
-        let hint = |file: &'a str| file.rsplit('/').next().unwrap_or_default().split('.').next();
-        let mut with = |hint: &str, files| super::certificate(&mut self.document, hint, files);
-        let mut names: Vec<_> = files.map(|own| with(hint(own.0).unwrap_or_default(), Some(own))).collect();
-        names.dedup();
-        if names.is_empty() { vec![with("default", None)] } else { names }
     }
 
     fn router(&mut self, name: &str, router: &'a Tree, user: User<'_>, point: &Tree) -> Cases {
