@@ -8,6 +8,7 @@ mod backends;
 mod budget;
 mod certificate;
 mod certificate_files;
+mod certificate_import;
 mod change;
 pub mod check;
 mod cluster;

@@ -36,6 +36,13 @@ certificates:
       challenge: http-01
       ca_file: /etc/gogate/acme-ca.pem
       account: { key_id: shop, hmac: c2VjcmV0 }
+  wildcard:
+    acme:
+      domains: ["*.example.com"]
+      directory: https://127.0.0.1:14000/dir
+      dns: { server: 127.0.0.1:5353, key_name: acme, key: c2VjcmV0, algorithm: hmac-sha256, wait: 30s }
+      # Or by a program that the node files allow:
+      # dns: { command: /usr/local/bin/dns-hook }
 
 services:
   api:

@@ -1,13 +1,13 @@
 //! `gogate certificate`: the certificates of the gateway document and their state on each node.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
 use http::Method;
 use serde_json::Value;
 
 use super::{
-    CliError, Format,
+    CliError, Format, certificate_import,
     client::{Call, Client, encode},
     output::{Table, cell, print, show},
 };
@@ -28,6 +28,11 @@ pub(super) enum Certificate {
     Renew {
         /// Its name in the document
         name: String,
+    },
+    /// Take over the certificates of Traefik, certbot or Caddy, so that none is ordered anew
+    Import {
+        /// Traefik's acme.json, certbot's /etc/letsencrypt, or Caddy's data folder
+        path: PathBuf,
     },
     /// Print the certificate of the cluster's own CA (`directory: internal`), for clients to trust
     Root,
@@ -62,6 +67,7 @@ impl Certificate {
                 let call = Call::new(Method::POST, format!("/v1/certificates/{}/renew", encode(&name)));
                 show_one(output, &client.with_timeout(RENEW_TIMEOUT).call(&call).await?.json()?)
             }
+            Self::Import { path } => certificate_import::run(client, output, &path).await,
             Self::Root => {
                 print(&String::from_utf8_lossy(&client.call(&Call::get("/v1/internal-ca")).await?.body))
             }

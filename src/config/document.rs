@@ -13,6 +13,7 @@ mod balance;
 mod budget;
 mod compress;
 mod cors;
+mod dns01;
 mod health_check;
 mod hidden;
 mod hosts;
@@ -56,6 +57,7 @@ pub use self::{
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},
     compress::{Coding, Compress},
     cors::Cors,
+    dns01::{DnsProvider, DnsServer, DnsSolver, TsigAlgorithm},
     health_check::{HealthCheck, Probe},
     jwt::{HttpUrl, Jwt, JwtKeys, SkipPath},
     limits::Limits,

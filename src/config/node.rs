@@ -58,6 +58,8 @@ pub struct NodeConfig {
     pub gateway_watch: bool,
     /// DNS servers for the names of endpoints; none: those that the system uses.
     pub dns_servers: Vec<SocketAddr>,
+    /// The programs that it may run for dns-01.
+    pub dns_commands: Vec<PathBuf>,
     /// How long to go on accepting after becoming unready.
     pub drain_wait: Duration,
     /// How long work may take to finish after that.

@@ -113,7 +113,7 @@ fn not_a_node_file(root: &Node) -> Option<Problem> {
 /// Fills in what depends on the machine and judges what depends on two sections.
 fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
     let top = Field { node: root, path: String::new(), report };
-    let NodeFile { node, admin, peer, secrets, cluster, bind, gateway, dns, drain, log, telemetry } =
+    let NodeFile { node, admin, peer, secrets, cluster, bind, gateway, dns, acme, drain, log, telemetry } =
         NodeFile::of(&top)?;
     let at = |section: &str, key: &str, problem: String, suggestion: &str| {
         let section_field = top.child(section);
@@ -189,6 +189,7 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
         gateway_file: gateway.file,
         exposed: gateway.expose,
         dns_servers: dns.servers,
+        dns_commands: acme.dns_commands,
         drain_wait: drain.wait,
         drain_deadline: drain.deadline,
         shares_ports: false,

@@ -18,7 +18,7 @@ use simple_dns::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, UdpSocket},
+    net::{TcpStream, ToSocketAddrs, UdpSocket},
     time::{sleep, timeout},
 };
 
@@ -310,7 +310,7 @@ async fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u
     }
 }
 
-async fn over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) async fn over_tcp(server: impl ToSocketAddrs, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(query.len()).expect("a name has at most 255 bytes");
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;

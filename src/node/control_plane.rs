@@ -84,7 +84,9 @@ impl ControlPlane {
         parts.start("tickets", tickets::keep(cluster.clone(), secrets.clone(), proxy.clone()));
         let certificates = Certificates::new(secrets.clone(), cluster.clone(), proxy.clone());
         parts.start("certificates", certificates.clone().run());
-        parts.start("orders", Leader::new(certificates.clone(), cluster.clone(), proxy.clone()).run());
+        let leader =
+            Leader::new(certificates.clone(), cluster.clone(), proxy.clone(), config.dns_commands.clone());
+        parts.start("orders", leader.run());
         let first_leases = Arc::new(FirstLeases::default());
         let (discovery, lookups) = discovery::channel(config.dns_servers.clone());
         parts.start("discovery", lookups.run());

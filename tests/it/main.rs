@@ -14,6 +14,7 @@ mod balance;
 mod browsers;
 mod budgets;
 mod bypass;
+mod certificate_import;
 mod certificate_list;
 mod certificates;
 mod cli;

@@ -14,15 +14,15 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const CLEAR: &[u8] = b"what no disk may have";
 
 /// The control plane's part with secrets, on a node of this process.
-pub struct Node {
-    pub cluster: Cluster,
-    pub secrets: Secrets,
+struct Node {
+    cluster: Cluster,
+    secrets: Secrets,
     files: Arc<KeyFiles>,
     keeper: JoinHandle<()>,
 }
 
 /// Where nodes live.
-pub struct Places {
+struct Places {
     folder: TempDir,
     peers: Vec<String>,
     format: u8,
@@ -34,12 +34,12 @@ type Files<'a> = &'a [(KeySource, &'a str)];
 // === impl Places, Node ===
 
 impl Places {
-    pub fn new(count: usize) -> Self {
+    fn new(count: usize) -> Self {
         let peers = (0..count).map(|_| free_address().to_string()).collect();
         Self { folder: TempDir::new().unwrap(), peers, format: FORMAT, start_over: false }
     }
 
-    pub async fn start(&self, place: usize, files: Files<'_>) -> Node {
+    async fn start(&self, place: usize, files: Files<'_>) -> Node {
         let data_dir = self.folder.path().join(place.to_string());
         let keys = Arc::new(KeyFiles::new(&data_dir));
         for (source, text) in files {
@@ -101,14 +101,14 @@ impl Node {
         until("the key is wrapped", || (counts() == vec![each; nodes]).then_some(())).await;
     }
 
-    pub async fn restore(&self, backup: &[u8]) {
+    async fn restore(&self, backup: &[u8]) {
         let mut backup = Backup::decode(backup).unwrap();
         let sealed = backup.sealed.take().unwrap();
         backup.sealed = Some(again(|| self.secrets.adopt(sealed.clone())).await);
         again(|| self.cluster.restore(backup.clone(), true, PATIENCE)).await;
     }
 
-    pub async fn stop(self) {
+    async fn stop(self) {
         self.keeper.abort();
         self.cluster.shutdown().await;
     }

@@ -9,11 +9,12 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{FILE, accept, any_text_schema, by, inner, list, text_schema, words},
+        kind::{FILE, accept, any_text_schema, by, inner, judged, list, text_schema, words},
         problem::{Refusal, shown},
         table::{open, secret, section},
     },
     auth::Secret,
+    dns01::{self, DnsSolver},
 };
 
 section! {
@@ -29,6 +30,8 @@ section! {
         fallback: Option<Directory> = open(by(fallback, text_schema)),
         /// How the CA checks that a domain is yours; by default those that the listeners allow, in turns.
         challenge: Option<Challenge> = open(words(&CHALLENGES)),
+        /// How the records of dns-01 get into DNS.
+        dns: Option<DnsSolver> = open(judged(dns01::solver)),
         /// The CAs that the directory's own certificate must come from, if they are not those that the system trusts.
         ca_file: Option<PathBuf> = open(FILE),
         /// The external account that the CA requires.
@@ -63,10 +66,12 @@ pub enum Challenge {
     Http01,
     /// By a handshake at port 443 (RFC 8737).
     TlsAlpn01,
+    /// By a record in DNS (RFC 8555, section 8.4).
+    Dns01,
 }
 
-const CHALLENGES: [(&str, Challenge); 2] =
-    [("http-01", Challenge::Http01), ("tls-alpn-01", Challenge::TlsAlpn01)];
+const CHALLENGES: [(&str, Challenge); 3] =
+    [("http-01", Challenge::Http01), ("tls-alpn-01", Challenge::TlsAlpn01), ("dns-01", Challenge::Dns01)];
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
@@ -110,7 +115,8 @@ impl Acme {
 
     /// The first domain that its challenge cannot prove.
     pub(super) fn impossible_wildcard(&self) -> Option<&String> {
-        let is_proven = self.directories() == [Directory::Internal];
+        let is_proven =
+            self.challenge == Some(Challenge::Dns01) || self.directories() == [Directory::Internal];
         self.domains.iter().find(|domain| domain.starts_with("*.") && !is_proven)
     }
 }
@@ -158,6 +164,7 @@ pub(super) const FOR_WILDCARDS: &str = "set challenge: dns-01 and `dns`, or name
 
 /// What `acme` of a certificate must have together.
 pub(super) fn of_certificate(acme: Acme, section: &Section<'_>) -> Option<Acme> {
+    let acme = with_dns(acme, section);
     let field = section.get("domains").unwrap_or(&section.field);
     if acme.domains.is_empty() && !section.is_wrong("domains") {
         field.problem("no domain is named", Some("add domains: [shop.example.com]".into()));
@@ -176,7 +183,26 @@ pub(super) fn of_listener(acme: Acme, section: &Section<'_>) -> Option<Acme> {
         let suggestion = "remove it, or declare a certificate with `acme` under `certificates`";
         field.problem("a listener orders for the hosts that its routes name", Some(suggestion.into()));
     }
-    Some(Acme { domains: Vec::new(), ..acme })
+    Some(Acme { domains: Vec::new(), ..with_dns(acme, section) })
+}
+
+/// `dns` and dns-01 go together.
+fn with_dns(acme: Acme, section: &Section<'_>) -> Acme {
+    match (section.get("dns"), acme.challenge) {
+        (Some(_), None) => return Acme { challenge: Some(Challenge::Dns01), ..acme },
+        (Some(field), Some(other @ (Challenge::Http01 | Challenge::TlsAlpn01))) => {
+            field.problem(
+                format!("{} has no use for it", other.name()),
+                Some("remove it, or `challenge`".into()),
+            );
+        }
+        (None, Some(Challenge::Dns01)) => {
+            let suggestion = "add dns: with `server`, `key_name` and `key`, or with `command`";
+            section.field.problem("`dns` is missing", Some(suggestion.into()));
+        }
+        _ => {}
+    }
+    acme
 }
 
 /// A host as a certificate names it; none: it is every host, or an address.

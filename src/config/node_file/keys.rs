@@ -37,6 +37,8 @@ section! {
         gateway: Gateway = open(judged(gateway)).or_empty(),
         /// How names are looked up.
         dns: Dns = open(inner()).or_empty(),
+        /// What the node may do to get certificates.
+        acme: Acme = open(inner()).or_empty(),
         /// How the node stops.
         drain: Drain = open(inner()).or_empty(),
         /// What is logged.
@@ -159,6 +161,14 @@ section! {
     pub(in crate::config) struct Dns: Default {
         /// DNS servers, in place of those that the system uses.
         servers: Vec<SocketAddr> = open(list("addresses", by(dns_server, text_schema))).or_empty(),
+    }
+}
+
+section! {
+    /// `acme`
+    pub(in crate::config) struct Acme: Default {
+        /// The programs that the gateway document may name as `acme.dns.command`.
+        dns_commands: Vec<PathBuf> = open(list("programs", FILE)).or_empty(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::config::{
     check::tests::{check, valid},
-    document::{Certificate, ClientAuth, TlsVersion},
+    document::{Certificate, ClientAuth, DnsProvider, TlsVersion},
 };
 
 /// A certificate for `a.example` and its key, in PEM, indented for a block.
@@ -142,5 +142,33 @@ f:10: listeners.a.tls.acme: a route names `*.example.com`, for which CAs issue b
 f:10: listeners.a.tls.acme.domains: a listener orders for the hosts that its routes name (remove it, or declare a certificate with `acme` under `certificates`)
 f:11: listeners.b.tls.acme: another listener orders the certificate for `a.example.com` in another way (give both the same `acme`)
 f:12: listeners.c.tls.acme: a listener without routes has no hosts to order for (declare a certificate with `acme` and `domains`, and name it in `certificates`)",
+    );
+}
+
+#[test]
+fn dns_01_needs_a_name_server_with_its_key_or_a_command() {
+    let document = valid(
+        "certificates: { a: { acme: { domains: ['*.example.com'], dns: { server: '::1', key_name: Acme., key: c2VjcmV0 } } } }",
+    );
+    let Certificate::Acme { acme, .. } = &document.certificates["a"] else { panic!("{document:?}") };
+    let Some(DnsProvider::Server(server)) = acme.dns.as_ref().map(|dns| &dns.provider) else {
+        panic!("{acme:?}")
+    };
+    assert_eq!((&*server.address, &*server.key_name, &*server.key()), ("[::1]:53", "acme", &b"secret"[..]));
+    assert!(!format!("{document:?}").contains("c2VjcmV0"), "keys are shown to nobody");
+    check(
+        "certificates:
+  a: { acme: { domains: [a], challenge: dns-01 } }
+  b: { acme: { domains: [b], challenge: http-01, dns: { command: /bin/hook } } }
+  c: { acme: { domains: [c], dns: { server: ns1 } } }
+  d: { acme: { domains: [d], dns: { command: /bin/hook, server: ns1 } } }
+  e: { acme: { domains: [e], dns: { server: ns1, key_name: a..b, key: '!' } } }
+",
+        "f:2: certificates.a.acme: `dns` is missing (add dns: with `server`, `key_name` and `key`, or with `command`)
+f:3: certificates.b.acme.dns: http-01 has no use for it (remove it, or `challenge`)
+f:4: certificates.c.acme.dns: `key_name` is missing (set `server`, `key_name` and `key` for updates by RFC 2136, or `command`)
+f:5: certificates.d.acme.dns.server: a command has no use for it (remove it, or `command`)
+f:6: certificates.e.acme.dns.key_name: `a..b` is not the name of a key (write it like a domain, as the name server has it)
+f:6: certificates.e.acme.dns.key: the key is not in base64 (copy the `secret` from the name server's settings)",
     );
 }

@@ -266,6 +266,16 @@ pub static CALLS: &[Call] = &[
         .responds(&[json(200, "With their state on each node.", "[Certificate]")])
         .fails(&[422])
         .grpc(rpc::<v1::ListCertificatesRequest, v1::ListCertificatesReply>("Certificates/List")),
+    post("/v1/certificates", Some(Write), |call| Box::pin(certificates::import(call)))
+        .named(
+            "certificates",
+            "importCertificate",
+            "Take over a certificate, to be served and renewed instead of ordered",
+        )
+        .takes(&[TIMEOUT])
+        .with_body("CertificateWithKey")
+        .responds(&[json(200, "It is stored, encrypted.", "ImportedCertificate")])
+        .fails(&[422, 504]),
     post("/v1/certificates/{name}/renew", Some(Write), |call| Box::pin(certificates::renew(call)))
         .named("certificates", "renewCertificate", "Order a certificate anew")
         .described(

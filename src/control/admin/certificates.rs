@@ -14,6 +14,7 @@ use tokio::{
 };
 
 use super::{
+    body::{Fields, read_body},
     call::Request,
     context::Context,
     error::ApiError,
@@ -22,9 +23,9 @@ use super::{
     work::blocking,
 };
 use crate::{
-    config::{check, document::Certificate, problem::shown},
+    config::{Problem, check, document::Certificate, problem::shown},
     control::{
-        certificates::{Progress, Renewing},
+        certificates::{self, ImportError, Progress, Renewing},
         secrets::SecretError,
     },
 };
@@ -34,6 +35,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a renewal is waited for, unless the caller says: a CA takes longer than other calls do.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Of a certificate and its key, in JSON.
+const BODY_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Serialize)]
 struct CertificateJson {
@@ -62,6 +66,23 @@ pub(super) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
     let timeout = query.timeout()?;
     let certificates = described(context, declared(context).await?, REPORT_TIMEOUT.min(timeout)).await;
     Ok(json(StatusCode::OK, &certificates))
+}
+
+/// `POST /v1/certificates`
+pub(super) async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let mut fields =
+        Fields::new(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?, &["cert", "key"])?;
+    let [chain, key] = ["cert", "key"].map(|key| fields.needed(key).unwrap_or_default());
+    fields.checked()?;
+    context.cluster.linearizable(query.timeout()?).await?;
+    let imported = certificates::import(&context.secrets, &context.proxy.table(), chain, key).await;
+    let imported = imported.map_err(|error| match error {
+        ImportError::Unusable(problem) => ApiError::Invalid(vec![Problem::general(problem, None)]),
+        ImportError::Store(SecretError::Unknown(reason)) => ApiError::Unknown(reason),
+        ImportError::Store(error) => ApiError::Unavailable(error.to_string()),
+    })?;
+    let about = serde_json::json!({ "domains": imported.domains(), "not_after": date(imported.not_after()) });
+    Ok(json(StatusCode::OK, &about))
 }
 
 /// `POST /v1/certificates/{name}/renew`

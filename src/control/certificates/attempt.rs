@@ -11,10 +11,12 @@ use tracing::{info, warn};
 use super::{
     account::Accounts,
     client::Client,
+    dns01::Dns01,
     failure::{Failure, FailureKind, pause_after},
+    imported::{self, Imported},
     internal,
     order::Ordering,
-    record::{Issued, REQUESTS, Record, Stored, WAIT_MAX, fingerprint, now},
+    record::{Issued, Order, REQUESTS, Record, Stored, WAIT_MAX, fingerprint, now},
     renewal::{self, ASK_AGAIN},
     serving::Certificates,
 };
@@ -34,6 +36,7 @@ const EARLY_MAX: i64 = 300;
 pub(super) struct Attempt {
     pub(super) certificates: Certificates,
     pub(super) accounts: Arc<Accounts>,
+    pub(super) dns01: Dns01,
     pub(super) name: String,
     pub(super) acme: Acme,
     /// Those that the document allows, the likeliest to succeed first.
@@ -51,6 +54,13 @@ impl Attempt {
         }
         let current =
             stored.record.issued.as_ref().and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
+        let is_served = current
+            .as_ref()
+            .is_some_and(|current| self.acme.domains.iter().all(|domain| current.covers(domain)));
+        if !is_served && let Some(imported) = imported::find(self.certificates.secrets(), &self.acme.domains)
+        {
+            return self.take_over(imported, stored).await;
+        }
         let record = &mut stored.record;
         if let Some(current) = current.as_ref().filter(|current| self.may_stay(record, current))
             && let Some(seconds) = self.time_left(record, current).await
@@ -67,6 +77,7 @@ impl Attempt {
             self.check(&chain, &key, client.as_ref().map_or_else(now, Client::now))
                 .map(|new| (new, chain, key))
         });
+        let order = stored.record.order.clone();
         match checked {
             Ok((new, chain, key)) => {
                 let short_lived = short_lived(&stored.record, current.as_ref());
@@ -96,7 +107,32 @@ impl Attempt {
                 stored.save().await?;
             }
         }
+        self.clean_up(order.filter(|_| stored.record.order.is_none())).await;
         Ok(())
+    }
+
+    async fn take_over(&self, Imported { chain, key }: Imported, mut stored: Stored) -> Result<(), Failure> {
+        let issued = Issued {
+            chain,
+            key,
+            directory: None,
+            at: now(),
+            after_revision: stored.revision,
+            short_lived: 0,
+        };
+        let Record { settings, order, .. } = std::mem::take(&mut stored.record);
+        stored.record = Record { issued: Some(issued), settings, ..Record::default() };
+        stored.save().await?;
+        info!(certificate = self.name, "an imported certificate is served");
+        self.clean_up(order).await;
+        Ok(())
+    }
+
+    /// Takes out of DNS what an order that has ended has put there.
+    async fn clean_up(&self, ended: Option<Order>) {
+        if let (Some(solver), Some(order)) = (&self.acme.dns, ended) {
+            self.dns01.clean_up(solver, &order.txt_records()).await;
+        }
     }
 
     /// Other settings, and an operator's wish to renew, end the wait.
@@ -104,10 +140,11 @@ impl Attempt {
         let (record, settings) = (&mut stored.record, fingerprint(&self.acme));
         if record.settings != settings {
             let directories = self.acme.directories();
-            record.order.take_if(|order| {
+            let ended = record.order.take_if(|order| {
                 order.domains != self.acme.domains
                     || !directories.contains(&Directory::Url(order.directory.clone()))
             });
+            self.clean_up(ended).await;
             record.forget_failures();
             (record.settings, record.next_step) = (settings, 0);
         }
@@ -183,8 +220,9 @@ impl Attempt {
             }
             self.order(client, current, stored).await
         };
-        let late = || format!("the CA has not finished the order within {} s", ORDER_TIMEOUT.as_secs());
-        let ended = tokio::time::timeout(ORDER_TIMEOUT, tries).await;
+        let time = ORDER_TIMEOUT + self.acme.dns.as_ref().map_or(Duration::ZERO, |dns| dns.wait);
+        let late = || format!("the CA has not finished the order within {} s", time.as_secs());
+        let ended = tokio::time::timeout(time, tries).await;
         // An order that hangs would otherwise be kept until it expires, which takes days.
         let kind = if stored.record.failures == 0 { FailureKind::Interrupted } else { FailureKind::Refused };
         ended.map_err(|_| Failure::new(kind, late()))?
@@ -207,6 +245,7 @@ impl Attempt {
         challenges.rotate_left(turn % self.challenges.len().max(1));
         let ordering = Ordering {
             certificates: &self.certificates,
+            dns01: &self.dns01,
             name: &self.name,
             acme: &self.acme,
             client,

@@ -75,11 +75,11 @@ impl Failure {
 
     /// The CA could not check `domain`.
     pub(super) fn of_challenge(problem: &Problem, challenge: Challenge, domain: &str) -> Self {
-        let port = match challenge {
-            Challenge::Http01 => 80,
-            Challenge::TlsAlpn01 => 443,
-        };
+        let port = if challenge == Challenge::Http01 { 80 } else { 443 };
         let remedy = match type_of(problem) {
+            kind if challenge == Challenge::Dns01 && kind != "caa" => {
+                "the CA does not see the record: check that `dns` changes the public zone, or raise `dns.wait`".to_owned()
+            }
             "dns" => format!("give {domain} an address in DNS that leads to this cluster"),
             "connection" => {
                 format!("port {port} of {domain} cannot be reached: check its DNS records and firewalls")

@@ -3,7 +3,7 @@
 //! Invariants: attempts run only while this node leads and runs the current document, at most [`ATTEMPTS_MAX`] at a time and
 //! one for a domain; a certificate that no document names is kept until it ends, so that a rollback orders nothing.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
 use gogate_cluster::Cluster;
 use tokio::{
@@ -14,6 +14,8 @@ use tokio::{
 use super::{
     account::Accounts,
     attempt::Attempt,
+    dns01::Dns01,
+    imported,
     record::{RECORDS, REQUESTS, Stored, fingerprint, now},
     serving::Certificates,
 };
@@ -39,6 +41,7 @@ pub struct Leader {
     cluster: Cluster,
     proxy: Arc<Proxy>,
     accounts: Arc<Accounts>,
+    dns_commands: Vec<PathBuf>,
     tasks: JoinSet<()>,
     /// By certificate.
     running: HashMap<String, (Acme, AbortHandle)>,
@@ -48,11 +51,25 @@ pub struct Leader {
 // === impl Leader ===
 
 impl Leader {
-    /// Does nothing yet.
+    /// `dns_commands`: the programs that this node may run for dns-01.
     #[must_use]
-    pub fn new(certificates: Certificates, cluster: Cluster, proxy: Arc<Proxy>) -> Self {
+    pub fn new(
+        certificates: Certificates,
+        cluster: Cluster,
+        proxy: Arc<Proxy>,
+        dns_commands: Vec<PathBuf>,
+    ) -> Self {
         let (accounts, tasks, running) = Default::default();
-        Self { certificates, cluster, proxy, accounts, tasks, running, swept_at: Instant::now() }
+        Self {
+            certificates,
+            cluster,
+            proxy,
+            accounts,
+            dns_commands,
+            tasks,
+            running,
+            swept_at: Instant::now(),
+        }
     }
 
     /// Ends by being dropped, and its attempts with it.
@@ -81,6 +98,7 @@ impl Leader {
                 if self.swept_at.elapsed() >= SWEEP {
                     self.swept_at = Instant::now();
                     self.sweep(&table).await;
+                    imported::sweep(self.certificates.secrets()).await;
                 }
             }
         }
@@ -120,6 +138,7 @@ impl Leader {
             let attempt = Attempt {
                 certificates: self.certificates.clone(),
                 accounts: Arc::clone(&self.accounts),
+                dns01: Dns01::new(self.dns_commands.clone()),
                 name: name.to_owned(),
                 acme: acme.clone(),
                 challenges: challenges(acme, table.routing.listeners.values()),

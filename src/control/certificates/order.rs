@@ -14,11 +14,12 @@ use tokio::time::sleep;
 
 use super::{
     client::Client,
+    dns01::Dns01,
     failure::{Failure, FailureKind},
     record::{Answer, Order, Stored},
     serving::Certificates,
 };
-use crate::config::document::{Acme, Challenge};
+use crate::config::document::{Acme, Challenge, DnsSolver};
 
 /// Between two looks at an order, at first and at most.
 const POLL_MIN: Duration = Duration::from_millis(200);
@@ -29,6 +30,7 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(15);
 /// An order that is being worked on.
 pub(super) struct Ordering<'a> {
     pub(super) certificates: &'a Certificates,
+    pub(super) dns01: &'a Dns01,
     pub(super) name: &'a str,
     pub(super) acme: &'a Acme,
     pub(super) client: &'a Client,
@@ -46,6 +48,7 @@ fn type_of(challenge: Challenge) -> ChallengeType {
     match challenge {
         Challenge::Http01 => ChallengeType::Http01,
         Challenge::TlsAlpn01 => ChallengeType::TlsAlpn01,
+        Challenge::Dns01 => ChallengeType::Dns01,
     }
 }
 
@@ -117,20 +120,12 @@ impl Ordering<'_> {
         Ok((url, key))
     }
 
-    /// Has all live nodes answer the challenges, then tells the CA of those that it does not check yet.
+    /// Has all live nodes or DNS answer the challenges, then tells the CA of those that it does not check yet.
     async fn validate(&mut self, order: &mut instant_acme::Order) -> Result<(), Failure> {
         let answers = self.answers(order).await?;
-        if let Some(order) = self.stored.record.order.as_mut().filter(|order| order.answers != answers) {
-            order.answers = answers;
-            self.stored.save().await?;
-        }
-        let behind = self.certificates.nodes_behind(self.name, self.stored.revision, NODES_TIMEOUT).await;
-        if !behind.is_empty() && !self.is_urgent {
-            let reason = format!(
-                "the CA was not asked to check, because {} cannot answer its challenge: see `gogate cluster status`",
-                behind.join(", ")
-            );
-            return Err(Failure::new(FailureKind::Interrupted, reason));
+        match &self.acme.dns {
+            Some(solver) => self.answer_in_dns(solver, answers).await?,
+            None => self.answer_on_nodes(answers).await?,
         }
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
@@ -149,6 +144,38 @@ impl Ordering<'_> {
             }
         }
         Ok(())
+    }
+
+    async fn answer_on_nodes(&mut self, answers: Vec<Answer>) -> Result<(), Failure> {
+        if let Some(order) = self.stored.record.order.as_mut().filter(|order| order.answers != answers) {
+            order.answers = answers;
+            self.stored.save().await?;
+        }
+        let behind = self.certificates.nodes_behind(self.name, self.stored.revision, NODES_TIMEOUT).await;
+        if !behind.is_empty() && !self.is_urgent {
+            let reason = format!(
+                "the CA was not asked to check, because {} cannot answer its challenge: see `gogate cluster status`",
+                behind.join(", ")
+            );
+            return Err(Failure::new(FailureKind::Interrupted, reason));
+        }
+        Ok(())
+    }
+
+    /// The record has each answer before DNS has it and until the order ends, so that whoever leads then takes it out again.
+    async fn answer_in_dns(&mut self, solver: &DnsSolver, mut answers: Vec<Answer>) -> Result<(), Failure> {
+        let Some(order) = &mut self.stored.record.order else { return Ok(()) };
+        answers.retain(|answer| !order.answers.contains(answer));
+        let is_new = !answers.is_empty();
+        order.answers.extend(answers);
+        let records = order.txt_records();
+        if records.len() > self.acme.domains.len() {
+            return Err(Failure::refused("the CA has changed its challenges"));
+        } else if is_new {
+            self.stored.save().await?;
+        }
+        let presented = self.dns01.present(solver, &records).await;
+        presented.map_err(|reason| Failure::new(FailureKind::Interrupted, reason))
     }
 
     /// For each domain that is not proven yet.

@@ -7,9 +7,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+use super::dns01::TxtRecord;
 use crate::{
     config::{
-        document::{Acme, ExternalAccount},
+        document::{Acme, Challenge, DnsProvider, ExternalAccount},
         sha256_hex,
     },
     control::secrets::{SecretError, Secrets},
@@ -103,7 +104,11 @@ pub(super) fn now() -> i64 {
 
 /// Changes with whatever may make a failed attempt succeed.
 pub(super) fn fingerprint(acme: &Acme) -> String {
-    sha256_hex(format!("{acme:?} {:?}", acme.account.as_ref().map(ExternalAccount::key)))
+    let dns_key = acme.dns.as_ref().and_then(|dns| match &dns.provider {
+        DnsProvider::Server(server) => Some(server.key()),
+        DnsProvider::Command(_) => None,
+    });
+    sha256_hex(format!("{acme:?} {dns_key:?} {:?}", acme.account.as_ref().map(ExternalAccount::key)))
 }
 
 // === impl Record ===
@@ -122,6 +127,16 @@ impl Record {
     pub(super) fn forget_failures(&mut self) {
         (self.failures, self.refusals, self.error) = (0, 0, None);
         self.limited.clear();
+    }
+}
+
+// === impl Order ===
+
+impl Order {
+    /// Its answers that belong into DNS.
+    pub(super) fn txt_records(&self) -> Vec<TxtRecord> {
+        let answers = self.answers.iter().filter(|answer| answer.challenge == Challenge::Dns01.name());
+        answers.map(|answer| TxtRecord::new(&answer.domain, &answer.key_authorization)).collect()
     }
 }
 

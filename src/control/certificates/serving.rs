@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     internal,
-    record::{Issued, RECORDS, REQUESTS, Record, Stored, now},
+    record::{RECORDS, REQUESTS, Record, Stored},
 };
 use crate::{
     config::{certificates::Certified, document::Challenge},
@@ -234,32 +234,6 @@ impl Certificates {
             }
             changes.changed().await.map_err(|_| SecretError::Unknown("this node is stopping".into()))?;
         }
-    }
-
-    /// Makes a certificate that was ordered elsewhere the current one of `name`, whether a document has that name yet or not.
-    /// The caller has checked the chain and its key, which are in PEM. Returns the revision.
-    ///
-    /// # Errors
-    /// That it was not stored, or may not have been.
-    pub async fn adopt(&self, name: &str, chain: String, key: String) -> Result<u64, SecretError> {
-        let secrets = &self.0.secrets;
-        let unreadable = || {
-            secrets
-                .problem()
-                .unwrap_or_else(|| "this node cannot read the certificate that it replaces".into())
-        };
-        let mut stored = Stored::read(secrets, name).ok_or_else(|| SecretError::NotDone(unreadable()))?;
-        let issued = Issued {
-            chain,
-            key,
-            directory: None,
-            at: now(),
-            after_revision: stored.revision,
-            short_lived: 0,
-        };
-        stored.record = Record { issued: Some(issued), ..Record::default() };
-        stored.save().await?;
-        Ok(stored.revision)
     }
 
     /// The certificate of the cluster's own CA in PEM; none: it has issued nothing yet.

@@ -1,0 +1,109 @@
+//! `gogate certificate import PATH`: hands the cluster the certificates that Traefik, certbot or Caddy have ordered.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::{
+    CliError, Format,
+    client::{Call, Client},
+    output::{Table, cell, show},
+};
+use crate::config::certificates::Certified;
+
+/// Levels of folders below the one that is named: Caddy's are `certificates/CA/HOST`.
+const DEPTH_MAX: usize = 3;
+
+/// A certificate with its key, both in PEM.
+struct Found {
+    /// For messages.
+    place: String,
+    chain: String,
+    key: String,
+}
+
+pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<(), CliError> {
+    let found = if path.is_dir() {
+        in_folder(path, DEPTH_MAX)
+    } else {
+        read(path).and_then(|text| of_traefik(path, &text))
+    };
+    let mut imported = Vec::new();
+    for Found { place, chain, key } in found.map_err(CliError::Failed)? {
+        match Certified::new(&chain, &key) {
+            Ok(certified) if certified.seconds_left() <= 0 => eprintln!("{place}: left out: it has expired"),
+            Err((problem, _)) => eprintln!("{place}: left out: {problem}"),
+            Ok(_) => {
+                let call =
+                    Call::new(Method::POST, "/v1/certificates").json(&json!({ "cert": chain, "key": key }));
+                imported.push(client.call(&call.repeatable()).await?.json()?);
+            }
+        }
+    }
+    if imported.is_empty() {
+        return Err(CliError::Failed(format!(
+            "{}: no usable certificate is there: name Traefik's acme.json, certbot's /etc/letsencrypt or Caddy's data folder",
+            path.display()
+        )));
+    }
+    show(output, &json!(imported), || {
+        let mut table = Table::new(&["DOMAINS", "NOT AFTER"]);
+        for one in &imported {
+            table.row([cell(&one["domains"]), cell(&one["not_after"])]);
+        }
+        table
+    })
+}
+
+/// Traefik 1 has one list; later versions have one for each resolver, and other capitals.
+fn of_traefik(path: &Path, text: &str) -> Result<Vec<Found>, String> {
+    let root: Value = serde_json::from_str(text)
+        .map_err(|error| format!("{}: not an acme.json of Traefik: {error}", path.display()))?;
+    let stores = root.as_object().into_iter().flatten().map(|(_, store)| store).chain([&root]);
+    let all = stores.filter_map(|store| store["Certificates"].as_array()).flatten();
+    let found = |(one, number): (&Value, usize)| {
+        let decoded = |keys: [&str; 2]| {
+            let bytes = keys.iter().find_map(|key| BASE64_STANDARD.decode(one[key].as_str()?).ok());
+            String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
+        };
+        let place = format!("{}, certificate {number}", path.display());
+        Found { place, chain: decoded(["certificate", "Certificate"]), key: decoded(["key", "Key"]) }
+    };
+    Ok(all.zip(1..).map(found).collect())
+}
+
+/// certbot has `fullchain.pem` and `privkey.pem` in a folder for each certificate, Caddy `FOLDER.crt` and `FOLDER.key`.
+fn in_folder(folder: &Path, depth: usize) -> Result<Vec<Found>, String> {
+    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    let pairs =
+        [["fullchain.pem".into(), "privkey.pem".into()], [format!("{name}.crt"), format!("{name}.key")]];
+    let pairs = pairs.map(|names| names.map(|name| folder.join(name)));
+    if let Some([chain, key]) = pairs.iter().find(|[chain, _]| chain.is_symlink() || chain.is_file()) {
+        return Ok(vec![Found { place: chain.display().to_string(), chain: read(chain)?, key: read(key)? }]);
+    }
+    let entries = fs::read_dir(folder).map_err(|error| failed(folder, &error))?;
+    let mut folders: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    // Caddy's own CA has issued those below `local`, and clients are to trust the cluster's.
+    folders.retain(|path| depth > 0 && path.is_dir() && !path.ends_with("certificates/local"));
+    folders.sort();
+    let found = folders.iter().map(|folder| in_folder(folder, depth - 1));
+    Ok(found.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
+}
+
+fn read(file: &Path) -> Result<String, String> {
+    fs::read_to_string(file).map_err(|error| failed(file, &error))
+}
+
+fn failed(path: &Path, error: &std::io::Error) -> String {
+    let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
+    format!(
+        "{}: {error}{}",
+        path.display(),
+        if is_denied { ": run this as its owner, or with sudo" } else { "" }
+    )
+}

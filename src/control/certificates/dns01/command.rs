@@ -1,0 +1,100 @@
+//! Runs an operator's program: without a shell, for a limited time.
+//!
+//! Invariants: what it prints goes to this node's log only, because it may contain credentials; if it is given up, the
+//! processes that it started end with it.
+
+use std::{path::Path, process::Stdio, time::Duration};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::{
+    io::{AsyncReadExt, copy, sink},
+    process::{Child, Command},
+    time::timeout,
+};
+
+const TIME_MAX: Duration = Duration::from_secs(120);
+
+/// Of its standard error, that are logged.
+const OUTPUT_BYTES_MAX: u64 = 2048;
+
+/// For the rest of its output once it has ended: a process that it left behind may keep the pipe open.
+const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The leader of a process group.
+struct Running(Child);
+
+pub(super) async fn run(program: &Path, arguments: [&str; 3]) -> Result<(), String> {
+    run_within(TIME_MAX, program, arguments).await
+}
+
+async fn run_within(time: Duration, program: &Path, arguments: [&str; 3]) -> Result<(), String> {
+    let failed = |how: String| format!("`{} {} {}` {how}", program.display(), arguments[0], arguments[1]);
+    let mut command = Command::new(program);
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .process_group(0);
+    let mut running =
+        Running(command.spawn().map_err(|error| failed(format!("cannot be started: {error}")))?);
+    let (mut stderr, mut output) = (running.0.stderr.take().expect("it is piped"), Vec::new());
+    let ended = {
+        let mut read = std::pin::pin!(async {
+            let _ = (&mut stderr).take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await;
+            let _ = copy(&mut stderr, &mut sink()).await;
+        });
+        let wait = async {
+            tokio::select! {
+                () = &mut read => running.0.wait().await,
+                status = running.0.wait() => {
+                    let _ = timeout(OUTPUT_TIMEOUT, &mut read).await;
+                    status
+                }
+            }
+        };
+        timeout(time, wait).await
+    };
+    let how = match ended {
+        Ok(Ok(status)) if status.success() => return Ok(()),
+        Ok(Ok(status)) => format!("failed ({status})"),
+        Ok(Err(error)) => format!("failed ({error})"),
+        Err(_) => format!("did not end within {} s", time.as_secs()),
+    };
+    let output = String::from_utf8_lossy(&output);
+    tracing::warn!(command = %program.display(), output = ?output.trim(), "the command for dns-01 failed");
+    Err(failed(format!("{how}: the leader's log has what it printed")))
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // It has an id until it was waited for, and so long no other process gets it.
+        if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn shell(time: Duration, script: &str, argument: &str) -> Result<(), String> {
+        run_within(time, Path::new("/bin/sh"), ["-c", script, argument]).await
+    }
+
+    #[tokio::test]
+    async fn its_exit_code_counts_however_much_it_prints() {
+        assert_eq!(shell(TIME_MAX, "head -c 1000000 /dev/zero >&2", "").await, Ok(()));
+        let failed = shell(TIME_MAX, "echo $0 >&2; exit 3", "credential").await.unwrap_err();
+        assert!(failed.contains("exit status: 3") && !failed.contains("credential"), "{failed}");
+        let missing = run(Path::new("/no/such/program"), ["present", "a.", "b"]).await.unwrap_err();
+        assert!(missing.contains("cannot be started"), "{missing}");
+    }
+
+    #[tokio::test]
+    async fn one_that_hangs_is_given_up() {
+        let failed = shell(Duration::from_millis(50), "sleep 600", "").await.unwrap_err();
+        assert!(failed.contains("did not end"), "{failed}");
+    }
+}

@@ -1,0 +1,138 @@
+//! Changes a TXT record at a name server: a dynamic update (RFC 2136), signed with TSIG (RFC 8945), over TCP.
+//!
+//! The response's signature is not verified: a forged success only makes the CA's check fail. Messages are written here,
+//! because `simple_dns` has neither TSIG nor its class.
+
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use simple_dns::{Packet, RCODE, header_buffer, rdata::RData};
+use tokio::time::timeout;
+
+use crate::{
+    config::document::{DnsServer, TsigAlgorithm},
+    control::{dns::over_tcp, reload::wall_clock_ms},
+};
+
+/// For one response.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Names that stand for another one, in a row.
+const ALIASES_MAX: usize = 8;
+
+const TTL_S: u32 = 60;
+
+/// By how much the server's clock may differ, as RFC 8945 recommends.
+const FUDGE_S: u16 = 300;
+
+const OPCODE_UPDATE: u16 = 5 << 11;
+const TYPE_SOA: u16 = 6;
+const TYPE_TXT: u16 = 16;
+const TYPE_TSIG: u16 = 250;
+const CLASS_IN: u16 = 1;
+/// In an update: this record is to be deleted.
+const CLASS_NONE: u16 = 254;
+const CLASS_ANY: u16 = 255;
+
+/// Adds the record, or deletes it.
+pub(super) async fn change(server: &DnsServer, name: &str, text: &str, adds: bool) -> Result<(), String> {
+    let changed = async {
+        let (name, zone) = find_zone(server, name).await?;
+        let (class, ttl_s) = if adds { (CLASS_IN, TTL_S) } else { (CLASS_NONE, 0) };
+        let mut update = message(OPCODE_UPDATE, 1, &zone)?;
+        update.extend(record(&name, TYPE_TXT, class, ttl_s, &label(text)?)?);
+        let response = exchange(server, &signed(update, server, wall_clock_ms() / 1000)?).await?;
+        match header_buffer::rcode(&response).map_err(|error| error.to_string())? {
+            RCODE::NoError => Ok(()),
+            code @ (RCODE::NOTAUTH | RCODE::Refused) => Err(format!(
+                "it refuses ({code:?}): check `key_name`, `key` and `algorithm`, that the key may update TXT records of {zone}, \
+                 and the clocks of both machines"
+            )),
+            code => Err(format!("it responds {code:?}: see its log")),
+        }
+    };
+    let reason =
+        |reason: String| format!("the name server {} did not change {name}: {reason}", server.address);
+    changed.await.map_err(reason)
+}
+
+/// The name that has the record, which is another one if `name` is an alias, and its zone.
+async fn find_zone(server: &DnsServer, name: &str) -> Result<(String, String), String> {
+    let mut name = name.to_owned();
+    for _ in 0..ALIASES_MAX {
+        let response = exchange(server, &message(0, 0, &name)?).await?;
+        let response =
+            Packet::parse(&response).map_err(|error| format!("its response is malformed: {error}"))?;
+        let mut records = response.answers.iter().chain(&response.name_servers);
+        let first = records.find(|record| matches!(record.rdata, RData::CNAME(_) | RData::SOA(_)));
+        match first.map(|record| (&record.name, &record.rdata)) {
+            Some((_, RData::CNAME(alias))) => name = alias.to_string(),
+            Some((zone, _)) => return Ok((name, zone.to_string())),
+            None => return Err(format!("it has no zone for {name}: set `server` to the zone's primary")),
+        }
+    }
+    Err("too many aliases".to_owned())
+}
+
+async fn exchange(server: &DnsServer, message: &[u8]) -> Result<Vec<u8>, String> {
+    let response = timeout(TIMEOUT, over_tcp(server.address.as_str(), message)).await;
+    let response =
+        response.map_err(|_| "no response in time".to_owned())?.map_err(|error| error.to_string())?;
+    // The id, and the flag of a response.
+    match response.get(..12) {
+        Some(header) if header[..2] == message[..2] && header[2] & 0x80 != 0 => Ok(response),
+        _ => Err("its response is not one of DNS".to_owned()),
+    }
+}
+
+/// A header, and the question for the SOA record of `name`, which in an update names the zone.
+fn message(flags: u16, updates: u16, name: &str) -> Result<Vec<u8>, String> {
+    let header = numbers(&[rand::random(), flags, 1, 0, updates, 0]);
+    Ok([header, labels(name)?, numbers(&[TYPE_SOA, CLASS_IN])].concat())
+}
+
+/// `message`, which has no additional records, with its signature (RFC 8945, section 4.3).
+fn signed(mut message: Vec<u8>, server: &DnsServer, now_s: u64) -> Result<Vec<u8>, String> {
+    let hash = match server.algorithm {
+        TsigAlgorithm::Sha256 => hmac::HMAC_SHA256,
+        TsigAlgorithm::Sha384 => hmac::HMAC_SHA384,
+        TsigAlgorithm::Sha512 => hmac::HMAC_SHA512,
+    };
+    let algorithm = labels(server.algorithm.name())?;
+    let algorithm_and_time = [&algorithm[..], &now_s.to_be_bytes()[2..], &FUDGE_S.to_be_bytes()].concat();
+    // No error, and no other data.
+    let end = numbers(&[0, 0]);
+    let class_and_ttl = numbers(&[CLASS_ANY, 0, 0]);
+    let covered =
+        [&message[..], &labels(&server.key_name)?, &class_and_ttl, &algorithm_and_time, &end].concat();
+    let mac = hmac::sign(&hmac::Key::new(hash, &server.key()), &covered);
+    let data = [&algorithm_and_time[..], &with_length(mac.as_ref()), &message[..2], &end].concat();
+    message.extend(record(&server.key_name, TYPE_TSIG, CLASS_ANY, 0, &data)?);
+    // The number of additional records.
+    message[11] = 1;
+    Ok(message)
+}
+
+fn record(name: &str, kind: u16, class: u16, ttl_s: u32, data: &[u8]) -> Result<Vec<u8>, String> {
+    Ok([labels(name)?, numbers(&[kind, class]), ttl_s.to_be_bytes().into(), with_length(data)].concat())
+}
+
+fn labels(name: &str) -> Result<Vec<u8>, String> {
+    let labels = name.split('.').filter(|label| !label.is_empty()).chain([""]).map(label);
+    let bytes = labels.collect::<Result<Vec<_>, _>>()?.concat();
+    if bytes.len() > 255 { Err("the name is too long for DNS".to_owned()) } else { Ok(bytes) }
+}
+
+fn label(text: &str) -> Result<Vec<u8>, String> {
+    let length = u8::try_from(text.len()).ok().filter(|length| *length <= 63);
+    Ok([&[length.ok_or("a label is too long for DNS")?][..], text.as_bytes()].concat())
+}
+
+fn with_length(data: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(data.len()).expect("a record is made of names and digests");
+    [&length.to_be_bytes(), data].concat()
+}
+
+fn numbers(numbers: &[u16]) -> Vec<u8> {
+    numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
+}

@@ -1,0 +1,179 @@
+//! Certificates of other programs that a cluster takes over, and what becomes of their keys.
+
+use std::{
+    fs,
+    net::{SocketAddr, TcpStream},
+    path::Path,
+    time::Duration,
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use gogate::config::certificates::for_service;
+use serde_json::json;
+use tokio_rustls::rustls::{
+    ClientConnection,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+};
+
+use crate::{
+    certificates::Authority,
+    harness::{TestCluster, eventually, free_address, get, json},
+    secrets::files_below,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// One node with this secret; `more` is added to its file.
+fn start(secret: &str, more: &str) -> TestCluster {
+    let mut cluster = TestCluster::prepare(1);
+    let file = cluster.dir.path().join("secret");
+    fs::write(&file, secret).unwrap();
+    let text = fs::read_to_string(cluster.file(0)).unwrap();
+    let text = text.replace("peer:    { ", &format!("peer:    {{ secret_file: '{}', ", file.display()));
+    fs::write(cluster.file(0), text + more).unwrap();
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    cluster
+}
+
+/// Its CA is never there.
+fn document(hosts: &[&str]) -> String {
+    let acme = json!({ "directory": format!("http://{}/", free_address()) });
+    let routes = hosts.iter().map(|host| json!({ "name": host, "match": { "host": host }, "respond": {} }));
+    let listeners = json!({ "web": { "address": "127.0.0.1:443", "tls": { "acme": acme } } });
+    json!({ "listeners": listeners, "routes": routes.collect::<Vec<_>>() }).to_string()
+}
+
+#[track_caller]
+fn serves(address: SocketAddr, host: &str, file: &str) {
+    let expected = CertificateDer::from_pem_file(file).unwrap();
+    eventually(PATIENCE, &format!("{host} has {file}"), || {
+        let config = for_service(false, None, None, &[]).unwrap();
+        let mut session = ClientConnection::new(config, host.to_owned().try_into().unwrap()).unwrap();
+        let shaken = TcpStream::connect(address).and_then(|mut tcp| session.complete_io(&mut tcp));
+        shaken.map_err(|error| error.to_string())?;
+        if session.peer_certificates().unwrap()[0] == expected {
+            Ok(())
+        } else {
+            Err("another one".to_owned())
+        }
+    });
+}
+
+fn place(folder: &Path, files: [(&str, &str); 2]) {
+    fs::create_dir_all(folder).unwrap();
+    for (name, file) in files {
+        std::os::unix::fs::symlink(file, folder.join(name)).unwrap();
+    }
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+#[test]
+fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_before_or_after() {
+    let (cluster, folder) = (start("secret", ""), tempfile::tempdir().unwrap());
+    let (folder, ca) = (folder.path(), Authority::new(folder.path(), "ca"));
+    let [traefik, certbot, caddy] =
+        [("t", "t.example.com"), ("b", "*.b.example.com"), ("c", "c.example.com")]
+            .map(|(name, host)| ca.issue(name, host, false));
+    let entry = |(cert, key): &(String, String)| {
+        let [cert, key] = [cert, key].map(|file| BASE64_STANDARD.encode(fs::read(file).unwrap()));
+        json!({ "domain": { "main": "t.example.com" }, "certificate": cert, "key": key })
+    };
+    let entries = [entry(&ca.issue("old", "t.example.com", true)), entry(&traefik), json!({ "key": 7 })];
+    fs::write(
+        folder.join("acme.json"),
+        json!({ "le": { "Account": {}, "Certificates": entries } }).to_string(),
+    )
+    .unwrap();
+    place(&folder.join("letsencrypt/live/b"), [("fullchain.pem", &*certbot.0), ("privkey.pem", &*certbot.1)]);
+    let of_caddy = [("c.example.com.crt", &*caddy.0), ("c.example.com.key", &*caddy.1)];
+    place(&folder.join("caddy/certificates/ca/c.example.com"), of_caddy);
+    let import = |name: &str| cluster.cli(None, &["certificate", "import", text(&folder.join(name))]);
+
+    let (code, out, error) = import("acme.json");
+    assert!(code == Some(0) && out.contains("t.example.com"), "{out}{error}");
+    assert!(
+        error.contains("certificate 1: left out: it has expired")
+            && error.contains("certificate 3: left out"),
+        "{error}"
+    );
+    assert_eq!(import("letsencrypt").0, Some(0));
+    cluster.apply(0, &document(&["t.example.com", "a.b.example.com", "c.example.com"]));
+    serves(cluster.web(0), "t.example.com", &traefik.0);
+    serves(cluster.web(0), "a.b.example.com", &certbot.0);
+    eventually(PATIENCE, "the third one was ordered in vain", || {
+        let listed = get(cluster.admin(0), "/v1/certificates").unwrap().json();
+        let states: Vec<_> = listed.as_array().unwrap().iter().map(|one| one["state"].clone()).collect();
+        if states == ["active", "failing", "active"] { Ok(()) } else { Err(listed.to_string()) }
+    });
+    assert_eq!(import("caddy").0, Some(0));
+    serves(cluster.web(0), "c.example.com", &caddy.0);
+
+    fs::create_dir(folder.join("empty")).unwrap();
+    for (name, says) in
+        [("empty", "no usable certificate"), ("t.pem", "not an acme.json"), ("missing", "No such file")]
+    {
+        let (code, _, error) = import(name);
+        assert!(code == Some(1) && error.contains(says), "{error}");
+    }
+    let [cert, key] = [&traefik.0, &caddy.1].map(|file| fs::read_to_string(file).unwrap());
+    let (status, refusal) =
+        json(cluster.admin(0), "POST", "/v1/certificates", &json!({ "cert": cert, "key": key }).to_string());
+    assert!(status == 422 && refusal.to_string().contains("does not belong"), "{refusal}");
+}
+
+#[test]
+fn a_key_is_nowhere_in_clear_text_and_a_restore_needs_the_secret_or_is_told_to_do_without() {
+    let (old, folder) = (start("old", "log: { level: debug }\n"), tempfile::tempdir().unwrap());
+    let (cert_file, key_file) = Authority::new(folder.path(), "ca").issue("shop", "shop.example.com", false);
+    let [cert, key] = [&cert_file, &key_file].map(|file| fs::read_to_string(file).unwrap());
+    let (status, imported) =
+        json(old.admin(0), "POST", "/v1/certificates", &json!({ "cert": cert, "key": key }).to_string());
+    assert_eq!(status, 200, "{imported}");
+    old.apply(0, &document(&["shop.example.com"]));
+    serves(old.web(0), "shop.example.com", &cert_file);
+    let backup = old.dir.path().join("backup");
+    assert_eq!(old.cli(None, &["cluster", "snapshot"]).0, Some(0));
+    assert!(old.cli(None, &["cluster", "backup", text(&backup)]).2.contains("Keep a copy of"));
+
+    let stranger = start("new", "");
+    let (code, _, error) = stranger.cli(None, &["cluster", "restore", text(&backup)]);
+    assert!(code == Some(1) && error.contains("secrets.old_key_file"), "{error}");
+    assert_eq!(get(stranger.admin(0), "/v1/config").unwrap().status, 404, "nothing was changed");
+    assert_eq!(stranger.cli(None, &["cluster", "restore", text(&backup), "--without-secrets"]).0, Some(0));
+
+    let new = start(
+        "new",
+        &format!("secrets: {{ old_key_file: '{}' }}\n", old.dir.path().join("secret").display()),
+    );
+    let (code, _, error) = new.cli(None, &["cluster", "restore", text(&backup)]);
+    assert_eq!(code, Some(0), "{error}");
+    serves(new.web(0), "shop.example.com", &cert_file);
+
+    let mut searched = vec![("the import's response".to_owned(), imported.to_string().into_bytes())];
+    for cluster in [&old, &new] {
+        for path in
+            ["/metrics", "/v1/certificates", "/v1/config?secrets=true", "/v1/cluster", "/readyz?verbose"]
+        {
+            searched.push((path.to_owned(), get(cluster.admin(0), path).unwrap().text().into_bytes()));
+        }
+        searched.extend(files_below(cluster.dir.path()));
+    }
+    let holders = |bytes: &[u8]| -> Vec<&str> {
+        let found = searched.iter().filter(|(_, content)| memchr::memmem::find(content, bytes).is_some());
+        found.map(|(name, _)| name.as_str()).collect()
+    };
+    // The number that is the key, and the line of PEM with most of it.
+    let der = PrivateKeyDer::from_pem_file(&key_file).unwrap();
+    for clear in [&der.secret_der()[36..68], key.lines().nth(2).unwrap().as_bytes()] {
+        assert_eq!(holders(clear), [""; 0]);
+    }
+    let with_its_name = holders(b"certificates/shop.example.com").join(" ");
+    assert!(
+        ["/log/db", ".snapshot", "/backup"].iter().all(|file| with_its_name.contains(file)),
+        "{with_its_name}"
+    );
+}
