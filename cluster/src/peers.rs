@@ -2,15 +2,15 @@
 //!
 //! Job: checks who calls and whom they mean, then hands each call to its owner: Raft's own to the core, the others to
 //! `batch`, `reads`, `heartbeats`, `bootstrap`, `admission` and `manage`. Invariants: nothing of a message is taken in
-//! before its metadata was looked at; a refusal is logged once for each kind and not once per call; what is refused
+//! before its metadata was looked at; a refusal is logged once a minute for each kind and not once per call; what is refused
 //! with `FAILED_PRECONDITION` or `RESOURCE_EXHAUSTED` has certainly not been written.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     io,
     net::TcpListener,
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures_util::stream;
@@ -65,7 +65,8 @@ pub(crate) struct Service {
     has_tls: bool,
     appends: Arc<Semaphore>,
     proposals: Arc<Semaphore>,
-    refused: Arc<Mutex<BTreeSet<String>>>,
+    /// Refusals that were logged lately, and when.
+    refused: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
 /// Serves `listener` until `stop` turns true. Calls that wait then are dropped.
@@ -186,11 +187,13 @@ impl Service {
         Ok(node)
     }
 
-    /// Logs each kind of refusal once.
+    /// Logs each kind of refusal once a minute.
     fn refuse(&self, status: Status) -> Status {
         const KINDS_MAX: usize = 64;
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        if refused.len() < KINDS_MAX && refused.insert(status.message().to_owned()) {
+        refused.retain(|_, logged| logged.elapsed() < Duration::from_secs(60));
+        if refused.len() < KINDS_MAX && !refused.contains_key(status.message()) {
+            refused.insert(status.message().to_owned(), Instant::now());
             tracing::warn!("a peer was refused: {}", status.message());
         }
         status

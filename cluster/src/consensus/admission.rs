@@ -158,6 +158,7 @@ impl Admission {
         }
         self.refuse_the_removed(request)?;
         self.refuse_a_living_name(request, &membership).await?;
+        self.remove_dead_learners(&request.name, &membership).await.map_err(NotYet::Retry)?;
         let id = self.admit(request, &membership).await?;
         // A raise that a leader before this one began may have come ahead of the id.
         self.refuse_another_format(request)?;
@@ -271,6 +272,21 @@ impl Admission {
             }
         }
         Ok(())
+    }
+
+    /// Takes out the learners with this name, which [`Self::refuse_a_living_name`] has found dead. A voter stays until its
+    /// successor can vote.
+    async fn remove_dead_learners(&self, name: &str, membership: &Membership) -> Result<(), String> {
+        let dead =
+            membership.nodes.iter().filter(|(id, node)| node.name == name && !membership.is_voter(**id));
+        let dead: BTreeSet<_> = dead.map(|(id, _)| *id).collect();
+        if dead.is_empty() {
+            return Ok(());
+        }
+        let retire = dead.iter().map(|node| Command::RetireNode { node: *node }).collect();
+        self.proposer.propose_as_leader(retire, ADMIT_TIMEOUT).await.map_err(|error| error.to_string())?;
+        tracing::info!(name, replaced = ?dead, "a new node takes the place of a learner");
+        self.group.core.remove_learners(dead).await
     }
 
     async fn admit(&self, request: &v1::JoinRequest, membership: &Membership) -> Result<NodeId, NotYet> {

@@ -166,6 +166,22 @@ async fn a_removed_node_hears_of_it_and_never_comes_back_under_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_that_returns_with_an_empty_disk_takes_the_place_of_its_old_self() {
+    let places = places(2);
+    let nodes = start_all(&places[..1]).await;
+    for id in 2..5 {
+        let config = ClusterConfig { learner: true, ..places[1].config(&places[..1]) };
+        let learner = Cluster::start(config).await.unwrap();
+        let members = || nodes[0].status().members.iter().map(|member| member.id).collect::<Vec<_>>();
+        eventually("it is the only learner", || (members() == [1, id]).then_some(())).await;
+        assert_eq!(nodes[0].read(|state| state.members().count()), 2);
+        learner.shutdown().await;
+        places[1].wipe();
+    }
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_may_be_removed_at_itself_and_writes_go_on() {
     let places = places(3);
     let mut nodes = start_all(&places).await;
