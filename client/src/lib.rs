@@ -311,13 +311,13 @@ impl Client {
     /// # Errors
     /// When no node accepts the registration. It may be repeated, since the instance has an id.
     pub async fn register(&self, instance: Instance) -> Result<Registration, Error> {
-        Registration::begin(self, instance).await
+        Registration::begin(&self.shuffled(), instance).await
     }
 
     /// The same, and begins before any node responds: it tries until one accepts the registration, whose
     /// [status](Registration::status) says why none does.
     pub fn keep_registered(&self, instance: Instance) -> Registration {
-        Registration::begin_unregistered(self, instance)
+        Registration::begin_unregistered(&self.shuffled(), instance)
     }
 
     /// Watches the instances of `service`, or everything.
@@ -325,7 +325,15 @@ impl Client {
     /// # Errors
     /// When no node accepts the watcher.
     pub async fn watch(&self, service: Option<&str>) -> Result<Watch, Error> {
-        Watch::begin(self, service).await
+        Watch::begin(&self.shuffled(), service).await
+    }
+
+    /// The same client with the nodes in an order of its own, for what lasts: thousands of programs have the same list, and would all
+    /// stay at its first node, or all move to its second.
+    fn shuffled(&self) -> Self {
+        let (mut nodes, order) = (self.nodes.to_vec(), RandomState::new());
+        nodes.sort_by_key(|node| order.hash_one(node));
+        Self { nodes: nodes.into(), last: Arc::default(), ..self.clone() }
     }
 
     /// The nodes with their places, beginning with the one that responded last.
@@ -608,5 +616,12 @@ mod tests {
             assert!(matches!(refused, Err(Error::Address(_))), "{addresses:?}");
         }
         assert!(Client::new(["a:1", "http://b:2/"], None).is_ok());
+    }
+
+    #[test]
+    fn what_lasts_uses_the_nodes_in_any_order() {
+        let client = Client::new(["a:1", "b:1", "c:1"], None).unwrap();
+        let orders: std::collections::BTreeSet<_> = (0..1000).map(|_| client.shuffled().nodes).collect();
+        assert_eq!(orders.len(), 6);
     }
 }

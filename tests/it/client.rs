@@ -20,7 +20,7 @@ use crate::harness::{Program, TestCluster, eventually, free_address, gogate, jso
 /// How long a change may take to be seen, on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-/// A client of all nodes of `cluster`, which asks them in order.
+/// A client of all nodes of `cluster`. Registrations and watches begin at any of them.
 fn client(cluster: &TestCluster) -> Client {
     Client::new(cluster.admins().split(','), None).unwrap()
 }
@@ -50,10 +50,14 @@ async fn a_registration_lives_through_the_loss_of_a_node_and_ends_with_its_guard
     wait_for_a_life(&cluster, 1);
     wait_for(&cluster, 1, &id, true);
 
-    // The node that it beats at.
-    cluster.kill(0);
-    wait_for_a_life(&cluster, 1);
-    wait_for(&cluster, 1, &id, true);
+    // One of them is the node that it beats at.
+    for (node, other) in [(0, 1), (1, 2), (2, 0)] {
+        cluster.kill(node);
+        wait_for_a_life(&cluster, other);
+        wait_for(&cluster, other, &id, true);
+        cluster.start_node(node);
+        cluster.wait_until_ready();
+    }
 
     // Forgotten, it registers again: a new life.
     let path = format!("/v1/services/{id}");
@@ -196,17 +200,18 @@ async fn a_watch_goes_on_at_the_next_node_where_it_was() {
     assert!(matches!(first, Event::Snapshot { ref instances, .. } if instances.is_empty()), "{first:?}");
     let mut expected = Vec::new();
     for number in 0..CHANGES {
-        // The node that is watched at dies, another one stops in order, and the first comes back.
-        match number {
-            20 => cluster.kill(0),
-            30 => {
-                cluster.start_node(0);
+        // Each node is away once, so the one that is watched at is: two die, and one stops in order.
+        let away = number / 20;
+        match number % 20 {
+            8 if away == 1 => cluster.stop(away),
+            8 => cluster.kill(away),
+            18 => {
+                cluster.start_node(away);
                 cluster.wait_until_ready();
             }
-            40 => cluster.stop(1),
             _ => {}
         }
-        let answer = cluster.register(2, &format!("i{number}"), "api", free_address());
+        let answer = cluster.register((away + 1) % 3, &format!("i{number}"), "api", free_address());
         expected.push(answer["index"].as_u64().unwrap());
         if number % 10 == 5 {
             let event = watch.next().await.unwrap();
@@ -288,13 +293,21 @@ fn the_command_prints_changes_and_goes_on_when_its_node_is_lost() {
     // Both are sent to every gogate when logs are rotated.
     person.signal(Signal::HUP);
     program.signal(Signal::USR1);
-    cluster.kill(0);
-    let address = free_address();
-    let index = cluster.register(1, "b", "api", address)["index"].clone();
-    let line = lines.next().unwrap();
-    for part in ["Z  registered    b ", "api ", &address.to_string()] {
-        assert!(line.contains(part), "{line}");
+    // One of them is the node that is watched at.
+    for (node, id) in ["b", "c", "d"].into_iter().enumerate() {
+        cluster.kill(node);
+        let address = free_address();
+        let index = cluster.register((node + 1) % 3, id, "api", address)["index"].clone();
+        let line = lines.next().unwrap();
+        for part in [&format!("Z  registered    {id} "), "api ", &address.to_string()] {
+            assert!(line.contains(part), "{line}");
+        }
+        let value = values.next().unwrap();
+        assert_eq!(
+            (&value["event"], &value["id"], &value["index"]),
+            (&"registered".into(), &id.into(), &index)
+        );
+        cluster.start_node(node);
+        cluster.wait_until_ready();
     }
-    let value = values.next().unwrap();
-    assert_eq!((&value["event"], &value["id"], &value["index"]), (&"registered".into(), &"b".into(), &index));
 }
