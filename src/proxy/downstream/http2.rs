@@ -11,7 +11,7 @@ use std::{
     rc::Rc,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -52,8 +52,10 @@ use crate::{
 const STREAM_WINDOW: u32 = 64 << 10;
 /// The same, once some of its bodies were taken.
 const STREAM_WINDOW_MAX: u32 = 4 << 20;
-/// Requests that a client may give up beyond those that it let end: a client that goes on costs, and gets nothing.
+/// Requests that a client may give up within [`RESETS_WINDOW`] beyond those that it let end: a client that goes on costs, and
+/// gets nothing. One whose calls wait for a service that hangs gives up any number of them, but slowly.
 const RESETS_MAX: u32 = 200;
+const RESETS_WINDOW: Duration = Duration::from_secs(1);
 
 /// How long a client may take to agree that nothing more comes.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
@@ -81,8 +83,9 @@ enum Ended {
 struct Streams<F> {
     /// Boxed: there is always room for one more, which a connection that rests does not need.
     under_way: FuturesUnordered<Pin<Box<F>>>,
-    /// Resets that no request that ended makes up for.
+    /// Resets that no request that ended makes up for, and since when they are counted.
     resets: u32,
+    resets_since: Instant,
     /// So many close the connection.
     resets_max: u32,
     /// Concurrent streams; the client holds back what is beyond them.
@@ -107,6 +110,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     let mut streams = Streams {
         under_way: FuturesUnordered::new(),
         resets: 0,
+        resets_since: client.worker.deadlines.ticked(),
         // Whoever leaves gives up all that is under way.
         resets_max: RESETS_MAX.max(limits.streams + 1),
         streams_max: limits.streams as usize,
@@ -185,7 +189,8 @@ impl<F: Future<Output = Ended>> Streams<F> {
                 break is_over;
             }
         };
-        if wire.is_flooded() && !std::mem::replace(&mut self.is_closing, true) {
+        if wire.is_flooded(client.worker.deadlines.ticked()) && !std::mem::replace(&mut self.is_closing, true)
+        {
             client.worker.metrics.reject(FLOOD);
             connection.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
             cx.waker().wake_by_ref();
@@ -241,6 +246,10 @@ impl<F: Future<Output = Ended>> Streams<F> {
         if ended == Ended::Responded {
             self.resets = self.resets.saturating_sub(1);
             return;
+        }
+        let now = client.worker.deadlines.ticked();
+        if now.saturating_duration_since(self.resets_since) >= RESETS_WINDOW {
+            (self.resets, self.resets_since) = (0, now);
         }
         self.resets += 1;
         if self.resets == self.resets_max {

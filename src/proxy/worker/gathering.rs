@@ -9,6 +9,7 @@ use std::{
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, ready},
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -24,9 +25,11 @@ const GATHERED_MAX: usize = 64 << 10;
 const CONNECTION_BYTES: usize = 16 << 10;
 /// What is read at a turn: other connections of the thread have theirs.
 const TURN_BYTES: usize = 32 << 10;
-/// Bytes that a new connection may send for nothing, and the most that one may have earned.
+/// Bytes that a connection may send for nothing within [`CREDIT_PERIOD`], and the most that one may have earned.
 const CREDIT: u64 = 256 << 10;
 const CREDIT_MAX: u64 = 64 << 20;
+/// A quiet connection of weeks has sent any number of pings.
+const CREDIT_PERIOD: Duration = Duration::from_secs(60);
 
 /// The connection, shared by `h2` and whoever sends what it wrote.
 #[derive(Debug, Clone)]
@@ -46,6 +49,8 @@ struct Inner {
     has_moved: Cell<bool>,
     /// How many more may be read before the connection counts as flooded.
     credit: Cell<u64>,
+    /// When it last got some for nothing.
+    credited: Cell<Instant>,
     _memory: UsedMemory,
     /// Bytes of bodies that somebody took.
     uploaded: Cell<u64>,
@@ -72,6 +77,7 @@ impl Gathering {
             read: Cell::new(0),
             has_moved: Cell::new(false),
             credit: Cell::new(CREDIT),
+            credited: Cell::new(Instant::now()),
             _memory: UsedMemory::new(CONNECTION_BYTES),
             uploaded: Cell::new(0),
         }))
@@ -101,9 +107,14 @@ impl Gathering {
         self.0.uploaded.get()
     }
 
-    /// Whether the other side has sent far more than its requests and bodies explain.
-    pub(crate) fn is_flooded(&self) -> bool {
-        self.0.credit.get() == 0
+    /// Whether the other side has lately sent far more than its requests and bodies explain.
+    pub(crate) fn is_flooded(&self, now: Instant) -> bool {
+        let Inner { credit, credited, .. } = &*self.0;
+        if credit.get() == 0 && now.saturating_duration_since(credited.get()) >= CREDIT_PERIOD {
+            credit.set(CREDIT);
+            credited.set(now);
+        }
+        credit.get() == 0
     }
 
     /// Whether the other side took anything since the last call.
@@ -175,5 +186,31 @@ impl AsyncWrite for Gathering {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_send(cx))?;
         Poll::Ready(self.0.io.end())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::{TcpListener, TcpStream},
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_asks_for_nothing_is_a_flood_by_its_rate_not_by_its_total() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut wire = Gathering::new(Io::Tcp(listener.accept().await.unwrap().0), Bytes::new());
+        let start = Instant::now();
+        for (periods, is_flooded) in [(1, false), (2, false), (3, false), (3, true)] {
+            for _ in 0..CREDIT / 4096 {
+                client.write_all(&[0; 4096]).await.unwrap();
+                wire.read_exact(&mut [0; 4096]).await.unwrap();
+                std::future::poll_fn(|cx| wire.poll_send(cx)).await.unwrap();
+            }
+            assert_eq!(wire.is_flooded(start + CREDIT_PERIOD * periods), is_flooded, "{periods}");
+        }
     }
 }
