@@ -3,7 +3,8 @@
 //! Job: [`Turns`] is a cycle made once from the weights and one counter for all workers of the node. Invariants:
 //! in any window as long as the cycle each share comes exactly as often as its weight, reduced, says; so with
 //! weights that add up to 100, or to a part of 100, any 100 requests are split exactly. Shares are spread evenly,
-//! never at random. A reload that does not change the shares goes on where the count stood.
+//! never at random. A reload that does not change the shares goes on where the count stood; one that does
+//! goes on with what each share is owed, or a small one would get nothing while its weight keeps changing.
 //! Neighbours: `action` makes and carries over, `exchange` takes turns.
 
 use std::sync::{
@@ -19,6 +20,8 @@ pub(crate) struct Turns {
     /// Places of shares.
     cycle: Box<[u16]>,
     taken: AtomicU64,
+    /// By share: the turns that it is owed beyond what the place in the cycle says.
+    carried: Vec<f64>,
 }
 
 // === impl Turns ===
@@ -32,7 +35,36 @@ impl Turns {
         }
         let weights: Vec<u32> = shares.iter().map(|(_, weight)| *weight).collect();
         let cycle = cycle(&weights);
-        Arc::new(Turns { shares, cycle, taken: AtomicU64::new(0) })
+        let owed = previous.map_or_else(|| vec![0.0; shares.len()], |previous| previous.owed_to(&shares));
+        // It begins where the cycle itself owes most nearly the same.
+        let (mut start, mut carried, mut least) = (0, owed.clone(), f64::INFINITY);
+        walk(&weights, &cycle, |place, there| {
+            let rest = owed.iter().zip(there).map(|(owed, there)| owed - there);
+            let distance = rest.clone().map(|rest| rest * rest).sum();
+            if distance < least {
+                (start, carried, least) = (place as u64, rest.collect(), distance);
+            }
+        });
+        Arc::new(Turns { shares, cycle, taken: AtomicU64::new(start), carried })
+    }
+
+    /// How many turns each of these shares has had fewer here than its weight says. They add up to nothing.
+    fn owed_to(&self, shares: &[(Arc<str>, u32)]) -> Vec<f64> {
+        let weights: Vec<u32> = self.shares.iter().map(|(_, weight)| *weight).collect();
+        let now = self.taken.load(Ordering::Relaxed).checked_rem(self.cycle.len() as u64).unwrap_or_default();
+        let mut own = self.carried.clone();
+        walk(&weights, &self.cycle, |place, there| {
+            if place as u64 == now {
+                own.iter_mut().zip(there).for_each(|(own, there)| *own += there);
+            }
+        });
+        let owed = shares.iter().map(|(name, weight)| {
+            let place = self.shares.iter().position(|(known, _)| known == name && *weight > 0);
+            place.map_or(0.0, |place| own[place])
+        });
+        let sum: f64 = owed.clone().sum();
+        let total = f64::from(shares.iter().map(|(_, weight)| weight).sum::<u32>().max(1));
+        owed.zip(shares).map(|(owed, (_, weight))| owed - sum * f64::from(*weight) / total).collect()
     }
 
     /// The place of the share whose turn it is.
@@ -41,6 +73,17 @@ impl Turns {
         let taken = self.taken.fetch_add(1, Ordering::Relaxed);
         let place = taken.checked_rem(self.cycle.len() as u64).unwrap_or_default();
         self.cycle.get(place as usize).map_or(0, |share| usize::from(*share))
+    }
+}
+
+/// Shows each place of a cycle, with the turns that each share is owed there.
+fn walk(weights: &[u32], cycle: &[u16], mut show: impl FnMut(usize, &[f64])) {
+    let total = f64::from(weights.iter().sum::<u32>());
+    let mut owed = vec![0.0; weights.len()];
+    for (place, share) in cycle.iter().enumerate() {
+        show(place, &owed);
+        owed.iter_mut().zip(weights).for_each(|(owed, weight)| *owed += f64::from(*weight) / total);
+        owed[usize::from(*share)] -= 1.0;
     }
 }
 
@@ -115,6 +158,19 @@ mod tests {
             workers.into_iter().map(|worker| worker.join().unwrap()).sum()
         });
         assert_eq!(seconds, 100);
+    }
+
+    #[test]
+    fn a_small_share_gets_its_turns_however_often_the_weights_change() {
+        for requests in [1, 6, 10, 50, 77] {
+            let (mut turns, mut taken, mut due) = (turns(&[100, 0]), 0, 0);
+            for weights in [&[99, 1][..], &[98, 2], &[90, 1, 9]].into_iter().cycle().take(900) {
+                turns = Turns::new(shares(weights), Some(&turns));
+                let own = (0..requests).filter(|_| turns.take() == 1).count();
+                (taken, due) = (taken + own, due + requests * weights[1] as usize);
+            }
+            assert!(taken.abs_diff(due / 100) <= 1, "{requests} at a time: {taken} of {}", due / 100);
+        }
     }
 
     #[test]
