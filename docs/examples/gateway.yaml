@@ -58,7 +58,7 @@ services:
     health_check:
       { type: http, path: /healthz, expect: [200-299], interval: 5s, timeout: 2s, unhealthy_after: 3, healthy_after: 2 }
     outlier: { consecutive_errors: 5, eject_for: 30s, max_ejected_percent: 50 }
-    circuit_breaker: { failures: 5, window: 10s, successes: 1, open_for: 30s }
+    circuit_breaker: { failures: 5, share: 50%, window: 10s, successes: 1, open_for: 30s }
     slow_start: 30s
     sticky: { cookie: gogate_sid, ttl: 1h }
   # No endpoints here: the instances registered under the name `cart` are the service.

@@ -3,7 +3,7 @@
 //! Job: compile the staged document beside what runs, take the ports that it needs, and say "ready", or why not, in
 //! words that name the key; the leader waits for that (`gogate_cluster`'s activation). Invariants: what runs is not
 //! touched; a port that was said to be free stays taken until the document is activated or dropped; what was
-//! compiled is used only on the table that it was compiled upon. Neighbours: [`super::publish`] holds what is
+//! compiled follows only the document that it was compiled upon. Neighbours: [`super::publish`] holds what is
 //! ready and puts it into force.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -34,8 +34,6 @@ pub(super) struct Ready {
     pub(super) reserved: Reserved,
     /// The table that it was compiled upon.
     upon: Arc<RoutingTable>,
-    /// Whether instances of its services came or went since.
-    is_outdated: bool,
 }
 
 // === impl Ready ===
@@ -90,16 +88,10 @@ impl Ready {
             compiled(cluster, discovery, version, document, upon.clone()).await?;
         let reserved = proxy.reserve(&table).await.map_err(Unfit::Listener)?;
         let warnings = Vec::new();
-        Ok(Self { version, document, services, warnings, table, reserved, upon, is_outdated: false })
+        Ok(Self { version, document, services, warnings, table, reserved, upon })
     }
 
-    /// Instances of the `changed` services came or went. No other table has those of a service that is new with this
-    /// document.
-    pub(super) fn note_changed(&mut self, changed: &BTreeSet<String>) {
-        self.is_outdated |= !changed.is_disjoint(&self.services);
-    }
-
-    /// The same, compiled anew if something else was published since or it is outdated.
+    /// The same, compiled anew if another document was published since.
     pub(super) async fn renewed(
         mut self,
         cluster: &Cluster,
@@ -107,7 +99,7 @@ impl Ready {
         discovery: &Discovery,
     ) -> Result<Self, Unfit> {
         let upon = proxy.table();
-        if self.is_outdated || !Arc::ptr_eq(&self.upon, &upon) {
+        if !Arc::ptr_eq(&self.upon.routing, &upon.routing) {
             let anew = compiled(cluster, discovery, self.version, self.document, upon.clone()).await?;
             (self.document, self.services, self.table) = anew;
             self.upon = upon;
@@ -125,7 +117,7 @@ async fn read(content: Arc<str>) -> Result<(Document, Vec<Problem>), String> {
     read.await.map_err(|error| format!("it could not be read: {error}"))?
 }
 
-/// With the addresses of names that are new with it, if DNS responds soon.
+/// Returns once the names that are new with it were looked up, if DNS responds soon.
 async fn compiled(
     cluster: &Cluster,
     discovery: &Discovery,
@@ -139,22 +131,14 @@ async fn compiled(
         let registered = cluster.read(|state| compile::registered(state.registry(), &services));
         let upon = RoutingTable::clone(&upon).with_names(known);
         let table = RoutingTable::compile(version, &document, &registered, &upon);
-        table.map(|table| (document, services, registered, table)).map_err(Unfit::Compile)
+        table.map(|table| (document, services, table)).map_err(Unfit::Compile)
     });
     let compiled =
         compiled.await.map_err(|error| Unfit::Whole(format!("it could not be compiled: {error}")))?;
-    let (document, services, mut registered, mut table) = compiled?;
+    let (document, services, table) = compiled?;
     let wanted = table.names();
     if !wanted.is_empty() {
-        let named: BTreeSet<_> = wanted.values().flatten().cloned().collect();
-        let names = discovery.prepare(wanted).await;
-        if !table.has_names(&names) {
-            table = table.with_names(names);
-            for service in named {
-                let registered = registered.remove(&service).unwrap_or_default();
-                table = table.with_endpoints(&service, registered);
-            }
-        }
+        discovery.prepare(wanted).await;
     }
     Ok((document, services, table))
 }

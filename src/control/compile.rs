@@ -26,14 +26,16 @@ pub fn registered<'a>(
 
 /// The registered endpoints of one service: by address, each once, though several instances may have it.
 fn endpoints(registry: &Registry, name: &str) -> Vec<Endpoint> {
-    let mut endpoints: BTreeMap<&str, (u32, bool)> = BTreeMap::new();
+    let mut endpoints: BTreeMap<&str, (u32, bool, u64)> = BTreeMap::new();
     for (instance, checked) in registry.endpoints_of(name) {
-        let (weight, is_checked) = endpoints.entry(&instance.address).or_insert((0, true));
+        let (weight, is_checked, epoch) = endpoints.entry(&instance.address).or_insert((0, true, 0));
+        *epoch = instance.epoch.max(*epoch);
         *weight = instance.weight.max(*weight);
         // Whoever may register anything answers for the address.
         *is_checked &= checked;
     }
-    let endpoint = |(address, (weight, is_checked)): (&str, _)| Endpoint {
+    let endpoint = |(address, (weight, is_checked, epoch)): (&str, _)| Endpoint {
+        epoch,
         weight,
         is_checked,
         ..Endpoint::new(address.to_owned())

@@ -178,14 +178,13 @@ impl Discovery {
         let _ = self.orders.send(Order::Failed(addresses)).await;
     }
 
-    /// The names with those that a document will want, as far as DNS responds soon.
-    pub async fn prepare(&self, wanted: Wanted) -> Arc<Names> {
+    /// Has the names looked up that a document will want, and waits for that if DNS responds soon.
+    pub async fn prepare(&self, wanted: Wanted) {
         let (sender, done) = oneshot::channel();
         if self.orders.send(Order::Prepare(wanted.into_keys().collect(), sender)).await.is_ok() {
             // Either way: what is known by then.
             let _ = timeout(FIRST_WAIT, done).await;
         }
-        self.names()
     }
 
     /// Lookups that failed, by the services that wanted them.
@@ -232,6 +231,11 @@ impl Lookups {
                     }
                     known.services.clear();
                 }
+                let services: BTreeSet<_> = wanted.values().flatten().collect();
+                self.errors
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .retain(|service, _| services.contains(service));
                 for (name, services) in wanted {
                     self.known(name, Instant::now()).services = services;
                 }
@@ -280,9 +284,6 @@ impl Lookups {
             let names = Arc::make_mut(names);
             left.into_iter().for_each(|name| names.set(name, None));
         });
-        let services: BTreeSet<_> = self.known.values().flat_map(|known| &known.services).collect();
-        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
-        errors.retain(|service, _| services.contains(service));
     }
 
     /// Looks up the next one that is due.
@@ -541,6 +542,27 @@ mod tests {
         follow(&mut lookups, &[]);
         follow(&mut lookups, &["shop"]);
         assert_eq!(has(&discovery, "shop"), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_name_that_is_gone_is_forgotten_though_some_lookups_fail() {
+        let (discovery, mut lookups) = channel(Vec::new());
+        follow(&mut lookups, &["shop"]);
+        for round in 0..2 {
+            say(&mut lookups, "shop", Some(1));
+            for second in 0..=GONE_AFTER.as_secs() {
+                assert_eq!(has(&discovery, "shop"), Some(1), "round {round}, second {second}");
+                match second % 4 {
+                    1 => say(&mut lookups, "shop", None),
+                    _ => lookups.finish(name("shop"), Err(LookupError::gone())),
+                }
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            assert_eq!(has(&discovery, "shop"), None);
+        }
+        // Its service is gone, and another one has the name.
+        lookups.take(Order::Follow([(name("shop"), ["other".to_owned()].into())].into()));
+        assert_eq!(discovery.errors(), BTreeMap::new());
     }
 
     #[tokio::test(start_paused = true)]

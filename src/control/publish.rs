@@ -2,9 +2,11 @@
 //!
 //! Invariants: the table always belongs to one document; what of the current one cannot run here refuses its requests, is
 //! reported and tried again, and a document that was replaced never runs again; before a version is served, the disk knows that it is the current one, so
-//! that a restart never serves an older one (P7); a change of endpoints touches the services that it concerns and no
-//! other. Neighbours: `Cluster::changes` wakes it, `activation` makes ready what is staged, `compile` computes,
-//! `Proxy::publish` swaps.
+//! that a restart never serves an older one (P7); endpoints have a task of their own, and wait for no document. Neighbours:
+//! `Cluster::changes` wakes it, `activation` makes ready what is staged, `endpoints` brings tables and their endpoints to the
+//! proxy.
+
+mod endpoints;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,25 +20,29 @@ use std::{
 use futures_util::FutureExt;
 use gogate_cluster::{
     CertificateReport, Changes, Cluster, DryRun,
-    state::{Change, ChangeKind, Version},
+    state::{ChangeKind, Version},
 };
-use tokio::{sync::watch, time::MissedTickBehavior};
+use tokio::{
+    sync::{Notify, watch},
+    task::JoinSet,
+    time::{Interval, MissedTickBehavior},
+};
 use tracing::{error, info, warn};
 
+use self::endpoints::{Changed, Endpoints};
 use super::{
     activation::Ready,
     certificates::Certificates,
-    compile,
     discovery::Discovery,
     leases::FirstLeases,
     parts::{self, FailedPart, Unfit},
 };
 use crate::{
     config::{check, document::Document},
-    proxy::{Proxy, RoutingTable},
+    proxy::{Names, Proxy, RoutingTable},
 };
 
-/// The least time between two publications, so that a storm of registrations is taken in few steps; the first
+/// The least time between two publications of endpoints, so that a storm of registrations is taken in few steps; the first
 /// one after a quiet time is published at once.
 const INTERVAL: Duration = Duration::from_millis(10);
 
@@ -71,8 +77,7 @@ pub struct Publisher {
     first_leases: Arc<FirstLeases>,
     discovery: Discovery,
     certificates: Certificates,
-    /// Those that the document which runs sends requests to.
-    services: Arc<BTreeSet<String>>,
+    endpoints: Arc<Endpoints>,
     /// The staged document, if this node can run it.
     ready: Option<Ready>,
     /// When the current document is tried again; none: it runs whole.
@@ -81,15 +86,20 @@ pub struct Publisher {
     warned: BTreeMap<String, String>,
 }
 
-/// What a batch of changes asks for.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// What is to be done about documents.
+#[derive(Debug, Default)]
 struct Work {
     /// The current document.
     whole: bool,
     /// The staged document: there is another one, or none any more.
     staged: bool,
-    services: BTreeSet<String>,
-    expirations: u64,
+}
+
+/// The same, from the task that takes the cluster's changes to the one that compiles.
+#[derive(Debug, Default)]
+struct Pending {
+    work: Mutex<Work>,
+    added: Notify,
 }
 
 /// What a node says of a version that it cannot run; [`refusal_of`] reads it.
@@ -108,6 +118,48 @@ fn no_document() -> RoutingTable {
     let document = check::document(NO_DOCUMENT).expect("a test reads it");
     RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default())
         .expect("a test compiles it")
+}
+
+/// Publishes endpoints as they change, and passes on what concerns documents, until the cluster is shut down.
+async fn follow(
+    mut changes: Changes,
+    mut names: watch::Receiver<Arc<Names>>,
+    endpoints: Arc<Endpoints>,
+    published: Arc<Published>,
+    pending: Arc<Pending>,
+) {
+    let mut retry = retries();
+    loop {
+        let mut changed = Changed::default();
+        tokio::select! {
+            mut next = changes.next() => {
+                if next.is_none() {
+                    return;
+                }
+                while let Some(batch) = next {
+                    for change in batch.iter() {
+                        let has_expired = matches!(change.kind, ChangeKind::Expired(_));
+                        published.expirations.fetch_add(has_expired.into(), Ordering::Relaxed);
+                        pending.add(&change.kind);
+                        changed.add(&change.kind);
+                    }
+                    next = changes.next().now_or_never().flatten();
+                }
+            }
+            _ = retry.tick() => endpoints.look_up_failed(2 * RETRY).await,
+            // An error says that the node ends.
+            Ok(()) = names.changed() => changed.named = true,
+        }
+        if endpoints.publish(changed).await {
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+fn retries() -> Interval {
+    let mut retries = tokio::time::interval(RETRY);
+    retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    retries
 }
 
 // === impl Published ===
@@ -199,13 +251,13 @@ impl Publisher {
         certificates: Certificates,
     ) -> Self {
         Self {
+            endpoints: Arc::new(Endpoints::new(cluster.clone(), proxy.clone(), discovery.clone())),
             cluster,
             proxy,
             published,
             first_leases,
             discovery,
             certificates,
-            services: Arc::default(),
             ready: None,
             retries_at: None,
             warned: BTreeMap::new(),
@@ -214,41 +266,32 @@ impl Publisher {
 
     /// Publishes what is there, then every change, until the cluster is shut down. What could not be published
     /// is tried again: the port that was taken may be free by then.
-    pub async fn run(mut self, mut changes: Changes) {
+    pub async fn run(mut self, changes: Changes) {
         let mut dry_runs = self.cluster.dry_runs();
-        let mut names = self.discovery.changes();
         let (proxy, published) = (self.proxy.clone(), self.published.clone());
         self.cluster.report_certificates_with(move |name| published.certificate(&proxy, name));
         self.tell_nodes();
-        self.publish(Work { whole: true, staged: true, ..Work::default() }).await;
+        let (pending, mut follower) = (Arc::<Pending>::default(), JoinSet::new());
+        let (names, endpoints) = (self.discovery.changes(), self.endpoints.clone());
+        follower.spawn(follow(changes, names, endpoints, self.published.clone(), pending.clone()));
+        self.publish(Work { whole: true, staged: true }).await;
         self.published.once.send_replace(true);
-        let mut retry = tokio::time::interval(RETRY);
-        retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut retry = retries();
         loop {
             let mut work = Work::default();
             tokio::select! {
-                next = changes.next() => {
-                    let Some(first) = next else { return };
-                    work.add(&first);
-                    while let Some(Some(more)) = changes.next().now_or_never() {
-                        work.add(&more);
-                    }
-                }
+                _ = follower.join_next() => return,
+                () = pending.added.notified() => work = pending.take(),
                 _ = retry.tick() => {
                     self.tell_nodes();
                     self.warn_of_certificates();
-                    self.discovery.note_failed(self.proxy.failed_within(2 * RETRY)).await;
                     work.whole = self.retries_at.is_some_and(|at| at <= Instant::now());
                 }
-                // An error says that the node ends.
-                Ok(()) = names.changed() => work.services = self.named(),
                 // What is staged holds ports: whether another document could have them is known once that one runs or
                 // is refused.
                 Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
             }
-            if self.publish(work).await {
-                tokio::time::sleep(INTERVAL).await;
-            }
+            self.publish(work).await;
         }
     }
 
@@ -270,25 +313,16 @@ impl Publisher {
         self.warned = warnings;
     }
 
-    /// Does what `work` asks for; false if nothing was to be done.
-    async fn publish(&mut self, mut work: Work) -> bool {
-        self.published.expirations.fetch_add(work.expirations, Ordering::Relaxed);
+    async fn publish(&mut self, work: Work) {
         if work.whole {
             let begun = Instant::now();
             let is_whole = self.publish_whole().await;
             // A large document takes long to compile: its tries take a small part of the time.
             self.retries_at = (!is_whole).then(|| Instant::now() + RETRY.max(begun.elapsed() * 20));
         }
-        if let Some(ready) = &mut self.ready {
-            ready.note_changed(&work.services);
-        }
         if work.staged {
             self.prepare().await;
         }
-        // After the document: what was made ready may be older than these changes.
-        work.services.retain(|service| self.services.contains(service));
-        self.publish_endpoints(&work.services).await;
-        work.whole || work.staged || !work.services.is_empty()
     }
 
     /// Makes ready what is staged, and tells the leader whether it can run here; drops what is not staged any more.
@@ -372,8 +406,6 @@ impl Publisher {
             }
             self.said(running, refused, Vec::new());
         }
-        // The endpoints of what goes on may have changed with a snapshot.
-        self.publish_endpoints(&self.services).await;
         false
     }
 
@@ -406,48 +438,17 @@ impl Publisher {
         self.first_leases.wait(&ready.table, &self.proxy.table(), false).await;
         self.cluster.keep_applied().await;
         self.certificates.prepare(&ready.table).await;
-        self.proxy.publish_reserved(ready.table, ready.reserved).await.map_err(Unfit::Listener)?;
-        self.services = Arc::new(ready.services);
-        self.published.services.lock().expect("nothing panics under this lock").clone_from(&self.services);
+        let services = Arc::new(ready.services);
+        let put = self.endpoints.put_in_force(ready.table, ready.reserved, services.clone());
+        put.await.map_err(Unfit::Listener)?;
+        *self.published.services.lock().expect("nothing panics under this lock") = services;
         self.published.version.store(version.version, Ordering::Release);
         self.certificates.refresh().await;
         info!(version = version.version, by = %version.by, "gateway document active");
         for warning in &ready.warnings {
             warn!(version = version.version, %warning, "the gateway document has a mistake: apply a corrected one");
         }
-        self.discovery.follow(self.proxy.table().names()).await;
-        if !self.proxy.table().has_names(&self.discovery.names()) {
-            // They changed while the document was staged.
-            self.publish_endpoints(&self.named()).await;
-        }
         Ok(())
-    }
-
-    /// The services with endpoints that have names.
-    fn named(&self) -> BTreeSet<String> {
-        self.proxy.table().names().into_values().flatten().collect()
-    }
-
-    /// Swaps the endpoints of those of the `changed` services that requests are sent to.
-    async fn publish_endpoints(&self, changed: &BTreeSet<String>) {
-        let services: Vec<&String> = changed.intersection(&self.services).collect();
-        if services.is_empty() {
-            return;
-        }
-        let registered =
-            self.cluster.read(|state| compile::registered(state.registry(), services.iter().copied()));
-        let before = self.proxy.table();
-        let change = |table: RoutingTable| {
-            let table = table.with_names(self.discovery.names());
-            registered
-                .into_iter()
-                .fold(table, |table, (service, endpoints)| table.with_endpoints(&service, endpoints))
-        };
-        self.proxy.publish_endpoints(change).await;
-        let now = self.proxy.table();
-        if services.iter().any(|service| before.names_of(service) != now.names_of(service)) {
-            self.discovery.follow(now.names()).await;
-        }
     }
 
     fn said(&self, version: u64, error: String, failed: Vec<FailedPart>) {
@@ -457,34 +458,27 @@ impl Publisher {
     }
 }
 
-// === impl Work ===
+// === impl Pending ===
 
-impl Work {
-    fn add(&mut self, changes: &[Change]) {
-        for change in changes {
-            match &change.kind {
-                ChangeKind::Reset => (self.whole, self.staged) = (true, true),
-                ChangeKind::Document(_) => self.whole = true,
-                ChangeKind::Staged(_) | ChangeKind::Refused(_) => self.staged = true,
-                ChangeKind::Registered(instance) | ChangeKind::Deregistered(instance) => {
-                    self.touch(&instance.name);
-                }
-                ChangeKind::Updated { was, now } => {
-                    self.touch(&was.name);
-                    self.touch(&now.name);
-                }
-                ChangeKind::Expired(instance) => {
-                    self.expirations += 1;
-                    self.touch(&instance.name);
-                }
-            }
-        }
+impl Pending {
+    fn add(&self, change: &ChangeKind) {
+        let (whole, staged) = match change {
+            ChangeKind::Reset => (true, true),
+            ChangeKind::Document(_) => (true, false),
+            ChangeKind::Staged(_) | ChangeKind::Refused(_) => (false, true),
+            ChangeKind::Registered(_)
+            | ChangeKind::Deregistered(_)
+            | ChangeKind::Updated { .. }
+            | ChangeKind::Expired(_) => return,
+        };
+        let mut work = self.work.lock().expect("nothing panics under this lock");
+        work.whole |= whole;
+        work.staged |= staged;
+        self.added.notify_one();
     }
 
-    fn touch(&mut self, service: &str) {
-        if !self.services.contains(service) {
-            self.services.insert(service.to_owned());
-        }
+    fn take(&self) -> Work {
+        std::mem::take(&mut self.work.lock().expect("nothing panics under this lock"))
     }
 }
 
@@ -498,7 +492,7 @@ mod tests {
     use super::*;
     use crate::{
         control::{
-            discovery,
+            compile, discovery,
             secrets::{KeyFiles, Secrets},
         },
         proxy::ProxyConfig,
@@ -596,8 +590,6 @@ mod tests {
             tags: Vec::new(),
         };
         cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
-        let services = BTreeSet::from(["new".to_owned()]);
-        publisher.publish(Work { services, ..Work::default() }).await;
 
         assert_eq!(cluster.fate(1, TIMEOUT).await, Fate::Activated);
         publisher.publish(Work { whole: true, ..Work::default() }).await;

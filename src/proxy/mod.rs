@@ -73,11 +73,17 @@ use self::{
     policy::{Passwords, refresher::FileRefresher},
     routing::tickets::SharedKeys,
     upstream::{backends, health::Prober},
+    worker::gone::Gone,
 };
 use crate::{
-    config::document::Document,
+    config::document::{Document, Listener},
     takeover::Sockets,
-    telemetry::{access_log, failures::FailedRequest, metrics::Traffic, traces},
+    telemetry::{
+        access_log,
+        failures::FailedRequest,
+        metrics::{TASKS, Traffic, gauge},
+        traces,
+    },
 };
 
 pub(crate) use self::limiter::client_rates::ClientRates;
@@ -332,7 +338,8 @@ impl Proxy {
         self.swap(table);
     }
 
-    fn swap(&self, table: RoutingTable) {
+    fn swap(&self, mut table: RoutingTable) {
+        table.since = Some(Instant::now());
         let table = Arc::new(table);
         self.shared.table.store(Arc::clone(&table));
         self.prober.show(table.upstreams.clone());
@@ -382,12 +389,10 @@ impl Proxy {
             .collect()
     }
 
-    /// What the workers counted, added up.
+    /// What the workers counted for what the table has, added up.
     pub async fn traffic(&self) -> Traffic {
-        let mut sum = Traffic::default();
+        let mut sum = self.dropped();
         self.ask_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
-        sum.access_log_dropped = self.config.access_log.as_ref().map(access_log::Handle::dropped);
-        sum.spans_dropped = self.config.traces.as_ref().map(traces::Handle::dropped);
         sum
     }
 
@@ -396,6 +401,15 @@ impl Proxy {
         let mut sum = Activity::default();
         self.ask_workers(Command::Activity, |own| sum.add(own)).await;
         sum
+    }
+
+    /// The counts that are no worker's.
+    fn dropped(&self) -> Traffic {
+        Traffic {
+            access_log_dropped: self.config.access_log.as_ref().map(access_log::Handle::dropped),
+            spans_dropped: self.config.traces.as_ref().map(traces::Handle::dropped),
+            ..Traffic::default()
+        }
     }
 
     /// The last requests that failed, in no order.
@@ -419,11 +433,30 @@ impl Proxy {
         }
     }
 
-    /// The same as Prometheus families, with those of endpoints.
+    /// The metrics as Prometheus families, with the counters of what has gone lately.
     pub async fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
-        let mut families = self.traffic().await.families();
-        families.extend(backends::families(&self.backends()));
-        families.extend(self.table().routing.certificates.family());
+        let (mut sum, mut gone) = (self.dropped(), Gone::default());
+        let add = |(own, own_gone): (Traffic, _)| {
+            sum.add(&own);
+            gone.add(own_gone);
+        };
+        self.ask_workers(Command::Scrape, add).await;
+        gone.show_in(&mut sum, Instant::now());
+        let mut families = sum.families();
+        let routing = &self.table().routing;
+        let streamed = routing.listeners.values().flat_map(Listener::services).map(String::as_str);
+        let routed = routing.counted.iter().map(|(_, service)| &**service).chain(streamed).collect();
+        families.extend(backends::families(&self.backends(), &routed));
+        families.extend(routing.certificates.family());
+        // Who asks is the control plane.
+        let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+        let tasks = [
+            ("proxy", sum.tasks),
+            ("health_checks", self.prober.runtime.num_alive_tasks()),
+            ("control", control),
+        ];
+        let tasks = tasks.map(|(part, tasks)| (vec![("part", part)], tasks as f64));
+        families.push(gauge(TASKS, "asynchronous tasks", tasks));
         families
     }
 

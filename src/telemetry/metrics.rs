@@ -39,8 +39,10 @@ pub const ACME_FAILURES: &str = "gogate_acme_failures";
 pub const ACME_LIFE_LEFT_RATIO: &str = "gogate_acme_life_left_ratio";
 /// Responses; by route, service, method and code.
 pub const REQUESTS_TOTAL: &str = "gogate_requests_total";
-/// From a request's head to the end of its response; by route and service.
+/// From a request's head to the end of its response, or to the beginning of a stream; by route and service.
 pub const REQUEST_DURATION_SECONDS: &str = "gogate_request_duration_seconds";
+/// How long upgraded connections and streams of server-sent events lasted; by route and service.
+pub const STREAM_DURATION_SECONDS: &str = "gogate_stream_duration_seconds";
 /// Bytes of request bodies.
 pub const REQUEST_BYTES_TOTAL: &str = "gogate_request_bytes_total";
 /// Bytes of response bodies.
@@ -53,6 +55,8 @@ pub const UPSTREAM_CONNECTIONS: &str = "gogate_upstream_connections";
 pub const ENDPOINT_REQUESTS_TOTAL: &str = "gogate_endpoint_requests_total";
 /// From a request's head to the end of its endpoint's response; by service and endpoint.
 pub const ENDPOINT_REQUEST_DURATION_SECONDS: &str = "gogate_endpoint_request_duration_seconds";
+/// Endpoints that may have requests; by service, of those that a route or a listener leads to.
+pub const ENDPOINTS_AVAILABLE: &str = "gogate_endpoints_available";
 /// Whether an endpoint is healthy; by service and endpoint.
 pub const BACKEND_HEALTH: &str = "gogate_backend_health";
 /// 0 closed, 1 half-open, 2 open; by service and endpoint.
@@ -111,6 +115,8 @@ pub const RAFT_FSYNC_SECONDS: &str = "gogate_raft_fsync_seconds";
 pub const STORE_BYTES: &str = "gogate_store_bytes";
 /// Log entries that a peer is behind; by peer.
 pub const RAFT_PEER_LAG: &str = "gogate_raft_peer_lag";
+/// Asynchronous tasks; by the part of the process.
+pub const TASKS: &str = "gogate_tasks";
 /// Always 1; the label says which build runs.
 pub const BUILD_INFO: &str = "gogate_build_info";
 
@@ -124,6 +130,9 @@ const DURATION_BUCKETS_US: [u64; 14] = [
     5_000_000, 10_000_000,
 ];
 
+/// Upper bounds of [`STREAM_DURATION_SECONDS`].
+const STREAM_BUCKETS: [f64; 7] = [1.0, 10.0, 60.0, 600.0, 3600.0, 21_600.0, 86_400.0];
+
 /// What the data plane counted, at one moment. Workers' copies are added up with [`Traffic::add`].
 #[derive(Debug, Clone, Default)]
 pub struct Traffic {
@@ -133,6 +142,8 @@ pub struct Traffic {
     pub requests: BTreeMap<RequestLabels, u64>,
     /// By route and service.
     pub durations: BTreeMap<(Arc<str>, Arc<str>), Histogram>,
+    /// By route and service.
+    pub streams: BTreeMap<(Arc<str>, Arc<str>), StreamDurations>,
     /// Of all bodies.
     pub bytes: Bytes,
     /// By service: of the bodies that its routes carried.
@@ -151,6 +162,8 @@ pub struct Traffic {
     pub grpc: BTreeMap<(Arc<str>, Arc<str>, u8), u64>,
     /// TLS handshakes by listener, version and result.
     pub handshakes: BTreeMap<(Arc<str>, &'static str, &'static str), u64>,
+    /// Those that the workers have now.
+    pub tasks: usize,
     /// By reason.
     pub rejections: BTreeMap<&'static str, u64>,
     /// Lines of the access log that were not written; none where there is no access log. Of the process, not a
@@ -229,6 +242,14 @@ pub struct Histogram {
     sum_us: u64,
 }
 
+/// How long streams lasted.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StreamDurations {
+    /// As those of a [`Histogram`].
+    buckets: [u64; STREAM_BUCKETS.len() + 1],
+    sum_seconds: f64,
+}
+
 // === impl Traffic ===
 
 impl Traffic {
@@ -249,7 +270,11 @@ impl Traffic {
         for (labels, more) in &other.durations {
             self.durations.entry(labels.clone()).or_default().add(more);
         }
+        for (labels, more) in &other.streams {
+            self.streams.entry(labels.clone()).or_default().add(more);
+        }
         self.bytes.add(other.bytes);
+        self.tasks += other.tasks;
         for (service, more) in &other.services {
             self.services.entry(Arc::clone(service)).or_default().add(*more);
         }
@@ -322,8 +347,16 @@ impl Traffic {
             ),
             histograms(
                 REQUEST_DURATION_SECONDS,
-                "from a request's head to the end of the response",
+                "from a request's head to the end of the response, or to the beginning of a stream",
                 self.durations.iter().map(|((route, service), histogram)| {
+                    ([("route", &**route), ("service", &**service)], histogram.proto())
+                }),
+            ),
+            histograms(
+                STREAM_DURATION_SECONDS,
+                "how long upgraded connections and streams of server-sent events lasted",
+                self.streams.iter().map(|((route, service), streams)| {
+                    let histogram = histogram(&STREAM_BUCKETS, &streams.buckets, streams.sum_seconds);
                     ([("route", &**route), ("service", &**service)], histogram)
                 }),
             ),
@@ -346,7 +379,7 @@ impl Traffic {
                 "from a request's head, or when it was sent again, to the end of the endpoint's response",
                 self.endpoints.iter().filter(|(_, traffic)| !traffic.codes.is_empty()).map(
                     |((service, endpoint), traffic)| {
-                        ([("service", &**service), ("endpoint", &**endpoint)], &traffic.durations)
+                        ([("service", &**service), ("endpoint", &**endpoint)], traffic.durations.proto())
                     },
                 ),
             ),
@@ -522,19 +555,23 @@ impl Histogram {
     }
 
     fn proto(&self) -> HistogramProto {
-        let mut cumulative = 0;
-        let buckets = DURATION_BUCKETS.iter().zip(self.buckets).map(|(bound, count)| {
-            cumulative += count;
-            let mut bucket = Bucket::default();
-            bucket.set_upper_bound(*bound);
-            bucket.set_cumulative_count(cumulative);
-            bucket
-        });
-        let mut histogram = HistogramProto::default();
-        histogram.set_bucket(buckets.collect());
-        histogram.set_sample_count(self.count());
-        histogram.set_sample_sum(self.sum_us as f64 / 1e6);
-        histogram
+        histogram(&DURATION_BUCKETS, &self.buckets, self.sum_us as f64 / 1e6)
+    }
+}
+
+// === impl StreamDurations ===
+
+impl StreamDurations {
+    /// Counts one stream.
+    pub fn observe(&mut self, duration: Duration) {
+        let seconds = duration.as_secs_f64();
+        self.buckets[STREAM_BUCKETS.partition_point(|bound| *bound < seconds)] += 1;
+        self.sum_seconds += seconds;
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.buckets.iter_mut().zip(other.buckets).for_each(|(sum, more)| *sum += more);
+        self.sum_seconds += other.sum_seconds;
     }
 }
 
@@ -566,14 +603,31 @@ pub fn gauge<'a>(
     family(name, help, MetricType::GAUGE, metrics)
 }
 
+/// `counts`: of each bucket alone, and of what is beyond the last.
+fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> HistogramProto {
+    let mut cumulative = 0;
+    let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
+        cumulative += count;
+        let mut bucket = Bucket::default();
+        bucket.set_upper_bound(*bound);
+        bucket.set_cumulative_count(cumulative);
+        bucket
+    });
+    let mut histogram = HistogramProto::default();
+    histogram.set_bucket(buckets.collect());
+    histogram.set_sample_count(counts.iter().sum());
+    histogram.set_sample_sum(sum);
+    histogram
+}
+
 fn histograms<'a>(
     name: &str,
     help: &str,
-    samples: impl Iterator<Item = ([(&'a str, &'a str); 2], &'a Histogram)>,
+    samples: impl Iterator<Item = ([(&'a str, &'a str); 2], HistogramProto)>,
 ) -> MetricFamily {
     let metrics = samples.map(|(pairs, histogram)| {
         let mut metric = Metric::from_label(labels(&pairs));
-        metric.set_histogram(histogram.proto());
+        metric.set_histogram(histogram);
         metric
     });
     family(name, help, MetricType::HISTOGRAM, metrics)

@@ -97,7 +97,7 @@ fn a_line_says_where_a_request_went_and_what_it_took() {
     assert_eq!((&second["queue_ms"], &second["connect_ms"]), (&Value::Null, &Value::Null));
     assert_eq!(second["user_agent"], Value::Null);
     assert_eq!(second["request_id"].as_str().unwrap().len(), 32);
-    assert_eq!(second["request_id"], second["trace_id"]);
+    assert_eq!(second["trace_id"], Value::Null, "without a collector no trace begins");
 }
 
 #[test]

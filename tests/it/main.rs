@@ -23,6 +23,7 @@ mod cluster_view;
 mod config_apply;
 mod console;
 mod containers;
+mod deployments;
 mod discovery;
 mod disk;
 mod document_parts;

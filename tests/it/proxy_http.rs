@@ -49,13 +49,24 @@ fn a_request_reaches_the_endpoint_with_who_asked() {
         "host: gate.example\n",
         "x-forwarded-port: 80\n",
         "x-mine: kept\n",
-        "traceparent: 00-",
     ] {
         assert!(seen.contains(expected), "{expected:?} in {seen}");
     }
     assert!(!seen.contains("via:"), "some services do not compress for proxies: {seen}");
+    assert!(!seen.contains("traceparent"), "no trace begins without a collector: {seen}");
     assert!(!seen.contains("x-hop") && !seen.contains("10.9.9.9"), "{seen}");
     assert_eq!(answer.field("via"), Some("1.1 gogate"));
+}
+
+#[test]
+fn without_a_collector_what_a_client_says_of_its_trace_goes_on_as_it_came() {
+    let (gateway, _upstream) = echo();
+    let mut client = gateway.client();
+    for trace in ["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00", "cc-of-another-kind"] {
+        client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\ntraceparent: {trace}\r\ntracestate: a=1\r\n\r\n"));
+        let seen = client.answer().text();
+        assert!(seen.contains(&format!("traceparent: {trace}\ntracestate: a=1\n")), "{seen}");
+    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ use super::{
             ADDRESS, BOOLEAN, By, Kind, TIMEOUT, accept, address_schema, by, either, inner, judged,
             named_schema, or_null, text_schema, time, whole, words,
         },
+        problem::shown,
         table::{Table, also, open, section},
         yaml,
     },
@@ -132,6 +133,8 @@ section! {
     pub struct CircuitBreaker: Default {
         /// Failures within `window` that open the circuit breaker.
         failures: u32 = open(whole(1, 1_000_000)).or("5"),
+        /// They open it only if they are at least this share of the requests within `window`.
+        share: u32 = open(by(percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
         /// The time in which failures are counted.
         window: Duration = open(TIMEOUT).or("10s"),
         /// Successful requests, one at a time, that close it again.
@@ -215,6 +218,8 @@ pub struct Endpoint {
     /// Whether the resolved address is checked before a connection is opened, unless the service has `allow_loopback`:
     /// true for what callers with the role `register` registered.
     pub is_checked: bool,
+    /// The latest registration of an instance with this address; 0: there is none.
+    pub epoch: u64,
 }
 
 /// A name by which DNS knows endpoints.
@@ -239,11 +244,23 @@ impl Endpoint {
     /// An endpoint of which only the address is known.
     #[must_use]
     pub fn new(address: String) -> Self {
-        Self { address, weight: 1, priority: 0, is_checked: false }
+        Self { address, weight: 1, priority: 0, is_checked: false, epoch: 0 }
     }
 }
 
 // === reading ===
+
+/// `50%`. A number alone could be meant as a part of 1 or of 100.
+fn percent(field: &Field<'_>) -> Option<u32> {
+    const EXPECTED: &str = "a percentage from 0% to 100%";
+    let text = field.scalar_as(EXPECTED)?;
+    let digits = text.strip_suffix('%').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let percent = digits.and_then(|digits| digits.parse().ok()).filter(|percent| *percent <= 100);
+    if percent.is_none() {
+        field.problem(format!("`{}` is not {EXPECTED}", shown(text)), Some("write it as 50%".into()));
+    }
+    percent
+}
 
 fn secure(field: &Field<'_>) -> Option<Secure> {
     if field.scalar() == Some("auto") { Some(Secure::Auto) } else { field.boolean().map(Secure::Fixed) }

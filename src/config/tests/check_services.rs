@@ -78,7 +78,7 @@ fn a_service_with_every_key_of_its_resilience_becomes_what_it_says() {
         "protocol: http1, slow_start: 30s, sticky: { cookie: sid, ttl: 1h, same_site: none, secure: true },
   health_check: { type: http, path: '/up?full=1', headers: { Host: 'Shop:80', X-Probe: '1' }, expect: [200, 300-399], interval: 1s, timeout: 250ms, unhealthy_after: 4, healthy_after: 1 },
   outlier: { consecutive_errors: 7, eject_for: 10s, max_ejected_percent: 20 },
-  circuit_breaker: { failures: 3, window: 5s, successes: 2, open_for: 1m }",
+  circuit_breaker: { failures: 3, share: 20%, window: 5s, successes: 2, open_for: 1m }",
     );
     let [ms_250, s_1, s_5, s_10, s_30, s_60, s_3600] =
         [250, 1_000, 5_000, 10_000, 30_000, 60_000, 3_600_000].map(Duration::from_millis);
@@ -97,7 +97,7 @@ fn a_service_with_every_key_of_its_resilience_becomes_what_it_says() {
     assert_eq!(service.health_check, Some(check));
     let outlier = Outlier { consecutive_errors: 7, eject_for: s_10, max_ejected_percent: 20 };
     assert_eq!(service.outlier, Some(outlier));
-    let breaker = CircuitBreaker { failures: 3, window: s_5, successes: 2, open_for: s_60 };
+    let breaker = CircuitBreaker { failures: 3, share: 20, window: s_5, successes: 2, open_for: s_60 };
     assert_eq!(service.circuit_breaker, Some(breaker));
     assert_eq!(service.slow_start, Some(s_30));
     assert_eq!(
@@ -182,6 +182,14 @@ fn what_a_service_cannot_have_is_said() {
         (
             "circuit_breaker: { failures: 0 }",
             "circuit_breaker.failures: expected a whole number from 1 to 1000000, found the number 0",
+        ),
+        (
+            "circuit_breaker: { share: 0.5 }",
+            "circuit_breaker.share: `0.5` is not a percentage from 0% to 100% (write it as 50%)",
+        ),
+        (
+            "circuit_breaker: { share: 101% }",
+            "circuit_breaker.share: `101%` is not a percentage from 0% to 100% (write it as 50%)",
         ),
         ("sticky: { ttl: 1h }", "sticky: `cookie` is missing (add cookie: gogate_sid)"),
         ("sticky: { cookie: 'a b' }", "sticky.cookie: `a b` is not the name of a cookie"),

@@ -166,7 +166,7 @@ impl Stream {
                 Err(error) => return Err(failure.unwrap_or(error)),
             };
             if failure.is_some() {
-                self.worker.metrics.retry(&plan.name, "connect");
+                upstream.metrics.retry("connect");
             }
             tried.push(selected.id());
             let pool = selected.pool();
@@ -195,7 +195,7 @@ impl Stream {
                     ProxyError::ConnectFailed
                 }
                 Some(Ok(endpoint)) => {
-                    selected.succeeded();
+                    selected.succeeded(self.worker.deadlines.ticked());
                     return Ok((endpoint, Line { _place: place, _picked: selected }));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::{
     net::TcpListener,
-    runtime::{Builder, LocalOptions, LocalRuntime},
+    runtime::{Builder, Handle, LocalOptions, LocalRuntime},
     sync::{mpsc, oneshot},
 };
 
@@ -23,7 +23,9 @@ use crate::{
         },
         exchange::server::{Server, Shared},
         upstream::backends::SERIES_MAX,
-        worker::{Worker, activity::Activity, deadline::TICK, listener_state::ListenerState, memory},
+        worker::{
+            Worker, activity::Activity, deadline::TICK, gone::Gone, listener_state::ListenerState, memory,
+        },
     },
     telemetry::{access_log, failures::FailedRequest, metrics::Traffic, traces},
 };
@@ -63,6 +65,8 @@ pub(crate) enum Command {
     Close(Vec<u64>),
     /// Copy the metrics.
     Gather(oneshot::Sender<Traffic>),
+    /// The same, with the counters of what is gone.
+    Scrape(oneshot::Sender<(Traffic, Gone<Traffic>)>),
     /// Copy a few totals of them.
     Activity(oneshot::Sender<Activity>),
     /// Copy the last requests that failed.
@@ -195,6 +199,9 @@ impl Thread {
             Command::Gather(reply) => {
                 let _ = reply.send(self.gather());
             }
+            Command::Scrape(reply) => {
+                let _ = reply.send((self.gather(), self.server.worker.metrics.copy_gone()));
+            }
             Command::Activity(reply) => {
                 let _ = reply.send(self.activity());
             }
@@ -251,6 +258,7 @@ impl Thread {
         let now = Instant::now();
         let is_short = self.server.worker.is_short.take();
         memory::report();
+        self.server.worker.metrics.sweep(now);
         for upstream in &self.server.view().upstreams {
             for endpoint in &upstream.endpoints {
                 endpoint.pool.sweep(&upstream.plan.service.pool, now, is_short);
@@ -274,16 +282,19 @@ impl Thread {
     }
 
     fn gather(&self) -> Traffic {
-        let mut traffic = Traffic::default();
+        // First: a new table moves counters to those of what is gone.
+        let view = self.server.view();
+        let mut traffic =
+            Traffic { tasks: Handle::current().metrics().num_alive_tasks(), ..Traffic::default() };
         self.server.worker.metrics.copy_to(&mut traffic);
         self.server.worker.unrouted.copy_to(&mut traffic);
-        let view = self.server.view();
         for metrics in &view.metrics {
             metrics.copy_to(&mut traffic);
         }
         let mut place = 0;
         for upstream in &view.upstreams {
             let name = &upstream.plan.name;
+            upstream.metrics.copy_to(name, &mut traffic);
             let sum = traffic.upstream_connections.entry(Arc::clone(name)).or_default();
             for endpoint in &upstream.endpoints {
                 place += 1;

@@ -41,7 +41,10 @@ impl RequestContext {
     pub(super) fn new(client: &Rc<Client>, view: &View, parts: &Parts) -> Self {
         let worker = &client.worker;
         let started = worker.deadlines.now();
-        let request_id = RequestId::of(&parts.headers, || worker.random(), |id| worker.samples(id));
+        let request_id = match &worker.spans {
+            Some(spans) => RequestId::of(&parts.headers, || worker.random(), |id| spans.samples(id)),
+            None => RequestId::without_trace(&parts.headers, || worker.random()),
+        };
         let is_grpc = grpc::is_call(parts);
         let record = Record::begin(client, view, started, parts, &request_id, is_grpc);
         Self {

@@ -174,7 +174,7 @@ pub(crate) async fn forward(
             (Attempt::Responded(head), Some(pooled)) => {
                 let status = if options.is_grpc { grpc::status(&head.headers) } else { None };
                 let reason = status.map_or(RetryReason::Status(head.status), RetryReason::Grpc);
-                judge(&selected, reason);
+                judge(&selected, reason, client.worker.deadlines.ticked());
                 if head.status.is_server_error() {
                     record.failed_at(address);
                 }
@@ -192,12 +192,12 @@ pub(crate) async fn forward(
                 pause
             }
             (Attempt::Unsent, _) if unsent < UNSENT_MAX => {
-                client.worker.metrics.retry(&upstream.plan.name, STALE);
+                upstream.metrics.retry(STALE);
                 unsent += 1;
                 continue;
             }
             (Attempt::Refused, _) if retry.may_wait_for_room() => {
-                client.worker.metrics.retry(&upstream.plan.name, STALE);
+                upstream.metrics.retry(STALE);
                 retry.next_room_pause()
             }
             (attempt, pooled) => {
@@ -300,7 +300,7 @@ impl<'a> RetryState<'a> {
         // What went wrong before says more than that nobody else is left.
         let selected = selected.map_err(|error| self.error.take().unwrap_or(error))?;
         if let Some(reason) = self.reason.take() {
-            self.client.worker.metrics.retry(&self.upstream.plan.name, reason.label());
+            self.upstream.metrics.retry(reason.label());
         }
         Ok(selected)
     }
@@ -390,13 +390,13 @@ impl<'a> RetryState<'a> {
 }
 
 /// What a response's status says of its endpoint: these are a gateway's own words for one that does not work.
-fn judge(selected: &SelectedEndpoint, status: RetryReason) {
+fn judge(selected: &SelectedEndpoint, status: RetryReason, ticked: Instant) {
     match status {
         RetryReason::Status(StatusCode::BAD_GATEWAY) => selected.failed("it responded with 502"),
         RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => selected.failed("it responded with 503"),
         RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => selected.failed("it responded with 504"),
         RetryReason::Grpc(grpc::UNAVAILABLE) => selected.failed("it responded with grpc-status 14"),
-        _ => selected.succeeded(),
+        _ => selected.succeeded(ticked),
     }
 }
 

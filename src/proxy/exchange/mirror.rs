@@ -70,7 +70,7 @@ impl Copy {
             () => None,
         };
         if let Some(result) = too_much {
-            worker.metrics.mirror(&upstream.plan.name, result);
+            upstream.metrics.mirror(result);
             return None;
         }
         worker.mirrors.set(worker.mirrors.get() + 1);
@@ -137,6 +137,9 @@ impl Copy {
         // An idle connection may turn out to be closed; what is not idempotent is not sent twice.
         if let Some(pooled) = selected.pool().take_idle(bounds, Instant::now(), self.method.is_idempotent()) {
             let sent = self.send(pooled, request).await;
+            if sent.is_ok() {
+                selected.succeeded(Instant::now());
+            }
             if sent.is_ok() || !self.method.is_idempotent() {
                 return sent;
             }
@@ -154,7 +157,7 @@ impl Copy {
         }
         let sent = self.send(pooled, request).await;
         match &sent {
-            Ok(()) => selected.succeeded(),
+            Ok(()) => selected.succeeded(Instant::now()),
             Err(error) => selected.failed(error.row().detail),
         }
         sent
@@ -186,6 +189,6 @@ impl Copy {
 impl Drop for Copy {
     fn drop(&mut self) {
         self.server.worker.mirrors.set(self.server.worker.mirrors.get() - 1);
-        self.server.worker.metrics.mirror(&self.upstream.plan.name, self.result);
+        self.upstream.metrics.mirror(self.result);
     }
 }

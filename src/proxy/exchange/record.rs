@@ -1,6 +1,7 @@
 //! What is kept of a request until its end: then it is counted, and logged if the access log is on.
 //!
-//! Job: [`Record`] lives as long as the response's body. Invariants: every request is counted once and logged at most
+//! Job: [`Record`] lives as long as the response's body; a request that opens a stream is counted when that begins.
+//! Invariants: every request is counted once and logged at most
 //! once, whatever becomes of it; without an access log nothing is kept for it, and each note costs one branch.
 //! Neighbours: `exchange` begins it, `forward` notes the way to the endpoint in its [`LogFields`], `metrics` counts,
 //! `telemetry::access_log` takes the line.
@@ -71,6 +72,8 @@ pub(crate) struct Record {
     response_bytes: u64,
     /// It is a gRPC call.
     is_call: bool,
+    /// It opened a stream, and is counted already.
+    is_stream: bool,
     /// The status of a gRPC call, once the endpoint or the gateway has sent it.
     grpc_status: Option<u8>,
     /// Whose response it is, and since when the request was on its way there; none: the gateway's own.
@@ -159,6 +162,7 @@ impl Record {
             reason: CLIENT_LEFT_REASON,
             response_bytes: 0,
             is_call,
+            is_stream: false,
             grpc_status: None,
             served: None,
             client_address: None,
@@ -230,6 +234,19 @@ impl Record {
         self.status = status.as_u16();
         if let Some(log) = &self.log {
             log.first_byte.set(Some(Instant::now()));
+        }
+    }
+
+    /// The response is the beginning of a stream: how long that lasts says nothing of how long the client waited.
+    pub(crate) fn begin_stream(&mut self) {
+        self.count(Instant::now());
+        self.is_stream = true;
+    }
+
+    fn count(&self, now: Instant) {
+        self.metrics.count(self.method, self.status, now.saturating_duration_since(self.started));
+        if let Some((endpoint, since)) = &self.served {
+            endpoint.metrics().count(self.status, now.saturating_duration_since(*since));
         }
     }
 
@@ -322,16 +339,17 @@ impl Drop for Record {
     fn drop(&mut self) {
         let now = Instant::now();
         let total = now.saturating_duration_since(self.started);
-        self.metrics.count(self.method, self.status, total);
+        if self.is_stream {
+            self.metrics.count_stream(total);
+        } else {
+            self.count(now);
+        }
         if self.is_call {
             let status = self.grpc_status.unwrap_or_else(|| match self.reason {
                 CLIENT_LEFT_REASON => grpc::CANCELLED,
                 _ => grpc::status_of_http(self.status),
             });
             self.metrics.count_grpc(status);
-        }
-        if let Some((endpoint, since)) = &self.served {
-            endpoint.metrics().count(self.status, now.saturating_duration_since(*since));
         }
         if let Some(failure) = self.failure.take() {
             self.client.worker.failures.add(failure.told(self, total));

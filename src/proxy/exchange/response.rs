@@ -48,6 +48,12 @@ pub(super) struct EndpointResponse {
     pub(super) upload: Option<Rc<Upload>>,
 }
 
+fn is_event_stream(head: &response::Parts) -> bool {
+    head.headers
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"))
+}
+
 // === impl Outcome ===
 
 impl Outcome {
@@ -92,6 +98,9 @@ impl RequestContext {
         self.finish_endpoints_head(&mut head);
         let web = self.web.take().filter(|web| web.respond(&mut head.headers));
         let length = exchange.pooled.data_left();
+        if length.is_none() && is_event_stream(&head) {
+            self.record.begin_stream();
+        }
         // The messages of a gRPC call are compressed one by one, if at all.
         let compressor = match &self.policies {
             Some(policies) if length != Some(0) && !self.is_grpc => {
@@ -114,6 +123,7 @@ impl RequestContext {
     ) -> Responded {
         self.finish_endpoints_head(&mut head);
         upgrade::grant(&mut head.headers, &opened);
+        self.record.begin_stream();
         let tunnel = Tunnel { opened, record: self.record, policies: self.policies };
         (Response::from_parts(head, ResponseBody::nothing(client)), Some(Box::new(tunnel)))
     }

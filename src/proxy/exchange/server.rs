@@ -45,7 +45,7 @@ const SLOW_CONNECT: Duration = Duration::from_millis(500);
 
 impl Server {
     pub(crate) fn new(worker: Rc<Worker>, node: Arc<Shared>) -> Rc<Self> {
-        let view = View::new(node.table.load_full(), None, worker.number);
+        let view = View::new(node.table.load_full(), None, &worker);
         Rc::new(Self { worker, node, verified: Verified::new(), view: RefCell::new(Rc::new(view)) })
     }
 
@@ -56,7 +56,7 @@ impl Server {
         if Arc::ptr_eq(&view.table, &table) {
             return Rc::clone(&view);
         }
-        let next = Rc::new(View::new(Arc::clone(&table), Some(&view), self.worker.number));
+        let next = Rc::new(View::new(Arc::clone(&table), Some(&view), &self.worker));
         drop(view);
         *self.view.borrow_mut() = Rc::clone(&next);
         next

@@ -108,6 +108,16 @@ impl RequestId {
         }
     }
 
+    /// The same where nothing is traced: no trace begins, and what the client says of one goes on as it came.
+    pub(crate) fn without_trace(headers: &HeaderMap, mut random: impl FnMut() -> u64) -> Self {
+        let kept = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_id(id.as_bytes())).cloned();
+        let made = || {
+            let id = [hex(random()), hex(random())];
+            HeaderValue::from_bytes(id.as_flattened()).unwrap_or(HTTP)
+        };
+        Self { id: kept.unwrap_or_else(made), traceparent: None, is_translated: false }
+    }
+
     /// The trace that begins here, if one does.
     pub(crate) fn begun_trace(&self) -> Option<TraceContext> {
         TraceContext::parse(self.traceparent.as_ref().filter(|_| !self.is_translated)?)
@@ -115,7 +125,8 @@ impl RequestId {
 
     /// The trace's id: of the one that begins here, or of the client's.
     pub(crate) fn trace_id(&self, headers: &HeaderMap) -> Option<HeaderValue> {
-        let trace = self.traceparent.as_ref().or_else(|| headers.get(TRACEPARENT))?;
+        let theirs = || headers.get(TRACEPARENT).filter(|trace| TraceContext::parse(trace).is_some());
+        let trace = self.traceparent.as_ref().or_else(theirs)?;
         HeaderValue::from_bytes(trace.as_bytes().get(3..35)?).ok()
     }
 }

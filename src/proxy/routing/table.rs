@@ -10,7 +10,7 @@ use std::{
     net::IpAddr,
     path::PathBuf,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use crate::{
@@ -47,6 +47,8 @@ pub struct RoutingTable {
     names: Arc<Names>,
     /// Where this node has the listeners, by name.
     ports: Arc<HashMap<Arc<str>, u16>>,
+    /// When it came into force.
+    pub(crate) since: Option<Instant>,
 }
 
 /// The part of a table that only a document changes.
@@ -60,6 +62,8 @@ pub(crate) struct Routing {
     pub(crate) routes: Vec<CompiledRoute>,
     /// What requests are counted by: a route's name and a service's, empty where there is none.
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
+    /// What decisions about rate limits are counted by.
+    pub(crate) budgets: BTreeSet<Arc<str>>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) forwarded: bool,
     pub(crate) limits: Arc<Limits>,
@@ -214,6 +218,7 @@ impl RoutingTable {
             served: Arc::default(),
             names: Arc::clone(&previous.names),
             ports: Arc::default(),
+            since: None,
         })
     }
 
@@ -244,6 +249,36 @@ impl RoutingTable {
             }
         }
         self
+    }
+
+    /// The same table as if it had been compiled upon `previous`, with these registered instances.
+    #[must_use]
+    pub fn following(
+        mut self,
+        previous: &RoutingTable,
+        registered: &BTreeMap<String, Vec<Endpoint>>,
+    ) -> RoutingTable {
+        for upstream in &mut self.upstreams {
+            let Upstream { name, service, transport, .. } = &**upstream;
+            let registered = registered.get(&**name).map_or(&[][..], Vec::as_slice);
+            let anew = Upstream::new(
+                name,
+                service,
+                transport.clone(),
+                registered,
+                &self.names,
+                previous.upstream(name),
+            );
+            *upstream = previous.carry_over(anew);
+        }
+        self
+    }
+
+    /// An instance was registered again with the address and weight that it had; false if that takes
+    /// [`RoutingTable::with_endpoints`].
+    #[must_use]
+    pub fn note_registration(&self, service: &str, address: &str, epoch: u64, is_checked: bool) -> bool {
+        self.upstream(service).is_some_and(|upstream| upstream.note_registration(address, epoch, is_checked))
     }
 
     /// The same table, whose endpoints are found by these names from the next [`RoutingTable::compile`] or
@@ -382,6 +417,7 @@ impl Routing {
             compiled,
             routes,
             counted,
+            budgets: document.budgets.keys().map(|name| name.as_str().into()).collect(),
             trusted_proxies: TrustedProxies::new(&document.trusted_proxies),
             forwarded: document.forwarded,
             limits: Arc::new(document.limits.clone()),

@@ -1,12 +1,17 @@
 //! A table as one worker sees it.
 //!
 //! Job: [`View`] is a table and the worker's part in it: what requests of this worker need beside it. Invariant: it is
-//! made when the table changes, never per request; what did not change keeps its pools and counters. Neighbours:
+//! made when the table changes, never per request; what did not change keeps its pools and counters, and what is gone
+//! is told so, whoever still holds it. Neighbours:
 //! `server` refreshes it, `exchange` answers a request by one from its beginning to its end.
 
-use std::{collections::HashMap, rc::Rc, sync::Arc};
+use std::{collections::HashMap, rc::Rc, sync::Arc, time::Instant};
 
-use crate::proxy::{routing::table::RoutingTable, upstream::LocalUpstream, worker::metrics::RouteMetrics};
+use crate::proxy::{
+    routing::table::RoutingTable,
+    upstream::LocalUpstream,
+    worker::{Worker, metrics::RouteMetrics},
+};
 
 /// A table, and this worker's part in it. Requests keep theirs to the end.
 #[derive(Debug)]
@@ -21,50 +26,42 @@ pub(crate) struct View {
 // === impl View ===
 
 impl View {
-    /// The view of `table`, keeping what it shares with the view before. `worker` numbers the workers.
-    pub(crate) fn new(table: Arc<RoutingTable>, previous: Option<&View>, worker: usize) -> Self {
-        let metrics = match previous {
-            Some(view) if Arc::ptr_eq(&view.table.routing, &table.routing) => view.metrics.clone(),
-            _ => Self::metrics_of(&table, previous),
+    /// The view of `table`, keeping what it shares with the view before.
+    pub(crate) fn new(table: Arc<RoutingTable>, previous: Option<&View>, worker: &Worker) -> Self {
+        let since = table.since.unwrap_or_else(Instant::now);
+        let upstream = |plan: &_, before: Option<&Rc<LocalUpstream>>| match before {
+            Some(before) if Arc::ptr_eq(&before.plan, plan) => Rc::clone(before),
+            before => Rc::new(LocalUpstream::new(Arc::clone(plan), before.map(Rc::as_ref), worker, since)),
         };
-        let previous = previous.map_or(&[][..], |view| &view.upstreams);
-        // Nearly always an upstream keeps its place; otherwise it is looked for by name.
-        let mut by_name: Option<HashMap<&str, &Rc<LocalUpstream>>> = None;
-        let mut upstreams = Vec::with_capacity(table.upstreams.len());
-        for (place, plan) in table.upstreams.iter().enumerate() {
-            let before = previous.get(place).filter(|before| before.plan.name == plan.name).or_else(|| {
-                by_name
-                    .get_or_insert_with(|| {
-                        previous.iter().map(|upstream| (&*upstream.plan.name, upstream)).collect()
-                    })
-                    .get(&*plan.name)
-                    .copied()
-            });
-            upstreams.push(match before {
-                Some(before) if Arc::ptr_eq(&before.plan, plan) => Rc::clone(before),
-                before => Rc::new(LocalUpstream::new(Arc::clone(plan), before, worker)),
-            });
+        // Within one document services keep their places.
+        if let Some(view) = previous.filter(|view| Arc::ptr_eq(&view.table.routing, &table.routing)) {
+            let upstreams = table.upstreams.iter().zip(&view.upstreams);
+            let upstreams = upstreams.map(|(plan, before)| upstream(plan, Some(before))).collect();
+            return Self { metrics: view.metrics.clone(), upstreams, table };
         }
+        let (routes, services) = previous.map_or((&[][..], &[][..]), |view| (&view.metrics, &view.upstreams));
+        let mut services: HashMap<_, _> =
+            services.iter().map(|before| (&*before.plan.name, before)).collect();
+        let upstreams =
+            table.upstreams.iter().map(|plan| upstream(plan, services.remove(&*plan.name))).collect();
+        services.values().for_each(|gone| gone.leave(&worker.metrics, since));
+        let mut routes: HashMap<_, _> = routes.iter().map(|metrics| (metrics.names(), metrics)).collect();
+        let metrics = table.routing.counted.iter().map(|(route, service)| {
+            routes
+                .remove(&(route, service))
+                .cloned()
+                .unwrap_or_else(|| worker.metrics.take_route(route, service))
+        });
+        let metrics = metrics.collect();
+        routes.values().for_each(|gone| worker.metrics.keep_route(gone, since));
+        worker.metrics.follow_budgets(&table.routing.budgets, since);
         Self { metrics, upstreams, table }
-    }
-
-    fn metrics_of(table: &RoutingTable, previous: Option<&View>) -> Vec<Rc<RouteMetrics>> {
-        let known: HashMap<_, _> = previous
-            .map_or(&[][..], |view| &view.metrics)
-            .iter()
-            .map(|metrics| (metrics.names(), metrics))
-            .collect();
-        let metrics = |(route, service): &(_, _)| match known.get(&(route, service)) {
-            Some(metrics) => Rc::clone(metrics),
-            None => Rc::new(RouteMetrics::new(route, service)),
-        };
-        table.routing.counted.iter().map(metrics).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{fmt::Write, time::Instant};
+    use std::fmt::Write;
 
     use super::*;
     use crate::proxy::upstream::EndpointQuery;
@@ -89,13 +86,13 @@ mod tests {
                 let document = crate::config::check::document(&(text + "] } }")).unwrap();
                 let table =
                     RoutingTable::compile(1, &document, &[].into(), &RoutingTable::default()).unwrap();
-                let view = View::new(Arc::new(table), None, 0);
+                let view = View::new(Arc::new(table), None, &Worker::new(0, None, None));
                 let now = Instant::now();
                 let mut hash = 0_u64;
                 crate::cost::print(&format!("{balance} among {endpoints}"), || {
                     hash = hash.wrapping_add(0x9e37_79b9_7f4a_7c15);
                     let query = EndpointQuery { hash: Some(hash), pinned: None, tried: &[], now };
-                    view.upstreams[0].choose(&query).unwrap().succeeded();
+                    view.upstreams[0].choose(&query).unwrap().succeeded(now);
                 });
             }
         }

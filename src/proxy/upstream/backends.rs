@@ -19,7 +19,7 @@ use crate::{
         endpoint::{Availability, Health, ms, unix_ms},
         plan::{PlannedEndpoint, Source, Upstream},
     },
-    telemetry::metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, gauge},
+    telemetry::metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, gauge},
 };
 
 /// Endpoints with metrics of their own.
@@ -109,8 +109,8 @@ pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<So
     failed.filter_map(|endpoint| endpoint.target.address.parse().ok()).collect()
 }
 
-/// The gauges of each endpoint.
-pub(crate) fn families(backends: &[Backends]) -> Vec<MetricFamily> {
+/// The gauges of each endpoint, and one for each `routed` service, which it has also without any.
+pub(crate) fn families(backends: &[Backends], routed: &BTreeSet<&str>) -> Vec<MetricFamily> {
     let mut all: Vec<(&str, &Backend)> = Vec::new();
     for backends in backends {
         let left = SERIES_MAX - all.len();
@@ -143,7 +143,15 @@ pub(crate) fn families(backends: &[Backends]) -> Vec<MetricFamily> {
             Some((labels(service, &*endpoint.address), state))
         }),
     );
-    let mut families = vec![health, breaker];
+    let available = gauge(
+        ENDPOINTS_AVAILABLE,
+        "endpoints that may have requests, of each service that a route or a listener leads to",
+        backends.iter().filter(|own| routed.contains(&*own.service)).map(|own| {
+            let available = own.endpoints.iter().filter(|endpoint| endpoint.available).count();
+            (vec![("service", &*own.service)], available as f64)
+        }),
+    );
+    let mut families = vec![health, breaker, available];
     families.retain(|family| !family.get_metric().is_empty());
     families
 }

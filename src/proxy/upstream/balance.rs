@@ -4,7 +4,8 @@
 //! counts for itself, so sequences and requests under way are exact per worker; [`ring::Ring`] depends on nothing but
 //! the endpoints' addresses and weights, so it is the same on all workers and nodes. Invariants: a pick costs the
 //! same however many endpoints there are (`least_connections`: their logarithm; `weighted_round_robin`: how many
-//! different weights there are); a balancer is made anew when the list changes, never per request.
+//! different weights there are); a balancer is made anew when the list changes, never per request, and goes on where the one
+//! before stood.
 //! Neighbours: `upstream` keeps the list, asks, and says when requests begin and end.
 
 mod least;
@@ -81,7 +82,8 @@ impl Balancer {
                 Self::Turns { next: start.checked_rem(candidates.len()).unwrap_or(0) }
             }
             Balance::WeightedRoundRobin => {
-                Self::Smooth(Smooth::new(candidates.iter().map(|candidate| candidate.weight), start))
+                let owed = |candidate: &Candidate| (candidate.weight, candidate.endpoint.load.owed.get());
+                Self::Smooth(Smooth::new(candidates.iter().map(owed), start))
             }
             Balance::LeastConnections => Self::Least(Least::new(candidates)),
             Balance::PeakEwma => Self::Better,
@@ -89,13 +91,27 @@ impl Balancer {
         }
     }
 
-    /// Where the turn stands, for a list that replaces the one before.
-    pub(crate) fn turn(&self) -> usize {
+    /// Goes on with `candidates`, which know their places, after those that it had `before`.
+    pub(crate) fn change(
+        &mut self,
+        balance: &Balance,
+        before: &[Candidate],
+        candidates: &[Candidate],
+        mut start: usize,
+    ) {
         match self {
-            Self::Turns { next } => *next,
-            Self::Smooth(smooth) => smooth.turn(),
-            Self::Least(_) | Self::Better | Self::Random(_) => 0,
+            Self::Turns { next } => {
+                let (had_turn, waiting) = before.split_at(*next);
+                let mut staying =
+                    waiting.iter().chain(had_turn).filter_map(|own| own.endpoint.load.candidate());
+                start = staying.next().unwrap_or(start);
+            }
+            Self::Smooth(smooth) => {
+                smooth.owed().for_each(|(place, owed)| before[place].endpoint.load.owed.set(owed));
+            }
+            Self::Least(_) | Self::Better | Self::Random(_) => {}
         }
+        *self = Self::new(balance, candidates, start);
     }
 
     /// The next candidate that `admit` takes. Whoever is refused has had the turn. `again`: it is not the request's
@@ -234,7 +250,7 @@ mod tests {
         let candidate = |(place, weight): (usize, &u32)| {
             let endpoint = {
                 let state = Arc::new(EndpointState::new(Arc::default()));
-                Rc::new(LocalEndpoint::new(Pool::new(target(place), Transport::default()), state))
+                Rc::new(LocalEndpoint::new(Pool::new(target(place), Transport::default()), state, None))
             };
             endpoint.load.set_candidate(Some(place));
             Candidate { endpoint, weight: *weight }
@@ -272,6 +288,19 @@ mod tests {
             self.balancer.ended(place, &self.candidates);
         }
 
+        /// Goes on with these of `all`.
+        fn change(&mut self, balance: &Balance, all: &[Candidate], places: &[usize]) {
+            all.iter().for_each(|candidate| candidate.endpoint.load.set_candidate(None));
+            let candidate = |(new, place): (usize, &usize)| {
+                let Candidate { endpoint, weight } = &all[*place];
+                endpoint.load.set_candidate(Some(new));
+                Candidate { endpoint: Rc::clone(endpoint), weight: *weight }
+            };
+            let before =
+                std::mem::replace(&mut self.candidates, places.iter().enumerate().map(candidate).collect());
+            self.balancer.change(balance, &before, &self.candidates, 0);
+        }
+
         fn counts(&mut self, picks: usize) -> Vec<usize> {
             let mut counts = vec![0; self.candidates.len()];
             for _ in 0..picks {
@@ -290,6 +319,58 @@ mod tests {
         assert_eq!(bench.pick(|candidate| !Rc::ptr_eq(&candidate.endpoint, &one)), Some(2));
         assert_eq!(bench.pick(|_| false), None);
         assert_eq!(Bench::new(&Balance::RoundRobin, &[]).pick(|_| true), None);
+    }
+
+    #[test]
+    fn those_that_stay_keep_their_shares_however_often_another_one_comes_and_goes() {
+        for (balance, light, heavy) in [
+            (Balance::RoundRobin, 1, 1),
+            (Balance::WeightedRoundRobin, 1, 20),
+            (Balance::LeastConnections, 1, 20),
+        ] {
+            for requests in [1, 2, 6, 21] {
+                for with_third in [[0, 1, 2], [2, 0, 1], [0, 2, 1]] {
+                    let mut all = candidates(&[light, heavy, 1]);
+                    let (mut bench, mut counts) = (Bench::new(&balance, &[]), [0_u32; 3]);
+                    for round in 0..2_100 {
+                        let places = if round % 2 == 0 { &with_third[..] } else { &[0, 1] };
+                        bench.change(&balance, &all, places);
+                        for _ in 0..requests {
+                            let place = bench.begin();
+                            bench.end(place);
+                            counts[places[place]] += 1;
+                        }
+                        // Every other time it returns as a new endpoint.
+                        if round % 4 == 1 {
+                            all[2] = candidates(&[1]).remove(0);
+                        }
+                    }
+                    let ratio = f64::from(counts[0] * heavy) / f64::from(counts[1] * light);
+                    assert!(
+                        (0.95..1.05).contains(&ratio),
+                        "{balance:?} {requests} {with_third:?}: {counts:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_newcomer_gets_its_share_and_makes_up_for_nothing() {
+        for balance in [Balance::RoundRobin, Balance::WeightedRoundRobin, Balance::LeastConnections] {
+            let (all, mut bench) = (candidates(&[1, 1, 1]), Bench::new(&balance, &[]));
+            for places in [&[0, 1][..], &[0, 1, 2], &[1, 2], &[0, 1, 2]] {
+                bench.change(&balance, &all, places);
+                let mut counts = vec![0_usize; places.len()];
+                for _ in 0..600 {
+                    let place = bench.begin();
+                    bench.end(place);
+                    counts[place] += 1;
+                }
+                let is_even = counts.iter().all(|count| count.abs_diff(600 / places.len()) <= 1);
+                assert!(is_even, "{balance:?} {places:?}: {counts:?}");
+            }
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! One endpoint as the whole node knows it: health, ejection, circuit breaker.
 //!
 //! Job: [`EndpointState`] is shared by all workers and the prober, and goes on over reloads while its service has
-//! its address. Invariants: atomics only; a request that finds everything well reads one number of the
+//! its address, and for a while after that. Invariants: atomics only; a request that finds everything well reads one number of the
 //! service, [`ServiceState::version`], which changes whenever an endpoint may have become usable or unusable
 //! otherwise than by time. Neighbours: `plan` carries it over, `health`, `outlier` and `breaker` are its
 //! parts, `upstream` asks and tells.
@@ -15,6 +15,7 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
+use tokio::sync::Notify;
 
 use crate::{
     config::document::{Outlier as OutlierSettings, Service},
@@ -52,6 +53,10 @@ pub(crate) struct EndpointState {
     refused: AtomicU32,
     /// How long it is left alone for that, in ms.
     refuses_until_ms: AtomicU64,
+    /// The latest registration with its address; 0: there was none.
+    epoch: AtomicU64,
+    /// It was registered again while it was unhealthy.
+    pub(crate) registered_again: Notify,
     service: Arc<ServiceState>,
 }
 
@@ -101,6 +106,11 @@ pub(crate) fn unix_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(0)
 }
 
+/// How many of so many endpoints may be ejected at once.
+pub(crate) fn ejected_max(settings: &OutlierSettings, endpoints: usize) -> usize {
+    endpoints * settings.max_ejected_percent as usize / 100
+}
+
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 // === impl ServiceState ===
@@ -131,6 +141,8 @@ impl EndpointState {
             must_prove: AtomicBool::new(false),
             refused: AtomicU32::new(0),
             refuses_until_ms: AtomicU64::new(0),
+            epoch: AtomicU64::new(0),
+            registered_again: Notify::new(),
             service,
         }
     }
@@ -160,8 +172,35 @@ impl EndpointState {
     }
 
     /// It gets no requests before its health check has succeeded once.
-    pub(crate) fn must_prove(self) -> Self {
-        Self { must_prove: AtomicBool::new(true), ..self }
+    pub(crate) fn must_prove(&self) {
+        self.must_prove.store(true, Ordering::Relaxed);
+        self.set_health(Health::Unknown);
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Relaxed)
+    }
+
+    /// An instance has its address by the registration `epoch`. A later one may be another process, or the same one that
+    /// registers again and again: so the endpoint waits no longer, and is out again at its first failure.
+    pub(crate) fn note_registration(&self, epoch: u64, now_ms: u64) {
+        if self.epoch.fetch_max(epoch, Ordering::Relaxed) >= epoch {
+            return;
+        }
+        let was_refusing = self.refuses_until_ms.swap(0, Ordering::Relaxed) > now_ms;
+        if was_refusing | self.outlier.release(now_ms) | self.breaker.half_open() {
+            self.service.tell();
+        }
+        if self.health() == Health::Unhealthy {
+            self.registered_again.notify_one();
+        }
+    }
+
+    /// Ends its ejection before its time.
+    pub(crate) fn release(&self, now_ms: u64) {
+        if self.outlier.release(now_ms) {
+            self.service.tell();
+        }
     }
 
     /// It took no connection: others get its requests for a while, which grows as long as it takes none.
@@ -263,8 +302,8 @@ impl EndpointState {
         if self.service.ejecting.swap(true, Ordering::Acquire) {
             return None;
         }
-        let allowed = all.len() as u64 * u64::from(settings.max_ejected_percent) / 100;
-        let out = all.filter(|state| state.outlier.ejected_until(now_ms).is_some()).count() as u64;
+        let allowed = ejected_max(settings, all.len());
+        let out = all.filter(|state| state.outlier.ejected_until(now_ms).is_some()).count();
         let ejects = out < allowed && self.outlier.ejected_until(now_ms).is_none();
         let time = ejects.then(|| self.outlier.eject(now_ms, settings));
         self.service.ejecting.store(false, Ordering::Release);

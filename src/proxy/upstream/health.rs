@@ -2,20 +2,20 @@
 //!
 //! Job: [`Prober`] is a thread with a runtime of its own; the services of each table that is put into force are shown
 //! to it. An endpoint with a `health_check` has a task that asks it at once and then every `interval`, give or take a
-//! tenth so that many endpoints are not asked at the same moment. Invariants: at most one probe an endpoint and
-//! [`PROBES_MAX`] in all are under way, each no longer than its `timeout`; an endpoint that a reload does not change
+//! tenth so that many endpoints are not asked at the same moment. Invariants: at most one probe an endpoint is under way, no
+//! longer than its `timeout`; a service whose endpoints hang does not take the [`Places`] of another; an endpoint that a reload does not change
 //! keeps its task, its counts and its schedule; one that is gone, or no longer checked, has no task. An endpoint that
 //! has not been heard of may have requests. Neighbours: `endpoint` keeps the verdict, workers read it.
 
 mod http2;
 
-use std::{collections::HashMap, io, sync::Arc, time::Duration};
+use std::{collections::HashMap, io, mem, sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderValue, header};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
-    runtime::Builder,
+    runtime::{Builder, RuntimeMetrics},
     sync::{Semaphore, watch},
     task::AbortHandle,
     time::Instant,
@@ -29,7 +29,7 @@ use crate::{
         upstream::{
             endpoint::{EndpointState, Health},
             forbidden::Forbidden,
-            plan::Upstream,
+            plan::{PlannedEndpoint, Upstream},
             target::Target,
             transport::Transport,
         },
@@ -42,8 +42,10 @@ const AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));
 
 /// Between two probes of an endpoint of which nothing is known yet, at most.
 const INTERVAL_NEW: Duration = Duration::from_secs(1);
-/// Probes that may be under way.
-const PROBES_MAX: usize = 256;
+/// Probes of a service that may be under way, whatever those of others do.
+const OWN_PROBES_MAX: usize = 32;
+/// Further ones, of all services together.
+const SHARED_PROBES_MAX: usize = 256;
 /// What is read of a response. Its status line is in it, or it is no response; a short one is read whole, so that
 /// closing does not reset the connection under the endpoint.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
@@ -57,17 +59,35 @@ const ANNOUNCED_V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 #[derive(Debug)]
 pub(crate) struct Prober {
     services: watch::Sender<Vec<Arc<Upstream>>>,
+    pub(crate) runtime: RuntimeMetrics,
 }
 
 /// An endpoint that is being checked.
 struct Checked {
     /// Held, so that no other one can have its place in memory, which is the key.
-    _state: Arc<EndpointState>,
+    state: Arc<EndpointState>,
     target: Target,
     check: HealthCheck,
     announce: Option<ProxyProtocol>,
     transport: Transport,
     task: AbortHandle,
+}
+
+/// The places for the probes of one service.
+struct Places {
+    own: Semaphore,
+    /// Bounds those that have a shared place or wait for one, so that a large service is not the whole queue.
+    sharing: Semaphore,
+    shared: Arc<Semaphore>,
+}
+
+/// What is being checked.
+struct Checks {
+    endpoints: HashMap<*const EndpointState, Checked>,
+    /// By service.
+    places: HashMap<Arc<str>, Arc<Places>>,
+    shared: Arc<Semaphore>,
+    forbidden: Arc<Forbidden>,
 }
 
 /// Probes in a row.
@@ -84,17 +104,19 @@ impl Prober {
     pub(crate) fn start(forbidden: Arc<Forbidden>) -> io::Result<Prober> {
         let (services, mut shown) = watch::channel(Vec::new());
         let runtime = Builder::new_current_thread().enable_all().build()?;
+        let metrics = runtime.metrics();
         std::thread::Builder::new().name("proxy-health".into()).spawn(move || {
             runtime.block_on(async move {
-                let permits = Arc::new(Semaphore::new(PROBES_MAX));
-                let mut checked = HashMap::new();
+                let shared = Arc::new(Semaphore::new(SHARED_PROBES_MAX));
+                let mut checks =
+                    Checks { endpoints: HashMap::new(), places: HashMap::new(), shared, forbidden };
                 while shown.changed().await.is_ok() {
                     let services = shown.borrow_and_update().clone();
-                    checked = follow(&services, checked, &permits, &forbidden);
+                    checks.follow(&services);
                 }
             });
         })?;
-        Ok(Prober { services })
+        Ok(Prober { services, runtime: metrics })
     }
 
     /// Checks these services from now on.
@@ -103,54 +125,78 @@ impl Prober {
     }
 }
 
-/// Starts what is missing, and stops what is left over.
-fn follow(
-    services: &[Arc<Upstream>],
-    mut before: HashMap<*const EndpointState, Checked>,
-    permits: &Arc<Semaphore>,
-    forbidden: &Arc<Forbidden>,
-) -> HashMap<*const EndpointState, Checked> {
-    let mut checked = HashMap::with_capacity(before.len());
-    for upstream in services {
-        let Some(check) = &upstream.service.health_check else {
-            upstream.endpoints.iter().for_each(|endpoint| endpoint.state.set_health(Health::Unknown));
-            continue;
-        };
-        let announce = upstream.service.send_proxy_protocol;
-        for endpoint in &upstream.endpoints {
-            let key = Arc::as_ptr(&endpoint.state);
-            let same = before.remove(&key).filter(|same| {
-                same.target == endpoint.target
-                    && same.check == *check
-                    && same.announce == announce
-                    && same.transport == upstream.transport
-            });
-            checked.insert(
-                key,
-                same.unwrap_or_else(|| {
-                    let state = Arc::clone(&endpoint.state);
-                    let work = attend(
-                        Arc::clone(&upstream.name),
-                        endpoint.target.clone(),
-                        (check.clone(), announce, upstream.transport.clone()),
-                        Arc::clone(&state),
-                        Arc::clone(permits),
-                        Arc::clone(forbidden),
-                    );
-                    let task = tokio::spawn(work).abort_handle();
-                    Checked {
-                        _state: state,
-                        target: endpoint.target.clone(),
-                        check: check.clone(),
-                        announce,
-                        transport: upstream.transport.clone(),
-                        task,
-                    }
-                }),
-            );
+// === impl Checks ===
+
+impl Checks {
+    /// Starts what is missing, and stops what is left over.
+    fn follow(&mut self, services: &[Arc<Upstream>]) {
+        let (mut before, mut places) = (mem::take(&mut self.endpoints), mem::take(&mut self.places));
+        self.endpoints.reserve(before.len());
+        for upstream in services {
+            let Some(check) = &upstream.service.health_check else {
+                for endpoint in &upstream.endpoints {
+                    before.remove(&Arc::as_ptr(&endpoint.state));
+                    endpoint.state.set_health(Health::Unknown);
+                }
+                continue;
+            };
+            let places = places.remove(&upstream.name).unwrap_or_else(|| Places::new(&self.shared));
+            for endpoint in &upstream.endpoints {
+                let key = Arc::as_ptr(&endpoint.state);
+                let same = before.remove(&key).filter(|same| {
+                    same.target == endpoint.target
+                        && same.check == *check
+                        && same.announce == upstream.service.send_proxy_protocol
+                        && same.transport == upstream.transport
+                });
+                let checked = same.unwrap_or_else(|| self.begin(upstream, check, endpoint, &places));
+                self.endpoints.insert(key, checked);
+            }
+            self.places.insert(Arc::clone(&upstream.name), places);
+        }
+        // Nobody knows how they are when they return.
+        before.values().for_each(|gone| gone.state.must_prove());
+    }
+
+    fn begin(
+        &self,
+        upstream: &Upstream,
+        check: &HealthCheck,
+        endpoint: &PlannedEndpoint,
+        places: &Arc<Places>,
+    ) -> Checked {
+        let (state, target) = (Arc::clone(&endpoint.state), endpoint.target.clone());
+        let (announce, transport) = (upstream.service.send_proxy_protocol, upstream.transport.clone());
+        let work = attend(
+            Arc::clone(&upstream.name),
+            target.clone(),
+            (check.clone(), announce, transport.clone()),
+            Arc::clone(&state),
+            Arc::clone(places),
+            Arc::clone(&self.forbidden),
+        );
+        let task = tokio::spawn(work).abort_handle();
+        Checked { state, target, check: check.clone(), announce, transport, task }
+    }
+}
+
+// === impl Places ===
+
+impl Places {
+    fn new(shared: &Arc<Semaphore>) -> Arc<Self> {
+        let (own, sharing) = (Semaphore::new(OWN_PROBES_MAX), Semaphore::new(SHARED_PROBES_MAX));
+        Arc::new(Self { own, sharing, shared: Arc::clone(shared) })
+    }
+
+    /// The first place that is free, until this is dropped.
+    async fn take(&self) -> impl Sized {
+        let shared = async { (self.sharing.acquire().await, Some(self.shared.acquire().await)) };
+        tokio::select! {
+            biased;
+            own = self.own.acquire() => (own, None),
+            shared = shared => shared,
         }
     }
-    checked
 }
 
 impl Drop for Checked {
@@ -165,19 +211,24 @@ async fn attend(
     target: Target,
     (check, announce, transport): (HealthCheck, Option<ProxyProtocol>, Transport),
     state: Arc<EndpointState>,
-    permits: Arc<Semaphore>,
+    places: Arc<Places>,
     forbidden: Arc<Forbidden>,
 ) {
     let mut streak = Streak::default();
     let mut due = Instant::now();
+    // So many probes are made as of a new endpoint: another process may have the address.
+    let mut as_new: u32 = 0;
     loop {
-        tokio::time::sleep_until(due).await;
+        tokio::select! {
+            () = tokio::time::sleep_until(due) => as_new = as_new.saturating_sub(1),
+            () = state.registered_again.notified() => as_new = check.unhealthy_after,
+        }
+        let is_new = as_new > 0 || state.health() == Health::Unknown;
         // Requests may wait for the first good one.
-        let interval =
-            if state.health() == Health::Unknown { check.interval.min(INTERVAL_NEW) } else { check.interval };
+        let interval = if is_new { check.interval.min(INTERVAL_NEW) } else { check.interval };
         due = Instant::now() + jittered(interval);
         let heard = {
-            let Ok(_permit) = permits.acquire().await else { return };
+            let _place = places.take().await;
             let asked = ask(&target, &check, announce, &transport, &forbidden);
             match tokio::time::timeout(check.timeout, asked).await {
                 Ok(Some(heard)) => heard,
@@ -191,7 +242,7 @@ async fn attend(
             state.note_error(reason);
         }
         // One good probe is enough for an endpoint of which nothing is known.
-        let is_first_good = heard.is_ok() && state.health() == Health::Unknown;
+        let is_first_good = heard.is_ok() && is_new;
         if let Some(health) = streak.hear(heard.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
             && health != state.health()
         {
@@ -361,6 +412,22 @@ mod tests {
             (true, up),
         ] {
             assert_eq!(streak.hear(good, &check), expected);
+        }
+    }
+
+    #[test]
+    fn a_service_has_places_while_another_one_has_all_that_it_may() {
+        let shared = Arc::new(Semaphore::new(SHARED_PROBES_MAX));
+        let (hanging, other) = (Places::new(&shared), Places::new(&shared));
+        fn all(places: &Places) -> Vec<impl Sized> {
+            std::iter::from_fn(|| futures_util::FutureExt::now_or_never(places.take())).collect()
+        }
+        for (first, second) in [(&hanging, &other), (&other, &hanging)] {
+            let taken = all(first);
+            assert_eq!(
+                (taken.len(), all(second).len()),
+                (OWN_PROBES_MAX + SHARED_PROBES_MAX, OWN_PROBES_MAX)
+            );
         }
     }
 

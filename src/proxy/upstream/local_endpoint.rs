@@ -12,8 +12,8 @@ use std::{
 
 use crate::{
     proxy::{
-        upstream::{endpoint::EndpointState, pool::Pool},
-        worker::metrics::EndpointMetrics,
+        upstream::{breaker::Successes, endpoint::EndpointState, pool::Pool},
+        worker::metrics::{EndpointMetrics, WorkerMetrics},
     },
     telemetry::metrics::{RequestTotals, UpstreamConnections},
 };
@@ -35,7 +35,9 @@ pub(crate) struct LocalEndpoint {
     pub(crate) pool: Rc<Pool>,
     pub(crate) load: Load,
     /// Made at the first request: a registry may have many endpoints that get none.
-    metrics: OnceCell<Box<EndpointMetrics>>,
+    metrics: OnceCell<Rc<EndpointMetrics>>,
+    /// The same, where there is a circuit breaker.
+    successes: OnceCell<Arc<Successes>>,
     pub(crate) state: Arc<EndpointState>,
     /// Whether it is more to a request than a candidate: half-open, or on its way to its full share.
     pub(crate) special: Cell<bool>,
@@ -66,6 +68,8 @@ pub(crate) struct Load {
     pub(crate) candidate: Cell<Option<usize>>,
     /// When it would have its next turn, in `least_connections`' own time.
     pub(crate) turn: Cell<u64>,
+    /// How many requests `weighted_round_robin` owed it when the candidates last changed.
+    pub(crate) owed: Cell<f64>,
     latency_ns: Cell<f64>,
     measured: Cell<Instant>,
     /// Requests that wait for the head of a response.
@@ -77,11 +81,17 @@ pub(crate) struct Load {
 // === impl LocalEndpoint ===
 
 impl LocalEndpoint {
-    pub(crate) fn new(pool: Rc<Pool>, state: Arc<EndpointState>) -> Self {
+    /// `metrics`: what was counted for its address before.
+    pub(crate) fn new(
+        pool: Rc<Pool>,
+        state: Arc<EndpointState>,
+        metrics: Option<Rc<EndpointMetrics>>,
+    ) -> Self {
         Self {
             pool,
             load: Load::default(),
-            metrics: OnceCell::new(),
+            metrics: metrics.map_or_else(OnceCell::new, OnceCell::from),
+            successes: OnceCell::new(),
             state,
             special: Cell::new(false),
             was_up: Cell::new(false),
@@ -90,8 +100,21 @@ impl LocalEndpoint {
     }
 
     /// What this worker counts for it.
-    pub(crate) fn metrics(&self) -> &EndpointMetrics {
-        self.metrics.get_or_init(Box::default)
+    pub(crate) fn metrics(&self) -> &Rc<EndpointMetrics> {
+        self.metrics.get_or_init(Rc::default)
+    }
+
+    /// What this worker counts for its circuit breaker.
+    pub(crate) fn successes(&self) -> &Successes {
+        self.successes.get_or_init(|| self.state.breaker.add_worker())
+    }
+
+    /// Its service has it no longer, since then. What is under way goes on, and is counted.
+    pub(crate) fn leave(&self, service: &Arc<str>, metrics: &WorkerMetrics, since: Instant) {
+        self.pool.close();
+        if self.metrics.get().is_some() || self.load.in_flight.get() > 0 {
+            metrics.keep_endpoint(service, &self.pool.target.address, self.metrics(), since);
+        }
     }
 
     /// Its metrics for a scrape; none: it has had nothing to do here.
@@ -123,6 +146,7 @@ impl Default for Load {
             in_flight: Cell::new(0),
             candidate: Cell::new(None),
             turn: Cell::new(0),
+            owed: Cell::new(0.0),
             latency_ns: Cell::new(0.0),
             measured: Cell::new(Instant::now()),
             waiting: Cell::new(0),

@@ -2,7 +2,8 @@
 //!
 //! Job: the worker's own pools and turns for each [`Upstream`]. [`LocalUpstream::choose`] is the only way to an endpoint:
 //! the [`SelectedEndpoint`] that it returns knows how many requests are under way, and is told how they end.
-//! Invariant: what a new plan did not change keeps its pools and counters. Neighbours: `view` has one for each service of
+//! Invariants: what a new plan did not change keeps its pools and counters; a request holds its own endpoint and no other one, so
+//! that a stream of days keeps nothing of the deployments meanwhile. Neighbours: `view` has one for each service of
 //! the table, `forward` asks for an endpoint, `balance` picks.
 
 pub(super) mod backends;
@@ -28,8 +29,7 @@ pub(super) mod transport;
 
 use std::{
     cell::{Cell, RefCell},
-    collections::HashMap,
-    rc::Rc,
+    rc::{Rc, Weak},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -48,7 +48,11 @@ use crate::{
             pool::Pool,
             retry::{Budget, RetryReason},
         },
-        worker::error::ProxyError,
+        worker::{
+            Worker,
+            error::ProxyError,
+            metrics::{ServiceMetrics, WorkerMetrics},
+        },
     },
 };
 
@@ -64,6 +68,7 @@ pub(crate) struct LocalUpstream {
     /// Goes on when a reload replaces the rest.
     choice: Rc<RefCell<Choice>>,
     pub(crate) budget: Rc<Budget>,
+    pub(crate) metrics: Rc<ServiceMetrics>,
 }
 
 /// What a request wants of an endpoint.
@@ -83,7 +88,8 @@ pub(crate) struct EndpointQuery<'a> {
 /// endpoint. The request counts as under way until it is dropped.
 #[derive(Debug)]
 pub(crate) struct SelectedEndpoint {
-    upstream: Rc<LocalUpstream>,
+    /// Gone with the service: nobody is to be told anything then.
+    choice: Weak<RefCell<Choice>>,
     endpoint: Rc<LocalEndpoint>,
     since: Instant,
     /// The one request that a half-open breaker let through, until its verdict.
@@ -100,6 +106,8 @@ struct Choice {
     candidates: Vec<Candidate>,
     balancer: Balancer,
     dice: Dice,
+    /// The worker's number, so that workers begin at different endpoints.
+    start: usize,
     /// Places of endpoints of the next priority, which take over what no candidate takes.
     spares: Vec<usize>,
     /// What of the service's news the candidates know.
@@ -116,52 +124,66 @@ struct Choice {
 // === impl LocalUpstream ===
 
 impl LocalUpstream {
-    /// The worker's part of `plan`, keeping what it shares with the part before. `worker` numbers the workers.
-    pub(crate) fn new(plan: Arc<Upstream>, previous: Option<&Rc<LocalUpstream>>, worker: usize) -> Self {
-        let known: HashMap<_, _> = previous
-            .map_or(&[][..], |upstream| &upstream.endpoints)
-            .iter()
-            .map(|endpoint| (&endpoint.pool.target, endpoint))
-            .collect();
-        let endpoint = |planned: &PlannedEndpoint| match known.get(&planned.target) {
-            Some(endpoint)
-                if Arc::ptr_eq(&endpoint.state, &planned.state)
-                    && endpoint.pool.transport == plan.transport =>
-            {
-                Rc::clone(endpoint)
-            }
-            _ => {
-                let pool = Pool::new(planned.target.clone(), plan.transport.clone());
-                Rc::new(LocalEndpoint::new(pool, Arc::clone(&planned.state)))
-            }
-        };
-        let endpoints: Vec<_> = plan.endpoints.iter().map(endpoint).collect();
+    /// The worker's part of `plan`, which is in force `since` then, keeping what it shares with the part before.
+    pub(crate) fn new(
+        plan: Arc<Upstream>,
+        previous: Option<&LocalUpstream>,
+        worker: &Worker,
+        since: Instant,
+    ) -> Self {
         // Who still has the old plan has written its requests for the old protocol.
-        let choice = match previous.filter(|previous| previous.plan.transport == plan.transport) {
-            Some(previous) => {
-                let choice = Rc::clone(&previous.choice);
-                let turn = choice.borrow().balancer.turn();
-                choice.borrow_mut().change(&plan, &endpoints, turn);
-                choice
+        let continued = previous.filter(|previous| previous.plan.transport == plan.transport);
+        let mut kept = vec![None; plan.endpoints.len()];
+        for endpoint in previous.map_or(&[][..], |previous| &previous.endpoints) {
+            let is_same = |place: &usize| {
+                let PlannedEndpoint { target, state, .. } = &plan.endpoints[*place];
+                continued.is_some() && *target == endpoint.pool.target && Arc::ptr_eq(state, &endpoint.state)
+            };
+            match plan.place_at(&endpoint.pool.target.address).filter(is_same) {
+                Some(place) => kept[place] = Some(Rc::clone(endpoint)),
+                None => endpoint.leave(&plan.name, &worker.metrics, since),
             }
-            None => Rc::new(RefCell::new(Choice::new(&plan, &endpoints, worker))),
+        }
+        let new = |planned: &PlannedEndpoint| {
+            let pool = Pool::new(planned.target.clone(), plan.transport.clone());
+            let metrics = worker.metrics.take_endpoint(&plan.name, &planned.target.address);
+            Rc::new(LocalEndpoint::new(pool, Arc::clone(&planned.state), metrics))
         };
-        let budget = previous.map_or_else(Rc::default, |upstream| Rc::clone(&upstream.budget));
-        Self { plan, endpoints, choice, budget }
+        let endpoints = kept.into_iter().zip(&plan.endpoints);
+        let endpoints: Vec<_> =
+            endpoints.map(|(kept, planned)| kept.unwrap_or_else(|| new(planned))).collect();
+        let choice = match continued {
+            Some(previous) => {
+                previous.choice.borrow_mut().change(&plan, &endpoints);
+                Rc::clone(&previous.choice)
+            }
+            None => Rc::new(RefCell::new(Choice::new(&plan, &endpoints, worker.number))),
+        };
+        let (budget, metrics) = match previous {
+            Some(previous) => (Rc::clone(&previous.budget), Rc::clone(&previous.metrics)),
+            None => (Rc::default(), worker.metrics.take_service(&plan.name)),
+        };
+        Self { plan, endpoints, choice, budget, metrics }
+    }
+
+    /// The table has the service no longer, since then.
+    pub(crate) fn leave(&self, metrics: &WorkerMetrics, since: Instant) {
+        self.endpoints.iter().for_each(|endpoint| endpoint.leave(&self.plan.name, metrics, since));
+        metrics.keep_service(&self.plan.name, &self.metrics, since);
     }
 
     /// This endpoint and no other one, whatever speaks against it: the client has a connection of its own there.
-    pub(crate) fn select(self: &Rc<Self>, endpoint: Rc<LocalEndpoint>, now: Instant) -> SelectedEndpoint {
+    pub(crate) fn select(&self, endpoint: Rc<LocalEndpoint>, now: Instant) -> SelectedEndpoint {
         self.choice.borrow_mut().began(&endpoint, now);
         let (probe, waits) = (Cell::new(false), Cell::new(true));
-        SelectedEndpoint { upstream: Rc::clone(self), endpoint, since: now, probe, waits }
+        SelectedEndpoint { choice: Rc::downgrade(&self.choice), endpoint, since: now, probe, waits }
     }
 
     /// The endpoint for a request.
-    pub(crate) fn choose(self: &Rc<Self>, query: &EndpointQuery<'_>) -> Result<SelectedEndpoint, ProxyError> {
+    pub(crate) fn choose(&self, query: &EndpointQuery<'_>) -> Result<SelectedEndpoint, ProxyError> {
         let (endpoint, probe) = self.choice.borrow_mut().choose(query)?;
         Ok(SelectedEndpoint {
-            upstream: Rc::clone(self),
+            choice: Rc::downgrade(&self.choice),
             endpoint,
             since: query.now,
             probe: Cell::new(probe),
@@ -220,16 +242,22 @@ impl SelectedEndpoint {
         self.endpoint.pool.target.id
     }
 
-    /// Stands for the endpoint of this service, on every node and after every start.
+    /// Stands for the endpoint of this service, on every node and after every start. For whoever still has the service.
     pub(crate) fn pin(&self) -> u64 {
-        self.upstream.plan.pin(self.id())
+        self.choice.upgrade().map_or(0, |choice| choice.borrow().plan.pin(self.id()))
     }
 
-    /// The endpoint did what it should: it took the connection (TCP) or sent the head of a response (HTTP).
-    pub(crate) fn succeeded(&self) {
+    /// The endpoint did what it should: it took the connection (TCP) or sent the head of a response (HTTP). `ticked`: a moment
+    /// ago, as the worker knows it without asking the clock.
+    pub(crate) fn succeeded(&self, ticked: Instant) {
         self.settle(true);
-        self.upstream.choice.borrow_mut().note_served(self.since);
-        let service = &*self.upstream.plan.service;
+        let Some(choice) = self.choice.upgrade() else { return };
+        let mut choice = choice.borrow_mut();
+        choice.note_served(self.since);
+        let service = &*choice.plan.service;
+        if let Some(breaker) = &service.circuit_breaker {
+            self.endpoint.successes().count(ms(ticked), breaker);
+        }
         self.endpoint.state.succeeded(service, self.probe.take());
         if service.balance == Balance::PeakEwma {
             let now = Instant::now();
@@ -239,9 +267,14 @@ impl SelectedEndpoint {
 
     /// The endpoint failed: no connection, a reset, a malformed response or none in time, or 502, 503, 504.
     pub(crate) fn failed(&self, error: &str) {
+        let had_response = !self.waits.get();
         self.settle(false);
-        let plan = &self.upstream.plan;
+        let Some(choice) = self.choice.upgrade() else { return };
+        let plan = &choice.borrow().plan;
         let (service, state) = (&*plan.service, &self.endpoint.state);
+        if had_response && service.circuit_breaker.is_some() {
+            self.endpoint.successes().take_back();
+        }
         state.note_error(error);
         let now = Instant::now();
         if state.failed(service, self.probe.take(), ms(now))
@@ -268,14 +301,16 @@ impl Drop for SelectedEndpoint {
         }
         self.settle(false);
         self.endpoint.load.remove_request();
-        self.upstream.choice.borrow_mut().ended(&self.endpoint);
+        if let Some(choice) = self.choice.upgrade() {
+            choice.borrow_mut().ended(&self.endpoint);
+        }
     }
 }
 
 // === impl Choice ===
 
 impl Choice {
-    fn new(plan: &Arc<Upstream>, endpoints: &[Rc<LocalEndpoint>], turn: usize) -> Self {
+    fn new(plan: &Arc<Upstream>, endpoints: &[Rc<LocalEndpoint>], start: usize) -> Self {
         let mut choice = Self {
             plan: Arc::clone(plan),
             endpoints: Vec::new(),
@@ -283,6 +318,7 @@ impl Choice {
             spares: Vec::new(),
             balancer: Balancer::new(&plan.service.balance, &[], 0),
             dice: Dice::new(rand::random()),
+            start,
             version: 0,
             until: None,
             broken: false,
@@ -291,26 +327,27 @@ impl Choice {
         };
         // Whoever is there from the beginning has its full share at once.
         endpoints.iter().for_each(|endpoint| endpoint.was_up.set(true));
-        choice.change(plan, endpoints, turn);
+        choice.change(plan, endpoints);
         choice
     }
 
     /// Goes on with another plan.
-    fn change(&mut self, plan: &Arc<Upstream>, endpoints: &[Rc<LocalEndpoint>], turn: usize) {
+    fn change(&mut self, plan: &Arc<Upstream>, endpoints: &[Rc<LocalEndpoint>]) {
         for endpoint in &self.endpoints {
             endpoint.load.set_candidate(None);
         }
         self.plan = Arc::clone(plan);
         self.endpoints = endpoints.to_vec();
-        self.refresh(Instant::now(), turn);
+        self.refresh(Instant::now());
     }
 
     /// Finds out who may have requests.
-    fn refresh(&mut self, now: Instant, turn: usize) {
+    fn refresh(&mut self, now: Instant) {
         let settings = &*self.plan.service;
+        self.plan.limit_ejections(ms(now));
         // Before the rest is read: what comes later is seen at the next request.
         self.version = self.plan.state.version();
-        self.candidates.clear();
+        let before = std::mem::take(&mut self.candidates);
         self.spares.clear();
         let last = self.last_priority(now);
         let mut spare_priority = u16::MAX;
@@ -357,7 +394,7 @@ impl Choice {
             self.take_those_left_alone(now);
         }
         self.until = until.map(moment);
-        self.balancer = Balancer::new(&self.plan.service.balance, &self.candidates, turn);
+        self.balancer.change(&self.plan.service.balance, &before, &self.candidates, self.start);
     }
 
     /// Nobody else is there: who took no connection lately, or was not checked yet, may do better now.
@@ -393,7 +430,7 @@ impl Choice {
     /// An endpoint, and whether the request is the one that its half-open breaker lets through.
     fn choose(&mut self, query: &EndpointQuery<'_>) -> Result<(Rc<LocalEndpoint>, bool), ProxyError> {
         if self.plan.state.version() != self.version || self.until.is_some_and(|until| query.now >= until) {
-            self.refresh(query.now, self.balancer.turn());
+            self.refresh(query.now);
         }
         let mut probe = false;
         let mut selected = self.pick(query, self.ramping, SILENT_MAX, &mut probe);

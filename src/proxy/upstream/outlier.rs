@@ -18,6 +18,9 @@ use crate::config::document::Outlier as Settings;
 /// The longest ejection, unless `eject_for` itself is longer.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
+/// More errors in a row than any service allows: the next one ejects.
+const ON_PROBATION: u32 = u32::MAX / 2;
+
 /// An endpoint's errors.
 #[derive(Debug, Default)]
 pub(crate) struct Outlier {
@@ -42,7 +45,16 @@ impl Outlier {
 
     /// Whether there are enough errors in a row now.
     pub(crate) fn failed(&self, settings: &Settings) -> bool {
-        self.in_a_row.fetch_add(1, Relaxed) + 1 >= settings.consecutive_errors
+        self.in_a_row.fetch_add(1, Relaxed).saturating_add(1) >= settings.consecutive_errors
+    }
+
+    /// Ends an ejection before its time, unless the next request fails; whether there was one.
+    pub(crate) fn release(&self, now_ms: u64) -> bool {
+        let was_out = self.until_ms.fetch_min(now_ms, Release) > now_ms;
+        if was_out {
+            self.in_a_row.store(ON_PROBATION, Relaxed);
+        }
+        was_out
     }
 
     /// Puts it out; for how long. The caller sees to it that nobody else does so at this moment.

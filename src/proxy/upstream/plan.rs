@@ -1,12 +1,14 @@
 //! A service as the whole node knows it: its endpoints and settings, compiled.
 //!
 //! Job: [`Upstream`] joins the endpoints that a document declares with those that are registered and those that DNS knows.
-//! Invariants: it is never changed, and what the node knows of an endpoint goes on from one to the next; a name is all
+//! Invariants: it is never changed, and what the node knows of an endpoint goes on from one to the next, also
+//! over a short absence; a name is all
 //! addresses that it leads to. Neighbours: `table` holds one for each service, `upstream` is what a worker makes of it.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeSet, HashMap, hash_map::Entry},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use tracing::warn;
@@ -15,7 +17,7 @@ use crate::{
     config::document::{Balance, DnsName, Endpoint, Service},
     proxy::upstream::{
         balance::ring::{Ring, hash_of},
-        endpoint::{EndpointState, ServiceState},
+        endpoint::{EndpointState, ServiceState, ejected_max, ms},
         names::Names,
         target::{Location, Target},
         transport::Transport,
@@ -40,6 +42,10 @@ pub(crate) struct Upstream {
     pub(crate) state: Arc<ServiceState>,
     /// For `sticky` alone: where the endpoints that [`Upstream::pin`] stands for are.
     pins: HashMap<u64, usize>,
+    /// Where the endpoints are, by address.
+    places: HashMap<Arc<str>, usize>,
+    /// Endpoints that have left after a failure, by address, and when.
+    absent: HashMap<Arc<str>, (Instant, Arc<EndpointState>)>,
 }
 
 /// An endpoint of an upstream.
@@ -50,7 +56,6 @@ pub(crate) struct PlannedEndpoint {
     /// 0 is used first.
     pub(crate) priority: u16,
     pub(crate) source: Source,
-    /// Goes on as long as the service has the address.
     pub(crate) state: Arc<EndpointState>,
 }
 
@@ -67,6 +72,11 @@ pub(crate) enum Source {
 
 /// Addresses that the name of one registered instance may have: whoever may register says what its name server responds.
 const INSTANCE_ADDRESSES_MAX: usize = 8;
+
+/// For how long the failures of an endpoint that has left count when it returns, as with a name whose addresses alternate.
+const ABSENT_FOR: Duration = Duration::from_secs(300);
+/// Of so many of a service; further ones return as new.
+const ABSENT_MAX: usize = 1000;
 
 // === impl Upstream ===
 
@@ -88,26 +98,29 @@ impl Upstream {
         before: Option<&Arc<Upstream>>,
     ) -> Upstream {
         let state = before.map_or_else(Arc::default, |before| Arc::clone(&before.state));
-        let known: HashMap<&str, &Arc<EndpointState>> = before
-            .map_or(&[][..], |before| &before.endpoints)
-            .iter()
-            .map(|endpoint| (&*endpoint.target.address, &endpoint.state))
-            .collect();
+        let now = Instant::now();
         // Who joins a service that is checked waits for its first good probe; who was there before the check does not.
         let joins_checked = before
             .is_some_and(|before| before.service.health_check.is_some() && service.health_check.is_some());
-        let state_of = |address: &str| match known.get(address) {
-            Some(state) => Arc::clone(state),
-            None => {
+        let state_of = |address: &str, epoch| {
+            let known = before.and_then(|before| before.state_of(address, epoch, now));
+            let state = known.cloned().unwrap_or_else(|| {
                 let new = EndpointState::new(Arc::clone(&state));
-                Arc::new(if joins_checked { new.must_prove() } else { new })
-            }
+                if joins_checked {
+                    new.must_prove();
+                }
+                Arc::new(new)
+            });
+            state.note_registration(epoch, ms(now));
+            state
         };
-        let mut endpoints = Vec::with_capacity(service.endpoints.len() + registered.len());
-        let (mut names, mut seen) = (Vec::new(), HashSet::new());
-        let mut add = |target: Target, weight: u32, priority, source| {
-            if seen.insert(Arc::clone(&target.address)) {
-                let state = state_of(&target.address);
+        let count = service.endpoints.len() + registered.len();
+        let (mut endpoints, mut places) = (Vec::with_capacity(count), HashMap::with_capacity(count));
+        let mut names = Vec::new();
+        let mut add = |target: Target, weight: u32, priority, source, epoch| {
+            if let Entry::Vacant(place) = places.entry(Arc::clone(&target.address)) {
+                place.insert(endpoints.len());
+                let state = state_of(&target.address, epoch);
                 endpoints.push(PlannedEndpoint { target, weight: weight.max(1), priority, source, state });
             }
         };
@@ -116,7 +129,7 @@ impl Upstream {
             Some(srv @ DnsName::Srv(_)) => {
                 names.push(srv.clone());
                 for found in known_names.get(srv).map_or(&[][..], |found| found) {
-                    add(Target::found(found, false), found.weight, found.priority, Source::Discovered);
+                    add(Target::found(found, false), found.weight, found.priority, Source::Discovered, 0);
                 }
                 None
             }
@@ -126,7 +139,7 @@ impl Upstream {
         let discovered = discovered.iter().map(|endpoint| (endpoint, Source::Discovered));
         let registered = registered.iter().map(|endpoint| (endpoint, Source::Registered));
         for (endpoint, source) in declared.chain(discovered).chain(registered) {
-            let Endpoint { address, weight, priority, .. } = endpoint;
+            let Endpoint { address, weight, priority, epoch, .. } = endpoint;
             let Some(mut target) = Target::new(endpoint) else {
                 warn!(service = %name, %address, "instance skipped: its address is not host:port");
                 continue;
@@ -140,7 +153,7 @@ impl Upstream {
                     let count =
                         if source == Source::Registered { INSTANCE_ADDRESSES_MAX } else { usize::MAX };
                     for found in found.iter().take(count) {
-                        add(Target::found(found, target.is_checked), *weight, *priority, source);
+                        add(Target::found(found, target.is_checked), *weight, *priority, source, *epoch);
                     }
                     continue;
                 }
@@ -148,7 +161,7 @@ impl Upstream {
                     target.location = Location::Unknown;
                 }
             }
-            add(target, *weight, *priority, source);
+            add(target, *weight, *priority, source, *epoch);
         }
         let ring = matches!(service.balance, Balance::ConsistentHash(_))
             .then(|| Ring::new(endpoints.iter().map(|endpoint| (endpoint.target.id, endpoint.weight))));
@@ -163,12 +176,63 @@ impl Upstream {
             ring,
             state,
             pins: HashMap::new(),
+            absent: before.map(|before| before.absent_from(&places, now)).unwrap_or_default(),
+            places,
         };
         if service.sticky.is_some() {
             let pins = upstream.endpoints.iter().enumerate();
             upstream.pins = pins.map(|(place, endpoint)| (upstream.pin(endpoint.target.id), place)).collect();
         }
         upstream
+    }
+
+    /// What is known of an address that the registration `epoch` has. One that left and was registered anew is a new endpoint.
+    fn state_of(&self, address: &str, epoch: u64, now: Instant) -> Option<&Arc<EndpointState>> {
+        if let Some(place) = self.place_at(address) {
+            return Some(&self.endpoints[place].state);
+        }
+        let (since, state) = self.absent.get(address)?;
+        (state.epoch() >= epoch && now.saturating_duration_since(*since) < ABSENT_FOR).then_some(state)
+    }
+
+    /// What a plan with the endpoints `next` keeps of the others.
+    fn absent_from(
+        &self,
+        next: &HashMap<Arc<str>, usize>,
+        now: Instant,
+    ) -> HashMap<Arc<str>, (Instant, Arc<EndpointState>)> {
+        let failed = self.endpoints.iter().filter(|endpoint| endpoint.state.last_error_ms().is_some());
+        let leaving = failed.map(|endpoint| (&endpoint.target.address, now, &endpoint.state));
+        let absent = self.absent.iter().map(|(address, (since, state))| (address, *since, state));
+        let kept = leaving.chain(absent).filter(|(address, since, _)| {
+            !next.contains_key(*address) && now.saturating_duration_since(*since) < ABSENT_FOR
+        });
+        kept.take(ABSENT_MAX)
+            .map(|(address, since, state)| (Arc::clone(address), (since, Arc::clone(state))))
+            .collect()
+    }
+
+    /// Where the endpoint with this address is.
+    pub(crate) fn place_at(&self, address: &str) -> Option<usize> {
+        self.places.get(address).copied()
+    }
+
+    /// An instance was registered again with the address and weight that it had; false if that takes another plan.
+    pub(crate) fn note_registration(&self, address: &str, epoch: u64, is_checked: bool) -> bool {
+        let Some(endpoint) = self.place_at(address).map(|place| &self.endpoints[place]) else { return false };
+        endpoint.state.note_registration(epoch, ms(Instant::now()));
+        endpoint.target.is_checked == (is_checked && !self.service.allow_loopback)
+    }
+
+    /// Ends the ejections that are too many for these endpoints and settings, those first that would end first.
+    pub(crate) fn limit_ejections(&self, now_ms: u64) {
+        let Some(outlier) = &self.service.outlier else { return };
+        let states = self.endpoints.iter().map(|endpoint| &endpoint.state);
+        let mut ejected: Vec<_> =
+            states.filter_map(|state| Some((state.outlier.ejected_until(now_ms)?, state))).collect();
+        ejected.sort_by_key(|(until, _)| *until);
+        let surplus = ejected.len().saturating_sub(ejected_max(outlier, self.endpoints.len()));
+        ejected[..surplus].iter().for_each(|(_, state)| state.release(now_ms));
     }
 
     /// Whether nothing that was written or registered differs.

@@ -3,7 +3,8 @@
 //! Job: lend a connection, an idle one first (the latest used, so that the rest may age), else a new one, else a
 //! place in a queue. More than `max_idle` may be idle for a moment: a busy worker gives back and takes out in
 //! bursts, and closing at once what the next burst needs would open and close connections all the time.
-//! Invariants: at most `max_connections` exist; a connection that the endpoint closed is not lent; everything
+//! Invariants: at most `max_connections` exist; a connection that the endpoint closed is not lent; none is idle
+//! once the endpoint has left its service, whoever still holds the pool; everything
 //! here belongs to one thread. Neighbours: `upstream` owns one per endpoint, `connection` is
 //! what is lent, `forward` borrows.
 
@@ -71,6 +72,7 @@ pub(crate) struct Pool {
     is_refused: Cell<bool>,
     /// The same of a connection that this node had no port for.
     lacks_ports: Cell<bool>,
+    is_closed: Cell<bool>,
 }
 
 /// The right to one stream to the endpoint.
@@ -119,6 +121,7 @@ impl Pool {
             open_max: Cell::new(0),
             is_refused: Cell::new(false),
             lacks_ports: Cell::new(false),
+            is_closed: Cell::new(false),
         })
     }
 
@@ -301,6 +304,16 @@ impl Pool {
         self.open.remove(before - sessions.len());
     }
 
+    /// Closes the idle connections, and from now on each that becomes idle: the endpoint may wait for that before it stops.
+    pub(crate) fn close(&self) {
+        self.is_closed.set(true);
+        let idle = self.idle.take();
+        let mut sessions = self.sessions.borrow_mut();
+        let before = sessions.len();
+        sessions.retain(|session| session.idle_since().is_none());
+        self.open.remove(idle.len() + before - sessions.len());
+    }
+
     /// Connections in use and idle ones.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let sessions = self.sessions.borrow();
@@ -382,7 +395,9 @@ impl PooledConnection {
 
     /// Ends an exchange: a connection that the client has logged in on stays with it, every other one is given back.
     pub(crate) fn keep_private(mut self) -> Option<Self> {
-        let is_kept = |connection: &&mut Box<Connection>| connection.is_private() && connection.is_usable();
+        let is_kept = |connection: &&mut Box<Connection>| {
+            connection.is_private() && connection.is_usable() && !self.pool.is_closed.get()
+        };
         let Some(connection) = self.connection.as_mut().filter(is_kept) else {
             self.give_back();
             return None;
@@ -393,7 +408,8 @@ impl PooledConnection {
 
     /// Whether the connection can carry another request.
     pub(crate) fn is_usable(&self) -> bool {
-        self.connection.as_ref().is_some_and(|connection| connection.is_usable())
+        !self.pool.is_closed.get()
+            && self.connection.as_ref().is_some_and(|connection| connection.is_usable())
     }
 
     /// Gives the connection back for the next request, or closes it if it cannot carry one or belongs to a client.
@@ -403,7 +419,7 @@ impl PooledConnection {
             self.reusable
                 && !connection.is_private()
                 && connection.is_usable()
-                && (is_wanted || !Descriptors::are_scarce())
+                && (is_wanted || !(Descriptors::are_scarce() || self.pool.is_closed.get()))
         };
         let Some(mut connection) = self.connection.take_if(is_usable) else { return };
         connection.rest();
@@ -428,6 +444,9 @@ impl Drop for PooledConnection {
         if self.passed_on {
             if self.pool.transport.is_http2 {
                 self.pool.share_sessions();
+                if self.pool.is_closed.get() {
+                    self.pool.close();
+                }
             }
             return;
         }

@@ -1,19 +1,27 @@
 //! What a worker counts.
 //!
 //! Job: plain integers that only one thread touches, keyed by what requests already hold; strings and label sets are
-//! made at the scrape. Neighbours: `exchange` and `forward` count, `thread` turns it into [`Traffic`].
+//! made at the scrape. Neighbours: `exchange` and `forward` count, `thread` turns it into [`Traffic`], `gone` has
+//! what was counted for things that a table before had.
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use http::Method;
 
-use super::{activity::Activity, refused::RefusedKeys};
-use crate::telemetry::metrics::{Bytes, Histogram, OTHER, RequestLabels, RequestTotals, Traffic};
+use super::{
+    activity::Activity,
+    gone::{Gone, Subject},
+    refused::RefusedKeys,
+};
+use crate::telemetry::metrics::{
+    Bytes, Histogram, OTHER, RequestLabels, RequestTotals, StreamDurations, Traffic,
+};
 
 /// What can be decided about a request that spends a budget: the last one passes all the same.
 const DECISIONS: [&str; 3] = ["allowed", "refused", "tolerated"];
@@ -28,10 +36,28 @@ pub(crate) struct WorkerMetrics {
     pub(crate) bytes: BodyBytes,
     pub(crate) refused: RefusedKeys,
     rejections: RefCell<BTreeMap<&'static str, u64>>,
-    /// By budget: each of [`DECISIONS`]. A document has few: a short list is cheaper than a map.
-    decisions: RefCell<Vec<(Arc<str>, [u64; DECISIONS.len()])>>,
-    retries: RefCell<BTreeMap<(Arc<str>, &'static str), u64>>,
-    mirrors: RefCell<BTreeMap<(Arc<str>, &'static str), u64>>,
+    budgets: RefCell<BTreeMap<Arc<str>, BudgetMetrics>>,
+    gone: RefCell<Gone<Counters>>,
+}
+
+/// What was counted for a [`Subject`].
+#[derive(Debug)]
+enum Counters {
+    Route(Rc<RouteMetrics>),
+    Endpoint(Rc<EndpointMetrics>),
+    Service(Rc<ServiceMetrics>),
+    Budget(BudgetMetrics),
+}
+
+/// Each of [`DECISIONS`].
+#[derive(Debug, Default)]
+struct BudgetMetrics([Counter; DECISIONS.len()]);
+
+/// What is counted for a service.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceMetrics {
+    retries: RefCell<BTreeMap<&'static str, u64>>,
+    mirrors: RefCell<BTreeMap<&'static str, u64>>,
 }
 
 /// Bytes of bodies that went between clients and endpoints.
@@ -61,6 +87,8 @@ pub(crate) struct RouteMetrics {
     /// By `grpc-status`.
     grpc: RefCell<Vec<(u8, u64)>>,
     durations: RefCell<Histogram>,
+    /// Few routes have any.
+    streams: RefCell<Option<Box<StreamDurations>>>,
 }
 
 // === impl Counter ===
@@ -83,41 +111,139 @@ impl WorkerMetrics {
         *self.rejections.borrow_mut().entry(reason).or_default() += 1;
     }
 
-    /// Counts a request that is sent again.
-    pub(crate) fn retry(&self, service: &Arc<str>, reason: &'static str) {
-        *self.retries.borrow_mut().entry((Arc::clone(service), reason)).or_default() += 1;
-    }
-
     /// Counts a decision about a budget, which may only be tried out.
     pub(crate) fn decide(&self, budget: &Arc<str>, allowed: bool, enforced: bool) {
-        let mut decisions = self.decisions.borrow_mut();
-        let place = decisions
-            .iter()
-            .position(|(known, _)| Arc::ptr_eq(known, budget))
-            .or_else(|| decisions.iter().position(|(known, _)| known == budget))
-            .unwrap_or_else(|| {
-                decisions.push((Arc::clone(budget), [0; DECISIONS.len()]));
-                decisions.len() - 1
-            });
-        decisions[place].1[if allowed { 0 } else { 1 + usize::from(!enforced) }] += 1;
+        let count =
+            |metrics: &BudgetMetrics| metrics.0[if allowed { 0 } else { 1 + usize::from(!enforced) }].add(1);
+        let mut budgets = self.budgets.borrow_mut();
+        if let Some(metrics) = budgets.get(budget) {
+            return count(metrics);
+        }
+        match self.gone.borrow().get(&Subject::Budget(Arc::clone(budget))) {
+            Some(Counters::Budget(metrics)) => count(metrics),
+            _ => count(budgets.entry(Arc::clone(budget)).or_default()),
+        }
     }
 
-    /// Counts what became of a copy of a request.
-    pub(crate) fn mirror(&self, service: &Arc<str>, result: &'static str) {
-        *self.mirrors.borrow_mut().entry((Arc::clone(service), result)).or_default() += 1;
+    /// The document has these budgets, since then.
+    pub(crate) fn follow_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
+        let (mut budgets, mut gone) = (self.budgets.borrow_mut(), self.gone.borrow_mut());
+        for (name, metrics) in std::mem::take(&mut *budgets) {
+            gone.put(Subject::Budget(name), since, Counters::Budget(metrics));
+        }
+        for name in names {
+            if let Some(Counters::Budget(metrics)) = gone.take(&Subject::Budget(Arc::clone(name))) {
+                budgets.insert(Arc::clone(name), metrics);
+            }
+        }
+    }
+
+    /// The table has a route no longer, since then.
+    pub(crate) fn keep_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
+        // A request that is under way holds them, too.
+        if metrics.durations.borrow().count() > 0 || Rc::strong_count(metrics) > 1 {
+            let subject = Subject::Route(Arc::clone(&metrics.route), Arc::clone(&metrics.service));
+            self.gone.borrow_mut().put(subject, since, Counters::Route(Rc::clone(metrics)));
+        }
+    }
+
+    /// For a route that is new in the table: they go on if it was there lately.
+    pub(crate) fn take_route(&self, route: &Arc<str>, service: &Arc<str>) -> Rc<RouteMetrics> {
+        match self.gone.borrow_mut().take(&Subject::Route(Arc::clone(route), Arc::clone(service))) {
+            Some(Counters::Route(metrics)) => metrics,
+            _ => Rc::new(RouteMetrics::new(route, service)),
+        }
+    }
+
+    pub(crate) fn keep_service(&self, service: &Arc<str>, metrics: &Rc<ServiceMetrics>, since: Instant) {
+        if !metrics.retries.borrow().is_empty() || !metrics.mirrors.borrow().is_empty() {
+            let subject = Subject::Service(Arc::clone(service));
+            self.gone.borrow_mut().put(subject, since, Counters::Service(Rc::clone(metrics)));
+        }
+    }
+
+    pub(crate) fn take_service(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
+        match self.gone.borrow_mut().take(&Subject::Service(Arc::clone(service))) {
+            Some(Counters::Service(metrics)) => metrics,
+            _ => Rc::default(),
+        }
+    }
+
+    pub(crate) fn keep_endpoint(
+        &self,
+        service: &Arc<str>,
+        address: &Arc<str>,
+        metrics: &Rc<EndpointMetrics>,
+        since: Instant,
+    ) {
+        let subject = Subject::Endpoint(Arc::clone(service), Arc::clone(address));
+        self.gone.borrow_mut().put(subject, since, Counters::Endpoint(Rc::clone(metrics)));
+    }
+
+    pub(crate) fn take_endpoint(
+        &self,
+        service: &Arc<str>,
+        address: &Arc<str>,
+    ) -> Option<Rc<EndpointMetrics>> {
+        match self.gone.borrow_mut().take(&Subject::Endpoint(Arc::clone(service), Arc::clone(address))) {
+            Some(Counters::Endpoint(metrics)) => Some(metrics),
+            _ => None,
+        }
+    }
+
+    /// Forgets what has been gone for long, or is too much.
+    pub(crate) fn sweep(&self, now: Instant) {
+        self.gone.borrow_mut().sweep(now);
     }
 
     /// Copies the metrics for a scrape.
     pub(crate) fn copy_to(&self, traffic: &mut Traffic) {
         traffic.bytes.add(self.bytes.get());
         traffic.rejections.clone_from(&self.rejections.borrow());
-        traffic.retries.clone_from(&self.retries.borrow());
-        for (budget, counts) in self.decisions.borrow().iter() {
-            for (decision, count) in DECISIONS.into_iter().zip(counts) {
-                *traffic.decisions.entry((Arc::clone(budget), decision)).or_default() += count;
+        self.budgets.borrow().iter().for_each(|(name, metrics)| metrics.copy_to(name, traffic));
+    }
+
+    /// The same of what is gone.
+    pub(crate) fn copy_gone(&self) -> Gone<Traffic> {
+        self.gone.borrow().copy(|subject, counters, traffic| match (subject, counters) {
+            (_, Counters::Route(metrics)) => metrics.copy_to(traffic),
+            (Subject::Endpoint(service, address), Counters::Endpoint(metrics)) => {
+                traffic.endpoints.insert((Arc::clone(service), Arc::clone(address)), metrics.traffic());
             }
+            (Subject::Service(name), Counters::Service(metrics)) => metrics.copy_to(name, traffic),
+            (Subject::Budget(name), Counters::Budget(metrics)) => metrics.copy_to(name, traffic),
+            _ => {}
+        })
+    }
+}
+
+// === impl BudgetMetrics, ServiceMetrics ===
+
+impl BudgetMetrics {
+    fn copy_to(&self, budget: &Arc<str>, traffic: &mut Traffic) {
+        let counts = DECISIONS.into_iter().zip(&self.0);
+        traffic
+            .decisions
+            .extend(counts.map(|(decision, count)| ((Arc::clone(budget), decision), count.get())));
+    }
+}
+
+impl ServiceMetrics {
+    /// Counts a request that is sent again.
+    pub(crate) fn retry(&self, reason: &'static str) {
+        *self.retries.borrow_mut().entry(reason).or_default() += 1;
+    }
+
+    /// Counts what became of a copy of a request.
+    pub(crate) fn mirror(&self, result: &'static str) {
+        *self.mirrors.borrow_mut().entry(result).or_default() += 1;
+    }
+
+    /// Copies the metrics for a scrape.
+    pub(crate) fn copy_to(&self, service: &Arc<str>, traffic: &mut Traffic) {
+        for (own, copy) in [(&self.retries, &mut traffic.retries), (&self.mirrors, &mut traffic.mirrors)] {
+            copy.extend(own.borrow().iter().map(|(label, count)| ((Arc::clone(service), *label), *count)));
         }
-        traffic.mirrors.clone_from(&self.mirrors.borrow());
     }
 }
 
@@ -163,6 +289,7 @@ impl RouteMetrics {
             bytes: BodyBytes::default(),
             responses: RefCell::default(),
             grpc: RefCell::default(),
+            streams: RefCell::default(),
             durations: RefCell::default(),
         }
     }
@@ -181,6 +308,11 @@ impl RouteMetrics {
             Some((_, _, count)) => *count += 1,
             None => responses.push((method, code, 1)),
         }
+    }
+
+    /// Counts a WebSocket or another stream that has ended.
+    pub(crate) fn count_stream(&self, duration: Duration) {
+        self.streams.borrow_mut().get_or_insert_default().observe(duration);
     }
 
     pub(crate) fn add_to(&self, activity: &mut Activity) {
@@ -213,6 +345,7 @@ impl RouteMetrics {
             *traffic.requests.entry(RequestLabels { route, service, method, code: *code }).or_default() +=
                 count;
         }
+        traffic.streams.extend(self.streams.borrow().as_deref().map(|streams| (names(), *streams)));
         if self.durations.borrow().count() > 0 {
             traffic.durations.insert(names(), *self.durations.borrow());
             traffic.services.entry(Arc::clone(&self.service)).or_default().add(self.bytes.get());

@@ -12,6 +12,7 @@ pub(super) mod descriptors;
 pub(super) mod error;
 pub(super) mod failures;
 pub(super) mod gathering;
+pub(super) mod gone;
 pub(super) mod handshakes;
 pub(super) mod html;
 pub(super) mod io;
@@ -112,11 +113,6 @@ impl Worker {
     /// Cuts off what is still under way.
     pub(crate) fn cut(&self) {
         self.cut.set(true);
-    }
-
-    /// Whether a trace that begins here is recorded, as far as this node knows: without a collector another one may have it.
-    pub(crate) fn samples(&self, id: u64) -> bool {
-        self.spans.as_ref().is_none_or(|spans| spans.samples(id))
     }
 
     /// The next of a sequence that nobody outside can guess to be wrong about (splitmix64): ids, not secrets.

@@ -24,13 +24,18 @@ pub(crate) struct Least {
 
 impl Least {
     pub(super) fn new(candidates: &[Candidate]) -> Self {
-        let mut least = Self { heap: Vec::new(), places: vec![0; candidates.len()], turn: 0 };
+        let last_turn = |Candidate { endpoint, weight }: &Candidate| {
+            endpoint.load.turn.get().saturating_sub(STRIDE / u64::from(*weight))
+        };
+        let turn = candidates.iter().map(last_turn).max().unwrap_or(0);
+        // Who is new, or was out, has no turns to make up for.
+        candidates.iter().for_each(|candidate| candidate.endpoint.load.turn.update(|own| own.max(turn)));
+        let mut least = Self { heap: Vec::new(), places: vec![0; candidates.len()], turn };
         for candidate in 0..candidates.len() {
             least.places[candidate] = least.heap.len();
             least.heap.push(candidate);
             least.rise(candidate, candidates);
         }
-        least.turn = candidates.iter().map(|candidate| candidate.endpoint.load.turn.get()).min().unwrap_or(0);
         least
     }
 

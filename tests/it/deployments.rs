@@ -1,0 +1,338 @@
+//! What holds when it keeps happening: instances and documents that come, go and return under clients that stay.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use gogate::{
+    config::document::{Document, Endpoint},
+    proxy::RoutingTable,
+};
+
+use crate::{
+    harness::has_metric,
+    metrics::is_as_documented,
+    upstream::{Gateway, Peer, Upstream, eventually, yaml},
+};
+
+/// An instance that says its name. `/bad` always gets 503, `/ws` and `/events` are streams, `/held` waits for `hold`.
+struct Instance {
+    upstream: Upstream,
+    state: Arc<InstanceState>,
+}
+
+#[derive(Default)]
+struct InstanceState {
+    fails: AtomicBool,
+    requests: AtomicUsize,
+    connections: AtomicUsize,
+    hold: Mutex<()>,
+}
+
+impl Instance {
+    fn start(name: &'static str) -> Self {
+        let state = Arc::<InstanceState>::default();
+        let own = Arc::clone(&state);
+        let upstream = Upstream::start(move |mut peer| {
+            own.connections.fetch_add(1, Ordering::SeqCst);
+            while let Some(request) = peer.request() {
+                own.requests.fetch_add(1, Ordering::SeqCst);
+                let path = request.start.split(' ').nth(1).unwrap();
+                if path == "/held" {
+                    drop(own.hold.lock());
+                }
+                let status = if path == "/bad" || own.fails.load(Ordering::SeqCst) { 503 } else { 200 };
+                peer.send(&match path {
+                    "/ws" => {
+                        "HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n".to_owned()
+                    }
+                    "/events" => {
+                        "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n".to_owned()
+                    }
+                    _ => format!("HTTP/1.1 {status} OK\r\nContent-Length: {}\r\n\r\n{name}", name.len()),
+                });
+            }
+            own.connections.fetch_sub(1, Ordering::SeqCst);
+        });
+        Self { upstream, state }
+    }
+
+    fn set_failing(&self, fails: bool) {
+        self.state.fails.store(fails, Ordering::SeqCst);
+    }
+
+    fn requests(&self) -> usize {
+        self.state.requests.load(Ordering::SeqCst)
+    }
+
+    /// As the registration `epoch` has it.
+    fn endpoint(&self, epoch: u64) -> Endpoint {
+        Endpoint { epoch, ..Endpoint::new(self.upstream.address.to_string()) }
+    }
+
+    fn series(&self, code: u16) -> String {
+        let address = self.upstream.address;
+        format!("gogate_endpoint_requests_total{{service=\"api\",endpoint=\"{address}\",code=\"{code}\"}}")
+    }
+}
+
+#[track_caller]
+fn await_count(what: &str, count: &AtomicUsize, expected: usize) {
+    eventually(what, || {
+        let count = count.load(Ordering::SeqCst);
+        if count == expected { Ok(()) } else { Err(count.to_string()) }
+    });
+}
+
+fn document(keys: &str) -> Document {
+    yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ api: {{ {keys} }} }}
+routes: [{{ name: all, service: api }}]"
+    ))
+}
+
+fn one_worker(keys: &str) -> Gateway {
+    Gateway::start_with(1, Duration::ZERO, &document(keys))
+}
+
+fn register(gateway: &Gateway, endpoints: &[Endpoint]) {
+    let change = |table: RoutingTable| table.with_endpoints("api", endpoints.to_vec());
+    gateway.runtime.block_on(gateway.proxy.publish_endpoints(change));
+}
+
+fn failures(client: &mut Peer, requests: usize) -> usize {
+    (0..requests).filter(|_| client.get("/").status() != 200).count()
+}
+
+fn open_stream(gateway: &Gateway, path: &str) -> Peer {
+    let mut client = gateway.client();
+    let upgrade = if path == "/ws" { "Connection: Upgrade\r\nUpgrade: websocket\r\n" } else { "" };
+    client.send(&format!("GET {path} HTTP/1.1\r\nHost: a\r\n{upgrade}\r\n"));
+    assert!(client.answer_to_head().status() <= 200);
+    client
+}
+
+// === connections ===
+
+#[test]
+fn connections_to_an_instance_that_left_are_closed_whatever_else_is_under_way() {
+    let (gateway, stable) = (one_worker("pool: { idle_timeout: 1h }"), Instance::start("stable"));
+    let (mut client, mut streams) = (gateway.client(), Vec::new());
+    for leaves_with_its_service in [false, true, false] {
+        let old = Instance::start("old");
+        register(&gateway, &[old.endpoint(1)]);
+        let (hold, mut waiting) = (old.state.hold.lock().unwrap(), gateway.client());
+        waiting.send("GET /held HTTP/1.1\r\nHost: a\r\n\r\n");
+        await_count("the request has arrived", &old.state.requests, 1);
+        assert_eq!(client.get("/").text(), "old");
+        register(&gateway, &[old.endpoint(1), stable.endpoint(1)]);
+        // Of two in a row, one is the stable instance's.
+        let opened = [open_stream(&gateway, "/ws"), open_stream(&gateway, "/events")];
+        assert_eq!(failures(&mut client, 2), 0);
+        if leaves_with_its_service {
+            gateway.publish(&yaml("listeners: { web: { address: '127.0.0.1:0' } }"));
+            gateway.publish(&document("pool: { idle_timeout: 1h }"));
+        }
+        register(&gateway, &[stable.endpoint(1)]);
+        await_count("the request and a stream are left", &old.state.connections, 2);
+        drop(hold);
+        assert_eq!(waiting.answer().text(), "old");
+        await_count("its own stream is left", &old.state.connections, 1);
+        streams.push(opened);
+    }
+}
+
+#[test]
+fn an_http2_client_may_give_up_any_number_of_calls_that_waited() {
+    const CALLS: usize = 90;
+    let hanging = Instance::start("hanging");
+    let hold = hanging.state.hold.lock().unwrap();
+    let gateway = one_worker("");
+    register(&gateway, &[hanging.endpoint(1)]);
+    let mut client = crate::http2::Client::connect(gateway.address());
+    let get = |path: &str| http::Request::get(format!("http://a{path}"));
+    for round in 1..=3 {
+        let calls: Vec<_> = (0..CALLS).map(|_| client.send(get("/held"), "")).collect();
+        await_count("the calls have arrived", &hanging.state.requests, round * CALLS);
+        // Time that passes is what the test is about, and more does no harm.
+        std::thread::sleep(Duration::from_millis(600));
+        drop(calls);
+        gateway.await_metric(&format!("code=\"499\"}} {}", round * CALLS));
+    }
+    let call = client.send(get("/"), "");
+    assert_eq!(client.read(call).unwrap().1, "hanging");
+    drop(hold);
+}
+
+// === what is known of an endpoint ===
+
+#[test]
+fn one_url_that_always_fails_opens_no_breaker_whichever_worker_gets_it() {
+    let instance = Instance::start("a");
+    let gateway = Gateway::start_with(4, Duration::ZERO, &document("circuit_breaker: { window: 1h }"));
+    register(&gateway, &[instance.endpoint(1)]);
+    assert_eq!(failures(&mut gateway.client(), 30), 0);
+    for _ in 0..30 {
+        assert_eq!(gateway.client().get("/bad").text(), "a");
+    }
+    assert_eq!(gateway.client().get("/").status(), 503, "half of the requests have failed");
+    assert_eq!(instance.requests(), 60);
+}
+
+#[test]
+fn an_endpoint_stays_out_while_it_comes_and_goes_and_gets_a_chance_with_each_registration() {
+    for keys in [
+        "outlier: { consecutive_errors: 3, eject_for: 1h }",
+        "circuit_breaker: { failures: 3, window: 1h, open_for: 1h }",
+    ] {
+        let (gateway, good, bad) = (one_worker(keys), Instance::start("good"), Instance::start("bad"));
+        let mut client = gateway.client();
+        bad.set_failing(true);
+        for _ in 0..10 {
+            register(&gateway, &[good.endpoint(1), bad.endpoint(2)]);
+            failures(&mut client, 2);
+            register(&gateway, &[good.endpoint(1)]);
+        }
+        assert_eq!(bad.requests(), 3, "{keys}");
+        register(&gateway, &[good.endpoint(1), bad.endpoint(2)]);
+        for epoch in 3..6 {
+            register(&gateway, &[good.endpoint(1), bad.endpoint(epoch)]);
+            assert_eq!(failures(&mut client, 10), 1, "{keys}: the same process registers again");
+        }
+        bad.set_failing(false);
+        assert!(gateway.proxy.table().note_registration("api", &bad.endpoint(6).address, 6, false));
+        let served = (0..10).filter(|_| client.get("/").text() == "bad").count();
+        assert_eq!(served, 5, "{keys}: another process has the address");
+    }
+}
+
+#[test]
+fn a_process_at_the_address_of_an_unhealthy_one_waits_for_no_interval() {
+    let gateway =
+        one_worker("health_check: { interval: 1h, timeout: 1h, unhealthy_after: 1, healthy_after: 5 }");
+    let instance = Instance::start("a");
+    let health =
+        format!("gogate_backend_health{{service=\"api\",endpoint=\"{}\"}}", instance.upstream.address);
+    for epoch in [1, 3] {
+        register(&gateway, &[]);
+        instance.set_failing(true);
+        register(&gateway, &[instance.endpoint(epoch)]);
+        gateway.await_metric(&format!("{health} 0"));
+        instance.set_failing(false);
+        register(&gateway, &[instance.endpoint(epoch + 1)]);
+        gateway.await_metric(&format!("{health} 1"));
+    }
+}
+
+#[test]
+fn no_more_endpoints_stay_ejected_than_a_new_list_or_document_allows() {
+    let outlier = |percent| {
+        format!("outlier: {{ consecutive_errors: 2, eject_for: 1h, max_ejected_percent: {percent} }}")
+    };
+    let (gateway, first, second) =
+        (one_worker(&outlier(50)), Instance::start("first"), Instance::start("second"));
+    let (mut client, both) = (gateway.client(), [first.endpoint(1), second.endpoint(2)]);
+    let mut eject_first = || {
+        register(&gateway, &both);
+        first.set_failing(true);
+        assert_eq!(failures(&mut client, 10), 2);
+        first.set_failing(false);
+    };
+    for _ in 0..3 {
+        eject_first();
+        register(&gateway, &both[..1]);
+        assert_eq!(gateway.client().get("/").text(), "first");
+    }
+    eject_first();
+    let registered = BTreeMap::from([("api".to_owned(), both.to_vec())]);
+    let table =
+        RoutingTable::compile(2, &document(&outlier(0)), &registered, &gateway.proxy.table()).unwrap();
+    assert_eq!(failures(&mut client, 2), 0);
+    let before = first.requests();
+    gateway.runtime.block_on(gateway.proxy.publish(table)).unwrap();
+    assert_eq!((failures(&mut client, 2), first.requests()), (0, before + 1));
+}
+
+// === metrics ===
+
+#[test]
+fn counters_of_what_is_gone_stay_and_go_on_when_it_returns_and_gauges_go_at_once() {
+    let instance = Instance::start("a");
+    let with = yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ api: {{ endpoints: ['{}'], circuit_breaker: {{ failures: 100 }} }} }}
+routes: [{{ name: all, service: api, policies: [p], retries: {{ on: ['503'], backoff: 0ms }} }}]
+policies: {{ p: {{ rate_limit: {{ budget: b }} }} }}
+budgets: {{ b: {{ rate: 1000, burst: 1000, scope: node }} }}",
+        instance.upstream.address
+    ));
+    let gateway = Gateway::start(&with);
+    for round in 1..=3 {
+        gateway.publish(&with);
+        assert_eq!(gateway.client().get("/bad").status(), 503);
+        let (hold, mut waiting) = (instance.state.hold.lock().unwrap(), gateway.client());
+        waiting.send("GET /held HTTP/1.1\r\nHost: a\r\n\r\n");
+        await_count("the request has arrived", &instance.state.requests, 3 * round);
+        gateway.publish(&yaml("listeners: { web: { address: '127.0.0.1:0' } }"));
+        drop(hold);
+        assert_eq!(waiting.answer().status(), 200);
+        for line in [
+            format!(
+                "gogate_requests_total{{route=\"all\",service=\"api\",method=\"GET\",code=\"200\"}} {round}"
+            ),
+            format!("{} {round}", instance.series(200)),
+            format!("{} {}", instance.series(503), 2 * round),
+            format!("gogate_retries_total{{service=\"api\",reason=\"503\"}} {round}"),
+            format!("gogate_rate_limit_decisions_total{{budget=\"b\",decision=\"allowed\"}} {}", 2 * round),
+        ] {
+            gateway.await_metric(&line);
+        }
+        let metrics = gateway.metrics();
+        assert!(
+            !metrics.contains("gogate_upstream_connections") && !metrics.contains("breaker"),
+            "{metrics}"
+        );
+        assert!(gateway.runtime.block_on(gateway.proxy.traffic()).decisions.is_empty());
+    }
+}
+
+#[test]
+fn a_service_that_a_route_leads_to_has_a_series_with_and_without_endpoints() {
+    let (mut document, instance) = (document(""), Instance::start("a"));
+    document.services.insert("unused".to_owned(), document.services["api"].clone());
+    let gateway = Gateway::start(&document);
+    for endpoints in [&[][..], &[instance.endpoint(1)], &[]] {
+        register(&gateway, endpoints);
+        let metrics = gateway.metrics();
+        let series: Vec<_> =
+            metrics.lines().filter(|line| line.starts_with("gogate_endpoints_available")).collect();
+        assert_eq!(series, [format!("gogate_endpoints_available{{service=\"api\"}} {}", endpoints.len())]);
+    }
+}
+
+#[test]
+fn a_stream_is_a_request_until_it_begins_and_has_a_length_of_its_own() {
+    let (gateway, instance) = (one_worker(""), Instance::start("a"));
+    register(&gateway, &[instance.endpoint(1)]);
+    let streams = [open_stream(&gateway, "/ws"), open_stream(&gateway, "/events")];
+    let requests = |metrics: &str| -> Vec<String> {
+        metrics.lines().filter(|line| line.contains("request_duration_seconds")).map(str::to_owned).collect()
+    };
+    let open = gateway.metrics();
+    assert!(
+        has_metric(&open, "gogate_request_duration_seconds_count{route=\"all\",service=\"api\"} 2"),
+        "{open}"
+    );
+    assert!(has_metric(&open, &format!("{} 1", instance.series(101))), "{open}");
+    drop(streams);
+    gateway.await_metric("gogate_stream_duration_seconds_count{route=\"all\",service=\"api\"} 2");
+    let closed = gateway.metrics();
+    assert_eq!(requests(&closed), requests(&open));
+    is_as_documented(&closed);
+}
