@@ -27,7 +27,7 @@ groups:
   - name: gogate-services
     rules:
       - alert: GogateServiceDown
-        expr: max by (job, service) (gogate_backend_health) == 0
+        expr: max by (job, service) (gogate_endpoints_available) == 0 or max by (job, service) (gogate_backend_health) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -41,8 +41,9 @@ groups:
         annotations:
           summary: "endpoint {{ $labels.endpoint }} of service {{ $labels.service }} is unhealthy"
           runbook: docs/runbook.md#gogateendpointdown
+      # Half-open, too: where requests are rare, it is so most of the time.
       - alert: GogateCircuitBreakerOpen
-        expr: max by (job, service, endpoint) (gogate_circuit_breaker_state) == 2
+        expr: max by (job, service, endpoint) (gogate_circuit_breaker_state) > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -12,6 +12,8 @@ spec:
   endpoints:
     - port: admin
       authorization: { credentials: { name: {{ include "gogate.secret" . }}, key: read-token } }
+      # Or the operator's label `service`, the name of the Kubernetes Service, takes the place of gogate's.
+      honorLabels: true
       relabelings:
         # The alerts tell clusters apart by `job`, which has to begin with `gogate`.
         - { targetLabel: job, replacement: gogate-{{ .Release.Namespace }}-{{ .Release.Name }} }
