@@ -101,7 +101,7 @@ impl<'a> Field<'a> {
     /// A mapping with known keys. Others are reported.
     pub fn section(&self, keys: &'static [Key]) -> Option<Section<'a>> {
         let problems = self.report.len();
-        let names = || keys.iter().filter(|key| key.is_supported()).map(|key| key.name).collect::<Vec<_>>();
+        let names = || keys.iter().map(|key| key.name).collect::<Vec<_>>();
         let Value::Map(_) = &self.node.value else {
             // Not repeated: it may be the secret that belongs below one of the keys, or the wrong file.
             let is_value = matches!(self.node.value, Value::Scalar { .. }) && !self.is_null();

@@ -45,12 +45,3 @@ pub enum Secrecy {
     /// All of it.
     Secret,
 }
-
-// === impl Key ===
-
-impl Key {
-    /// Whether this build does anything with it.
-    pub fn is_supported(&self) -> bool {
-        self.schema["type"] != "null"
-    }
-}

@@ -41,10 +41,15 @@ struct Shown {
 
 impl Site {
     fn start(nodes: usize) -> Self {
+        Self::start_with(nodes, |_| String::new())
+    }
+
+    /// `more`: lines for the file of each node.
+    fn start_with(nodes: usize, more: impl Fn(usize) -> String) -> Self {
         let mut cluster = TestCluster::prepare(nodes);
         let secure: Vec<SocketAddr> = (0..nodes).map(|_| free_address()).collect();
         for (node, address) in secure.iter().enumerate() {
-            let file = std::fs::read_to_string(cluster.file(node)).unwrap();
+            let file = std::fs::read_to_string(cluster.file(node)).unwrap() + &more(node);
             std::fs::write(
                 cluster.file(node),
                 file.replace("{ web:", &format!("{{ secure: \"{address}\", web:")),
@@ -194,17 +199,25 @@ fn the_next_leader_goes_on_with_an_order_at_every_step() {
 
 #[test]
 fn the_ca_is_told_only_when_every_live_node_can_answer() {
-    let site = Site::start(3);
-    site.ca.state().stalls = Some("/new-order");
+    // Each has a key of its own, so that only the leader can read the order.
+    let keys = tempfile::tempdir().unwrap();
+    let file = |node: usize| keys.path().join(node.to_string());
+    (0..3).for_each(|node| std::fs::write(file(node), node.to_string().repeat(64)).unwrap());
+    let site = Site::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
     site.apply("", "");
-    site.asked("/new-order", 1);
-    let follower = (1..3).find(|node| *node != site.cluster.leader()).unwrap();
-    site.cluster.fill_disk(follower, true);
-    site.ca.state().stalls = None;
-    let failing = site.reaches("failing");
-    assert!(text(&failing["error"]).contains(&format!("n{} cannot answer", follower + 1)), "{failing}");
+    let has_key = eventually(PATIENCE, "the leader names the nodes that it waits for", || {
+        let says = |node: &usize| {
+            get(site.cluster.admin(*node), "/v1/certificates")
+                .unwrap()
+                .text()
+                .contains("cannot answer its challenge")
+        };
+        (0..3).find(says).ok_or_else(|| format!("{:?}", site.ca.state().requests))
+    });
     assert_eq!(site.ca.asked("/challenge"), 0);
-    site.cluster.fill_disk(follower, false);
+    for node in (0..3).filter(|node| *node != has_key) {
+        std::fs::copy(file(has_key), file(node)).unwrap();
+    }
     site.reaches("active");
     assert_eq!(site.ca.state().orders.len(), 1);
 }
@@ -288,8 +301,18 @@ fn what_a_ca_gets_wrong_never_replaces_a_certificate() {
 
 #[test]
 fn a_challenge_that_another_program_answers_is_explained_and_takes_a_new_order() {
+    explains_a_failed_check(false);
+}
+
+#[test]
+fn a_failed_check_ends_an_order_that_its_ca_leaves_pending() {
+    explains_a_failed_check(true);
+}
+
+fn explains_a_failed_check(leaves_pending: bool) {
     let (site, other) = (Site::start(1), TestService::start("other"));
     site.ca.state().checks_at = vec![other.address];
+    site.ca.state().leaves_pending = leaves_pending;
     site.apply("", "");
     let error = site.reaches("failing")["error"].clone();
     assert!(text(&error).contains("the CA says \"it is unauthorized\""), "{error}");
@@ -299,7 +322,36 @@ fn a_challenge_that_another_program_answers_is_explained_and_takes_a_new_order()
     site.ca.state().checks_at = vec![site.cluster.web(0)];
     site.reaches("active");
     assert_eq!(site.ca.asked("/challenge/0/"), 1);
-    assert!(site.ca.state().orders.len() > 1);
+    let orders = site.ca.state().orders.len();
+    assert!(orders > 1);
+    let used = format!("/.well-known/acme-challenge/token-{}-0", orders - 1);
+    assert_eq!(site.in_clear_text(HOST, &used).0, 308, "an answer is gone with its order");
+}
+
+#[test]
+fn a_server_that_is_no_ca_is_named_and_another_directory_is_tried_at_once() {
+    let (site, other) = (Site::start(1), TestService::start("other"));
+    site.apply_tls(&format!("acme: {{ directory: 'http://{}/' }}", other.address), "", "");
+    let failing = site.reaches("failing");
+    assert!(text(&failing["error"]).contains("its response is not one of ACME"), "{failing}");
+    site.ca.state().refuses = Some((429, "rateLimited", i64::MAX));
+    site.apply("", "");
+    site.asked("/new-order", 1);
+    site.ca.state().refuses = None;
+    site.apply(", email: ops@example.com", "");
+    site.reaches("active");
+}
+
+#[test]
+fn a_ca_that_revokes_all_it_issues_gets_orders_ever_more_slowly() {
+    let site = Site::start(1);
+    site.ca.state().has_ari = true;
+    site.ca.state().revoked = usize::MAX;
+    site.apply("", "");
+    site.asked("/certificate", 2);
+    // It is asked for its advice every five seconds, and the third order has to wait for thirty.
+    site.asked("/ari", site.ca.asked("/ari") + 2);
+    assert_eq!(site.ca.state().orders.len(), 2);
 }
 
 #[test]

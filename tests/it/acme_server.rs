@@ -39,6 +39,8 @@ pub struct State {
     pub stalls: Option<&'static str>,
     /// New orders get this status, type of problem and `Retry-After`.
     pub refuses: Option<(u16, &'static str, i64)>,
+    /// As step-ca does with an order whose check has failed.
+    pub leaves_pending: bool,
     pub lie: Option<Lie>,
     pub requires_external_account: bool,
     /// Seconds by which its clock is ahead.
@@ -258,7 +260,13 @@ impl State {
         let Order { domains, replaces, checked, chain } = &self.orders[number];
         let status = match chain {
             Some(_) => "valid",
-            None if checked.iter().flatten().any(Value::is_object) => "invalid",
+            None if checked.iter().flatten().any(Value::is_object) => {
+                if self.leaves_pending {
+                    "pending"
+                } else {
+                    "invalid"
+                }
+            }
             None if checked.contains(&None) => "pending",
             None => "ready",
         };

@@ -62,6 +62,10 @@ fn each_node_says_what_it_makes_of_its_own_file() {
         "domains": ["shop.example"],
         "not_after": day(2088),
         "source": "file",
+        "state": "active",
+        "error": null,
+        "next_attempt": null,
+        "directory": null,
         "nodes": {
             "n1": { "not_after": day(2090) },
             "n2": { "not_after": day(2089) },

@@ -172,7 +172,7 @@ fn every_key_is_in_the_documentation_with_its_default() {
             Some(_) => of_key.any(|(_, cells)| default.is_none_or(|text| cells.contains(&text))),
             None => page.contains(&format!("`{}`", key.name)) || writes(page, key.name),
         };
-        if !is_said && key.inside.is_none() && key.is_supported() {
+        if !is_said && key.inside.is_none() {
             missing.push(format!("{path}, default {default:?}"));
         }
     }
@@ -198,7 +198,7 @@ fn every_key_has_a_test_of_what_it_does() {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|rs| rs == "rs") && !path.ends_with("upstream.rs"));
     let texts: Vec<_> = tests.map(|path| std::fs::read_to_string(path).unwrap()).collect();
-    for (path, key) in all_keys("", Document::keys()).iter().filter(|(_, key)| key.is_supported()) {
+    for (path, key) in all_keys("", Document::keys()) {
         let is_tested = texts.iter().any(|text| writes(text, key.name));
         assert!(is_tested, "no test in tests/it says what `{path}` does");
     }

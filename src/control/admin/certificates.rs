@@ -172,7 +172,7 @@ async fn described(
         }
         let has_ended = not_after.is_some_and(|end| end < ::time::OffsetDateTime::now_utc().unix_timestamp());
         let state = match &progress {
-            Some(Progress { error: Some(_), .. }) => "failing",
+            Some(Progress { is_failing: true, .. }) => "failing",
             Some(Progress { is_issued, .. }) if !is_issued || !is_everywhere || has_ended => "pending",
             None if !is_everywhere || has_ended => "failing",
             Some(_) | None => "active",

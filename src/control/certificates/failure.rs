@@ -167,6 +167,14 @@ impl From<rcgen::Error> for Failure {
     }
 }
 
+/// Whether it says why a domain could not be checked, and not what was wrong with a request.
+pub(super) fn is_of_check(problem: &Problem) -> bool {
+    matches!(
+        type_of(problem),
+        "connection" | "dns" | "tls" | "caa" | "incorrectResponse" | "unauthorized" | "rejectedIdentifier"
+    )
+}
+
 /// Without `urn:ietf:params:acme:error:`.
 fn type_of(problem: &Problem) -> &str {
     problem.r#type.as_deref().and_then(|urn| urn.rsplit(':').next()).unwrap_or_default()

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::{
     client::Client,
     dns01::Dns01,
-    failure::{Failure, FailureKind},
+    failure::{Failure, FailureKind, is_of_check},
     record::{Answer, Order, Stored},
     serving::Certificates,
 };
@@ -136,8 +136,15 @@ impl Ordering<'_> {
             let chosen = self.choose(&authorization.challenges)?;
             let challenge = authorization.challenge(type_of(chosen));
             if let Some(mut challenge) = challenge.filter(|one| one.status == ChallengeStatus::Pending) {
-                match challenge.set_ready().await.map_err(Failure::from) {
-                    // The leader before may have told it just now, or the check has failed already: the order will say.
+                let told = challenge.set_ready().await;
+                // Some CAs check before they respond, and leave the order pending when that fails.
+                if let Err(Error::Api(problem)) = &told
+                    && is_of_check(problem)
+                {
+                    return Err(Failure::of_challenge(problem, chosen, &challenge.identifier().to_string()));
+                }
+                match told.map_err(Failure::from) {
+                    // The leader before may have told it just now: the order will say.
                     Err(failure) if failure.kind != FailureKind::Refused => return Err(failure),
                     Ok(()) | Err(_) => {}
                 }

@@ -63,7 +63,9 @@ pub struct Progress {
     pub is_issued: bool,
     /// A node that shows the record at this revision shows the current one.
     pub issued_revision: u64,
-    /// Why the last attempt failed, and what to do.
+    /// Whether the last attempt failed, or none can be made to replace the current one.
+    pub is_failing: bool,
+    /// Why, or why there has been none yet; and what to do.
     pub error: Option<String>,
     /// When the CA is next asked for a certificate.
     pub next_attempt: Option<i64>,
@@ -197,7 +199,10 @@ impl Certificates {
             Some(_) => Some(record.next_step).filter(|at| *at > 0),
             None => record.renew_at.filter(|_| is_issued),
         };
+        // A node lacks the key for a moment after the cluster has made it.
+        let problem = self.0.secrets.problem();
         Progress {
+            is_failing: record.error.is_some() || (is_issued && problem.is_some()),
             issuer: record.issued.as_ref().and_then(|issued| issued.directory.clone()),
             is_issued,
             issued_revision: record
@@ -205,7 +210,7 @@ impl Certificates {
                 .as_ref()
                 .map_or(revision, |issued| issued.after_revision + 1)
                 .min(revision),
-            error: self.0.secrets.problem().or_else(|| record.error.clone()),
+            error: problem.or_else(|| record.error.clone()),
             next_attempt,
         }
     }
