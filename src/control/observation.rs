@@ -21,7 +21,7 @@ use tokio::{runtime::Handle, task::spawn_blocking};
 
 use self::{
     endpoints::{AllEndpoints, Selection},
-    history::History,
+    history::{History, rate},
 };
 use crate::{
     proxy::Proxy,
@@ -291,10 +291,6 @@ impl Observer {
 
 fn json(view: &impl Serialize) -> Bytes {
     serde_json::to_vec(view).expect("its keys are text and numbers").into()
-}
-
-fn rate(now: u64, before: u64, window: Duration) -> f64 {
-    if window.is_zero() { 0.0 } else { now.saturating_sub(before) as f64 / window.as_secs_f64() }
 }
 
 fn keep_busiest(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {

@@ -165,6 +165,7 @@ fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
     let document = json!({
         "services": {
             "a": { "endpoints": many },
+            "empty": {},
             "spare": {},
             "z": { "endpoints": [busy.address], "circuit_breaker": { "failures": 1, "open_for": "1h" } },
         },
@@ -204,7 +205,12 @@ fn routes_are_listed_before_they_have_had_a_request_and_without_secrets() {
     assert_eq!(ask(&cluster, 0, "/v1/routes"), json!({ "version": 0, "routes": [] }));
     for name in ["first", "second"] {
         let matches = r#"{ host: "*.shop.example", path_prefix: /v1, headers: { authorization: hunter2 } }"#;
-        cluster.apply(0, &format!("routes: [{{ name: {name}, match: {matches}, service: api }}]"));
+        cluster.apply(
+            0,
+            &format!(
+                "services: {{ api: {{}} }}\nroutes: [{{ name: {name}, match: {matches}, service: api }}]"
+            ),
+        );
         let expected = json!([{
             "name": name, "listeners": [], "host": "*.shop.example", "path_prefix": "/v1", "methods": [],
             "headers": ["authorization"], "query": [], "policies": [], "services": ["api"],

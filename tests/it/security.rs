@@ -268,7 +268,6 @@ fn a_valid_token_in_its_own_header_passes_beside_another_login_and_from_another_
         ("/v1/caller", vec![own, own], 401),
         ("/v1/caller", vec![none, front], 403),
         ("/v1/caller", vec![("authorization", bearer.as_str()), front], 403),
-        ("/readyz", vec![wrong, front], 403),
         // After 401 a browser would forget the proxy's password.
         ("/v1/caller", vec![wrong, basic], 403),
         ("/v1/caller", vec![none, basic], 403),

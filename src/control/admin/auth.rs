@@ -478,6 +478,8 @@ impl fmt::Display for Caller {
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use super::*;
     use crate::config::{sha256_hex, tokens};
 
@@ -524,6 +526,15 @@ mod tests {
         assert!(who(&twice, &[]).is_err());
         let open = access.identify(false, &with("Bearer wrong"), &origin(&[])).unwrap();
         assert_eq!(open.name(), None);
+    }
+
+    #[test]
+    fn a_token_that_will_not_be_verified_excuses_no_origin() {
+        let sent = [(header::ORIGIN, "https://other.example"), (TOKEN, "any")];
+        let headers = HeaderMap::from_iter(sent.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        assert!(
+            access().check_origin(true, &headers).is_ok() && access().check_origin(false, &headers).is_err()
+        );
     }
 
     #[test]

@@ -38,6 +38,11 @@ pub(super) struct History {
     before: Activity,
 }
 
+/// What a count has grown by, a second.
+pub(super) fn rate(now: u64, before: u64, window: Duration) -> f64 {
+    if window.is_zero() { 0.0 } else { now.saturating_sub(before) as f64 / window.as_secs_f64() }
+}
+
 impl History {
     /// Adds what happened in the time that has `passed` since the last call.
     pub(super) fn add(&mut self, now: Activity, passed: Duration) {
@@ -45,11 +50,11 @@ impl History {
         let mut sample = Sample { durations, connections: now.connections, ..Sample::default() };
         for (route, [requests, errors]) in &now.routes {
             let [requests_before, errors_before] = self.before.routes.get(route).copied().unwrap_or_default();
-            let rate = super::rate(*requests, requests_before, passed);
-            sample.rate += rate;
-            sample.error_rate += super::rate(*errors, errors_before, passed);
-            if rate > 0.0 {
-                sample.routes.push((Arc::clone(route), rate));
+            let own = rate(*requests, requests_before, passed);
+            sample.rate += own;
+            sample.error_rate += rate(*errors, errors_before, passed);
+            if own > 0.0 {
+                sample.routes.push((Arc::clone(route), own));
             }
         }
         sample.routes.sort_by(|(_, a), (_, b)| b.total_cmp(a));
