@@ -286,7 +286,7 @@ fn a_password_is_known_by_its_hash_alone() {
         ),
         (
             &format!("users: {{ 'a:b': {BCRYPT} }}"),
-            "basic_auth.users.a:b: `a:b` cannot be a user (users have printable ASCII characters without a `:`)".to_owned(),
+            "basic_auth.users.a:b: `a:b` cannot be a user (users have no spaces, control characters or `:`)".to_owned(),
         ),
     ] {
         check_policy(&format!("basic_auth: {{ {keys} }}"), &expected);
