@@ -1,6 +1,10 @@
 //! What pages need beside logins: preflights, sticky cookies of one site, refusals that can be read.
 
-use std::{collections::BTreeSet, io::Write, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::{Read, Write},
+    time::Duration,
+};
 
 use crate::{
     auth::{ask, gateway},
@@ -152,6 +156,35 @@ fn a_client_that_first_sends_and_then_reads_gets_its_refusal() {
         client.0.get_mut().write_all(&vec![0; 1 << 16]).unwrap();
     }
     assert_eq!(client.answer().status(), 413);
+}
+
+#[test]
+fn a_page_may_cancel_many_requests_that_it_has_just_sent() {
+    const HEADERS: u8 = 1;
+    let (gateway, _echo) = gateway("body_limit: 1KiB");
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags][..], &stream.to_be_bytes()[..], payload]
+            .concat()
+    };
+    let get = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x84\x01\x01x");
+    let send = |cancelled: u32| {
+        let mut bytes = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, b"")].concat();
+        for stream in (1..2 * cancelled).step_by(2) {
+            bytes.extend([get(stream), frame(3, 0, stream, &[0, 0, 0, 8])].concat());
+        }
+        bytes.extend(get(2 * cancelled + 1));
+        let mut client = gateway.client();
+        // A client that is closed may not get rid of all.
+        let _ = client.0.get_mut().write_all(&bytes);
+        client
+    };
+    let (mut client, mut head) = (send(100), [0_u8; 9]);
+    while head[3] != HEADERS || head[5..] != 201_u32.to_be_bytes() {
+        client.0.read_exact(&mut head).unwrap();
+        client.0.read_exact(&mut vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))]).unwrap();
+    }
+    let _flood = send(1000);
+    gateway.await_metric("gogate_rejections_total{reason=\"http2_resets\"}");
 }
 
 #[test]

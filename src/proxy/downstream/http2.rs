@@ -111,8 +111,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
         under_way: FuturesUnordered::new(),
         resets: 0,
         resets_since: client.worker.deadlines.ticked(),
-        // Whoever leaves gives up all that is under way.
-        resets_max: RESETS_MAX.max(limits.streams + 1),
+        resets_max: resets_max(&limits),
         streams_max: limits.streams as usize,
         wait: Wait::default(),
         is_at_work: false,
@@ -123,6 +122,11 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
         exchange(client.exchange(), Arc::clone(&limits), wire.clone(), &permit, request, respond)
     };
     poll_fn(|cx| streams.poll(cx, &client, &mut connection, &wire, &begin)).await;
+}
+
+/// Whoever leaves gives up all that is under way.
+fn resets_max(limits: &Limits) -> u32 {
+    RESETS_MAX.max(limits.streams + 1)
 }
 
 /// Exchanges settings.
@@ -136,6 +140,7 @@ async fn greet(wire: &Gathering, limits: &Limits) -> Result<Box<Connection<Gathe
             .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
             .max_send_buffer_size(UNSENT_MAX.min(memory::waiting_max()) as usize)
             .max_local_error_reset_streams(Some(RESETS_MAX as usize))
+            .max_pending_accept_reset_streams(resets_max(limits) as usize)
             .enable_connect_protocol()
             .handshake(wire.clone())
     );
@@ -175,6 +180,13 @@ impl<F: Future<Output = Ended>> Streams<F> {
                             client.listener.filled_connection();
                         }
                         has_moved = true;
+                    }
+                    // `h2` has met as many resets before their requests were taken.
+                    Poll::Ready(Some(Err(error)))
+                        if error.is_library() && error.reason() == Some(Reason::ENHANCE_YOUR_CALM) =>
+                    {
+                        client.worker.metrics.reject(RESETS);
+                        break true;
                     }
                     Poll::Ready(_) => break true,
                     Poll::Pending => break false,
