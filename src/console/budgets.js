@@ -38,7 +38,7 @@ function view({ budgets, stats }, context) {
       { name: 'Limit', cell: limit },
       { name: 'Admitted/s', number: true, by: ({ now }) => now?.admitted_rate, cell: ({ now }) => rate(now?.admitted_rate) },
       { name: 'Refused/s', number: true, by: ({ now }) => now && now.refused_rate + now.tolerated_rate, cell: refused },
-      { name: 'Most over the limit, lately', cell: topKeys },
+      { name: 'Most refused lately', cell: topKeys },
       { name: 'When cut off', wide: true, cell: (budget) => budget.on_partition ?? NONE },
     ], rows, { key: (budget) => budget.name, empty: 'No route uses a budget of the cluster.', context }),
     shares.length > 0 && [

@@ -89,7 +89,7 @@ function view(data, context) {
   const { versions } = data;
   // The address stays the same for what is shown already, so nothing else would take the reader there.
   const own = (parameters, text) => Object.assign(link('history', parameters, text), { onclick: () => setTimeout(reveal, 0, 'shown') });
-  const back = ({ version, current }) => h('span', { class: 'links' },
+  const back = ({ version, current }) => versions.length > 1 && h('span', { class: 'links' },
     !current && h('span', { 'data-key': 'back' }, own({ back: version }, 'Roll back…')),
     version !== versions.at(-1).version && h('span', { 'data-key': 'undo' }, link('configuration', { undo: version }, `Undo only version ${version}…`)));
   return [

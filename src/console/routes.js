@@ -11,12 +11,12 @@ const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats(), hi
 /** Host and path in one text. */
 function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
   if (regex) return `${host} ~ ${regex}`.trim();
-  return host + (path ?? `${prefix ?? '/'}…`);
+  return host + (path ?? prefix ?? '/');
 }
 
-function conditions({ methods, headers, query, listeners }) {
+function conditions({ path, path_regex: regex, methods, headers, query, listeners }) {
   const named = (word, names) => names.length > 0 && `${word} ${names.join(', ')}`;
-  return [methods.join(', '), named('header', headers), named('query', query), named('on', listeners)].filter(Boolean).join('; ');
+  return [!path && !regex && 'and below', methods.join(', '), named('header', headers), named('query', query), named('on', listeners)].filter(Boolean).join('; ');
 }
 
 const service = (name) => link('services', { service: name }, name);
@@ -30,7 +30,7 @@ function name(row) {
 
 function destination({ of, other, services, status }) {
   if (of || other) return '';
-  return status ? `responds ${status}` : services.map((own, place) => [place > 0 && ', ', service(own)]);
+  return status ? `responds\u00a0${status}` : services.map((own, place) => [place > 0 && ', ', service(own)]);
 }
 
 function view({ document: { routes }, stats, history }, context) {
