@@ -93,6 +93,7 @@ impl Attempt {
                 let (settings, renew_at) =
                     (stored.record.settings.clone(), Some(renewal::due_at(&new, None)));
                 stored.record = Record { issued: Some(issued), settings, renew_at, ..Record::default() };
+                self.clean_up(order).await;
                 stored.save().await?;
                 self.certificates.count(&self.name, true);
                 info!(certificate = self.name, %directory, "a certificate was issued");
@@ -104,10 +105,10 @@ impl Attempt {
                 self.certificates.count(&self.name, false);
                 let retry_in_s = stored.record.next_step - now();
                 warn!(certificate = self.name, %directory, reason = failure.reason, retry_in_s, "no certificate was issued");
+                self.clean_up(order.filter(|_| stored.record.order.is_none())).await;
                 stored.save().await?;
             }
         }
-        self.clean_up(order.filter(|_| stored.record.order.is_none())).await;
         Ok(())
     }
 
@@ -122,13 +123,13 @@ impl Attempt {
         };
         let Record { settings, order, .. } = std::mem::take(&mut stored.record);
         stored.record = Record { issued: Some(issued), settings, ..Record::default() };
+        self.clean_up(order).await;
         stored.save().await?;
         info!(certificate = self.name, "an imported certificate is served");
-        self.clean_up(order).await;
         Ok(())
     }
 
-    /// Takes out of DNS what an order that has ended has put there.
+    /// Takes out of DNS what an order that has ended has put there, before the record forgets it: the next leader may have to.
     async fn clean_up(&self, ended: Option<Order>) {
         if let (Some(solver), Some(order)) = (&self.acme.dns, ended) {
             self.dns01.clean_up(solver, &order.txt_records()).await;
