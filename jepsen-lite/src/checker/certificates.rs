@@ -62,7 +62,9 @@ fn order(host: &str, looks: &[Look<'_>], judgement: &mut Judgement) {
         };
         let Some(left) = before.issued else { continue };
         match look.issued.filter(|shown| !leads_to(&successors, shown, left)) {
-            Some(shown) => drop(successors.entry(left).or_default().insert(shown)),
+            Some(shown) => {
+                successors.entry(left).or_default().insert(shown);
+            }
             None => {
                 let shown = look.issued.unwrap_or("a self-signed one");
                 let text = format!("{node} shows {shown} for {host} after {left}");

@@ -223,6 +223,8 @@ impl Call {
             | Self::Serve
             | Self::Members
             | Self::Change(_)
+            | Self::Renew { .. }
+            | Self::Handshake { .. }
             | Self::Request => None,
         }
     }
