@@ -603,6 +603,60 @@ mod tests {
         cluster.shutdown().await;
     }
 
+    async fn until_endpoints_are(proxy: &Proxy, expected: &[&str]) {
+        let addresses = || {
+            let endpoints = proxy.backends().into_iter().flat_map(|service| service.endpoints);
+            endpoints.map(|endpoint| endpoint.address.to_string()).collect::<Vec<_>>()
+        };
+        let deadline = Instant::now() + 6 * TIMEOUT;
+        while addresses() != expected {
+            assert!(Instant::now() < deadline, "{:?}, not {expected:?}", addresses());
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    #[test]
+    fn endpoints_change_while_a_document_is_compiled() {
+        // Documents are compiled on the one thread for blocking work, which the test can hold.
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        runtime.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap().block_on(async {
+            let folder = tempfile::tempdir().unwrap();
+            let cluster = cluster_of_one(&folder).await;
+            let (proxy, publisher) = publisher(&cluster);
+            tokio::spawn(publisher.run(cluster.changes()));
+            let stage = async |content: &str| {
+                let document =
+                    NewDocument { expected: None, content: content.into(), by: String::new(), at_ms: 0 };
+                cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap()
+            };
+            let register = async |name: &str, address: &str| {
+                let registration = Registration {
+                    id: name.into(),
+                    name: name.into(),
+                    address: address.into(),
+                    ttl_ms: 0,
+                    weight: 1,
+                    metadata: BTreeMap::new(),
+                    tags: Vec::new(),
+                };
+                cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
+            };
+            stage("services: { a: {} }").await;
+            register("a", "127.0.0.1:1").await;
+            until_endpoints_are(&proxy, &["127.0.0.1:1"]).await;
+
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv());
+            assert_eq!(stage("services: { a: {}, b: {} }").await, Outcome::Staged { version: 2 });
+            register("b", "127.0.0.1:2").await;
+            register("a", "127.0.0.1:3").await;
+            until_endpoints_are(&proxy, &["127.0.0.1:3"]).await;
+            drop(release);
+            until_endpoints_are(&proxy, &["127.0.0.1:3", "127.0.0.1:2"]).await;
+            cluster.shutdown().await;
+        });
+    }
+
     #[test]
     fn a_refusal_is_about_its_own_version_only() {
         let said = refusal(12, "address in use");
