@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    io::{Read, Write},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -168,6 +169,31 @@ fn an_http2_client_may_give_up_any_number_of_calls_that_waited() {
     let call = client.send(get("/"), "");
     assert_eq!(client.read(call).unwrap().1, "hanging");
     drop(hold);
+}
+
+#[test]
+fn frames_that_come_too_late_never_end_a_connection_to_an_http2_service() {
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    };
+    let late = Upstream::start(move |mut peer| {
+        let (mut head, mut reply) = ([0; 9], frame(4, 0, 0, b""));
+        peer.0.read_exact(&mut [0; 24]).unwrap();
+        while peer.0.get_mut().write_all(&reply).is_ok() && peer.0.read_exact(&mut head).is_ok() {
+            let [a, b, c, kind, flags, stream @ ..] = head;
+            peer.0.read_exact(&mut vec![0; u32::from_be_bytes([0, a, b, c]) as usize]).unwrap();
+            reply = match (kind, flags, u32::from_be_bytes(stream)) {
+                (4, 0, _) => frame(4, 1, 0, b""),
+                // To HEADERS, `:status: 200`; from the third request on, after DATA for an earlier one.
+                (1, _, stream @ ..5) => frame(1, 5, stream, &[0x88]),
+                (1, _, stream) => [frame(0, 1, stream - 4, b"x"), frame(1, 5, stream, &[0x88])].concat(),
+                _ => Vec::new(),
+            };
+        }
+    });
+    let gateway = one_worker(&format!("protocol: h2c, endpoints: ['{}']", late.address));
+    assert_eq!(failures(&mut gateway.client(), 1100), 0);
+    assert_eq!(late.connections.load(Ordering::SeqCst), 1);
 }
 
 // === what is known of an endpoint ===

@@ -118,6 +118,8 @@ impl Session {
         let mut greeting = pin!(
             Builder::new()
                 .enable_push(false)
+                // It counts for a connection's life, also frames that were on their way when a client gave its request up.
+                .max_local_error_reset_streams(None)
                 .initial_max_send_streams(NOT_TOLD)
                 .initial_window_size(STREAM_WINDOW.min(memory::waiting_max()))
                 .initial_connection_window_size(CONNECTION_WINDOW)
