@@ -3,7 +3,7 @@
 use gogate::config::document::Document;
 
 use crate::{
-    auth::{BCRYPT, ask, basic},
+    auth::{BCRYPT, ask, basic, sha256},
     upstream::{Gateway, Message, Peer, Upstream, yaml},
 };
 
@@ -80,6 +80,26 @@ fn policies_move_between_listeners_also_for_open_connections() {
         std::mem::swap(lists.next().unwrap(), lists.next().unwrap());
         gateway.publish(&document);
     }
+}
+
+#[test]
+fn a_listeners_key_may_be_in_a_field_that_another_route_sets() {
+    let echo = Upstream::echo();
+    let gateway = Gateway::start(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0', policies: [key] }} }}
+services: {{ api: {{ endpoints: ['{}'] }}, sso: {{}} }}
+policies:
+  key: {{ api_key: {{ keys: [{{ name: shop, sha256: {} }}] }} }}
+  sso: {{ forward_auth: {{ service: sso, response_headers: [X-API-Key] }} }}
+routes:
+  - {{ name: people, match: {{ path: /people }}, service: api, without: [key], policies: [sso] }}
+  - {{ name: open, match: {{ path: /open }}, service: api, without: [key] }}
+  - {{ name: rest, service: api }}",
+        echo.address,
+        sha256("k-shop")
+    )));
+    assert_eq!(get(&gateway, "web", "/", "X-API-Key: k-shop\r\n").status(), 200);
+    assert!(!get(&gateway, "web", "/open", "X-API-Key: forged\r\n").text().contains("forged"));
 }
 
 /// A node takes a policy out of the document whose file it lacks.

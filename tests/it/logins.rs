@@ -185,6 +185,31 @@ fn a_credential_that_nobody_verified_does_not_reach_the_service() {
 }
 
 #[test]
+fn a_verified_token_stays_where_a_login_service_would_have_replaced_it() {
+    let site = Site::with(
+        "p",
+        "p: { any_of: [browser, swap] }
+  swap: { forward_auth: { service: sso, response_headers: [Authorization, Cookie] } }",
+    );
+    let token = hs256(&good_claims());
+    let seen = site.seen("GET /", &bearer(&token));
+    assert!(seen.contains(&format!("authorization: Bearer {token}\n")), "{seen}");
+    let seen = site.seen("GET /", &format!("Cookie: user=boss; session={token}\r\n"));
+    assert!(seen.contains(&format!("cookie: session={token}\n")), "{seen}");
+}
+
+#[test]
+fn no_service_learns_a_credential_from_a_policy_that_came_first() {
+    let site = Site::any_of("office, key");
+    assert!(!site.seen("GET /", &format!("{OFFICE}{}", bearer("k-shop"))).contains("k-shop"));
+    assert!(site.seen("GET /", &format!("{OFFICE}{}", bearer("its-own"))).contains("its-own"));
+    let site =
+        Site::with("p, browser", "p: { any_of: [office, ask] }\n  ask: { forward_auth: { service: sso } }");
+    site.seen(&format!("GET /?a&access_token={}", hs256(&good_claims())), "Cookie: sid=1\r\n");
+    assert_eq!(site.questions.lock().unwrap()[0].field("x-forwarded-uri"), Some("/?a"));
+}
+
+#[test]
 fn a_refusal_is_that_of_the_member_that_the_client_tried() {
     let expired = hs256(&json!({ "sub": "ada", "exp": in_seconds(-600) }));
     for members in ["theirs, token, login", "login, token, theirs"] {

@@ -34,7 +34,7 @@ pub(super) fn reserve_fields(
     for route in routes.iter() {
         let named = (!route.listeners.is_empty()).then(|| inherited_lists(&route.listeners, listeners));
         let lists = named.as_ref().unwrap_or(&everywhere).keys();
-        let kinds = ways(lists.flat_map(|inherited| route.policies_with(inherited)).collect());
+        let kinds = ways(lists.clone().flat_map(|inherited| route.policies_with(inherited)).collect());
         // The service of `forward_auth` is told what the route's other policies have found out.
         let asked = kinds.iter().filter_map(|kind| match kind {
             PolicyKind::ForwardAuth(forward_auth) => Some(&forward_auth.service),
@@ -47,10 +47,15 @@ pub(super) fn reserve_fields(
                 .or_default()
                 .extend(kinds.iter().flat_map(|kind| kind.identity_fields()));
         }
-        // What one route sets may be what another one verifies.
-        let places =
-            ways(route.policies.iter().collect()).into_iter().flat_map(PolicyKind::credential_places);
-        receivers.push((services, places.filter_map(|place| place.field()).collect::<Vec<_>>()));
+        // What one route sets may be what another one verifies, if it does so on all its listeners.
+        let verified = lists.map(|inherited| {
+            let kinds = ways(route.policies_with(inherited).collect());
+            let places = kinds.into_iter().flat_map(PolicyKind::credential_places);
+            places.filter_map(|place| place.field()).collect::<Vec<HeaderName>>()
+        });
+        let verified =
+            verified.reduce(|all, more| all.into_iter().filter(|field| more.contains(field)).collect());
+        receivers.push((services, verified.unwrap_or_default()));
     }
     let mut shared = HashMap::new();
     let reserved = receivers.iter().map(|key @ (services, verified)| {

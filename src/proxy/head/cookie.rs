@@ -12,8 +12,16 @@ pub(crate) fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> 
 /// Takes away the cookies that some service could take for the one of this name, but those with the value `kept`. The
 /// others stay as they are.
 pub(crate) fn remove(headers: &mut HeaderMap, name: &str, kept: Option<&[u8]>) {
-    let goes = |pair: &[u8]| may_be_named(pair, name) && (kept.is_none() || value_of(pair, name) != kept);
-    if !pairs(headers).any(goes) {
+    remove_if(headers, |pair| may_be_named(pair, name) && (kept.is_none() || value_of(pair, name) != kept));
+}
+
+/// Takes away all cookies but those with the value `kept`.
+pub(crate) fn remove_all(headers: &mut HeaderMap, kept: Option<&[u8]>) {
+    remove_if(headers, |pair| kept.is_none() || pair.splitn(2, |byte| *byte == b'=').nth(1) != kept);
+}
+
+fn remove_if(headers: &mut HeaderMap, goes: impl Fn(&[u8]) -> bool) {
+    if !pairs(headers).any(&goes) {
         return;
     }
     let left: Vec<&[u8]> = pairs(headers).filter(|pair| !pair.is_empty() && !goes(pair)).collect();

@@ -85,12 +85,7 @@ impl ApiKey {
                 _ => return Err(self.refuse(Cause::NoCredential, "an API key is required")),
             },
         };
-        let name = match &self.keys {
-            _ if key.len() > KEY_BYTES_MAX => None,
-            Keys::Fixed(names) => names.of(&key).cloned(),
-            Keys::File(file) => file.value().of(&key).cloned(),
-        };
-        let name = name.ok_or_else(|| wrong("the API key is unknown"))?;
+        let name = self.name_of(&key).ok_or_else(|| wrong("the API key is unknown"))?;
         Ok(Grant {
             proof: Proof::Credential(VerifiedCredential {
                 text: key.into_owned(),
@@ -101,6 +96,19 @@ impl ApiKey {
             user: Some(name.as_bytes().to_vec()),
             fields: vec![(self.policy.forward_name.clone(), name)],
         })
+    }
+
+    /// Whether the request's bearer token is one of the keys.
+    pub(super) fn is_bearer(&self, headers: &HeaderMap) -> bool {
+        matches!(credential(headers, "bearer"), Ok(Some(key)) if self.name_of(key.as_bytes()).is_some())
+    }
+
+    fn name_of(&self, key: &[u8]) -> Option<HeaderValue> {
+        match &self.keys {
+            _ if key.len() > KEY_BYTES_MAX => None,
+            Keys::Fixed(names) => names.of(key).cloned(),
+            Keys::File(file) => file.value().of(key).cloned(),
+        }
     }
 
     /// The one key that was sent where the policy says.

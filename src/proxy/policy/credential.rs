@@ -180,6 +180,10 @@ pub(super) fn withdraw(place: &CredentialPlace, kept: Option<&[u8]>, headers: &m
                 headers.remove(header::AUTHORIZATION);
             }
         }
+        CredentialPlace::Header(name) if name == header::AUTHORIZATION => {
+            withdraw(&CredentialPlace::Bearer, kept, headers, uri);
+        }
+        CredentialPlace::Header(name) if name == header::COOKIE => cookie::remove_all(headers, kept),
         CredentialPlace::Header(name) => {
             let verified = headers.get(name).filter(|value| Some(value.as_bytes()) == kept).cloned();
             strip(headers, std::slice::from_ref(name));

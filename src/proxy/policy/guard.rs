@@ -47,6 +47,8 @@ pub(super) struct Applicant<'a> {
     pub(super) uri: &'a mut Uri,
     pub(super) readings: &'a Readings,
     pub(super) client: IpAddr,
+    /// All of the route's.
+    pub(super) guards: &'a [Guard],
     /// Whether a token in a cookie counts.
     pub(super) cookies_count: bool,
     /// Whether Authorization may have an API key.
@@ -113,7 +115,8 @@ impl Guard {
                 Way::Address(_) => continue,
                 Way::Credential(auth) => verify(auth, request, verifiers.passwords, verifiers.verified).await,
                 Way::Service(service) => {
-                    let question = service.question(request.parts, &self.without_tokens(request.uri));
+                    let question =
+                        service.question(request.parts, &without_tokens(request.uri, request.guards));
                     let judged = (verifiers.ask)(service, question)
                         .await
                         .and_then(|asked| service.judge(&response.insert(asked).0, &mut request.cookies));
@@ -139,18 +142,10 @@ impl Guard {
         Err(denied)
     }
 
-    fn without_tokens(&self, uri: &Uri) -> Uri {
-        let mut uri = uri.clone();
-        for name in &self.token_parameters {
-            remove_parameter(&mut uri, name, None);
-        }
-        uri
-    }
-
     /// Takes away what the endpoint must not see, and tells it who it is.
     fn apply(&self, grant: &mut Grant, request: &mut Applicant<'_>) {
-        if !self.token_parameters.is_empty() {
-            *request.uri = self.without_tokens(request.uri);
+        for name in &self.token_parameters {
+            remove_parameter(request.uri, name, None);
         }
         let headers = &mut request.parts.headers;
         let kept = match &grant.proof {
@@ -168,6 +163,12 @@ impl Guard {
                 _ => withdraw(place, kept, headers, request.uri),
             }
         }
+        // Any other bearer token is the endpoint's own affair.
+        let is_key =
+            |way: &Way| matches!(way, Way::Credential(Auth::ApiKey(keys)) if keys.is_bearer(headers));
+        if request.bearer_is_free && self.ways.iter().any(is_key) {
+            withdraw(&CredentialPlace::Bearer, kept, headers, request.uri);
+        }
         for (name, _) in &grant.fields {
             headers.remove(name);
         }
@@ -175,6 +176,15 @@ impl Guard {
             headers.append(name, value);
         }
     }
+}
+
+/// A target without the tokens of any of these guards, also of those that have not had their turn.
+fn without_tokens(uri: &Uri, guards: &[Guard]) -> Uri {
+    let mut uri = uri.clone();
+    for name in guards.iter().flat_map(|guard| &guard.token_parameters) {
+        remove_parameter(&mut uri, name, None);
+    }
+    uri
 }
 
 async fn verify(

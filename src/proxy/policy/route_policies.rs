@@ -201,6 +201,7 @@ impl RoutePolicies {
         called_by: &dyn Fn(&[u8]),
     ) -> Result<(), Denied<R>> {
         let mut applicant = Applicant {
+            guards: &self.guards,
             cookies_count: self.cookies_count(request),
             bearer_is_free: !self.reads_authorization,
             parts: &mut *request.parts,
