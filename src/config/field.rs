@@ -34,6 +34,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("satisfy", "any_of"),
     ("headers", "request_headers"),
     ("clientmaxbodysize", "body_limit"),
+    ("anyof", "policies"),
     ("middlewares", "policies"),
     ("plugins", "policies"),
     ("filters", "policies"),

@@ -13,8 +13,8 @@ use super::{
         address::IpNetwork,
         field::{Field, Section},
         kind::{
-            BOOLEAN, By, FILE, Kind, List, NAME, Shape, by, either, inner, judged, list, path_schema, size,
-            text_schema, texts_schema, whole, words,
+            BOOLEAN, By, FILE, Kind, List, NAME, Shape, by, either, inner, judged, list, name_schema,
+            path_schema, size, text_schema, texts_schema, whole, words,
         },
         problem::shown,
         table::{Table, open, secret_fields, section},
@@ -149,7 +149,7 @@ section! {
 
 const NETWORKS: List<By<IpNetwork>> = list("addresses and ranges", NETWORK)
     .not_empty("the list is empty", "name an address or a range such as 10.0.0.0/8");
-const MEMBERS: List<By<String>> = list("names of policies", NAME)
+const MEMBERS: List<By<String>> = list("names of policies", by(member, name_schema))
     .not_empty("the list is empty, so nobody would be accepted", "name policies, such as [office, login]")
     .unique();
 /// A path that others are put below or taken from.
@@ -418,6 +418,17 @@ fn policy(
         field.problem("the policy does nothing", Some("give it a kind, or remove it".into()));
     }
     Some(Policy { kinds })
+}
+
+fn member(field: &Field<'_>) -> Option<String> {
+    if let yaml::Value::Map(_) = field.node.value {
+        field.problem(
+            "a member is the name of a policy",
+            Some("declare it under `policies`, and name it here".into()),
+        );
+        return None;
+    }
+    NAME.read(field)
 }
 
 // === max_in_flight ===

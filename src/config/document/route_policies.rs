@@ -131,7 +131,7 @@ impl<'a> Taken<'a> {
                 (Some(item), Some(other), _) => {
                     let is_login = !fields.is_empty() || matches!(kind, PolicyKind::ForwardAuth(_));
                     let suggestion = match is_login {
-                        true => either(other.0, name),
+                        true => either(other.0, name, declared),
                         false => "a route has it once: keep one of them".to_owned(),
                     };
                     item.problem(
@@ -152,7 +152,7 @@ impl<'a> Taken<'a> {
                         "`{name}` and `{}` both read `{field}`, and no request can satisfy both",
                         other.0
                     ),
-                    leave_out(other).or_else(|| Some(either(other.0, name))),
+                    leave_out(other).or_else(|| Some(either(other.0, name, declared))),
                 ),
                 (None, ..) | (Some(_), None, None) => {}
             }
@@ -161,7 +161,12 @@ impl<'a> Taken<'a> {
     }
 }
 
-fn either(one: &str, other: &str) -> String {
+fn either(one: &str, other: &str, declared: &Declared) -> String {
+    let has_members =
+        |name: &str| declared[name].kinds.iter().any(|kind| matches!(kind, PolicyKind::AnyOf(_)));
+    if has_members(one) || has_members(other) {
+        return "name one policy, whose any_of has all the ways in".to_owned();
+    }
     format!("to accept either, name one policy with any_of: [{one}, {other}]")
 }
 

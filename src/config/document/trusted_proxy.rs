@@ -35,7 +35,15 @@ impl From<IpNetwork> for TrustedProxy {
 
 fn trusted_proxy(field: &Field<'_>) -> Option<TrustedProxy> {
     match field.node.value {
-        yaml::Value::Map(_) => TrustedProxy::of(field),
+        yaml::Value::Map(_) => {
+            if let Some(sets) = field.exactly("sets").filter(Field::is_null) {
+                sets.warning(
+                    "without a value all fields are believed",
+                    Some("write [] for none, or remove the key".into()),
+                );
+            }
+            TrustedProxy::of(field)
+        }
         yaml::Value::Scalar { .. } | yaml::Value::List(_) => NETWORK.read(field).map(TrustedProxy::from),
     }
 }

@@ -34,6 +34,10 @@ fn a_member_of_any_of_is_a_guard_and_nothing_else() {
         ("both", format!("`both` has `ip_allow` and `body_limit` {other}")),
         ("p", format!("`p` has `any_of` {other}")),
         ("logn", "there is no policy `logn` (did you mean `login`?)".to_owned()),
+        (
+            "{ body_limit: 1 }",
+            "a member is the name of a policy (declare it under `policies`, and name it here)".to_owned(),
+        ),
         ("office", "`office` is in the list already (remove it)".to_owned()),
     ] {
         check(&members(&format!("office, {member}")), &format!("f:3: policies.p.any_of[1]: {expected}"));
@@ -46,7 +50,7 @@ fn a_member_of_any_of_is_a_guard_and_nothing_else() {
 fn two_logins_that_read_one_field_are_a_mistake_that_a_stored_document_may_have() {
     let route = |policies: &str| text("", &format!("policies: [{policies}]"), "any_of: [office, login]");
     valid(&route("ours, key, office"));
-    for (one, other) in [("ours", "login"), ("login", "bearer"), ("p", "ours")] {
+    for (one, other) in [("ours", "login"), ("login", "bearer")] {
         let text = route(&format!("{one}, {other}"));
         check(
             &text,
@@ -57,6 +61,10 @@ fn two_logins_that_read_one_field_are_a_mistake_that_a_stored_document_may_have(
         );
         assert_eq!(stored_document(&text).unwrap().1.len(), 1);
     }
+    check(
+        &route("p, ours"),
+        "f:2: routes[0].policies[1]: `ours` and `p` both read `authorization`, and no request can satisfy both (name one policy, whose any_of has all the ways in)",
+    );
     check(
         &route("ours, theirs"),
         "f:2: routes[0].policies[1]: `theirs` has `jwt`, which the route has of `ours` already (to accept either, name one policy with any_of: [ours, theirs])",
@@ -141,6 +149,10 @@ fn what_helm_makes_of_a_document_means_the_same() {
 #[test]
 fn a_proxy_is_believed_in_the_fields_of_proxies_alone() {
     valid("trusted_proxies: ['::1', { address: 10.0.0.0/8, sets: [X-Forwarded-Host, Forwarded] }]");
+    assert_eq!(
+        document_and_warnings("trusted_proxies: [{ address: '::1', sets: null }]").unwrap().1.len(),
+        1
+    );
     check(
         "trusted_proxies: [{ address: 10.0.0.0/8, sets: [X-Real-IP] }]",
         "f:1: trusted_proxies[0].sets[0]: `x-real-ip` is not a field in which proxies are believed (remove it: the gateway makes it from X-Forwarded-For)",
