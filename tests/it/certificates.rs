@@ -42,6 +42,17 @@ impl Authority {
             params.not_before = rcgen::date_time_ymd(2001, 1, 1);
             params.not_after = rcgen::date_time_ymd(2002, 1, 1);
         }
+        self.sign(name, &params)
+    }
+
+    /// The same for a client, and for this time from now.
+    pub fn issue_for(&self, name: &str, life: Duration) -> (String, String) {
+        let mut params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
+        params.not_after = time::OffsetDateTime::now_utc() + life;
+        self.sign(name, &params)
+    }
+
+    fn sign(&self, name: &str, params: &rcgen::CertificateParams) -> (String, String) {
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let (cert_file, key_file) =

@@ -52,16 +52,21 @@ impl Site {
 
     /// It remembers its sessions by the host's name, whatever the address.
     fn client(&self, version: &'static SupportedProtocolVersion, has_certificate: bool) -> Arc<ClientConfig> {
+        self.client_with(version, has_certificate.then_some((&self.cert, &self.key)))
+    }
+
+    /// `own`: the files of its certificate and its key.
+    fn client_with(
+        &self,
+        version: &'static SupportedProtocolVersion,
+        own: Option<(&String, &String)>,
+    ) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca.file()).unwrap()).unwrap();
         let config = ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots);
-        let chain = vec![CertificateDer::from_pem_file(&self.cert).unwrap()];
-        Arc::new(match has_certificate {
-            true => {
-                config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&self.key).unwrap()).unwrap()
-            }
-            false => config.with_no_client_auth(),
-        })
+        let Some((cert, key)) = own else { return Arc::new(config.with_no_client_auth()) };
+        let chain = vec![CertificateDer::from_pem_file(cert).unwrap()];
+        Arc::new(config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap()).unwrap())
     }
 }
 
@@ -139,4 +144,23 @@ fn a_session_resumes_only_at_a_listener_that_demands_the_same() {
             visit(there[3].0, &client).unwrap_err();
         }
     }
+}
+
+#[test]
+fn a_client_that_keeps_resuming_is_refused_once_its_certificate_has_expired() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path());
+    let keys = format!(", client_auth: required, client_ca_file: '{}'", site.ca.file());
+    let gateway = Gateway::start(&yaml(&site.document("web", "127.0.0.1:0", &keys)));
+    let client = eventually(PATIENCE, "a session resumes while the certificate lasts", || {
+        let (cert, key) = site.ca.issue_for("client", Duration::from_secs(2));
+        let client = site.client_with(&TLS13, Some((&cert, &key)));
+        visit(gateway.address(), &client)?;
+        assert_eq!(visit(gateway.address(), &client)?, HandshakeKind::Resumed);
+        Ok(client)
+    });
+    eventually(PATIENCE, "it is refused", || match visit(gateway.address(), &client) {
+        Ok(kind) => Err(format!("{kind:?}")),
+        Err(_) => Ok(()),
+    });
 }

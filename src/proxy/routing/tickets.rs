@@ -19,6 +19,7 @@ use aws_lc_rs::{
     hmac,
 };
 use tokio_rustls::rustls::{ServerConfig, server::ProducesTickets};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// For how long a ticket resumes a session.
 pub const LIFETIME: Duration = Duration::from_secs(6 * 3600);
@@ -44,6 +45,7 @@ pub(super) struct Tickets {
     opened: Opened,
     /// Of what the listener demands.
     demands: Digest,
+    asks_for_certificates: bool,
     local: Arc<dyn ProducesTickets>,
 }
 
@@ -80,7 +82,12 @@ impl Tickets {
         let demands = clients.map_or_else(String::new, |(cas, is_required)| format!("{is_required} {cas}"));
         let demands = digest::digest(&SHA256, demands.as_bytes());
         let mut config = Arc::unwrap_or_clone(config);
-        config.ticketer = Arc::new(Self { opened: Arc::clone(opened), demands, local: config.ticketer });
+        config.ticketer = Arc::new(Self {
+            opened: Arc::clone(opened),
+            demands,
+            asks_for_certificates: clients.is_some(),
+            local: config.ticketer,
+        });
         Arc::new(config)
     }
 
@@ -145,8 +152,19 @@ impl ProducesTickets for Tickets {
     }
 
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
-        self.open(ticket, now_s()).or_else(|| self.local.decrypt(ticket))
+        let session = self.open(ticket, now_s()).or_else(|| self.local.decrypt(ticket));
+        session.filter(|session| !(self.asks_for_certificates && has_expired_certificate(session)))
     }
+}
+
+/// Each resumption brings a new ticket and verifies nothing, so a client could outlast its certificate for ever. rustls keeps
+/// the layout of a session to itself; the client's own certificate is the first one in it.
+fn has_expired_certificate(session: &[u8]) -> bool {
+    /// Begins every certificate.
+    const DER_SEQUENCE: u8 = 0x30;
+    let mut starts = memchr::memchr_iter(DER_SEQUENCE, session);
+    let first = starts.find_map(|start| X509Certificate::from_der(&session[start..]).ok());
+    first.is_some_and(|(_, certificate)| !certificate.validity().is_valid())
 }
 
 fn now_s() -> u64 {
@@ -163,7 +181,12 @@ mod tests {
         let others: Vec<_> = others.iter().map(|other| [*other; 32]).collect();
         let keys = ArcSwapOption::from_pointee(TicketKeys::new(&[current; 32], &others));
         let opened = Arc::new(OnceLock::from(("web".into(), Arc::new(keys))));
-        Tickets { opened, demands: digest::digest(&SHA256, b""), local: Ticketer::new().unwrap() }
+        Tickets {
+            opened,
+            demands: digest::digest(&SHA256, b""),
+            asks_for_certificates: false,
+            local: Ticketer::new().unwrap(),
+        }
     }
 
     #[test]
