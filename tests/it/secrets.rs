@@ -11,6 +11,8 @@ use crate::harness::free_address;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
+const KEY: &str = "0123456789abcdef0123456789abcdef";
+
 const CLEAR: &[u8] = b"what no disk may have";
 
 /// The control plane's part with secrets, on a node of this process.
@@ -226,8 +228,8 @@ async fn a_node_alone_keeps_its_secrets_when_it_gets_other_keys() {
     node.stop().await;
     let steps: [Files<'_>; 3] = [
         &[(KeySource::Peers, "peers\nmore")],
-        &[(KeySource::Peers, "peers"), (KeySource::KeyFile, "key")],
-        &[(KeySource::Old, "key"), (KeySource::Peers, "other\nmore")],
+        &[(KeySource::Peers, "peers"), (KeySource::KeyFile, KEY)],
+        &[(KeySource::Old, KEY), (KeySource::Peers, "other\nmore")],
     ];
     for (files, wraps) in steps.into_iter().zip([2, 1, 2]) {
         let node = places.start(0, files).await;
@@ -237,7 +239,7 @@ async fn a_node_alone_keeps_its_secrets_when_it_gets_other_keys() {
         node.stop().await;
     }
     // Neither its own key, which is still there, nor the one that was replaced.
-    let node = places.start(0, &[(KeySource::KeyFile, "key")]).await;
+    let node = places.start(0, &[(KeySource::KeyFile, KEY)]).await;
     node.is_locked().await;
     node.stop().await;
 }
@@ -285,6 +287,11 @@ async fn a_backup_opens_in_another_cluster_that_is_given_its_key() {
     assert!(refused.contains("secrets.old_key_file") && refused.contains("--without-secrets"), "{refused}");
     new.files.replace(KeySource::Old, "old").unwrap();
     new.restore(&backup.encode()).await;
+    old.put("a/0", b"renewed").await;
+    again(|| old.secrets.remove("a/1", None)).await;
+    old.restore(&backup.encode()).await;
+    old.reads("a/1", CLEAR).await;
+    assert_eq!(old.secrets.get("a/0").unwrap().1, "renewed", "a cluster's own backup has nothing newer");
     stop_all(vec![old, new]).await;
     let new = new_places.start(0, &[(KeySource::Peers, "new")]).await;
     new.reads("a/19", CLEAR).await;
@@ -300,4 +307,13 @@ async fn a_cluster_with_an_older_format_says_what_to_do() {
     until("the format has risen", || (node.cluster.status().format == 5).then_some(())).await;
     assert!(node.secrets.problem().unwrap().contains("gogate cluster upgrade --finish"));
     node.stop().await;
+}
+
+#[test]
+fn a_key_file_with_a_line_that_anybody_could_guess_is_refused() {
+    let files = KeyFiles::new(TempDir::new().unwrap().path());
+    for line in ["short", "-----BEGIN OPENSSH PRIVATE KEY-----", &"#".repeat(40)] {
+        let refused = files.replace(KeySource::KeyFile, &format!("{line}\n{KEY}\n")).unwrap_err();
+        assert!(refused.contains("openssl rand"), "{refused}");
+    }
 }

@@ -21,6 +21,9 @@ const OWN_FILE: &str = "secrets.key";
 /// Secrets of one file that count: each is a wrap in the replicated state.
 const LINES_MAX: usize = 32;
 
+/// Of a line of `secrets.key_file`.
+const KEY_BYTES_MIN: usize = 32;
+
 /// Where secrets are from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeySource {
@@ -66,12 +69,21 @@ impl KeyFiles {
     /// One secret a line.
     ///
     /// # Errors
-    /// There is none; nothing has changed then.
+    /// There is none, or a key file has a line that anybody could guess; nothing has changed then.
     pub fn replace(&self, source: KeySource, text: &str) -> Result<(), String> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let lines: Vec<String> = lines.take(LINES_MAX).map(str::to_owned).collect();
         if lines.is_empty() {
             return Err("is empty: write a key into it, made with `openssl rand -hex 32`".to_owned());
+        }
+        // Each line wraps the key, so a comment or the first line of a PEM file would open all backups.
+        let is_key = |line: &String| {
+            line.len() >= KEY_BYTES_MIN && !line.starts_with('#') && !line.contains(char::is_whitespace)
+        };
+        if source == KeySource::KeyFile && !lines.iter().all(is_key) {
+            return Err(format!(
+                "has a line that is not one word of at least {KEY_BYTES_MIN} characters: make a key with `openssl rand -hex 32`"
+            ));
         }
         self.secrets().insert(source, lines);
         self.changed.notify_one();

@@ -129,7 +129,8 @@ impl Secrets {
         self.cluster.read(|state| self.usable_key(state).err().map(str::to_owned))
     }
 
-    /// The secrets of a backup, encrypted with this cluster's key.
+    /// The secrets of a backup, encrypted with this cluster's key. Of its own backup the cluster takes only what it
+    /// lacks: a certificate may have been renewed or revoked since.
     pub async fn adopt(&self, backup: SealedBackup) -> Result<SealedBackup, SecretError> {
         let known = self.cluster.read(|state| self.key(state.sealed())).filter(|key| key.id() == backup.key);
         let theirs = known.or_else(|| self.unwrapped(backup.key, &backup.wraps));
@@ -137,6 +138,9 @@ impl Secrets {
         let ours = self.key_to_store().await?;
         let mut values = Vec::with_capacity(backup.values.len());
         for (name, sealed) in backup.values {
+            if theirs.id() == ours.id() && self.revision(&name).is_some() {
+                continue;
+            }
             let damaged = || SecretError::NotDone(format!("the backup's secret {name:?} is damaged"));
             let bytes = ours.encrypt(&name, &theirs.decrypt(&name, &sealed).ok_or_else(damaged)?);
             values.push((name, bytes));
