@@ -48,6 +48,8 @@ pub struct State {
     /// Of its certificates in seconds; by default 90 days.
     pub life: Option<i64>,
     pub has_ari: bool,
+    /// It offers dns-01 in place of http-01.
+    pub offers_dns: bool,
     /// It advises to renew so many of its first certificates at once.
     pub revoked: usize,
     /// The payloads of those that it has made.
@@ -283,7 +285,8 @@ impl State {
         let status =
             checked.as_ref().map_or("pending", |error| if error.is_null() { "valid" } else { "invalid" });
         let (url, token) = (format!("{base}/challenge/{order}/{domain}"), format!("token-{order}-{domain}"));
-        json!({ "type": "http-01", "url": url, "token": token, "status": status, "error": checked })
+        let kind = if self.offers_dns { "dns-01" } else { "http-01" };
+        json!({ "type": kind, "url": url, "token": token, "status": status, "error": checked })
     }
 
     fn check(&mut self, order: usize, domain: usize) {

@@ -26,6 +26,7 @@ mod containers;
 mod deployments;
 mod discovery;
 mod disk;
+mod dns01;
 mod document_parts;
 mod explain;
 mod grpc;

@@ -54,9 +54,7 @@ impl Attempt {
         }
         let current =
             stored.record.issued.as_ref().and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
-        let is_served = current
-            .as_ref()
-            .is_some_and(|current| self.acme.domains.iter().all(|domain| current.covers(domain)));
+        let is_served = current.as_ref().is_some_and(|current| imported::serves(current, &self.acme.domains));
         if !is_served && let Some(imported) = imported::find(self.certificates.secrets(), &self.acme.domains)
         {
             return self.take_over(imported, stored).await;

@@ -1,7 +1,7 @@
 //! Certificates that another program has ordered, taken over so that a switch to gogate orders none.
 //!
 //! Invariants: they wait, sealed, by their domains, because no document may name them yet; one takes the place of a first
-//! order, never of a certificate that is served; they are forgotten when they end.
+//! order, never of a valid certificate; they take a bounded share of the secrets, for [`KEPT_DAYS`] at most.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,11 +12,21 @@ use crate::{
     proxy::RoutingTable,
 };
 
-/// Before a domain, the certificate's last second and its fingerprint.
+/// Before `DOMAIN/UNTIL/FINGERPRINT`, which is empty, and says that the certificate is for that domain.
 const IMPORTED: &str = "imported/";
 
+/// Before `UNTIL/FINGERPRINT`: the certificate itself. No domain is empty.
+const CONTENTS: &str = "imported//";
+
+const KEPT_DAYS: i64 = 90;
+const DAY: i64 = 24 * 3600;
+
+/// Certificates, and names of both kinds.
+const CONTENTS_MAX: usize = 1000;
+const NAMES_MAX: usize = 5000;
+
 /// Of the chain and the key together: a record has room for an order beside them.
-const BYTES_MAX: usize = 32 << 10;
+const BYTES_MAX: usize = 16 << 10;
 
 /// What CAs put into one certificate.
 const DOMAINS_MAX: usize = 100;
@@ -49,7 +59,7 @@ pub async fn import(
 ) -> Result<Certified, ImportError> {
     let unusable = |problem: &str| Err(ImportError::Unusable(problem.to_owned()));
     if chain.len() + key.len() > BYTES_MAX {
-        return unusable("the certificate and its key have more than 32 KiB");
+        return unusable("the certificate and its key have more than 16 KiB");
     }
     let certified = Certified::new(&chain, &key).map_err(|(problem, _)| ImportError::Unusable(problem))?;
     let domains = certified.domains();
@@ -58,27 +68,44 @@ pub async fn import(
     } else if !(1..=DOMAINS_MAX).contains(&domains.len()) {
         return unusable("the certificate is for no domain, or for more than 100");
     }
-    let end = format!("{}/{:.8}", certified.not_after(), sha256_hex(&chain));
+    let until = certified.not_after().min((now() / DAY + KEPT_DAYS) * DAY);
+    let end = format!("{until}/{:.16}", sha256_hex(&chain));
+    let content = format!("{CONTENTS}{end}");
+    let is_full = secrets.names(CONTENTS).len() >= CONTENTS_MAX || secrets.names(IMPORTED).len() >= NAMES_MAX;
+    if is_full && secrets.revision(&content).is_none() {
+        return unusable(
+            "the cluster keeps 1000 imported certificates with 4000 domains, for 90 days: let it order this one",
+        );
+    }
     let bytes = serde_json::to_vec(&Imported { chain, key }).expect("its keys are text");
+    secrets.put(&content, &bytes, None).await.map_err(ImportError::Store)?;
     for domain in domains {
         let name = format!("{IMPORTED}{}/{end}", domain.to_ascii_lowercase());
-        secrets.put(&name, &bytes, None).await.map_err(ImportError::Store)?;
+        secrets.put(&name, b"", None).await.map_err(ImportError::Store)?;
     }
-    for name in waiting(secrets, table, &certified) {
-        // A wish to replace no certificate ends the wait after failed orders, and is void once there is one.
-        secrets.put(&format!("{REQUESTS}{name}"), b"", None).await.map_err(ImportError::Store)?;
+    for (name, replaced) in waiting(secrets, table, &certified) {
+        // A wish to renew ends the wait after failed orders.
+        secrets
+            .put(&format!("{REQUESTS}{name}"), replaced.as_bytes(), None)
+            .await
+            .map_err(ImportError::Store)?;
     }
     Ok(certified)
 }
 
-/// The names in `table` that have no certificate yet, and could have this one.
-fn waiting(secrets: &Secrets, table: &RoutingTable, certified: &Certified) -> Vec<String> {
-    let has_none =
-        |name: &str| Stored::read(secrets, name).is_some_and(|stored| stored.record.issued.is_none());
-    let managed = table.routing.certificates.managed();
-    let waiting =
-        managed.filter(|(name, managed)| covers(certified, &managed.acme.domains) && has_none(name));
-    waiting.map(|(name, _)| name.to_owned()).collect()
+/// The names in `table` that lack a certificate and could have this one, each with the fingerprint of what it has instead.
+fn waiting(secrets: &Secrets, table: &RoutingTable, certified: &Certified) -> Vec<(String, String)> {
+    let mut waiting = Vec::new();
+    for (name, managed) in table.routing.certificates.managed() {
+        let domains = &managed.acme.domains;
+        if serves(certified, domains)
+            && let Some(Stored { record, .. }) = Stored::read(secrets, name)
+            && !record.issued.as_ref().is_some_and(|issued| pair_serves(&issued.chain, &issued.key, domains))
+        {
+            waiting.push((name.to_owned(), record.issued_fingerprint()));
+        }
+    }
+    waiting
 }
 
 /// The one for all of `domains` that lasts longest.
@@ -89,26 +116,33 @@ pub(super) fn find(secrets: &Secrets, domains: &[String]) -> Option<Imported> {
         .into_iter()
         .chain(&wildcard)
         .flat_map(|domain| secrets.names(&format!("{IMPORTED}{domain}/")));
-    let mut names: Vec<String> = names.map(|(name, _)| name).filter(|name| not_after(name) > now()).collect();
-    names.sort_by_key(|name| not_after(name));
-    let mut all =
-        names.iter().rev().filter_map(|name| serde_json::from_slice::<Imported>(&secrets.get(name)?.1).ok());
-    all.find(|one| Certified::new(&one.chain, &one.key).is_ok_and(|one| covers(&one, domains)))
+    let mut names: Vec<String> = names.map(|(name, _)| name).collect();
+    names.sort_by_key(|name| until(name));
+    let read = |name: &String| {
+        let (_, bytes) = secrets.get(&format!("{CONTENTS}{}/{}", until(name), name.rsplit('/').next()?))?;
+        serde_json::from_slice::<Imported>(&bytes).ok()
+    };
+    names.iter().rev().filter_map(read).find(|one| pair_serves(&one.chain, &one.key, domains))
 }
 
-/// Removes those that have ended.
+/// Removes those whose time is over.
 pub(super) async fn sweep(secrets: &Secrets) {
     for (name, revision) in secrets.names(IMPORTED) {
-        if not_after(&name) < now() && secrets.remove(&name, Some(revision)).await.is_err() {
+        if until(&name) < now() && secrets.remove(&name, Some(revision)).await.is_err() {
             return;
         }
     }
 }
 
-fn covers(certified: &Certified, domains: &[String]) -> bool {
-    domains.iter().all(|domain| certified.covers(domain))
+/// Whether it is for all of `domains`, and has not expired.
+pub(super) fn serves(certified: &Certified, domains: &[String]) -> bool {
+    certified.not_after() > now() && domains.iter().all(|domain| certified.covers(domain))
 }
 
-fn not_after(name: &str) -> i64 {
+fn pair_serves(chain: &str, key: &str, domains: &[String]) -> bool {
+    Certified::new(chain, key).is_ok_and(|certified| serves(&certified, domains))
+}
+
+fn until(name: &str) -> i64 {
     name.rsplit('/').nth(1).and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
 }

@@ -1,0 +1,94 @@
+//! What a node tells a name server or a command for dns-01. That a real server accepts its signature, `.ci/acme` shows.
+
+use std::{
+    fs,
+    io::{Read, Write},
+    net::{SocketAddr, TcpListener},
+    os::unix::fs::PermissionsExt,
+    sync::mpsc,
+    time::Duration,
+};
+
+use crate::{
+    acme_server::AcmeServer,
+    harness::{TestCluster, eventually, get},
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A server of `example.com` that accepts every update, and passes it on.
+fn name_server() -> (SocketAddr, mpsc::Receiver<Vec<u8>>) {
+    let (listener, (updates, received)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let mut length = [0; 2];
+            stream.read_exact(&mut length).unwrap();
+            let mut message = vec![0; u16::from_be_bytes(length).into()];
+            stream.read_exact(&mut message).unwrap();
+            // No question, and the zone's SOA record as the authority.
+            let rest = b"\x84\0\0\0\0\0\0\x01\0\0\x07example\x03com\0\0\x06\0\x01\0\0\0\0\0\x16";
+            let response = [&message[..2], &rest[..], &[0; 22][..]].concat();
+            if message[2] >> 3 == 5 {
+                updates.send(message).unwrap();
+            }
+            stream.write_all(&[0, u8::try_from(response.len()).unwrap()]).unwrap();
+            stream.write_all(&response).unwrap();
+        }
+    });
+    (address, received)
+}
+
+fn orders(cluster: &TestCluster, dns: &str, state: &str) -> String {
+    let ca = AcmeServer::start();
+    ca.state().offers_dns = true;
+    let acme = format!(
+        "{{ domains: ['*.example.com'], directory: '{}', dns: {{ {dns}, wait: 0s }} }}",
+        ca.directory()
+    );
+    let listener = "web: { address: '127.0.0.1:443', tls: { certificates: [all] } }";
+    cluster.apply(0, &format!("listeners: {{ {listener} }}\ncertificates: {{ all: {{ acme: {acme} }} }}\n"));
+    eventually(PATIENCE, state, || {
+        let listed = get(cluster.admin(0), "/v1/certificates").unwrap().json();
+        if listed[0]["state"] == state { Ok(listed[0]["error"].to_string()) } else { Err(listed.to_string()) }
+    })
+}
+
+#[test]
+fn a_name_server_gets_a_signed_update_that_adds_the_record_and_one_that_deletes_it() {
+    let (cluster, (server, updates)) = (TestCluster::start(1), name_server());
+    orders(
+        &cluster,
+        &format!("server: '{server}', key_name: Ours., key: c2VjcmV0, algorithm: hmac-sha512"),
+        "active",
+    );
+    // Of the class IN, then NONE.
+    for class in [1, 254] {
+        let update = updates.recv_timeout(PATIENCE).unwrap();
+        let record = [&b"\x0f_acme-challenge\x07example\x03com\0\0\x10\0"[..], &[class][..]].concat();
+        for part in [&record[..], &b"\x04ours\0\0\xfa"[..], &b"\x0bhmac-sha512\0"[..]] {
+            assert!(memchr::memmem::find(&update, part).is_some(), "{part:?} is not in {update:?}");
+        }
+    }
+    assert!(!get(cluster.admin(0), "/v1/config").unwrap().text().contains("c2VjcmV0"));
+}
+
+#[test]
+fn a_command_runs_only_where_the_node_file_allows_it() {
+    let mut cluster = TestCluster::prepare(1);
+    let [allowed, other, calls] = ["allowed", "other", "calls"].map(|name| cluster.dir.path().join(name));
+    for hook in [&allowed, &other] {
+        fs::write(hook, format!("#!/bin/sh\necho \"$1 $2 ${{#3}}\" >> '{}'\n", calls.display())).unwrap();
+        fs::set_permissions(hook, fs::Permissions::from_mode(0o700)).unwrap();
+    }
+    let file = fs::read_to_string(cluster.file(0)).unwrap();
+    fs::write(cluster.file(0), format!("{file}acme: {{ dns_commands: ['{}'] }}\n", allowed.display()))
+        .unwrap();
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    let error = orders(&cluster, &format!("command: '{}'", other.display()), "failing");
+    assert!(error.contains("acme.dns_commands") && !calls.exists(), "{error}");
+    orders(&cluster, &format!("command: '{}'", allowed.display()), "active");
+    let last = "present _acme-challenge.example.com. 43\ncleanup _acme-challenge.example.com. 43\n";
+    assert!(fs::read_to_string(&calls).unwrap().ends_with(last));
+}
