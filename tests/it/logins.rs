@@ -222,6 +222,9 @@ fn a_refusal_is_that_of_the_member_that_the_client_tried() {
         );
         assert!(site.send("GET /", &basic("ada", "x")).text().contains("the password is wrong"));
     }
+    // A browser with a stale cookie is still asked for a password.
+    let answer = Site::any_of("office, login, browser").send("GET /", "Cookie: session=old\r\n");
+    assert_eq!(challenges(&answer), ["Bearer", "Basic"]);
     for members in ["browser, key, sso", "sso, key, browser"] {
         let site = Site::any_of(members);
         for lines in [String::new(), format!("Cookie: session={expired}\r\n")] {

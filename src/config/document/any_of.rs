@@ -58,7 +58,7 @@ fn check_members(field: &Field<'_>, members: &[String], policies: &BTreeMap<Stri
                 let kinds: Vec<&str> = kinds.iter().map(PolicyKind::name).collect();
                 (
                     format!("`{name}` has `{}`", kinds.join("` and `")),
-                    "a member has one of `ip_allow`, `jwt`, `api_key`, `basic_auth` and `forward_auth`, and nothing else",
+                    "a member has one of `ip_allow`, `jwt`, `api_key`, `basic_auth` and `forward_auth`, and nothing else: give the rest a policy of its own",
                 )
             }
         };

@@ -3,13 +3,13 @@
 //! Invariant: on each of its listeners, a route's policies fit together: a kind that does not add up occurs once, and no two
 //! logins need the same header field.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use http::HeaderName;
 
 use super::{
     super::{
-        field::{Field, Section},
+        field::{Field, Section, listed},
         kind::{By, List, NAME, list},
     },
     listener::Listener,
@@ -70,7 +70,12 @@ pub(super) fn read_for_route(
             item.problem(format!("`{name}` is in `policies`, too"), Some("keep one of them".into()));
         } else if !inherited.keys().any(|list| list.iter().any(|known| known == name)) {
             let problem = format!("no listener of this route has `{name}` in its `policies`");
-            item.warning(problem, Some("name the listener's policy, or remove it".into()));
+            let known: BTreeSet<&str> = inherited.keys().copied().flatten().map(String::as_str).collect();
+            let suggestion = match Vec::from_iter(known) {
+                known if known.is_empty() => "remove it".to_owned(),
+                known => format!("they have {}", listed(&known)),
+            };
+            item.warning(problem, Some(suggestion));
         }
     }
     let before = section.field.report.len();

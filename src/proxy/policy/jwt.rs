@@ -95,6 +95,13 @@ impl Jwt {
             Ok(Some((text, source))) if cookies_count || source != Source::Cookie => (text, source),
             Ok(_) if self.policy.optional => return Ok((Grant::by(Proof::Optional), None)),
             Ok(Some(_)) => return Err(self.refuse(Cause::Cookie, None, FOREIGN_COOKIE)),
+            Ok(None) if self.policy.cookie.is_some() => {
+                return Err(self.refuse(
+                    Cause::NoCredential,
+                    None,
+                    "a token is required, as a bearer token or in a cookie",
+                ));
+            }
             Ok(None) => return Err(self.refuse(Cause::NoCredential, None, "a bearer token is required")),
             Err(reason) => return Err(self.refuse(Cause::WrongCredential, Some("invalid_request"), reason)),
         };
