@@ -15,11 +15,14 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::{CliError, Environment, output, serve};
-use crate::config::check;
+use crate::config::{
+    check,
+    document::{Certificate, Directory},
+};
 
 #[derive(Args)]
 pub(super) struct Proxy {
-    /// The domain to serve; can be repeated. `localhost` gets a certificate of gogate's own CA
+    /// The domain to serve; can be repeated. `localhost` gets a certificate of gogate's own CA, which `gogate certificate root` prints
     #[arg(long, required = true, value_name = "DOMAIN")]
     from: Vec<String>,
     /// Where requests go: HOST:PORT, :PORT, or a URL without a path; can be repeated
@@ -28,7 +31,7 @@ pub(super) struct Proxy {
     /// How the CA reaches you
     #[arg(long)]
     email: Option<String>,
-    /// The CA: letsencrypt, letsencrypt-staging, internal, or the URL of its directory [default: letsencrypt]
+    /// The CA: letsencrypt, letsencrypt-staging, internal, or the URL of its directory [default: letsencrypt; internal for local names]
     #[arg(long, value_name = "CA")]
     directory: Option<String>,
     /// CA certificate (PEM) that verifies the directory, if the system does not trust it
@@ -40,7 +43,7 @@ pub(super) struct Proxy {
     /// Port or IP:PORT for HTTPS
     #[arg(long, default_value = "443", value_name = "ADDRESS", value_parser = listen_address)]
     https: SocketAddr,
-    /// Set a key of the node file, such as node.data_dir=/var/lib/gogate; can be repeated
+    /// Set a key of the node file, such as node.data_dir=/var/lib/gogate or admin.listen=127.0.0.1:7071; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
@@ -77,12 +80,21 @@ impl Proxy {
             "certificates are kept in {}; `gogate certificate list` shows them",
             config.data_dir.display()
         );
+        eprintln!("a start with other flags replaces the gateway document, also one that you have applied");
+        if check::document(&document).is_ok_and(|document| document.certificates.values().any(is_internal)) {
+            eprintln!("clients trust gogate's own CA by this file: gogate certificate root > gogate.crt");
+        }
         (config.gateway_file, config.gateway_watch) = (Some(file), true);
         serve::run(config, false, None)
     }
 
     /// As text, and valid.
     fn document(&self) -> Result<String, CliError> {
+        let has_port =
+            |domain: &&String| domain.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if let Some(domain) = self.from.iter().find(has_port) {
+            return Err(CliError::Usage(format!("--from: `{domain}` has a port: name that with --https")));
+        }
         let mut acme = json!({ "email": self.email, "directory": self.directory, "ca_file": self.ca_file.as_ref().map(|file| file.to_string_lossy()) });
         if let Value::Object(keys) = &mut acme {
             keys.retain(|_, value| !value.is_null());
@@ -127,6 +139,10 @@ impl Proxy {
         }
         Ok(text)
     }
+}
+
+fn is_internal(certificate: &Certificate) -> bool {
+    matches!(certificate, Certificate::Acme { acme, .. } if acme.directories().contains(&Directory::Internal))
 }
 
 /// Whether it speaks TLS, and its `host:port`.

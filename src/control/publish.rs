@@ -269,7 +269,14 @@ impl Publisher {
     pub async fn run(mut self, changes: Changes) {
         let mut dry_runs = self.cluster.dry_runs();
         let (proxy, published) = (self.proxy.clone(), self.published.clone());
-        self.cluster.report_certificates_with(move |name| published.certificate(&proxy, name));
+        let certificates = self.certificates.clone();
+        self.cluster.report_certificates_with(move |name| {
+            let mut report = published.certificate(&proxy, name);
+            if let Some(problem) = certificates.problem(name) {
+                report.problem = problem;
+            }
+            report
+        });
         self.tell_nodes();
         let (pending, mut follower) = (Arc::<Pending>::default(), JoinSet::new());
         let (names, endpoints) = (self.discovery.changes(), self.endpoints.clone());

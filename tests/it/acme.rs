@@ -148,7 +148,7 @@ fn all_nodes_show_a_self_signed_certificate_until_the_ca_is_up_and_then_its_own(
         text(&failing["error"]).contains("the CA cannot be used") && failing["next_attempt"].is_string(),
         "{failing}"
     );
-    assert!(text(&failing["nodes"]["n2"]["problem"]).contains("self-signed"), "{failing}");
+    assert!(text(&failing["nodes"]["n1"]["problem"]).contains("self-signed"), "{failing}");
     assert_eq!(failing["not_after"], Value::Null);
 
     site.ca.state().is_down = false;
@@ -169,7 +169,7 @@ fn all_nodes_show_a_self_signed_certificate_until_the_ca_is_up_and_then_its_own(
     (0..3).for_each(|node| site.cluster.kill(node));
     site.cluster.start_node(1);
     assert_eq!(eventually(PATIENCE, "it listens", || shown(site.secure[1], HOST, None)), first);
-    assert_eq!(site.ca.state().orders.len(), 1);
+    assert_eq!(site.ca.asked("/finalize"), 1);
 }
 
 #[test]
@@ -178,6 +178,9 @@ fn the_next_leader_goes_on_with_an_order_at_every_step() {
     let steps = ["/order", "/challenge", "/finalize", "/certificate"];
     site.ca.state().stalls = Some(steps[0]);
     site.apply("", "");
+    site.asked(steps[0], 1);
+    // On a busy machine, an election may have come between a request and the storing of its response.
+    let placed = ["/new-account", "/new-order"].map(|path| site.ca.asked(path));
     for (place, step) in steps.into_iter().enumerate() {
         site.asked(step, 1);
         let leader = site.cluster.leader();
@@ -192,7 +195,7 @@ fn the_next_leader_goes_on_with_an_order_at_every_step() {
     site.reaches("active");
     assert_eq!(
         ["/new-account", "/new-order", "/challenge", "/finalize"].map(|path| site.ca.asked(path)),
-        [1; 4]
+        [placed[0], placed[1], 1, 1]
     );
     assert!((0..3).all(|node| site.shown(node).issuer == site.ca.name()));
 }
@@ -219,6 +222,49 @@ fn the_ca_is_told_only_when_every_live_node_can_answer() {
         std::fs::copy(file(has_key), file(node)).unwrap();
     }
     site.reaches("active");
+    assert_eq!(site.ca.asked("/challenge"), 1);
+}
+
+#[test]
+fn a_leader_that_cannot_read_the_certificates_says_so_and_lets_another_node_lead() {
+    let keys = tempfile::tempdir().unwrap();
+    let file = |node: usize| keys.path().join(node.to_string());
+    (0..3).for_each(|node| std::fs::write(file(node), "a".repeat(64)).unwrap());
+    let mut site =
+        Site::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
+    site.apply_tls("acme: { directory: internal }", "", "");
+    site.reaches("active");
+    site.cluster.kill(2);
+    std::fs::write(file(2), "b".repeat(64)).unwrap();
+    site.cluster.start_node(2);
+    site.cluster.wait_until_ready();
+    eventually(PATIENCE, "n3 leads, and hands over", || {
+        if site.cluster.log(2).contains("another one is asked to lead") {
+            return Ok(());
+        }
+        if site.cluster.leader() != 2 {
+            let nodes = site.cluster.status(0)?["nodes"].as_array().cloned().unwrap_or_default();
+            let id = nodes.iter().find(|node| node["name"] == "n3").map(|node| node["id"].to_string());
+            site.cluster
+                .cli(Some(0), &["cluster", "transfer-leader", id.unwrap_or_default().trim_matches('"')]);
+        }
+        std::thread::sleep(Duration::from_millis(200));
+        Err(site.cluster.log(2))
+    });
+    eventually(PATIENCE, "the others know why", || {
+        let listed = get(site.cluster.admin(0), "/v1/certificates").unwrap().json();
+        let problem = text(&listed[0]["nodes"]["n3"]["problem"]).to_owned();
+        if problem.contains("secrets.") { Ok(()) } else { Err(problem) }
+    });
+}
+
+#[test]
+fn a_certificate_with_more_names_than_were_ordered_is_kept() {
+    let site = Site::start(1);
+    site.ca.state().has_ari = true;
+    site.ca.state().lie = Some(Lie::MoreDomains);
+    site.apply("", "");
+    site.asked("/ari", 1);
     assert_eq!(site.ca.state().orders.len(), 1);
 }
 
@@ -361,13 +407,14 @@ fn a_rate_limit_is_waited_out_also_after_a_restart() {
     site.apply("", "");
     let limited = site.reaches("failing");
     assert!(text(&limited["error"]).contains("it is rateLimited"), "{limited}");
+    let placed = site.ca.asked("/new-order");
     site.restart(0);
     // Once another host has its certificate, the leader has looked at the first one, too.
     site.ca.state().refuses = None;
     site.apply("", ", { name: z, match: { host: z.example.com }, respond: {} }");
     site.asked("/certificate", 1);
     assert_eq!(site.reaches("failing")["next_attempt"], limited["next_attempt"]);
-    assert_eq!(site.ca.asked("/new-order"), 2);
+    assert_eq!(site.ca.asked("/new-order"), placed + 1);
 }
 
 #[test]

@@ -66,6 +66,7 @@ pub struct State {
 pub enum Lie {
     OtherKey,
     OtherDomain,
+    MoreDomains,
     Expired,
     NoCertificate,
 }
@@ -309,6 +310,7 @@ impl State {
         match self.lie {
             Some(Lie::OtherKey) => key = Requested(KeyPair::generate().unwrap().der_bytes().to_vec()),
             Some(Lie::OtherDomain) => domains = vec!["other.example".into()],
+            Some(Lie::MoreDomains) => domains.push("other.example".into()),
             Some(Lie::Expired) => start = -100 * DAY,
             Some(Lie::NoCertificate) => return "<html>".into(),
             None => {}

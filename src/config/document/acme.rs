@@ -9,7 +9,7 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{FILE, accept, any_text_schema, by, inner, judged, list, text_schema, words},
+        kind::{FILE, accept, by, inner, judged, list, text_schema, words},
         problem::{Refusal, shown},
         table::{open, secret, section},
     },
@@ -43,7 +43,7 @@ section! {
     /// An account with a CA outside ACME (RFC 8555, section 7.3.4).
     pub struct ExternalAccount {
         /// As the CA gave it.
-        key_id: String = open(by(|field| field.any_text("the id of a key").map(str::to_owned), any_text_schema))
+        key_id: String = open(by(|field| field.text_as("the id of a key").map(str::to_owned), text_schema))
             .required("add key_id: as the CA gave it"),
         /// The key, in base64url as the CA gave it.
         hmac: Secret = secret(by(hmac, text_schema)).required("add hmac: with the key that the CA gave"),
@@ -166,7 +166,7 @@ pub(super) const FOR_WILDCARDS: &str = "set challenge: dns-01 and `dns`, or name
 pub(super) fn of_certificate(acme: Acme, section: &Section<'_>) -> Option<Acme> {
     let acme = with_dns(acme, section);
     let field = section.get("domains").unwrap_or(&section.field);
-    if acme.domains.is_empty() && !section.is_wrong("domains") {
+    if acme.domains.is_empty() && section.is_good() {
         field.problem("no domain is named", Some("add domains: [shop.example.com]".into()));
     } else if acme.domains.len() > DOMAINS_MAX {
         let problem = format!("a certificate is for {DOMAINS_MAX} domains at most");
@@ -219,7 +219,10 @@ fn domain(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a domain such as shop.example.com")?;
     let name = address::host_pattern(text).ok().as_ref().and_then(name_of);
     if name.is_none() {
-        let suggestion = "write shop.example.com or \"*.example.com\", without scheme and port";
+        let suggestion = match text.is_ascii() {
+            true => "write shop.example.com or \"*.example.com\", without scheme and port",
+            false => "write it in Punycode, which begins with xn--",
+        };
         field.problem(format!("`{}` is not a domain", shown(text)), Some(suggestion.into()));
     }
     name

@@ -202,7 +202,7 @@ pub(super) fn listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<Li
 
 /// The certificates that the `tls` in `field` names are there.
 pub(super) fn check_certificates(field: &Field<'_>, certificates: &BTreeMap<String, Option<Certificate>>) {
-    let Some(names) = field.child("certificates") else { return };
+    let Some(names) = field.child("certificates").filter(|names| !names.is_null()) else { return };
     for item in names.list("names of certificates").unwrap_or_default() {
         let name = item.scalar().unwrap_or_default();
         if !certificates.contains_key(name) {

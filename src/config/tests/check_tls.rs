@@ -121,7 +121,7 @@ fn what_no_ca_can_issue_is_refused() {
   d: { acme: { domains: [d], email: nobody } }
   e: { acme: { domains: [e], directory: 'http://ca.example.com/dir' } }
   f: { acme: { domains: [f], fallback: zerossl } }
-  g: { acme: { domains: [g], account: { key_id: 1, hmac: '!' } } }
+  g: { acme: { domains: [g], account: { key_id: k, hmac: '!' } } }
 listeners:
   a: { address: '127.0.0.1:1', tls: { acme: { domains: [a] } } }
   b: { address: '127.0.0.1:2', tls: { acme: { directory: internal } } }

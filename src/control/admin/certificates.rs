@@ -149,7 +149,7 @@ async fn described(
             Certificate::Files { .. } => ("file", Vec::new(), None),
             Certificate::Inline { .. } => ("inline", Vec::new(), None),
             Certificate::Acme { acme, .. } => {
-                let progress = context.certificates.progress(&name, &acme.domains);
+                let progress = context.certificates.progress(&name, &acme);
                 ("acme", acme.domains, Some(progress))
             }
         };

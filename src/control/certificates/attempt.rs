@@ -83,6 +83,7 @@ impl Attempt {
                     chain,
                     key,
                     directory: Some(directory.to_string()),
+                    domains: self.acme.domains.clone(),
                     at: now(),
                     after_revision: stored.revision,
                     short_lived,
@@ -99,6 +100,7 @@ impl Attempt {
             Err(failure) if failure.kind == FailureKind::NotSaved => return Err(failure),
             Err(failure) => {
                 let retry_after = client.as_ref().and_then(Client::retry_after);
+                stored.record.order.take_if(|order| order.url.is_empty());
                 failure.note(&mut stored.record, (directory, &all), retry_after, now());
                 self.certificates.count(&self.name, false);
                 let retry_in_s = stored.record.next_step - now();
@@ -115,6 +117,7 @@ impl Attempt {
             chain,
             key,
             directory: None,
+            domains: Vec::new(),
             at: now(),
             after_revision: stored.revision,
             short_lived: 0,
@@ -162,8 +165,9 @@ impl Attempt {
         let issuer = record.issued.as_ref().and_then(|issued| issued.directory.as_ref());
         let is_named =
             |issuer: &String| self.acme.directories().iter().any(|named| named.to_string() == *issuer);
-        // One that was taken over may be for more; of its own, the cluster shows no name that was taken out.
-        let is_for_more = issuer.is_some() && current.domains().len() > self.acme.domains.len();
+        // The cluster shows no name that it has ordered and that was taken out since.
+        let mut ordered = record.issued.iter().flat_map(|issued| &issued.domains);
+        let is_for_more = ordered.any(|domain| !self.acme.domains.contains(domain));
         record.order.is_none()
             && !record.is_requested
             && self.acme.domains.iter().all(|domain| current.covers(domain))
@@ -189,6 +193,10 @@ impl Attempt {
         if window.is_none() {
             // What the CA advised before holds while it is silent: it may have revoked the certificate.
             due_at = due_at.min(record.renew_at.unwrap_or(due_at));
+        }
+        if issuer == Directory::Internal.to_string() && current.not_before() > there + EARLY_MAX {
+            // A leader issued it whose clock was ahead.
+            due_at = there;
         }
         record.renew_at = Some(due_at);
         // A CA whose certificates are due at once gets no more orders than one that refuses.

@@ -33,8 +33,10 @@ pub(super) struct Failure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
-    /// No usable response, or no answer on some node: the order may go on.
+    /// No usable response: the order may go on.
     Interrupted,
+    /// A node, or DNS, does not have the answer to a challenge: no other order would do better.
+    NoAnswer,
     /// The request may be sent again at once.
     BadNonce,
     RateLimited,
@@ -63,6 +65,7 @@ impl Failure {
     pub(super) fn unreachable(reason: impl Display) -> Self {
         let remedy = match reason.to_string() {
             said if said.contains("UnknownIssuer") => "set `ca_file` to the CA of its own certificate",
+            said if said.starts_with("cannot read") => "correct `ca_file`, which every node needs",
             said if said.contains("invalid peer certificate") => "check `ca_file` and this machine's clock",
             _ => "check `directory`, and that the leader can reach it",
         };
@@ -105,12 +108,11 @@ impl Failure {
         record.error = Some(format!("{directory}: {}", self.reason));
         let goes_on = match self.kind {
             FailureKind::Refused | FailureKind::NoAccount => false,
+            FailureKind::NoAnswer => true,
             _ => all.len() == 1 || record.failures < STALLED_MAX,
         };
-        if !goes_on {
-            record.order = None;
-        }
-        let pause = if self.kind == FailureKind::Refused {
+        let is_given_up = record.order.take_if(|_| !goes_on).is_some() && self.kind != FailureKind::NoAccount;
+        let pause = if self.kind == FailureKind::Refused || is_given_up {
             record.refusals = record.refusals.saturating_add(1);
             pause_after(record.refusals)
         } else {

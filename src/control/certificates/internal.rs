@@ -52,6 +52,8 @@ pub(super) async fn issue(secrets: &Secrets, domains: &[String]) -> Result<(Stri
 fn root_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     describe(&mut params, name, ROOT_LIFE);
+    // It outlasts a clock that is wrong when it is made.
+    params.not_before = rcgen::date_time_ymd(2020, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

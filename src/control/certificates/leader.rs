@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
-use gogate_cluster::Cluster;
+use gogate_cluster::{Cluster, Status};
 use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, MissedTickBehavior},
@@ -33,6 +33,9 @@ const ATTEMPTS_MAX: usize = 16;
 const LOOK: Duration = Duration::from_secs(1);
 /// Between two looks at what is gone.
 const SWEEP: Duration = Duration::from_secs(60);
+/// How long a leader may lack the key of the secrets before another node is to lead, and until it asks for that again.
+const KEY_WAIT: Duration = Duration::from_secs(20);
+const HANDOVER_PAUSE: Duration = Duration::from_secs(600);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Idle on every node but the leader.
@@ -46,6 +49,8 @@ pub struct Leader {
     /// By certificate.
     running: HashMap<String, (Acme, AbortHandle)>,
     swept_at: Instant,
+    /// Set while this node cannot read the secrets.
+    hands_over_at: Option<Instant>,
 }
 
 // === impl Leader ===
@@ -69,6 +74,7 @@ impl Leader {
             tasks,
             running,
             swept_at: Instant::now(),
+            hands_over_at: None,
         }
     }
 
@@ -93,6 +99,7 @@ impl Leader {
                 self.cluster.read(|state| state.documents().current().map(|current| current.version));
             let leads = status.leader == Some(status.node) && self.certificates.secrets().problem().is_none();
             self.stop_others(leads.then_some(&*table));
+            self.hand_over_without_key(&status, &table).await;
             if leads && current == Some(table.version()) {
                 self.start_due(&table);
                 if self.swept_at.elapsed() >= SWEEP {
@@ -102,6 +109,34 @@ impl Leader {
                 }
             }
         }
+    }
+
+    /// A leader that cannot read the records renews nothing, and the others would not know.
+    async fn hand_over_without_key(&mut self, status: &Status, table: &RoutingTable) {
+        let is_needed = table.routing.certificates.managed().next().is_some();
+        if !is_needed || self.certificates.secrets().problem().is_none() {
+            self.hands_over_at = None;
+            return;
+        }
+        let at = *self.hands_over_at.get_or_insert_with(|| Instant::now() + KEY_WAIT);
+        if status.leader != Some(status.node) || Instant::now() < at {
+            return;
+        }
+        let to = self.cluster.read(|state| {
+            let holders = state.sealed().holders();
+            let mut others = status.members.iter().filter(|member| member.voter && member.id != status.node);
+            others
+                .find(|member| holders.get(&member.id).is_some_and(|holder| !holder.wraps.is_empty()))
+                .map(|member| member.id)
+        });
+        let Some(to) = to else { return };
+        tracing::warn!(to, "this node cannot read the cluster's certificates: another one is asked to lead");
+        let pause = if self.cluster.transfer_leader(Some(to), READ_TIMEOUT).await.is_ok() {
+            HANDOVER_PAUSE
+        } else {
+            SWEEP
+        };
+        self.hands_over_at = Some(Instant::now() + pause);
     }
 
     /// Stops the attempts that are not for a certificate of `table` as it is there.

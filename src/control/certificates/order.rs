@@ -58,8 +58,8 @@ impl Ordering<'_> {
     /// The chain and its key, in PEM. The caller bounds the time.
     pub(super) async fn finish(mut self) -> Result<(String, String), Failure> {
         let (url, key) = match &self.stored.record.order {
-            Some(order) => (order.url.clone(), order.key.clone()),
-            None => self.place().await?,
+            Some(order) if !order.url.is_empty() => (order.url.clone(), order.key.clone()),
+            Some(_) | None => self.place().await?,
         };
         let mut order = self.account.order(url).await?;
         let (mut pause, mut is_told, mut is_finalized) = (POLL_MIN, false, false);
@@ -96,6 +96,12 @@ impl Ordering<'_> {
         let key = KeyPair::generate()?.serialize_pem();
         let domains = self.acme.domains.clone();
         let identifiers: Vec<Identifier> = domains.iter().cloned().map(Identifier::Dns).collect();
+        // First, so that the CA gets no order that the cluster has no room for.
+        let directory = self.client.url.clone();
+        let mut record =
+            Order { directory, url: String::new(), domains, key: key.clone(), answers: Vec::new() };
+        self.stored.record.order = Some(record.clone());
+        self.stored.save().await?;
         let order = loop {
             let new = NewOrder::new(&identifiers);
             let replaces = self.replaces.take();
@@ -112,9 +118,9 @@ impl Ordering<'_> {
                 },
             }
         };
-        let (directory, url) = (self.client.url.clone(), order.url().to_owned());
-        self.stored.record.order =
-            Some(Order { directory, url: url.clone(), domains, key: key.clone(), answers: Vec::new() });
+        let url = order.url().to_owned();
+        record.url.clone_from(&url);
+        self.stored.record.order = Some(record);
         self.stored.save().await?;
         tracing::info!(certificate = self.name, directory = self.client.url, "a certificate was ordered");
         Ok((url, key))
@@ -164,7 +170,7 @@ impl Ordering<'_> {
                 "the CA was not asked to check, because {} cannot answer its challenge: see `gogate cluster status`",
                 behind.join(", ")
             );
-            return Err(Failure::new(FailureKind::Interrupted, reason));
+            return Err(Failure::new(FailureKind::NoAnswer, reason));
         }
         Ok(())
     }
@@ -182,7 +188,7 @@ impl Ordering<'_> {
             self.stored.save().await?;
         }
         let presented = self.dns01.present(solver, &records).await;
-        presented.map_err(|reason| Failure::new(FailureKind::Interrupted, reason))
+        presented.map_err(|reason| Failure::new(FailureKind::NoAnswer, reason))
     }
 
     /// For each domain that is not proven yet.

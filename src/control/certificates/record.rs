@@ -59,6 +59,9 @@ pub(super) struct Issued {
     pub(super) key: String,
     /// The CA; none: it was not ordered by this cluster.
     pub(super) directory: Option<String>,
+    /// Those that were ordered: a CA may add others.
+    #[serde(default)]
+    pub(super) domains: Vec<String>,
     /// When the cluster got it.
     pub(super) at: i64,
     /// The record's last revision without it.
@@ -67,10 +70,11 @@ pub(super) struct Issued {
     pub(super) short_lived: u32,
 }
 
-/// An order that a CA has accepted.
+/// An order with a CA.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) directory: String,
+    /// Empty: it is about to be placed.
     pub(super) url: String,
     pub(super) domains: Vec<String>,
     /// Of the certificate to come, in PEM.

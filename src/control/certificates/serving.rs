@@ -19,7 +19,10 @@ use super::{
     record::{RECORDS, REQUESTS, Record, Stored},
 };
 use crate::{
-    config::{certificates::Certified, document::Challenge},
+    config::{
+        certificates::Certified,
+        document::{Acme, Challenge},
+    },
     control::secrets::{SecretError, Secrets},
     proxy::{Answers, Proxy, RoutingTable},
     telemetry::metrics,
@@ -59,7 +62,7 @@ struct Known {
 pub struct Progress {
     /// The CA that issued the current one, if the cluster ordered it.
     pub issuer: Option<String>,
-    /// Whether the current one is for all domains.
+    /// Whether the current one is for all domains, and of a CA that the document names.
     pub is_issued: bool,
     /// A node that shows the record at this revision shows the current one.
     pub issued_revision: u64,
@@ -189,12 +192,23 @@ impl Certificates {
         }
     }
 
-    /// Where the certificate stands that is to be for `domains`.
+    /// Why this node cannot read the record of a certificate that the cluster orders.
     #[must_use]
-    pub fn progress(&self, name: &str, domains: &[String]) -> Progress {
+    pub fn problem(&self, name: &str) -> Option<String> {
+        let is_ordered = lock(&self.0.known).contains_key(name);
+        self.0.secrets.problem().filter(|_| is_ordered)
+    }
+
+    /// Where the certificate stands that is ordered so.
+    #[must_use]
+    pub fn progress(&self, name: &str, acme: &Acme) -> Progress {
         let before = lock(&self.0.known).get(name).cloned();
         let Known { revision, record, certified } = self.read(name, before.as_ref());
-        let is_issued = certified.is_some_and(|one| domains.iter().all(|domain| one.covers(domain)));
+        let issuer = record.issued.as_ref().and_then(|issued| issued.directory.clone());
+        let is_issued = certified.is_some_and(|one| acme.domains.iter().all(|domain| one.covers(domain)))
+            && issuer
+                .as_ref()
+                .is_none_or(|issuer| acme.directories().iter().any(|named| named.to_string() == *issuer));
         let next_attempt = match &record.error {
             Some(_) => Some(record.next_step).filter(|at| *at > 0),
             None => record.renew_at.filter(|_| is_issued),
@@ -203,7 +217,7 @@ impl Certificates {
         let problem = self.0.secrets.problem();
         Progress {
             is_failing: record.error.is_some() || (is_issued && problem.is_some()),
-            issuer: record.issued.as_ref().and_then(|issued| issued.directory.clone()),
+            issuer,
             is_issued,
             issued_revision: record
                 .issued

@@ -5,6 +5,8 @@
 //! a listener's `acme` is served in clear text only by a route that names the listener. Neighbours: `exchange` and
 //! `explain` ask before they look for the route, `routing::managed` has the answers.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
@@ -40,7 +42,10 @@ fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Respon
     let authority = host_of(parts)?;
     let written = authority.to_str().ok()?;
     let name = without_port(written);
-    let host = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+    let mut host = Cow::Borrowed(name.strip_suffix('.').unwrap_or(name));
+    if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        host.to_mut().make_ascii_lowercase();
+    }
     let secure = routing.certificates.listener_of(&host)?;
     let routes = table.routes(listener)?;
     let routed = Target::of(parts, Some(&authority)).and_then(|to| to.route(routing, routes));
