@@ -201,7 +201,8 @@ fn frames_that_come_too_late_never_end_a_connection_to_an_http2_service() {
 #[test]
 fn one_url_that_always_fails_opens_no_breaker_whichever_worker_gets_it() {
     let instance = Instance::start("a");
-    let gateway = Gateway::start_with(4, Duration::ZERO, &document("circuit_breaker: { window: 1h }"));
+    let gateway =
+        Gateway::start_with(4, Duration::ZERO, &document("circuit_breaker: { share: 50%, window: 1h }"));
     register(&gateway, &[instance.endpoint(1)]);
     assert_eq!(failures(&mut gateway.client(), 30), 0);
     for _ in 0..30 {

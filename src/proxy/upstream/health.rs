@@ -42,10 +42,10 @@ const AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));
 
 /// Between two probes of an endpoint of which nothing is known yet, at most.
 const INTERVAL_NEW: Duration = Duration::from_secs(1);
-/// Probes of a service that may be under way, whatever those of others do.
-const OWN_PROBES_MAX: usize = 32;
-/// Further ones, of all services together.
-const SHARED_PROBES_MAX: usize = 256;
+/// The node has two pools with so many places for probes each.
+const POOL_PROBES_MAX: usize = 256;
+/// Places of each pool that one service may have or wait for: it takes eight services that hang to fill the first.
+const SERVICE_PROBES_MAX: [usize; 2] = [32, POOL_PROBES_MAX];
 /// What is read of a response. Its status line is in it, or it is no response; a short one is read whole, so that
 /// closing does not reset the connection under the endpoint.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
@@ -75,10 +75,9 @@ struct Checked {
 
 /// The places for the probes of one service.
 struct Places {
-    own: Semaphore,
-    /// Bounds those that have a shared place or wait for one, so that a large service is not the whole queue.
-    sharing: Semaphore,
-    shared: Arc<Semaphore>,
+    /// By [`SERVICE_PROBES_MAX`].
+    own: [Semaphore; 2],
+    pools: Arc<[Semaphore; 2]>,
 }
 
 /// What is being checked.
@@ -86,7 +85,7 @@ struct Checks {
     endpoints: HashMap<*const EndpointState, Checked>,
     /// By service.
     places: HashMap<Arc<str>, Arc<Places>>,
-    shared: Arc<Semaphore>,
+    pools: Arc<[Semaphore; 2]>,
     forbidden: Arc<Forbidden>,
 }
 
@@ -107,9 +106,9 @@ impl Prober {
         let metrics = runtime.metrics();
         std::thread::Builder::new().name("proxy-health".into()).spawn(move || {
             runtime.block_on(async move {
-                let shared = Arc::new(Semaphore::new(SHARED_PROBES_MAX));
+                let pools = Places::pools();
                 let mut checks =
-                    Checks { endpoints: HashMap::new(), places: HashMap::new(), shared, forbidden };
+                    Checks { endpoints: HashMap::new(), places: HashMap::new(), pools, forbidden };
                 while shown.changed().await.is_ok() {
                     let services = shown.borrow_and_update().clone();
                     checks.follow(&services);
@@ -140,7 +139,7 @@ impl Checks {
                 }
                 continue;
             };
-            let places = places.remove(&upstream.name).unwrap_or_else(|| Places::new(&self.shared));
+            let places = places.remove(&upstream.name).unwrap_or_else(|| Places::new(&self.pools));
             for endpoint in &upstream.endpoints {
                 let key = Arc::as_ptr(&endpoint.state);
                 let same = before.remove(&key).filter(|same| {
@@ -183,19 +182,25 @@ impl Checks {
 // === impl Places ===
 
 impl Places {
-    fn new(shared: &Arc<Semaphore>) -> Arc<Self> {
-        let (own, sharing) = (Semaphore::new(OWN_PROBES_MAX), Semaphore::new(SHARED_PROBES_MAX));
-        Arc::new(Self { own, sharing, shared: Arc::clone(shared) })
+    fn pools() -> Arc<[Semaphore; 2]> {
+        Arc::new([POOL_PROBES_MAX; 2].map(Semaphore::new))
+    }
+
+    fn new(pools: &Arc<[Semaphore; 2]>) -> Arc<Self> {
+        Arc::new(Self { own: SERVICE_PROBES_MAX.map(Semaphore::new), pools: Arc::clone(pools) })
     }
 
     /// The first place that is free, until this is dropped.
     async fn take(&self) -> impl Sized {
-        let shared = async { (self.sharing.acquire().await, Some(self.shared.acquire().await)) };
         tokio::select! {
             biased;
-            own = self.own.acquire() => (own, None),
-            shared = shared => shared,
+            place = self.take_of(0) => place,
+            place = self.take_of(1) => place,
         }
+    }
+
+    async fn take_of(&self, pool: usize) -> impl Sized {
+        (self.own[pool].acquire().await, self.pools[pool].acquire().await)
     }
 }
 
@@ -416,18 +421,16 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_places_while_another_one_has_all_that_it_may() {
-        let shared = Arc::new(Semaphore::new(SHARED_PROBES_MAX));
-        let (hanging, other) = (Places::new(&shared), Places::new(&shared));
+    fn services_that_hang_leave_places_to_others_and_all_together_have_a_bound() {
         fn all(places: &Places) -> Vec<impl Sized> {
             std::iter::from_fn(|| futures_util::FutureExt::now_or_never(places.take())).collect()
         }
-        for (first, second) in [(&hanging, &other), (&other, &hanging)] {
-            let taken = all(first);
-            assert_eq!(
-                (taken.len(), all(second).len()),
-                (OWN_PROBES_MAX + SHARED_PROBES_MAX, OWN_PROBES_MAX)
-            );
+        let pools = Places::pools();
+        let services: Vec<_> = (0..10).map(|_| Places::new(&pools)).collect();
+        for _ in 0..2 {
+            let taken: Vec<_> = services.iter().map(|places| all(places)).collect();
+            let counts: Vec<_> = taken.iter().map(Vec::len).collect();
+            assert_eq!(counts, [288, 32, 32, 32, 32, 32, 32, 32, 0, 0]);
         }
     }
 
