@@ -14,7 +14,7 @@ use super::{
     client::{Call, Client},
     output::{Table, cell, show},
 };
-use crate::config::certificates::Certified;
+use crate::config::{self, certificates::Certified};
 
 /// Levels of folders below the one that is named: Caddy's are `certificates/CA/HOST`.
 const DEPTH_MAX: usize = 3;
@@ -47,7 +47,7 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
     }
     if imported.is_empty() {
         return Err(CliError::Failed(format!(
-            "{}: no usable certificate is there: name Traefik's acme.json, certbot's /etc/letsencrypt or Caddy's data folder",
+            "{}: no usable certificate is there (they are read from Traefik's acme.json, certbot's /etc/letsencrypt and Caddy's data folder)",
             path.display()
         )));
     }
@@ -62,7 +62,8 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
 
 /// Traefik 1 has one list; later versions have one for each resolver, and other capitals.
 fn of_traefik(path: &Path, text: &str) -> Result<Vec<Found>, String> {
-    let root: Value = serde_json::from_str(text)
+    // Traefik is given an empty file to begin with.
+    let root: Value = serde_json::from_str(if text.trim().is_empty() { "{}" } else { text })
         .map_err(|error| format!("{}: not an acme.json of Traefik: {error}", path.display()))?;
     let stores = root.as_object().into_iter().flatten().map(|(_, store)| store).chain([&root]);
     let all = stores.filter_map(|store| store["Certificates"].as_array()).flatten();
@@ -71,7 +72,10 @@ fn of_traefik(path: &Path, text: &str) -> Result<Vec<Found>, String> {
             let bytes = keys.iter().find_map(|key| BASE64_STANDARD.decode(one[key].as_str()?).ok());
             String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
         };
-        let place = format!("{}, certificate {number}", path.display());
+        let domain = one["domain"]["main"].as_str().or(one["Domain"]["Main"].as_str());
+        let name = domain
+            .map_or_else(|| format!("certificate {number}"), |domain| domain.escape_debug().to_string());
+        let place = format!("{}, {name}", path.display());
         Found { place, chain: decoded(["certificate", "Certificate"]), key: decoded(["key", "Key"]) }
     };
     Ok(all.zip(1..).map(found).collect())
@@ -96,7 +100,7 @@ fn in_folder(folder: &Path, depth: usize) -> Result<Vec<Found>, String> {
 }
 
 fn read(file: &Path) -> Result<String, String> {
-    fs::read_to_string(file).map_err(|error| failed(file, &error))
+    config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
 }
 
 fn failed(path: &Path, error: &std::io::Error) -> String {

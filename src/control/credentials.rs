@@ -182,7 +182,10 @@ impl Watched {
     /// Keys of the cluster's secrets.
     pub fn key_file(key: &'static str, file: PathBuf, source: KeySource, keys: Arc<KeyFiles>) -> Self {
         let path = file.clone();
-        Self::new(key, vec![file], move || keys.replace(source, &read_secret(&path)?))
+        Self::new(key, vec![file], move || {
+            keys.replace(source, &read_secret(&path)?)
+                .map_err(|problem| format!("{}: {problem}", path.display()))
+        })
     }
 
     fn look(&mut self, is_told: bool) {

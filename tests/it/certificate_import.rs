@@ -96,7 +96,7 @@ fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_befor
     let (code, out, error) = import("acme.json");
     assert!(code == Some(0) && out.contains("t.example.com"), "{out}{error}");
     assert!(
-        error.contains("certificate 1: left out: it has expired")
+        error.contains("t.example.com: left out: it has expired")
             && error.contains("certificate 3: left out"),
         "{error}"
     );
@@ -114,7 +114,7 @@ fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_befor
 
     fs::create_dir(folder.join("empty")).unwrap();
     for (name, says) in
-        [("empty", "no usable certificate"), ("t.pem", "not an acme.json"), ("missing", "No such file")]
+        [("empty", "no usable certificate"), ("t.pem", "not an acme.json"), ("missing", "missing: ")]
     {
         let (code, _, error) = import(name);
         assert!(code == Some(1) && error.contains(says), "{error}");

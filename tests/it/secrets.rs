@@ -317,3 +317,21 @@ fn a_key_file_with_a_line_that_anybody_could_guess_is_refused() {
         assert!(refused.contains("openssl rand"), "{refused}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_does_not_start_over_while_another_one_has_the_key() {
+    let mut places = Places::new(3);
+    let mut nodes = places.start_all(&[(KeySource::Peers, "right")]).await;
+    nodes[0].put("a", CLEAR).await;
+    nodes.remove(2).stop().await;
+    places.start_over = true;
+    nodes.push(places.start(2, &[(KeySource::Peers, "wrong")]).await);
+    let is_answered = |state: &gogate_cluster::state::State| {
+        state.sealed().holders().values().any(|holder| holder.grant.is_some()).then_some(())
+    };
+    until("it has asked who has the key", || nodes[2].cluster.read(is_answered)).await;
+    // Longer than the node takes to act on the response.
+    assert!(nodes[2].secrets.put("b", b"", None).await.is_err());
+    nodes[0].reads("a", CLEAR).await;
+    stop_all(nodes).await;
+}

@@ -2,10 +2,12 @@
 //!
 //! Job: [`keep`] wraps the key anew when this node's files change. Where the operator has given the nodes no secret, each has
 //! its own: one that lacks the key requests it, and another one grants it. Invariants: a node with an operator's secret grants
-//! nothing, because the key would then lie beside the data; lasting secrets are deleted only if the operator says so.
+//! nothing, because the key would then lie beside the data; lasting secrets are deleted only if the operator says so, and
+//! no live node has their key.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use gogate_cluster::state::{Seal, State};
 use tokio::time::Instant;
 use tracing::{error, info, warn};
@@ -20,6 +22,12 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// For how long a node may lack the key before that is a problem: its state may be behind, or a grant under way.
 const PATIENCE: Duration = Duration::from_secs(3);
+
+/// A request of this length is no public key, but asks who has the key: every such node responds with an empty grant.
+const QUESTION_BYTES: usize = 8;
+
+/// How long they have for it.
+const QUESTION_TIME: Duration = Duration::from_secs(10);
 
 struct Keeper {
     secrets: Secrets,
@@ -80,6 +88,12 @@ impl Keeper {
                 let since = *self.locked_since.get_or_insert_with(Instant::now);
                 let requested = self.request(id).await;
                 if since.elapsed() >= PATIENCE {
+                    if self.may_start_over && self.is_held_elsewhere(id).await? {
+                        self.may_start_over = false;
+                        error!(
+                            "`secrets.start_over` is ignored, because another node has the key: give this one its files"
+                        );
+                    }
                     self.give_up(requested.as_ref().err()).await?;
                 }
                 requested
@@ -105,8 +119,13 @@ impl Keeper {
             self.secrets.propose(Seal::Wrap { key: key.id(), node, wraps }).await?;
             info!(secrets = secrets.len(), "the key of the cluster's secrets is wrapped anew");
         }
-        for (node, public) in requests.into_iter().filter(|_| !files.is_configured()) {
-            if let Some(wrap) = key.grant(&public) {
+        for (node, public) in requests {
+            let wrap = match public.len() {
+                QUESTION_BYTES => Some(Bytes::new()),
+                _ if files.is_configured() => None,
+                _ => key.grant(&public),
+            };
+            if let Some(wrap) = wrap {
                 self.secrets.propose(Seal::Grant { key: key.id(), node, public, wrap }).await?;
             }
         }
@@ -128,6 +147,25 @@ impl Keeper {
             self.secrets.propose(Seal::Request { key, node, public }).await?;
         }
         Ok(())
+    }
+
+    async fn is_held_elsewhere(&self, key: u64) -> Result<bool, SecretError> {
+        let Secrets { cluster, .. } = &self.secrets;
+        if cluster.read(|state| state.members().count()) == 1 {
+            return Ok(false);
+        }
+        let (node, public) =
+            (cluster.node_id(), Bytes::from(rand::random::<[u8; QUESTION_BYTES]>().to_vec()));
+        self.secrets.propose(Seal::Request { key, node, public }).await?;
+        let has_response =
+            |state: &State| state.sealed().holders().get(&node).is_some_and(|own| own.grant.is_some());
+        let asked = Instant::now();
+        while !cluster.read(has_response) && asked.elapsed() < QUESTION_TIME {
+            tokio::time::sleep(RETRY).await;
+        }
+        // A node that is cut off has heard nothing.
+        cluster.linearizable(DEADLINE).await.map_err(|error| SecretError::NotDone(error.reason))?;
+        Ok(cluster.read(has_response))
     }
 
     /// Says that this node lacks the key, or replaces it if nothing is lost by that or the operator has accepted the loss.

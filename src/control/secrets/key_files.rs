@@ -74,7 +74,10 @@ impl KeyFiles {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let lines: Vec<String> = lines.take(LINES_MAX).map(str::to_owned).collect();
         if lines.is_empty() {
-            return Err("is empty: write a key into it, made with `openssl rand -hex 32`".to_owned());
+            return Err(
+                "is empty: put your copy back, or for a new cluster make a key with `openssl rand -hex 32`"
+                    .to_owned(),
+            );
         }
         // Each line wraps the key, so a comment or the first line of a PEM file would open all backups.
         let is_key = |line: &String| {

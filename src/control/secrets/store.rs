@@ -25,14 +25,14 @@ const WRONG_KEY: &str = "this node has no key for the cluster's secrets: give it
     `peer.secret_file` of the other nodes, or name a file with the former secret as `secrets.old_key_file`; \
     if that is lost, `secrets.start_over: true` deletes the secrets";
 
-const NOT_GRANTED: &str = "this node waits for the key of the cluster's secrets: start a node that has it, or give this \
-    node the `secrets.key_file` or `peer.secret_file` that the others have or had; if the key is lost, \
+const NOT_GRANTED: &str = "this node waits for the key of the cluster's secrets: start a node that has it, put back `secrets.key` \
+    in the data folder, or give this node the `secrets.key_file` or `peer.secret_file` that the others have or had; if the key is lost, \
     `secrets.start_over: true` deletes the secrets";
 
 const FOREIGN_BACKUP: &str = "the backup's certificates are encrypted with a key that this node does not have: \
     set `secrets.old_key_file` on this node to the old cluster's `secrets.key_file`, else its `peer.secret_file`, else \
     `secrets.key` from one of its data folders; or restore with --without-secrets (HTTP: ?without_secrets), \
-    and new certificates are ordered";
+    and new certificates are ordered, also that of the internal CA";
 
 /// The cluster's secrets, as this node can read them. Cheap to clone.
 #[derive(Clone)]
