@@ -133,7 +133,8 @@ pub(super) async fn without_endpoints(
         };
         told.push(match renamed {
             Some(name) => {
-                format!("`{service}` has no instance; {} registered as `{name}`", are(registered[name]))
+                let count = are(registered[name]);
+                format!("`{service}` has no instance; {count} registered as `{name}`, which is not in this document")
             }
             None => format!(
                 "`{service}` has no endpoint and no instance yet: {} respond with 503",

@@ -282,7 +282,16 @@ fn whoever_applies_a_document_is_told_what_it_removes() {
     let changes =
         "removes 1 route, 1 service; adds 1 service; changes 1 route\nremoved: route b; service shop\n";
     assert!(told.starts_with("version 2 runs\n") && told.ends_with(changes), "{told}");
-    assert!(said.contains("`store` has no instance; 1 is registered as `shop`"), "{said}");
+    assert!(
+        said.contains("`store` has no instance; 1 is registered as `shop`, which is not in this document"),
+        "{said}"
+    );
+    // Instances of a service that the document has are no hint, however alike the names are.
+    let (_, said) = apply("services: { shop: {}, shops: {} }\nroutes: [{ name: a, service: shops }]\n");
+    assert!(
+        said.contains("`shops` has no endpoint and no instance yet") && !said.contains("`shop`"),
+        "{said}"
+    );
 
     let (code, told, said) = at(&admin, &["config", "rollback"]);
     assert_eq!(code, Some(2));

@@ -76,7 +76,7 @@ const QUESTION_TIMEOUT: Duration = Duration::from_secs(1);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a start that waits says for what.
-const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
+const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
 
 /// Returns once this node has an id in a cluster: its own, one that adopted it, or one that it joined. Until then
 /// `waits_for` has what it waits for.
@@ -111,7 +111,9 @@ pub(crate) async fn first_start(
         if let Some(member) = seen.members.get(rand::random_range(0..seen.members.len().max(1))) {
             match join(node_identity, member).await? {
                 None => return Ok(()),
-                Some(reason) => progress.tell(&reason),
+                Some(reason) => {
+                    progress.tell_because(&format!("waiting to join through {member}: {reason}"), &reason);
+                }
             }
         } else if !configured.learner
             && seen.missing.is_empty()
@@ -134,22 +136,38 @@ pub(crate) async fn first_start(
 /// Says what a start waits for, when that changes and now and then.
 struct Progress {
     told: watch::Sender<String>,
-    at: Instant,
+    /// When each reason was logged, within the last period. Members give different reasons, in turns.
+    logged: BTreeMap<String, Instant>,
 }
 
 // === impl Progress ===
 
 impl Progress {
     fn new(told: watch::Sender<String>) -> Self {
-        Self { told, at: Instant::now() }
+        Self { told, logged: BTreeMap::new() }
     }
 
     fn tell(&mut self, what: &str) {
-        if *self.told.borrow() != what || self.at.elapsed() > PROGRESS_PERIOD {
+        self.tell_because(what, what);
+    }
+
+    /// Logs `what` once a period for each `reason`, whatever else differs in it.
+    fn tell_because(&mut self, what: &str, reason: &str) {
+        if self.is_due(reason, Instant::now()) {
             tracing::info!("{what}");
-            self.told.send_replace(what.to_owned());
-            self.at = Instant::now();
         }
+        if *self.told.borrow() != what {
+            self.told.send_replace(what.to_owned());
+        }
+    }
+
+    fn is_due(&mut self, reason: &str, now: Instant) -> bool {
+        self.logged.retain(|_, at| now.duration_since(*at) < PROGRESS_PERIOD);
+        let is_due = !self.logged.contains_key(reason);
+        if is_due {
+            self.logged.insert(reason.to_owned(), now);
+        }
+        is_due
     }
 }
 
@@ -275,11 +293,9 @@ async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<Stri
         Err(status) if status.code() == Code::Unauthenticated => {
             Err(node_identity.error(format!("{address}: {}", status.message())))
         }
-        Err(status) => Ok(Some(format!("waiting to join through {address}: {}", reason(&status)))),
+        Err(status) => Ok(Some(reason(&status))),
         Ok(reply) if !reply.refused.is_empty() => Err(node_identity.error(reply.refused)),
-        Ok(reply) if reply.node == 0 => {
-            Ok(Some(format!("waiting to join through {address}: {}", reply.retry)))
-        }
+        Ok(reply) if reply.node == 0 => Ok(Some(reply.retry)),
         Ok(reply) => {
             node_identity.keep(|identity| {
                 // It may have been adopted while it waited; what it has become then, it stays.
@@ -392,5 +408,23 @@ fn replace_founder(node_identity: &NodeIdentity, id: NodeId, reply: &v1::Identif
     });
     if let Err(problem) = kept.map_err(|problem: String| problem) {
         tracing::warn!(problem, "the list of founding nodes cannot be saved");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_to_wait_that_take_turns_are_each_logged_once_a_period() {
+        let mut progress = Progress::new(watch::Sender::default());
+        let start = Instant::now();
+        let reasons = ["no leader is known", "cannot be reached"];
+        let logged: Vec<u32> = (0..150)
+            .filter(|round| {
+                progress.is_due(reasons[usize::from(round % 2 == 1)], start + ROUND_PAUSE * *round)
+            })
+            .collect();
+        assert_eq!(logged, [0, 1, 100, 101]);
     }
 }

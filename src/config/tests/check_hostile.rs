@@ -82,6 +82,16 @@ fn a_slip_in_the_syntax_is_told_in_plain_words() {
             "f:2: there is no space after the colon (write `KEY: VALUE`)",
         ),
         ("services:\n  a:{}\n  b: {}\n", "f:2: there is no space after the colon (write `KEY: VALUE`)"),
+        (
+            "routes:\n  - name:\u{a0}a\n    service: b\n",
+            "f:2: a non-breaking space (U+00A0) follows the colon (replace it with an ordinary space)",
+        ),
+        (
+            "services:\u{3000}\n  a: {}\n",
+            "f:1: a special space (U+3000) follows the colon (replace it with an ordinary space)",
+        ),
+        ("```yaml\nservices: {}\n```\n", "f:1: this line is a code fence of Markdown (remove the line)"),
+        ("services: {}\n```\n", "f:2: this line is a code fence of Markdown (remove the line)"),
         ("a: b: c\n", "f:1: a second `: ` on this line (put a value with a `: ` in it in quotes)"),
         (
             "a: { b: [c }\n",

@@ -57,6 +57,7 @@ type Slip = (Place, String, String);
 pub(super) fn explain(text: &str, place: Place, info: &str, open: Option<Place>) -> Problem {
     let slip = tab(text, place, info)
         .or_else(|| comment(text, place))
+        .or_else(|| fence(text, place))
         .or_else(|| beginning(text, place, info))
         .or_else(|| meaning(place, info))
         .or_else(|| bracket(text, place, open?))
@@ -79,6 +80,29 @@ fn comment(text: &str, place: Place) -> Option<Slip> {
     let line = lines_until(text, place.line).into_iter().find(|line| line.content.starts_with("//"))?;
     let place = Place { line: line.number, column: line.indent + 1 };
     Some((place, "`//` begins no comment".into(), "write `#`, or remove the line".into()))
+}
+
+/// A code fence that was copied from Markdown together with the document.
+fn fence(text: &str, place: Place) -> Option<Slip> {
+    // An indented one on an earlier line may be part of a text.
+    let is_outside = |line: &Line<'_>| line.indent == 0 || line.number == place.line;
+    let lines = lines_until(text, place.line);
+    let line = lines.iter().find(|line| line.content.starts_with("```") && is_outside(line))?;
+    let place = Place { line: line.number, column: line.indent + 1 };
+    Some((place, "this line is a code fence of Markdown".into(), "remove the line".into()))
+}
+
+/// A character after a key's colon that looks like a space, but is none in YAML.
+fn false_space(text: &str, number: usize) -> Option<Slip> {
+    let (key, value) = text.lines().nth(number.checked_sub(1)?)?.split_once(':')?;
+    let space = value.chars().next().filter(|c| c.is_whitespace() && !c.is_ascii())?;
+    let name = match space {
+        '\u{a0}' | '\u{2007}' | '\u{202f}' => "a non-breaking space",
+        _ => "a special space",
+    };
+    let place = Place { line: number, column: key.chars().count() + 2 };
+    let problem = format!("{name} (U+{:04X}) follows the colon", u32::from(space));
+    Some((place, problem, "replace it with an ordinary space".into()))
 }
 
 /// A value that begins with a character of the syntax.
@@ -117,6 +141,9 @@ fn line(text: &str, place: Place, info: &str) -> Option<Slip> {
         return None;
     }
     let lines = lines_until(text, place.line);
+    if let Some(slip) = lines.iter().rev().take(2).find_map(|line| false_space(text, line.number)) {
+        return Some(slip);
+    }
     let is_word = |c: char| c.is_alphanumeric() || "_-.\"'".contains(c);
     let is_bare = |line: &&Line<'_>| line.content.chars().all(is_word) && !line.content.starts_with('-');
     if let Some(line) = lines.iter().rev().take(2).find(is_bare) {
