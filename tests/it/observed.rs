@@ -166,12 +166,14 @@ fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
         "services": {
             "a": { "endpoints": many },
             "empty": {},
+            "judge": {},
             "spare": {},
             "z": { "endpoints": [busy.address], "circuit_breaker": { "failures": 1, "open_for": "1h" } },
         },
+        "policies": { "ask": { "forward_auth": { "service": "judge" } } },
         "routes": [
             { "name": "z", "match": { "path": "/z" }, "service": "z" },
-            { "name": "empty", "match": { "path": "/empty" }, "service": "empty" },
+            { "name": "empty", "match": { "path": "/empty" }, "service": "empty", "policies": ["ask"] },
         ],
     });
     cluster.apply(0, &document.to_string());
@@ -189,6 +191,7 @@ fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
         |name| ["total", "routed", "available"].map(|key| row(&cut["services"], name)[key].to_string());
     assert_eq!(facts("a"), ["20", "false", "true"]);
     assert_eq!(facts("empty"), ["0", "true", "false"]);
+    assert_eq!(facts("judge"), ["0", "true", "false"]);
     assert_eq!(facts("spare"), ["0", "false", "false"]);
 
     let found = ask(&cluster, 0, "/v1/backends?limit=1&search=0.20:");

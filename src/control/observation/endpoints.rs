@@ -68,7 +68,7 @@ pub struct SeenService {
     pub total: usize,
     /// Those of them that fail.
     pub failing: usize,
-    /// A route or a listener leads to it.
+    /// A route or a listener leads to it, or asks it whether requests may pass.
     pub is_routed: bool,
 }
 
@@ -133,7 +133,8 @@ impl AllEndpoints {
         let table = proxy.table();
         let by_routes = table.routing.counted.iter().map(|(_, service)| &**service);
         let by_listeners = table.routing.listeners.values().flat_map(|listener| listener.services());
-        let routed: BTreeSet<&str> = by_routes.chain(by_listeners.map(String::as_str)).collect();
+        let routed: BTreeSet<&str> =
+            by_routes.chain(by_listeners.chain(&table.routing.asked).map(String::as_str)).collect();
         let seen = |Backends { service, endpoints }: Backends| {
             let endpoints = endpoints.iter().map(|endpoint| SeenBackend::new(&service, endpoint)).collect();
             (service, endpoints)

@@ -15,7 +15,8 @@ use std::{
 
 use crate::{
     config::document::{
-        ConnectionRate, DnsName, Document, Endpoint, HostPattern, Limits, Listener, Protocol, Route, Service,
+        ConnectionRate, DnsName, Document, Endpoint, HostPattern, Limits, Listener, PolicyKind, Protocol,
+        Route, Service,
     },
     proxy::{
         head::client_address::TrustedProxies,
@@ -64,6 +65,8 @@ pub(crate) struct Routing {
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
     /// What decisions about rate limits are counted by.
     pub(crate) budgets: BTreeSet<Arc<str>>,
+    /// The services that `forward_auth` of a route or a listener asks.
+    pub(crate) asked: BTreeSet<String>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) forwarded: bool,
     pub(crate) limits: Arc<Limits>,
@@ -169,6 +172,21 @@ pub enum CompileError {
         /// What is wrong, naming the file.
         reason: String,
     },
+}
+
+fn asked_services(document: &Document) -> BTreeSet<String> {
+    let of_listeners = document.listeners.values().flat_map(|listener| &listener.policies);
+    let mut asked = BTreeSet::new();
+    for name in document.routes.iter().flat_map(|route| &route.policies).chain(of_listeners) {
+        for kind in document.policies.get(name).into_iter().flat_map(|policy| &policy.kinds) {
+            for (_, way) in kind.ways(name, &document.policies) {
+                if let PolicyKind::ForwardAuth(policy) = way {
+                    asked.insert(policy.service.clone());
+                }
+            }
+        }
+    }
+    asked
 }
 
 // === impl RoutingTable ===
@@ -417,6 +435,7 @@ impl Routing {
             compiled,
             routes,
             counted,
+            asked: asked_services(document),
             budgets: document.budgets.keys().map(|name| name.as_str().into()).collect(),
             trusted_proxies: TrustedProxies::new(&document.trusted_proxies),
             forwarded: document.forwarded,
