@@ -5,7 +5,7 @@
 //!
 //! Invariants: a call that may have changed something is never sent twice, unless twice changes no more than once: the next
 //! node is tried only if this one did not get the call, or said that nothing was written. What broke off in between, or was
-//! answered with 504, is [`Error::Unknown`]. The node that responded last is asked first. Deliberately absent: a pool of
+//! met with 504, is [`Error::Unknown`]. The node that responded last is asked first. Deliberately absent: a pool of
 //! connections, a list of CAs, and anything that knows how a node works inside.
 
 #![forbid(unsafe_code)]
@@ -552,7 +552,7 @@ mod tests {
 
     use super::*;
 
-    /// A node that accepts and never responds, and one that answers every connection once.
+    /// A node that accepts and never responds, and one that responds to every connection once.
     async fn hung_and_well() -> (TcpListener, [String; 2]) {
         let (hung, well) = (TcpListener::bind("127.0.0.1:0").await, TcpListener::bind("127.0.0.1:0").await);
         let (hung, well) = (hung.unwrap(), well.unwrap());
@@ -567,14 +567,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_hangs_costs_a_beat_one_timeout_and_the_next_beat_nothing() {
+    async fn a_node_that_hangs_costs_a_heartbeat_one_timeout_and_the_next_heartbeat_nothing() {
         let (hung, addresses) = hung_and_well().await;
         let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_millis(200));
-        let beat = Call::new(Method::PUT, "/v1/services/a/heartbeat").repeatable();
-        assert!(client.call(&beat).await.is_ok());
+        let heartbeat = Call::new(Method::PUT, "/v1/services/a/heartbeat").repeatable();
+        assert!(client.call(&heartbeat).await.is_ok());
         assert_eq!(client.last.load(Ordering::Relaxed), 1, "the one that answered is asked first");
         drop(hung);
-        assert!(client.call(&beat).await.is_ok());
+        assert!(client.call(&heartbeat).await.is_ok());
     }
 
     #[tokio::test]

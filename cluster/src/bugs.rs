@@ -8,10 +8,10 @@
 //! |---|---|
 //! | `barrier-skipped` | appends and votes are acknowledged before the store handed them over |
 //! | `sync-skipped` | a barrier hands the log to the kernel, and does not sync it |
-//! | `stale-read` | a linearizable read is answered from what the node last knew |
+//! | `stale-read` | a linearizable read is served from what the node last knew |
 //! | `vote-forgotten` | a vote is not kept on the disk |
 //! | `wall-clock` | the log clock follows the machine's wall clock |
-//! | `forwarded-twice` | a follower passes a write on again when the leader's answer did not come |
+//! | `forwarded-twice` | a follower passes a write on again when the leader's response did not come |
 //! | `lease-from-answer` | a lease of a budget is counted from when the node reads it in its replica, not from when it asked for it |
 //! | `floors-for-each` | every node has the floors of all as its own |
 

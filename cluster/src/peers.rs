@@ -382,7 +382,7 @@ impl Peer for Service {
         request: Request<v1::CompareRequest>,
     ) -> Result<Response<v1::CompareReply>, Status> {
         let node = self.check(&request)?;
-        Ok(Response::new(comparison::answer(&node, request.into_inner().index)))
+        Ok(Response::new(comparison::respond(&node, request.into_inner().index)))
     }
 
     async fn hold_format(
@@ -421,7 +421,7 @@ impl Peer for Service {
 
     async fn manage(&self, request: Request<v1::ManageRequest>) -> Result<Response<v1::ManageReply>, Status> {
         let node = self.check(&request)?;
-        Ok(Response::new(manage::answer(&node, request.into_inner()).await))
+        Ok(Response::new(manage::respond(&node, request.into_inner()).await))
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {

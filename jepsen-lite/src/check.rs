@@ -20,7 +20,7 @@ use crate::{
 /// So many operations of a partial order are printed at most; it is its end that tells.
 const ORDER_SHOWN: usize = 200;
 
-/// Judges logs of operations: is there an order in which everything was answered as the model says?
+/// Judges logs of operations: is there an order in which every response is as the model says?
 ///
 /// A call that never returned, or with `:info`, may take effect at any time after it, or never. Exit code:
 /// 0 valid, 1 violated, 2 inconclusive (out of time or memory, or a log that cannot be read).

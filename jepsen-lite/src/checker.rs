@@ -194,7 +194,7 @@ impl Judgement {
         }
     }
 
-    /// An answer that the contract does not know for this call is no proof of anything, but has to be seen.
+    /// A response that the contract does not know for this call is no proof of anything, but has to be seen.
     fn doubt_unexpected(&mut self, operations: &[Operation]) {
         let mut unexpected: BTreeMap<(&str, u16), (usize, &str)> = BTreeMap::new();
         for operation in operations {
@@ -251,7 +251,7 @@ impl Judgement {
     }
 }
 
-/// The status and reason of an answer that the contract does not give for this call.
+/// The status and reason of a response that the contract does not give for this call.
 fn unexpected_answer(operation: &Operation) -> Option<(u16, &str)> {
     let (status, reason, known) = match &operation.outcome {
         Outcome::Ok { .. } => return None,

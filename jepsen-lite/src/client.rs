@@ -1,8 +1,8 @@
 //! One client of one cluster: asks nodes through the public admin API and records what it saw.
 //!
-//! Job: turn a [`Call`] into a request, the answer into an [`Outcome`], and record both. Invariants: only a
-//! request that was never sent, or that was answered with a refusal, is a failure; a timeout, a broken
-//! connection and every answer that the contract does not explain are `unknown`. Neighbours: `http` moves the
+//! Job: turn a [`Call`] into a request, the response into an [`Outcome`], and record both. Invariants: only a
+//! request that was never sent, or that got a refusal, is a failure; a timeout, a broken
+//! connection and every response that the contract does not explain are `unknown`. Neighbours: `http` moves the
 //! bytes, `history` keeps the record, `workload` and the scenarios decide what to ask.
 
 mod events;
@@ -25,10 +25,10 @@ use serde_json::{Value, json};
 use self::{
     events::{Events, ServerEvent},
     grpc::GrpcEvents,
-    http::{Answer, Connection, HttpError},
+    http::{Connection, HttpError, Response},
     http2::Http2,
 };
-use crate::history::{Call, Change, Member, Outcome, Recorder, Seen, Told, content_hash};
+use crate::history::{Call, Change, Member, Outcome, Recorder, Seen, WatchEvent, content_hash};
 
 /// What one value of an instance's metadata may hold.
 const METADATA_BYTES: usize = 240;
@@ -115,9 +115,9 @@ impl Client {
     pub fn register(&mut self, node: usize, instance: &Instance) -> Outcome {
         let call = instance.registration(None);
         let body = instance.body().to_string();
-        self.call(node, &call, "POST", "/v1/services", Some(&body), None, |answer| {
-            let epoch = answer.json()?.get("epoch")?.as_u64()?;
-            Some(Seen::Registered { created: answer.status == 201, epoch })
+        self.call(node, &call, "POST", "/v1/services", Some(&body), None, |response| {
+            let epoch = response.json()?.get("epoch")?.as_u64()?;
+            Some(Seen::Registered { created: response.status == 201, epoch })
         })
     }
 
@@ -131,8 +131,8 @@ impl Client {
     pub fn deregister(&mut self, node: usize, id: &str) -> Outcome {
         let path = format!("/v1/services/{id}");
         let call = Call::Deregister { id: id.to_owned() };
-        self.call(node, &call, "DELETE", &path, None, None, |answer| {
-            Some(Seen::Removed { index: answer.header("x-gogate-index")?.parse().ok()? })
+        self.call(node, &call, "DELETE", &path, None, None, |response| {
+            Some(Seen::Removed { index: response.header("x-gogate-index")?.parse().ok()? })
         })
     }
 
@@ -161,8 +161,8 @@ impl Client {
     pub fn get(&mut self, node: usize, id: &str) -> Outcome {
         let path = format!("/v1/services/{id}");
         let call = Call::Get { id: id.to_owned() };
-        self.call(node, &call, "GET", &path, None, None, |answer| {
-            let json = answer.json()?;
+        self.call(node, &call, "GET", &path, None, None, |response| {
+            let json = response.json()?;
             let content = instance_of(&json)?.1;
             Some(Seen::Instance { content, epoch: json.get("epoch")?.as_u64()? })
         })
@@ -202,8 +202,8 @@ impl Client {
         let flaw = flaw.map(str::to_owned);
         let call = Call::PutConfig { marker: marker.to_owned(), if_match, flaw };
         let body = body.to_string();
-        self.call(node, &call, "PUT", "/v1/config", Some(&body), Some(if_match), |answer| {
-            Some(Seen::Version { version: answer.json()?.get("version")?.as_u64()? })
+        self.call(node, &call, "PUT", "/v1/config", Some(&body), Some(if_match), |response| {
+            Some(Seen::Version { version: response.json()?.get("version")?.as_u64()? })
         })
     }
 
@@ -215,21 +215,23 @@ impl Client {
             (false, Some(version)) => format!("/v1/config?version={version}"),
             (true, Some(version)) => format!("/v1/config?version={version}&stale"),
         };
-        self.call(node, &Call::GetConfig { stale, version }, "GET", &path, None, None, |answer| {
-            let version = answer.header("x-gogate-version")?.parse().ok()?;
-            Some(Seen::Document { version, marker: marker_in(&answer.text()) })
+        self.call(node, &Call::GetConfig { stale, version }, "GET", &path, None, None, |response| {
+            let version = response.header("x-gogate-version")?.parse().ok()?;
+            Some(Seen::Document { version, marker: marker_in(&response.text()) })
         })
     }
 
     /// Asks who leads.
     pub fn status(&mut self, node: usize) -> Outcome {
-        self.call(node, &Call::Status, "GET", "/v1/cluster", None, None, |answer| leader_of(&answer.json()?))
+        self.call(node, &Call::Status, "GET", "/v1/cluster", None, None, |response| {
+            leader_of(&response.json()?)
+        })
     }
 
     /// Asks who takes part.
     pub fn members(&mut self, node: usize) -> Outcome {
-        self.call(node, &Call::Members, "GET", "/v1/cluster", None, None, |answer| {
-            members_of(&answer.json()?).map(|members| Seen::Members { members })
+        self.call(node, &Call::Members, "GET", "/v1/cluster", None, None, |response| {
+            members_of(&response.json()?).map(|members| Seen::Members { members })
         })
     }
 
@@ -238,8 +240,8 @@ impl Client {
         let call = Call::Change(Change::Add { name: name.to_owned(), learner });
         let role = if learner { "learner" } else { "voter" };
         let body = json!({ "address": address.to_string(), "role": role }).to_string();
-        self.call(node, &call, "POST", "/v1/cluster/members", Some(&body), None, |answer| {
-            Some(Seen::Node { id: answer.json()?.get("id")?.as_u64()? })
+        self.call(node, &call, "POST", "/v1/cluster/members", Some(&body), None, |response| {
+            Some(Seen::Node { id: response.json()?.get("id")?.as_u64()? })
         })
     }
 
@@ -261,8 +263,8 @@ impl Client {
     pub fn transfer(&mut self, node: usize, to: Option<u64>) -> Outcome {
         let call = Call::Change(Change::Transfer { to });
         let body = to.map(|to| json!({ "to": to }).to_string());
-        self.call(node, &call, "POST", "/v1/cluster/transfer-leader", body.as_deref(), None, |answer| {
-            Some(Seen::Node { id: answer.json()?.get("leader")?.as_u64()? })
+        self.call(node, &call, "POST", "/v1/cluster/transfer-leader", body.as_deref(), None, |response| {
+            Some(Seen::Node { id: response.json()?.get("leader")?.as_u64()? })
         })
     }
 
@@ -272,8 +274,9 @@ impl Client {
         let op = self.recorder.invoke(&self.name, &self.nodes[node].0, call);
         let deadline = Instant::now() + within;
         let outcome = loop {
-            let answer = self.exchange(node, "GET", "/v1/cluster", None, None);
-            let members = answer.ok().and_then(|answer| members_of(&answer.json()?)).unwrap_or_default();
+            let response = self.exchange(node, "GET", "/v1/cluster", None, None);
+            let members =
+                response.ok().and_then(|response| members_of(&response.json()?)).unwrap_or_default();
             let new = members.iter().find(|(id, member)| {
                 **id != dead && member.name == name && member.voter && !members.contains_key(&dead)
             });
@@ -291,16 +294,16 @@ impl Client {
 
     /// Asks the proxy for the marker of the document that it runs. This client's nodes are web addresses.
     pub fn serve(&mut self, node: usize) -> Outcome {
-        self.call(node, &Call::Serve, "GET", MARKER_PATH, None, None, |answer| {
-            Some(Seen::Served { marker: answer.text() })
+        self.call(node, &Call::Serve, "GET", MARKER_PATH, None, None, |response| {
+            Some(Seen::Served { marker: response.text() })
         })
     }
 
-    /// Sends a request through the proxy that has to be answered with `expected`. This client's nodes are web
+    /// Sends a request through the proxy that has to get `expected`. This client's nodes are web
     /// addresses.
     pub fn request(&mut self, node: usize, path: &str, expected: &str) -> Outcome {
-        self.call(node, &Call::Request, "GET", path, None, None, |answer| {
-            (answer.text() == expected).then_some(Seen::Nothing)
+        self.call(node, &Call::Request, "GET", path, None, None, |response| {
+            (response.text() == expected).then_some(Seen::Nothing)
         })
     }
 
@@ -369,8 +372,8 @@ impl Client {
 
     /// Asks, and does not record: used to wait for something.
     pub fn probe(&mut self, node: usize, path: &str) -> bool {
-        let answer = self.exchange(node, "GET", path, None, None);
-        answer.is_ok_and(|answer| answer.status == 200)
+        let response = self.exchange(node, "GET", path, None, None);
+        response.is_ok_and(|response| response.status == 200)
     }
 
     /// Sends a request that no checker is to know of; returns the status and the body of the response.
@@ -381,8 +384,8 @@ impl Client {
         path: &str,
         body: Option<&str>,
     ) -> Option<(u16, String)> {
-        let answer = self.exchange(node, method, path, body, None).ok()?;
-        Some((answer.status, answer.text()))
+        let response = self.exchange(node, method, path, body, None).ok()?;
+        Some((response.status, response.text()))
     }
 
     #[expect(clippy::too_many_arguments, reason = "one request, spelled out; every caller is above")]
@@ -394,7 +397,7 @@ impl Client {
         path: &str,
         body: Option<&str>,
         if_match: Option<u64>,
-        see: impl FnOnce(&Answer) -> Option<Seen>,
+        see: impl FnOnce(&Response) -> Option<Seen>,
     ) -> Outcome {
         let path = match self.patience.asked {
             None => path.to_owned(),
@@ -404,8 +407,8 @@ impl Client {
             }
         };
         let op = self.recorder.invoke(&self.name, &self.nodes[node].0, call.clone());
-        let answer = self.exchange(node, method, &path, body, if_match);
-        let outcome = outcome_of(call, answer, see);
+        let response = self.exchange(node, method, &path, body, if_match);
+        let outcome = outcome_of(call, response, see);
         self.recorder.done(op, outcome.clone());
         outcome
     }
@@ -417,20 +420,20 @@ impl Client {
         path: &str,
         body: Option<&str>,
         if_match: Option<u64>,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<Response, HttpError> {
         let deadline = Instant::now() + self.patience.own;
         let mut session = match self.sessions[node].take().filter(Session::is_usable) {
             Some(session) => session,
             None => self.protocol.open(self.nodes[node].1, deadline)?,
         };
-        let answer = match &mut session {
+        let response = match &mut session {
             Session::Http1(connection) => connection.exchange(method, path, body, if_match, deadline)?,
             Session::Http2(connection) => connection.get(path, deadline)?,
         };
-        if !answer.closes {
+        if !response.closes {
             self.sessions[node] = Some(session);
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -464,29 +467,29 @@ impl Session {
 /// The flaw of a document that is written with a wrong type.
 pub const BAD_DOCUMENT: &str = "endpoints is not a list";
 
-/// What an answer means for the one who asked: one table.
+/// What a response means for the one who asked: one table.
 fn outcome_of(
     call: &Call,
-    answer: Result<Answer, HttpError>,
-    see: impl FnOnce(&Answer) -> Option<Seen>,
+    response: Result<Response, HttpError>,
+    see: impl FnOnce(&Response) -> Option<Seen>,
 ) -> Outcome {
-    let answer = match answer {
-        Ok(answer) => answer,
+    let response = match response {
+        Ok(response) => response,
         Err(HttpError::NotSent(reason)) => return Outcome::Fail { status: None, reason },
         Err(HttpError::Lost(reason)) => return Outcome::Unknown { status: None, reason },
     };
-    let status = Some(answer.status);
-    match answer.status {
-        200..=299 => match see(&answer) {
+    let status = Some(response.status);
+    match response.status {
+        200..=299 => match see(&response) {
             Some(seen) => Outcome::Ok { seen },
-            None => Outcome::Unknown { status, reason: format!("cannot be read: {}", answer.excerpt()) },
+            None => Outcome::Unknown { status, reason: format!("cannot be read: {}", response.excerpt()) },
         },
         404 if matches!(call, Call::GetConfig { version: None, .. }) => {
             Outcome::Ok { seen: Seen::Document { version: 0, marker: None } }
         }
         // 503 promises that nothing was written.
-        400..=499 | 503 => Outcome::Fail { status, reason: answer.excerpt() },
-        _ => Outcome::Unknown { status, reason: answer.excerpt() },
+        400..=499 | 503 => Outcome::Fail { status, reason: response.excerpt() },
+        _ => Outcome::Unknown { status, reason: response.excerpt() },
     }
 }
 
@@ -523,9 +526,9 @@ fn instance_of(value: &Value) -> Option<(String, String)> {
 }
 
 /// What a list tells.
-fn instances_in(answer: &Answer) -> Option<Seen> {
-    let index = answer.header("x-gogate-index")?.parse().ok()?;
-    Some(Seen::Instances { index, instances: instances_of(&answer.json()?)? })
+fn instances_in(response: &Response) -> Option<Seen> {
+    let index = response.header("x-gogate-index")?.parse().ok()?;
+    Some(Seen::Instances { index, instances: instances_of(&response.json()?)? })
 }
 
 /// A list, or an object with the list in it.
@@ -539,15 +542,15 @@ fn instances_of(value: &Value) -> Option<BTreeMap<String, String>> {
 }
 
 /// What an event says of instances; those of documents say nothing of them.
-fn told_by(event: &ServerEvent) -> Option<Told> {
+fn told_by(event: &ServerEvent) -> Option<WatchEvent> {
     let data: Value = serde_json::from_str(&event.data).ok()?;
     match &*event.name {
-        "snapshot" => Some(Told::Snapshot { instances: instances_of(&data)? }),
+        "snapshot" => Some(WatchEvent::Snapshot { instances: instances_of(&data)? }),
         "registered" | "updated" => {
             let (id, content) = instance_of(&data)?;
-            Some(Told::Change { id, content: Some(content) })
+            Some(WatchEvent::Change { id, content: Some(content) })
         }
-        "deregistered" | "expired" => Some(Told::Change { id: instance_of(&data)?.0, content: None }),
+        "deregistered" | "expired" => Some(WatchEvent::Change { id: instance_of(&data)?.0, content: None }),
         _ => None,
     }
 }
@@ -589,10 +592,10 @@ fn marker_in(document: &str) -> Option<String> {
 /// What every marker begins with.
 pub const MARKER: &str = "marker-";
 
-/// Where a document with [`marker_route`] answers its marker.
+/// Where a document with [`marker_route`] responds with its marker.
 const MARKER_PATH: &str = "/marker";
 
-/// A route by which the proxy itself answers `marker`.
+/// A route by which the proxy itself responds with `marker`.
 pub fn marker_route(marker: &str) -> Value {
     json!({ "name": "marker", "match": { "path": MARKER_PATH }, "respond": { "status": 200, "body": marker } })
 }
@@ -601,20 +604,20 @@ pub fn marker_route(marker: &str) -> Value {
 mod tests {
     use super::*;
 
-    fn answer(status: u16, body: &str) -> Result<Answer, HttpError> {
-        Ok(Answer { status, headers: Vec::new(), body: body.as_bytes().to_vec(), closes: false })
+    fn response(status: u16, body: &str) -> Result<Response, HttpError> {
+        Ok(Response { status, headers: Vec::new(), body: body.as_bytes().to_vec(), closes: false })
     }
 
     #[test]
-    fn an_answer_is_a_failure_only_if_it_promises_that_nothing_was_written() {
+    fn a_response_is_a_failure_only_if_it_promises_that_nothing_was_written() {
         let call = Call::Deregister { id: "a".to_owned() };
-        let outcome = |answer| outcome_of(&call, answer, |_| Some(Seen::Nothing));
-        assert!(matches!(outcome(answer(204, "")), Outcome::Ok { .. }));
+        let outcome = |response| outcome_of(&call, response, |_| Some(Seen::Nothing));
+        assert!(matches!(outcome(response(204, "")), Outcome::Ok { .. }));
         for status in [400, 404, 412, 422, 429, 503] {
-            assert!(matches!(outcome(answer(status, "")), Outcome::Fail { .. }), "{status}");
+            assert!(matches!(outcome(response(status, "")), Outcome::Fail { .. }), "{status}");
         }
         for status in [500, 502, 504, 302] {
-            assert!(matches!(outcome(answer(status, "")), Outcome::Unknown { .. }), "{status}");
+            assert!(matches!(outcome(response(status, "")), Outcome::Unknown { .. }), "{status}");
         }
         let refused = Err(HttpError::NotSent("refused".to_owned()));
         assert!(matches!(outcome(refused), Outcome::Fail { status: None, .. }));

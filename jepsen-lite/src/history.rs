@@ -1,7 +1,7 @@
 //! What the clients saw: every operation from its start to its end, and every fault, in the order of one clock.
 //!
 //! Job: the record on which a run is judged, in memory and as JSON lines (`history.jsonl`). Invariants: an
-//! operation is recorded as begun before its first byte is sent and as ended after its answer was read, so
+//! operation is recorded as begun before its first byte is sent and as ended after its response was read, so
 //! the recorded interval contains the real one; times are microseconds of one monotonic clock. Neighbours:
 //! `client` records, `nemesis` records its faults, `checker` reads.
 
@@ -54,7 +54,7 @@ pub enum Event {
         node: String,
         index: u64,
         /// What.
-        told: Told,
+        told: WatchEvent,
     },
     /// Something was done to the cluster.
     Fault {
@@ -75,10 +75,10 @@ pub enum Event {
     },
 }
 
-/// What a watcher is told.
+/// An event that a watcher receives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "told", rename_all = "snake_case")]
-pub enum Told {
+pub enum WatchEvent {
     /// All that is there: id → hash of the content.
     Snapshot {
         /// By id.
@@ -121,7 +121,7 @@ pub enum Call {
     Get { id: String },
     /// Read all instances.
     List {
-        /// Whether the node may answer with what it last knew.
+        /// Whether the node may respond with what it last knew.
         stale: bool,
     },
     /// Read all instances, or those of a service, once something is newer.
@@ -143,7 +143,7 @@ pub enum Call {
     },
     /// Read the gateway document.
     GetConfig {
-        /// Whether the node may answer with what it last knew.
+        /// Whether the node may respond with what it last knew.
         stale: bool,
         /// An old version; none: the current one.
         #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -207,27 +207,27 @@ pub struct Member {
 pub enum Outcome {
     /// Acknowledged.
     Ok {
-        /// What the answer told.
+        /// What the response told.
         #[serde(default)]
         seen: Seen,
     },
     /// It has not happened and never will.
     Fail {
-        /// The answer's status; none: the request was never sent.
+        /// The response's status; none: the request was never sent.
         status: Option<u16>,
         /// What was said.
         reason: String,
     },
     /// It may have happened, or may yet.
     Unknown {
-        /// The answer's status, if there was one.
+        /// The response's status, if there was one.
         status: Option<u16>,
         /// What was said.
         reason: String,
     },
 }
 
-/// What an answer told.
+/// What a response told.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "saw", rename_all = "snake_case")]
 pub enum Seen {
@@ -261,7 +261,7 @@ pub enum Seen {
         /// By id.
         instances: BTreeMap<String, String>,
     },
-    /// What the proxy answered.
+    /// The proxy's response.
     Served {
         /// The marker of the document that it runs.
         marker: String,
@@ -335,7 +335,7 @@ pub enum FaultKind {
     Heal,
     /// Caught up after the heal, and watched for a while: the cut's window ends here.
     Settled,
-    /// Answers again after its start.
+    /// Responds again after its start.
     Serves,
     /// Stopped where it stood (SIGSTOP).
     Pause,
@@ -453,7 +453,7 @@ impl Recorder {
         op
     }
 
-    /// An operation ended. Call it after the answer was read.
+    /// An operation ended. Call it after the response was read.
     pub fn done(&self, op: u64, outcome: Outcome) {
         let counter = match &outcome {
             Outcome::Ok { .. } => &self.tally.ok,
@@ -465,7 +465,7 @@ impl Recorder {
     }
 
     /// A watcher was told of something.
-    pub fn watched(&self, watcher: &str, node: &str, index: u64, told: Told) {
+    pub fn watched(&self, watcher: &str, node: &str, index: u64, told: WatchEvent) {
         let (watcher, node) = (watcher.to_owned(), node.to_owned());
         self.push(|at_us| Event::Watched { at_us, watcher, node, index, told });
     }

@@ -1,4 +1,4 @@
-//! Is there an order, one operation after another, in which everything was answered as the model says?
+//! Is there an order, one operation after another, in which every response is as the model says?
 //!
 //! Job: judge the operations on one key. An operation takes effect at one moment between its call and its
 //! return. One whose outcome is unknown never returned: it may take effect at any time after its call, or

@@ -20,9 +20,9 @@ pub use texts::{Texts, TextsOperation};
 /// are judged apart, each key with a model of its own.
 pub trait Model {
     /// What a client did and was told. What the client was not told is left open in it: such an operation
-    /// fits whatever the thing would have answered.
+    /// fits whatever the thing would have responded.
     type Operation: PartialEq;
-    /// Equal states hash alike, and have the same future. States that no answer in the history can tell apart
+    /// Equal states hash alike, and have the same future. States that no response in the history can tell apart
     /// should be equal: the fewer there are, the shorter is the search.
     type State: Clone + Eq + Hash;
 

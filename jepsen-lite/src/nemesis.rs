@@ -109,7 +109,7 @@ pub fn start(processes: &mut Processes, recorder: &Recorder, nodes: &[usize]) ->
 /// How often a node that is awaited is asked whether it serves.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 
-/// Waits until the nodes answer a linearizable read. False, and a finding, if any node ends or one takes too long.
+/// Waits until the nodes serve a linearizable read. False, and a finding, if any node ends or one takes too long.
 pub fn serve_again(
     processes: &mut Processes,
     recorder: &Recorder,

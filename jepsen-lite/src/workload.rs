@@ -222,7 +222,7 @@ impl Site {
         Client::new(name.to_owned(), self.web.clone(), self.recorder.clone(), patience)
     }
 
-    /// Puts this document, waits until every proxy answers `path` by it, and makes a client that replaces it from then
+    /// Puts this document, waits until every proxy serves `path` by it, and makes a client that replaces it from then
     /// on by others that differ in nothing but their marker.
     fn replacer(&self, document: Value, path: &str) -> io::Result<Step> {
         let mut client = self.client("c0", PATIENCE);

@@ -1,7 +1,7 @@
 //! What a new gateway document changes, and what it leaves without endpoints: for whoever applies it.
 //!
 //! Invariant: nothing of a secret is compared or told; what cannot be found out is not worth a failure. Neighbour: `config`
-//! prints it beside what the node answers.
+//! prints it beside the node's response.
 
 use std::collections::{BTreeMap, BTreeSet};
 

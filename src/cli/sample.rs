@@ -1,6 +1,6 @@
 //! `gogate sample`: a small HTTP service that registers itself, for `gogate dev`, the containers and tests.
 //!
-//! It answers every request with its own name and what reached it. Invariants: it registers under one id for
+//! It responds to every request with its own name and what reached it. Invariants: it registers under one id for
 //! all of its life, tries until a node takes it, and when it is told to stop it deregisters first, then finishes its
 //! requests, then ends. With an address that it found by itself, as in containers, it accepts connections only once it is
 //! registered: until then gateways may take it for another container, which had the address before.
@@ -194,7 +194,7 @@ impl Service {
             let own = self.clone();
             let service = service_fn(move |request| {
                 let own = own.clone();
-                async move { Ok::<_, Infallible>(own.answer(request).await) }
+                async move { Ok::<_, Infallible>(own.respond(request).await) }
             });
             let mut stopped = stopped.clone();
             connections.spawn(async move {
@@ -210,7 +210,7 @@ impl Service {
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         let (head, body) = request.into_parts();
         if head.uri.path() == "/healthz" {
             return Response::new(Full::new(Bytes::from_static(b"ok\n")));
@@ -233,8 +233,8 @@ impl Service {
         };
         let mut bytes = serde_json::to_vec(&echo).expect("texts and numbers are always JSON");
         bytes.push(b'\n');
-        let mut answer = Response::new(Full::new(bytes.into()));
-        answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        answer
+        let mut response = Response::new(Full::new(bytes.into()));
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        response
     }
 }

@@ -3,7 +3,7 @@
 //! Job: text → [`KeySet`]. Invariants: a key knows which algorithms it may verify, from the policy's list, its own
 //! kind and its own `alg`, before it meets a token: a token chooses among them and adds none (RFC 8725, section
 //! 3.1). So a public key is never an HMAC secret. No key is in a message, a log line or `Debug` output.
-//! Neighbours: `check` judges what the document holds, `proxy::policy::jwt` reads files and answers.
+//! Neighbours: `check` judges what the document holds, `proxy::policy::jwt` reads files and responds.
 
 use std::fmt;
 

@@ -108,7 +108,7 @@ impl Ready {
     }
 }
 
-/// What the document says. A large one takes long: not on a thread that answers calls.
+/// What the document says. A large one takes long: not on a thread that responds to calls.
 async fn read(content: Arc<str>) -> Result<(Document, Vec<Problem>), String> {
     let read = tokio::task::spawn_blocking(move || {
         check::stored_document(&content)

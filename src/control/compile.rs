@@ -53,7 +53,7 @@ pub fn services(document: &Document) -> BTreeSet<String> {
 }
 
 /// The document that `content` is, or everything for which it could not run on any node. A large document takes long:
-/// not on a thread that answers calls.
+/// not on a thread that responds to calls.
 pub fn check(content: &str) -> Result<Document, Vec<Problem>> {
     compiles(check::document(content)?)
 }

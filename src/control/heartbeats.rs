@@ -53,7 +53,7 @@ struct Waiting {
     give_up: Instant,
     /// Whether it may have been taken.
     was_told: bool,
-    answer: oneshot::Sender<Result<Renewal, ProposeError>>,
+    reply: oneshot::Sender<Result<Renewal, ProposeError>>,
 }
 
 /// What the leader said of a heartbeat.
@@ -88,17 +88,17 @@ impl Heartbeats {
     /// When it certainly was not told until `deadline`, or nobody knows.
     pub async fn renew(&self, instance: &Instance, deadline: Instant) -> Result<Renewal, ProposeError> {
         let not_done = |reason: &str| ProposeError::NotDone { reason: reason.to_owned() };
-        let (answer, answered) = oneshot::channel();
+        let (reply, replied) = oneshot::channel();
         let arrived = Instant::now();
         let (id, epoch) = (instance.id.clone(), instance.epoch);
         let give_up = deadline - GIVE_UP_BEFORE.min((deadline - arrived) / 4);
-        let heartbeat = Waiting { id, epoch, arrived, give_up, was_told: false, answer };
+        let heartbeat = Waiting { id, epoch, arrived, give_up, was_told: false, reply };
         self.queue.try_send(heartbeat).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => not_done("too many heartbeats wait for the leader"),
             mpsc::error::TrySendError::Closed(_) => not_done("this node is stopping"),
         })?;
-        match tokio::time::timeout_at(deadline, answered).await {
-            Ok(Ok(answer)) => answer,
+        match tokio::time::timeout_at(deadline, replied).await {
+            Ok(Ok(reply)) => reply,
             Ok(Err(_)) | Err(_) => Err(unknown(arrived)),
         }
     }
@@ -121,7 +121,7 @@ impl Forwarder {
             }
             let told = cluster.forward_heartbeats(self.message(count)).await;
             let failed = told.is_err();
-            self.answer(count, told);
+            self.reply(count, told);
             if failed {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -147,7 +147,7 @@ impl Forwarder {
     /// Lets go of those whose caller has gone, or has to be told something now.
     fn give_up(&mut self) {
         let now = Instant::now();
-        let is_over = |heartbeat: &Waiting| heartbeat.answer.is_closed() || heartbeat.give_up <= now;
+        let is_over = |heartbeat: &Waiting| heartbeat.reply.is_closed() || heartbeat.give_up <= now;
         if !self.waiting.iter().any(is_over) {
             return;
         }
@@ -156,9 +156,9 @@ impl Forwarder {
                 self.waiting.push_back(heartbeat);
             } else if heartbeat.was_told {
                 let error = unknown(heartbeat.arrived);
-                heartbeat.answer(Err(error));
+                heartbeat.reply(Err(error));
             } else {
-                heartbeat.answer(Err(ProposeError::NotDone { reason: self.reason.clone() }));
+                heartbeat.reply(Err(ProposeError::NotDone { reason: self.reason.clone() }));
             }
         }
     }
@@ -170,14 +170,14 @@ impl Forwarder {
     }
 
     /// Tells the callers of the first `count` what the leader said; those of which it said nothing wait on.
-    fn answer(&mut self, count: usize, told: Result<Vec<usize>, ProposeError>) {
+    fn reply(&mut self, count: usize, told: Result<Vec<usize>, ProposeError>) {
         match told {
             Ok(gone) => {
                 let mut gone = gone.into_iter().peekable();
                 for (place, heartbeat) in self.waiting.drain(..count).enumerate() {
                     let heard =
                         if gone.next_if_eq(&place).is_some() { Renewal::Gone } else { Renewal::Lives };
-                    heartbeat.answer(Ok(heard));
+                    heartbeat.reply(Ok(heard));
                 }
             }
             Err(ProposeError::NotDone { reason }) => self.reason = reason,
@@ -198,9 +198,9 @@ impl Waiting {
         Heartbeat { id: self.id.clone(), epoch: self.epoch, age_ms }
     }
 
-    fn answer(self, answer: Result<Renewal, ProposeError>) {
+    fn reply(self, reply: Result<Renewal, ProposeError>) {
         // The caller may have gone away.
-        let _ = self.answer.send(answer);
+        let _ = self.reply.send(reply);
     }
 }
 
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_caller_hears_what_the_leader_said_of_its_beat() {
+    async fn each_caller_hears_what_the_leader_said_of_its_heartbeat() {
         let (heartbeats, mut forwarder) = channel();
         let instances = ["a", "b", "c"].map(instance);
         let mut calls = instances
@@ -240,27 +240,27 @@ mod tests {
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
         assert!(forwarder.gather().await);
         // The third one is in the next message.
-        forwarder.answer(2, Ok(vec![1]));
-        let answers = calls.each_mut().map(|call| call.now_or_never());
-        assert_eq!(answers, [Some(Ok(Renewal::Lives)), Some(Ok(Renewal::Gone)), None]);
+        forwarder.reply(2, Ok(vec![1]));
+        let responses = calls.each_mut().map(|call| call.now_or_never());
+        assert_eq!(responses, [Some(Ok(Renewal::Lives)), Some(Ok(Renewal::Gone)), None]);
         assert_eq!(forwarder.message(1)[0].id, "c".into());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_beat_that_is_told_again_has_its_true_age() {
+    async fn a_heartbeat_that_is_told_again_has_its_true_age() {
         let (heartbeats, mut forwarder) = channel();
         let instance = instance("a");
         let mut call = Box::pin(heartbeats.renew(&instance, Instant::now() + TIMEOUT));
         assert!((&mut call).now_or_never().is_none());
         assert!(forwarder.gather().await);
-        forwarder.answer(1, Err(not_done("no leader is known")));
+        forwarder.reply(1, Err(not_done("no leader is known")));
         tokio::time::advance(Duration::from_secs(3)).await;
         forwarder.give_up();
         assert_eq!(forwarder.message(1)[0].age_ms, 3000);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_beat_that_nobody_took_until_its_deadline_was_not_taken_or_nobody_knows() {
+    async fn a_heartbeat_that_nobody_took_until_its_deadline_was_not_taken_or_nobody_knows() {
         let unknown = ProposeError::Unknown { waited_ms: 4980 };
         let left = Duration::from_millis(20);
         for (said, heard) in [
@@ -272,15 +272,15 @@ mod tests {
             let mut call = Box::pin(heartbeats.renew(&instance, Instant::now() + TIMEOUT));
             assert!((&mut call).now_or_never().is_none());
             assert!(forwarder.gather().await);
-            forwarder.answer(1, Err(said));
+            forwarder.reply(1, Err(said));
             tokio::time::advance(TIMEOUT - left).await;
             forwarder.give_up();
             assert_eq!(call.now_or_never(), Some(Err(heard)));
             assert!(forwarder.waiting.is_empty());
         }
         let (heartbeats, _forwarder) = channel();
-        let answer = heartbeats.renew(&instance("a"), Instant::now() + TIMEOUT).await;
-        assert_eq!(answer, Err(ProposeError::Unknown { waited_ms: 5000 }), "it is on its way");
+        let reply = heartbeats.renew(&instance("a"), Instant::now() + TIMEOUT).await;
+        assert_eq!(reply, Err(ProposeError::Unknown { waited_ms: 5000 }), "it is on its way");
     }
 
     #[tokio::test(start_paused = true)]
@@ -291,7 +291,7 @@ mod tests {
         let mut waiting: Vec<_> =
             (0..WAITING_MAX).map(|_| Box::pin(heartbeats.renew(&instance, deadline))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
-        let answer = heartbeats.renew(&instance, deadline).now_or_never();
-        assert_eq!(answer, Some(Err(not_done("too many heartbeats wait for the leader"))));
+        let reply = heartbeats.renew(&instance, deadline).now_or_never();
+        assert_eq!(reply, Some(Err(not_done("too many heartbeats wait for the leader"))));
     }
 }

@@ -101,7 +101,7 @@ pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc
             waiting.entry(next.budget.clone()).or_default().push(next);
         }
         let asked = waiting.into_iter().map(|(budget, mut waiting)| {
-            waiting.retain(|question| !question.answer.is_closed());
+            waiting.retain(|question| !question.reply.is_closed());
             let cluster = &cluster;
             async move {
                 if waiting.is_empty() {
@@ -111,7 +111,7 @@ pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc
                 let admitted = cluster.ask_owner(&budget, requests).await;
                 for (place, question) in (0..).zip(waiting) {
                     // Its client may have gone: what was admitted for it is spent.
-                    let _ = question.answer.send(admitted.map(|admitted| place < admitted));
+                    let _ = question.reply.send(admitted.map(|admitted| place < admitted));
                 }
             }
         });

@@ -1,6 +1,6 @@
 //! What this node sees of its traffic, its failures and its endpoints, for views of the whole cluster.
 //!
-//! Job: [`Observer`] answers any node's admin API, through the peers' port. Invariants: each view is worked out once in
+//! Job: [`Observer`] responds to any node's admin API, through the peers' port. Invariants: each view is worked out once in
 //! [`FRESH`], however many look; it is bounded, whatever the size of the document; rates need somebody who looks again
 //! within [`WINDOW`], so that only the few totals of [`history`] are read while nobody does. Neighbours: `admin::views`
 //! asks the nodes, the proxy's metrics are the source.

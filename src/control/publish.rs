@@ -359,12 +359,12 @@ impl Publisher {
     /// Says whether a document could run here, as of one that is staged, and keeps nothing of it. Here and nowhere
     /// else, so that the ports that it takes for a moment are missed by none that is staged.
     async fn dry_run(&self, dry_run: DryRun) {
-        let DryRun { content, answer } = dry_run;
-        if !answer.is_closed() {
+        let DryRun { content, reply } = dry_run;
+        if !reply.is_closed() {
             self.say_no_document(false).await;
             let made = Ready::make(&self.cluster, &self.proxy, &self.discovery, 0, &content, None).await;
             // An error says that nobody waits for it any more.
-            let _ = answer.send(made.map(drop).map_err(|unfit| unfit.to_string()));
+            let _ = reply.send(made.map(drop).map_err(|unfit| unfit.to_string()));
             self.say_no_document(true).await;
         }
     }

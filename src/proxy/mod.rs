@@ -1,7 +1,7 @@
 //! The data plane: moves bytes between clients and endpoints.
 //!
 //! Job: [`Proxy`] owns the workers and the table they serve by. Invariants: nothing here names the cluster or the
-//! control plane; a request is answered from this process's memory, but for budgets too small to divide, for which
+//! control plane; a request is served from this process's memory, but for budgets too small to divide, for which
 //! another node is asked, 0.1 s at most. Neighbours: `control::publish` is the only caller of [`Proxy::publish`].
 //!
 //! The folders are floors: each uses what is listed before it, never what comes after. [`worker`] (one thread's buffers,
@@ -12,11 +12,11 @@
 //! The life of a request:
 //! 1. [`downstream::listener`] accepts under a permit; [`downstream::http1`] serves the connection, and
 //!    [`exchange::reader`] reads the head by the rules of [`framing`], which refuses what is ambiguous.
-//! 2. [`exchange::respond`] answers by the worker's view of the table ([`routing::view`]), the same to the end.
+//! 2. [`exchange::respond`] responds by the worker's view of the table ([`routing::view`]), the same to the end.
 //! 3. [`exchange::find_route`]: [`head::path`] says what the path may mean, [`routing::route_match`] finds the route,
 //!    or 404, or 405. [`exchange::explain`] tells the same of a request that nobody sent.
 //! 4. [`head::headers`] makes the client's head the endpoint's; the route's policies run, in [`policy`]'s order.
-//! 5. The route sends it to a service, to one of several in turns ([`routing::split`]), or answers itself
+//! 5. The route sends it to a service, to one of several in turns ([`routing::split`]), or responds itself
 //!    ([`routing::fixed`]); a copy may go to another service ([`exchange::mirror`]).
 //! 6. [`upstream`] chooses the endpoint, by [`upstream::balance`] and [`upstream::sticky`], among those that
 //!    [`upstream::endpoint`] has nothing against; [`upstream::pool`] lends a connection or opens one;
@@ -422,13 +422,13 @@ impl Proxy {
     /// Asks each worker. One that has ended or hangs is left out rather than holding whoever asks.
     async fn ask_workers<T>(&self, command: fn(oneshot::Sender<T>) -> Command, mut take: impl FnMut(T)) {
         for worker in &self.workers {
-            let (reply, answer) = oneshot::channel();
+            let (reply, replied) = oneshot::channel();
             let ask = async {
                 worker.commands.send(command(reply)).await.ok()?;
-                answer.await.ok()
+                replied.await.ok()
             };
-            if let Ok(Some(answer)) = tokio::time::timeout(GATHER_WAIT, ask).await {
-                take(answer);
+            if let Ok(Some(value)) = tokio::time::timeout(GATHER_WAIT, ask).await {
+                take(value);
             }
         }
     }

@@ -61,8 +61,8 @@ fn a_line_says_where_a_request_went_and_what_it_took() {
         "POST /a//b?c=d HTTP/1.1\r\nHost: gate.example\r\nUser-Agent: \"me\"\r\nX-Request-ID: mine\r\n\
          traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\nContent-Length: 5\r\n\r\nhello",
     );
-    let answer = client.answer();
-    assert_eq!(answer.status(), 200);
+    let response = client.response();
+    assert_eq!(response.status(), 200);
     assert_eq!(client.get("/again").status(), 200);
     drop(client);
 
@@ -89,7 +89,7 @@ fn a_line_says_where_a_request_went_and_what_it_took() {
     assert!(time.len() == 24 && time.starts_with("20") && time.ends_with('Z'), "{time}");
     assert_eq!((&first["status"], &first["attempts"]), (&200.into(), &1.into()));
     assert_eq!(first["request_bytes"], 5);
-    assert_eq!(first["response_bytes"], answer.body.len());
+    assert_eq!(first["response_bytes"], response.body.len());
     let ms = |line: &Value, field: &str| line[field].as_f64().unwrap();
     assert!(ms(first, "connect_ms") <= ms(first, "first_byte_ms"));
     assert!(ms(first, "first_byte_ms") > 0.0 && ms(first, "first_byte_ms") <= ms(first, "total_ms"));
@@ -157,7 +157,7 @@ fn an_endpoint_that_was_tried_in_vain_counts_as_an_attempt() {
 }
 
 #[test]
-fn what_the_gateway_answers_itself_has_its_reason() {
+fn a_response_of_the_gateway_itself_has_its_reason() {
     let document = yaml(
         "listeners: { web: { address: '127.0.0.1:0' } }
 services: { dead: { endpoints: [{ address: 'REFUSED' }] } }
@@ -170,8 +170,8 @@ routes: [{ name: dead, match: { path_prefix: /dead, methods: [GET] }, service: d
     assert_eq!(logged.gateway.client().get("/nowhere").status(), 404);
     let mut client = logged.gateway.client();
     client.send("GET /\x01 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert_eq!(client.answer().status(), 400);
-    let told = |client: &mut Peer| client.answer().field("x-request-id").map(str::to_owned);
+    assert_eq!(client.response().status(), 400);
+    let told = |client: &mut Peer| client.response().field("x-request-id").map(str::to_owned);
     let mut client = logged.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n");
     let id = told(&mut client);
@@ -198,11 +198,11 @@ routes: [{ name: dead, match: { path_prefix: /dead, methods: [GET] }, service: d
 }
 
 #[test]
-fn a_line_says_who_ended_an_answer_early() {
+fn a_line_says_who_ended_a_response_early() {
     let cuts = Upstream::says("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
     let logged = Logged::start(&document(&[cuts.address]));
-    let answer = logged.gateway.client().get("/");
-    assert!(!answer.whole);
+    let response = logged.gateway.client().get("/");
+    assert!(!response.whole);
     let lines = logged.lines();
     assert_eq!((&lines[0]["status"], &lines[0]["reason"]), (&200.into(), &"upstream_cut".into()));
     assert_eq!(lines[0]["response_bytes"], 4);
@@ -246,8 +246,8 @@ services: {{ echo: {{ endpoints: [{{ address: '{}' }}] }} }}",
     let logged = Logged::start(&document);
     let mut client = logged.gateway.client();
     client.send("hello");
-    let mut answer = [0; 5];
-    client.0.read_exact(&mut answer).unwrap();
+    let mut response = [0; 5];
+    client.0.read_exact(&mut response).unwrap();
     client.0.get_ref().shutdown(std::net::Shutdown::Write).unwrap();
     assert!(client.is_closed());
     let lines = logged.lines();
@@ -281,10 +281,10 @@ fn an_upgraded_request_is_a_line_with_what_it_carried() {
     let logged = Logged::start(&document(&[echo.address]));
     let mut client = logged.gateway.client();
     client.send("GET /echo HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n");
-    assert_eq!(client.answer().status(), 101);
+    assert_eq!(client.response().status(), 101);
     client.send("hello");
-    let mut answer = [0; 5];
-    client.0.read_exact(&mut answer).unwrap();
+    let mut response = [0; 5];
+    client.0.read_exact(&mut response).unwrap();
     client.0.get_ref().shutdown(std::net::Shutdown::Write).unwrap();
     assert!(client.is_closed());
     let lines = logged.lines();
@@ -300,7 +300,7 @@ fn a_trusted_proxy_says_whose_request_is_logged() {
     let logged = Logged::start(&trusting);
     let mut client = logged.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 192.0.2.7\r\n\r\n");
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
     assert_eq!(logged.lines()[0]["client"], "192.0.2.7");
 }
 

@@ -42,7 +42,7 @@ fn an_instance_lives_from_its_registration_to_its_removal() {
 }
 
 #[test]
-fn a_silent_instance_expires_and_one_that_beats_does_not() {
+fn a_silent_instance_expires_and_one_with_heartbeats_does_not() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     for id in ["silent", "beating"] {
@@ -50,8 +50,8 @@ fn a_silent_instance_expires_and_one_that_beats_does_not() {
         assert_eq!(json(admin, "POST", "/v1/services", &body).0, 201);
     }
     eventually(Duration::from_secs(20), "the silent one is gone", || {
-        let (status, beat) = json(admin, "PUT", "/v1/services/beating/heartbeat", "");
-        assert_eq!((status, &beat["expires_in_ms"]), (200, &3000.into()), "{beat}");
+        let (status, heartbeat) = json(admin, "PUT", "/v1/services/beating/heartbeat", "");
+        assert_eq!((status, &heartbeat["expires_in_ms"]), (200, &3000.into()), "{heartbeat}");
         match json(admin, "GET", "/v1/services/silent", "") {
             (404, _) => Ok(()),
             (_, seen) => Err(seen.to_string()),
@@ -219,15 +219,15 @@ fn a_call_that_can_be_read_in_two_ways_is_refused_with_all_that_follows() {
         let mut stream = TcpStream::connect(cluster.admin(0)).unwrap();
         let call = format!("POST /v1/nothing HTTP/1.1\r\nhost: n1\r\n{fields}\r\n{body}{hidden}");
         stream.write_all(call.as_bytes()).unwrap();
-        let mut answers = String::new();
-        stream.read_to_string(&mut answers).unwrap();
-        assert!(answers.starts_with("HTTP/1.1 400"), "{fields}: {answers}");
-        assert_eq!(answers.matches("HTTP/1.1 ").count(), 1, "{fields}: {answers}");
+        let mut responses = String::new();
+        stream.read_to_string(&mut responses).unwrap();
+        assert!(responses.starts_with("HTTP/1.1 400"), "{fields}: {responses}");
+        assert_eq!(responses.matches("HTTP/1.1 ").count(), 1, "{fields}: {responses}");
     }
 }
 
 #[test]
-fn a_head_over_http2_is_answered_without_a_body() {
+fn a_head_over_http2_gets_a_response_without_a_body() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let mut client = Client::connect(admin);
@@ -252,9 +252,9 @@ fn a_page_whose_name_leads_to_this_node_reads_and_changes_nothing() {
         let mut stream = TcpStream::connect(admin).unwrap();
         let head = format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n{fields}");
         stream.write_all(format!("{head}content-length: 2\r\n\r\n{{}}").as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        (answer[9..12].parse::<u16>().unwrap(), answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        (response[9..12].parse::<u16>().unwrap(), response)
     };
     let port = admin.port();
     let evil = format!("evil.example:{port}");
@@ -265,13 +265,14 @@ fn a_page_whose_name_leads_to_this_node_reads_and_changes_nothing() {
         ("GET", "/metrics"),
         ("GET", "/console/app.js"),
     ] {
-        let (status, answer) = by(method, path, &evil, &own_page);
-        assert_eq!(status, 403, "{answer}");
-        assert!(answer.contains("`evil.example`") && answer.contains("`admin.hosts`"), "{answer}");
+        let (status, response) = by(method, path, &evil, &own_page);
+        assert_eq!(status, 403, "{response}");
+        assert!(response.contains("`evil.example`") && response.contains("`admin.hosts`"), "{response}");
     }
     // A page of elsewhere that calls the address itself, as for a read no browser asks before.
-    let (status, answer) = by("GET", "/v1/services", &admin.to_string(), "origin: https://evil.example\r\n");
-    assert!(status == 403 && answer.contains("`admin.hosts`"), "{answer}");
+    let (status, response) =
+        by("GET", "/v1/services", &admin.to_string(), "origin: https://evil.example\r\n");
+    assert!(status == 403 && response.contains("`admin.hosts`"), "{response}");
     assert_eq!(by("GET", "/livez", &evil, "").0, 200, "probes are for everybody");
     for host in [admin.to_string(), format!("localhost:{port}"), "n1".into(), "gate.example".into()] {
         assert_eq!(by("GET", "/v1/config/versions", &host, "").0, 200, "{host}");
@@ -292,7 +293,7 @@ fn every_problem_of_a_registration_is_listed() {
 }
 
 #[test]
-fn probes_and_metrics_answer() {
+fn probes_and_metrics_respond() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     for path in ["/livez", "/readyz", "/health", "/"] {
@@ -327,14 +328,14 @@ fn a_connection_serves_many_calls() {
 }
 
 #[test]
-fn a_patch_with_a_key_and_a_version_is_answered_as_before_when_it_is_repeated() {
+fn a_patch_with_a_key_and_a_version_gets_a_response_as_before_when_it_is_repeated() {
     let cluster = TestCluster::start(1);
     assert_eq!(json(cluster.admin(0), "PUT", "/v1/config", "services: { a: {} }").0, 200);
     let patch = |key: &str| {
         let headers = [("idempotency-key", key), ("if-match", "\"1\"")];
-        let answer = call(cluster.admin(0), "PATCH", "/v1/config", &headers, r#"{"services":{"b":{}}}"#);
-        let answer = answer.unwrap();
-        (answer.status, answer.json()["version"].clone())
+        let response = call(cluster.admin(0), "PATCH", "/v1/config", &headers, r#"{"services":{"b":{}}}"#);
+        let response = response.unwrap();
+        (response.status, response.json()["version"].clone())
     };
     assert_eq!(patch("a-key"), (200, 2.into()));
     assert_eq!(patch("a-key"), (200, 2.into()), "the same call");
@@ -364,7 +365,7 @@ fn a_write_with_a_key_is_done_once_at_whichever_node_it_is_repeated() {
             || call(cluster.admin(node), "DELETE", &path, &[("idempotency-key", "another")], "").unwrap();
         std::iter::repeat_with(once)
             .take(100)
-            .map(|answer| answer.status)
+            .map(|response| response.status)
             .find(|status| *status != 504)
             .expect("it ends")
     };

@@ -47,7 +47,7 @@ policies: {{ p: {{ {policy} }} }}
 /// A GET with these further header lines, each ended by CR LF.
 pub fn ask(client: &mut Peer, path: &str, lines: &str) -> Message {
     client.send(&format!("GET {path} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
-    client.answer()
+    client.response()
 }
 
 pub fn basic(user: &str, password: &str) -> String {
@@ -82,9 +82,9 @@ fn an_api_key_lets_in_whose_it_is_and_goes_no_further() {
         ("/?a=1&%6bey=k-shop&b", "", "shop"),
         ("/?a=1&b", "x-api-key: k bank+%\r\n", "bank"),
     ] {
-        let answer = ask(&mut client, path, &format!("{lies}{lines}"));
-        let seen = answer.text();
-        assert_eq!(answer.status(), 200, "{path} {lines}");
+        let response = ask(&mut client, path, &format!("{lies}{lines}"));
+        let seen = response.text();
+        assert_eq!(response.status(), 200, "{path} {lines}");
         assert!(seen.starts_with("GET /?a=1&b HTTP/1.1\n"), "{seen}");
         assert!(seen.contains(&format!("x-consumer: {name}\n")) && !seen.contains("root"), "{seen}");
         assert!(!seen.contains("k-shop") && !seen.contains("x-api-key"), "{seen}");
@@ -104,13 +104,13 @@ fn an_api_key_lets_in_whose_it_is_and_goes_no_further() {
         ("/?key=", ""),
         ("/", "Authorization: ApiKey k-shop\r\n"),
     ] {
-        let answer = ask(&mut client, path, lines);
+        let response = ask(&mut client, path, lines);
         assert_eq!(
-            (answer.status(), answer.field("www-authenticate")),
+            (response.status(), response.field("www-authenticate")),
             (401, Some("ApiKey realm=\"gogate\"")),
             "{path} {lines}"
         );
-        assert!(!answer.text().contains("k-sho"));
+        assert!(!response.text().contains("k-sho"));
     }
 }
 
@@ -150,9 +150,9 @@ fn a_password_lets_in_its_user_and_goes_no_further() {
         gateway(&format!("basic_auth: {{ users: {{ ada: '{BCRYPT}', grace: '{ARGON2}' }}, realm: shop }}"));
     let mut client = gateway.client();
     for user in ["ada", "grace", "ada"] {
-        let answer = ask(&mut client, "/", &format!("X-User: root\r\n{}", basic(user, "secret")));
-        let seen = answer.text();
-        assert_eq!(answer.status(), 200, "{user}");
+        let response = ask(&mut client, "/", &format!("X-User: root\r\n{}", basic(user, "secret")));
+        let seen = response.text();
+        assert_eq!(response.status(), 200, "{user}");
         assert!(seen.contains(&format!("x-user: {user}\n")) && !seen.contains("root"), "{seen}");
         assert!(!seen.contains("authorization"), "{seen}");
     }
@@ -167,9 +167,13 @@ fn a_password_lets_in_its_user_and_goes_no_further() {
         format!("Authorization: Basic {}\r\n", STANDARD.encode("ada")),
         format!("Authorization: Bearer {}\r\n", STANDARD.encode("ada:secret")),
     ] {
-        let answer = ask(&mut client, "/", &lines);
+        let response = ask(&mut client, "/", &lines);
         let challenge = "Basic realm=\"shop\", charset=\"UTF-8\"";
-        assert_eq!((answer.status(), answer.field("www-authenticate")), (401, Some(challenge)), "{lines}");
+        assert_eq!(
+            (response.status(), response.field("www-authenticate")),
+            (401, Some(challenge)),
+            "{lines}"
+        );
     }
 }
 
@@ -210,7 +214,7 @@ fn passwords_are_hashed_beside_the_requests_of_others() {
             let mut client = gateway.client();
             let credentials = basic("ada", &number.to_string());
             client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{credentials}\r\n"));
-            std::thread::spawn(move || (client.answer().status(), Instant::now()))
+            std::thread::spawn(move || (client.response().status(), Instant::now()))
         })
         .collect();
     // The only worker has the others' requests first.
@@ -229,8 +233,8 @@ fn the_panels_of_a_dashboard_wait_for_one_hash() {
         client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{}\r\n", basic("jürgen", "secret")));
     }
     for client in &mut clients {
-        let answer = client.answer();
-        assert!(answer.status() == 200 && answer.text().contains("x-user: jürgen\n"), "{answer:?}");
+        let response = client.response();
+        assert!(response.status() == 200 && response.text().contains("x-user: jürgen\n"), "{response:?}");
     }
 }
 
@@ -278,12 +282,12 @@ fn a_flood_of_passwords_from_one_network_leaves_a_place_for_others() {
 
 // === forward_auth ===
 
-/// A service that answers each question with what `answers` says of it.
-pub fn guard(answers: impl Fn(&Message) -> String + Send + Sync + 'static) -> Upstream {
+/// A service that responds to each question with what `responses` says of it.
+pub fn guard(responses: impl Fn(&Message) -> String + Send + Sync + 'static) -> Upstream {
     Upstream::start(move |mut peer| {
         while let Some(question) = peer.request() {
-            let answer = answers(&question);
-            peer.send(&answer);
+            let response = responses(&question);
+            peer.send(&response);
         }
     })
 }
@@ -308,9 +312,9 @@ fn another_service_lets_a_request_pass_and_says_whose_it_is() {
         "POST /a/../b?c=1 HTTP/1.1\r\nHost: gate.example\r\nContent-Length: 5\r\nContent-Type: text/plain\r\nCookie: s=1\r\n\
          X-User: root\r\nx_user: root\r\nX-Gone: root\r\nX-Forwarded-Method: GET\r\nX_Forwarded_Uri: /open\r\n\r\nhello",
     );
-    let answer = client.answer();
-    let seen = answer.text();
-    assert_eq!(answer.status(), 200, "{answer:?}");
+    let response = client.response();
+    let seen = response.text();
+    assert_eq!(response.status(), 200, "{response:?}");
     assert!(seen.starts_with("POST /b?c=1 HTTP/1.1\n") && seen.ends_with("\nhello"), "{seen}");
     for expected in ["x-user: ada\n", "x-team: a\n", "x-team: b\n", "cookie: s=1\n"] {
         assert!(seen.contains(expected), "{seen}");
@@ -356,7 +360,7 @@ fn only_the_fields_that_were_named_go_to_the_other_service() {
 }
 
 #[test]
-fn what_the_other_service_answers_is_the_clients_answer() {
+fn the_other_services_response_goes_to_the_client() {
     let guard = guard(|question| {
         let (status, more, body) = match question.field("x-forwarded-uri").unwrap_or_default() {
             "/login" => (
@@ -377,19 +381,22 @@ fn what_the_other_service_answers_is_the_clients_answer() {
     });
     let (gateway, upstream) = guarded(&guard, "");
     let mut client = gateway.client();
-    let answer = ask(&mut client, "/login", "");
-    assert_eq!((answer.status(), answer.field("location")), (302, Some("https://login.example/")));
-    assert_eq!(answer.fields.iter().filter(|(name, _)| name == "set-cookie").count(), 2);
-    let answer = ask(&mut client, "/401", "");
-    assert_eq!((answer.status(), answer.text().as_str()), (401, "who?"));
-    assert_eq!((answer.field("www-authenticate"), answer.field("x-hop")), (Some("Digest realm=\"x\""), None));
-    let answer = ask(&mut client, "/500", "");
-    assert_eq!((answer.status(), answer.text().as_str()), (500, "broken"));
-    let answer = ask(&mut client, "/403", "");
-    assert_eq!((answer.status(), answer.body.len()), (403, 70 << 10));
+    let response = ask(&mut client, "/login", "");
+    assert_eq!((response.status(), response.field("location")), (302, Some("https://login.example/")));
+    assert_eq!(response.fields.iter().filter(|(name, _)| name == "set-cookie").count(), 2);
+    let response = ask(&mut client, "/401", "");
+    assert_eq!((response.status(), response.text().as_str()), (401, "who?"));
+    assert_eq!(
+        (response.field("www-authenticate"), response.field("x-hop")),
+        (Some("Digest realm=\"x\""), None)
+    );
+    let response = ask(&mut client, "/500", "");
+    assert_eq!((response.status(), response.text().as_str()), (500, "broken"));
+    let response = ask(&mut client, "/403", "");
+    assert_eq!((response.status(), response.body.len()), (403, 70 << 10));
     client.send("HEAD /401 HTTP/1.1\r\nHost: gate.example\r\n\r\n");
-    let answer = client.answer_to_head();
-    assert_eq!((answer.status(), answer.field("content-length")), (401, Some("4")));
+    let response = client.response_to_head();
+    assert_eq!((response.status(), response.field("content-length")), (401, Some("4")));
     assert_eq!(ask(&mut client, "/500", "").status(), 500);
     assert_eq!(upstream.connections.load(Ordering::SeqCst), 0, "nothing reached the endpoint");
     gateway.await_metric("gogate_rejections_total{reason=\"auth_denied\"} 6");
@@ -436,8 +443,8 @@ fn nobody_passes_unasked() {
         let service = format!("guard: {{ endpoints: [{{ address: '{address}' }}] }}");
         let (gateway, upstream) = gateway_with("forward_auth: { service: guard, timeout: 200ms }", &service);
         let mut client = gateway.client();
-        let answer = ask(&mut client, "/", "");
-        assert_eq!((answer.status(), answer.field("retry-after")), (503, Some("1")), "{answer:?}");
+        let response = ask(&mut client, "/", "");
+        assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{response:?}");
         assert_eq!(upstream.connections.load(Ordering::SeqCst), 0, "nothing reached the endpoint");
         gateway.await_metric("gogate_rejections_total{reason=\"auth_unavailable\"} 1");
     }
@@ -468,13 +475,13 @@ fn policies_that_ask_add_up() {
     assert_eq!(ask(&mut client, "/", &token).status(), 401);
     let other = bearer(&hs256(&json!({ "sub": "eve", "exp": in_seconds(60) })));
     assert_eq!(ask(&mut client, "/", &format!("{other}X-API-Key: k-shop\r\n")).status(), 403);
-    let answer = ask(&mut client, "/", &format!("{token}X-API-Key: k-shop\r\n"));
-    assert_eq!(answer.status(), 200);
+    let response = ask(&mut client, "/", &format!("{token}X-API-Key: k-shop\r\n"));
+    assert_eq!(response.status(), 200);
     // Edits come after whoever asks, and have the last word.
     assert!(
-        answer.text().contains("x-consumer: shop\n") && !answer.text().contains("x-user"),
+        response.text().contains("x-consumer: shop\n") && !response.text().contains("x-user"),
         "{}",
-        answer.text()
+        response.text()
     );
 }
 
@@ -514,12 +521,12 @@ routes:
         ("/nowhere", "", 404),
         ("/other", "", 204),
     ] {
-        let answer = ask(&mut gateway.client(), &format!("{path}?a=1&key=k-shop"), lines);
-        assert_eq!(answer.status(), status, "{path} {lines}");
+        let response = ask(&mut gateway.client(), &format!("{path}?a=1&key=k-shop"), lines);
+        assert_eq!(response.status(), status, "{path} {lines}");
     }
     let mut client = gateway.client();
     client.send("POST /other?a=1&key=k-shop HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n");
-    assert_eq!(client.answer().status(), 405);
+    assert_eq!(client.response().status(), 405);
     drop(client);
     gateway.runtime.block_on(async {
         gateway.proxy.drain().await;

@@ -92,9 +92,9 @@ fn a_backup_that_is_restored_again_repeats_no_index() {
 fn the_body_of_a_restore_is_checked_by_the_node_too() {
     let cluster = TestCluster::start(1);
     for body in ["", "gogatebk", "not a backup at all, of some length"] {
-        let (status, answer) = json(cluster.admin(0), "POST", "/v1/cluster/restore", body);
-        assert_eq!(status, 400, "{answer}");
-        assert!(answer["detail"].as_str().unwrap().contains("nothing was changed"), "{answer}");
+        let (status, response) = json(cluster.admin(0), "POST", "/v1/cluster/restore", body);
+        assert_eq!(status, 400, "{response}");
+        assert!(response["detail"].as_str().unwrap().contains("nothing was changed"), "{response}");
     }
     let backup = call(cluster.admin(0), "GET", "/v1/cluster/backup?stale", &[], "").unwrap();
     assert_eq!(backup.header("content-type"), Some("application/octet-stream"));
@@ -105,9 +105,12 @@ fn the_body_of_a_restore_is_checked_by_the_node_too() {
 fn every_node_writes_a_snapshot_when_asked() {
     let cluster = TestCluster::start(3);
     cluster.register(0, "i", "api", "127.0.0.1:1".parse().unwrap());
-    let (status, answer) = json(cluster.admin(1), "POST", "/v1/cluster/snapshot", "");
+    let (status, response) = json(cluster.admin(1), "POST", "/v1/cluster/snapshot", "");
     assert_eq!(status, 200);
-    assert!(answer["nodes"].as_object().unwrap().values().all(|index| index.as_u64() > Some(0)), "{answer}");
+    assert!(
+        response["nodes"].as_object().unwrap().values().all(|index| index.as_u64() > Some(0)),
+        "{response}"
+    );
     for node in 0..3 {
         assert_eq!(std::fs::read_dir(cluster.data_dir(node).join("snapshots")).unwrap().count(), 1);
     }

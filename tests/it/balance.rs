@@ -110,12 +110,12 @@ fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
         if hears.recv_timeout(PATIENCE).unwrap() == "slow" {
             break;
         }
-        first.answer();
+        first.response();
     }
     let mut client = gateway.client();
     assert_eq!(names(&mut client, 200), "fast".repeat(200), "the other one has not responded yet");
     drop(closed);
-    assert_eq!(first.answer().text(), "slow");
+    assert_eq!(first.response().text(), "slow");
     assert_eq!(names(&mut client, 20), "fast".repeat(20), "it took as long as 200 requests");
 }
 
@@ -123,8 +123,8 @@ fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
 fn random_follows_the_weights() {
     let [a, b] = ["a", "b"].map(named);
     let gateway = Gateway::start(&document("balance: random", &[(&a, 9), (&b, 1)]));
-    let answers = names(&mut gateway.client(), 1000);
-    let b = answers.matches('b').count();
+    let responses = names(&mut gateway.client(), 1000);
+    let b = responses.matches('b').count();
     assert!((50..150).contains(&b), "{b} of 1000 with a tenth of the weight");
 }
 
@@ -135,7 +135,7 @@ fn a_key_has_one_endpoint_on_every_worker_and_node() {
     let send = |gateway: &Gateway, head: &str| {
         let mut client = gateway.client();
         client.send(&format!("GET {head}\r\n\r\n"));
-        client.answer().text()
+        client.response().text()
     };
     for (hash_on, request) in [
         ("header:X-User", (|key| format!("/ HTTP/1.1\r\nHost: a\r\nX-User: {key}")) as fn(usize) -> String),

@@ -14,7 +14,7 @@ use crate::{
 fn send(gateway: &Gateway, start: &str, lines: &str) -> Message {
     let mut client = gateway.client();
     client.send(&format!("{start} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
-    client.answer()
+    client.response()
 }
 
 fn preflight(origin: &str, fields: &str) -> String {
@@ -53,15 +53,18 @@ fn a_preflight_finds_a_route_by_the_names_of_fields() {
     for more in [0, 20] {
         let (gateway, _echo) = versions(more);
         for origin in ["https://a.example", "https://b.example"] {
-            let answer = send(&gateway, "OPTIONS /", &preflight(origin, "x-other, X-Version"));
-            assert_eq!((answer.status(), answer.field("access-control-allow-origin")), (204, Some(origin)));
+            let response = send(&gateway, "OPTIONS /", &preflight(origin, "x-other, X-Version"));
+            assert_eq!(
+                (response.status(), response.field("access-control-allow-origin")),
+                (204, Some(origin))
+            );
             // Kept, it would hold for a PUT without the field, which is version 1's.
-            assert_eq!(answer.field("access-control-max-age"), Some("0"));
+            assert_eq!(response.field("access-control-max-age"), Some("0"));
         }
         for lines in [preflight("https://a.example", "x-other"), preflight("https://c.example", "x-version")]
         {
-            let answer = send(&gateway, "OPTIONS /", &lines);
-            assert!(answer.text().starts_with("OPTIONS / "), "it is version 1's own affair: {answer:?}");
+            let response = send(&gateway, "OPTIONS /", &lines);
+            assert!(response.text().starts_with("OPTIONS / "), "it is version 1's own affair: {response:?}");
         }
     }
 }
@@ -84,8 +87,8 @@ fn a_preflight_for_one_route_opens_no_other() {
             ("https://a.example", "Content-Type: application/x-www-form-urlencoded\r\n", 200),
             ("https://a.example", "", 200),
         ] {
-            let answer = send(&gateway, "POST /", &format!("Origin: {origin}\r\n{lines}"));
-            assert_eq!(answer.status(), status, "{origin} {lines}");
+            let response = send(&gateway, "POST /", &format!("Origin: {origin}\r\n{lines}"));
+            assert_eq!(response.status(), status, "{origin} {lines}");
         }
     }
 }
@@ -96,14 +99,14 @@ fn a_star_stands_for_all_names_also_with_credentials() {
         "cors: { allowed_origins: ['https://a.example'], credentials: true,
                  allowed_headers: ['*'], allowed_methods: ['*'], exposed_headers: ['*'] }",
     );
-    let answer = send(&gateway, "OPTIONS /", &preflight("https://a.example", "authorization,x-own"));
+    let response = send(&gateway, "OPTIONS /", &preflight("https://a.example", "authorization,x-own"));
     let allowed =
-        ["methods", "headers", "origin"].map(|what| answer.field(&format!("access-control-allow-{what}")));
+        ["methods", "headers", "origin"].map(|what| response.field(&format!("access-control-allow-{what}")));
     assert_eq!(allowed, ["PUT", "authorization,x-own", "https://a.example"].map(Some));
-    let answer = send(&gateway, "OPTIONS /", &preflight("https://b.example", "x-own"));
-    assert!(!answer.fields.iter().any(|(name, _)| name.starts_with("access-control-")), "{answer:?}");
-    let answer = send(&gateway, "GET /", "Origin: https://a.example\r\n");
-    assert!(answer.field("access-control-expose-headers").unwrap().contains("via"), "{answer:?}");
+    let response = send(&gateway, "OPTIONS /", &preflight("https://b.example", "x-own"));
+    assert!(!response.fields.iter().any(|(name, _)| name.starts_with("access-control-")), "{response:?}");
+    let response = send(&gateway, "GET /", "Origin: https://a.example\r\n");
+    assert!(response.field("access-control-expose-headers").unwrap().contains("via"), "{response:?}");
 }
 
 #[test]
@@ -133,9 +136,9 @@ routes: [{{ name: shop, service: shop }}, {{ name: cart, match: {{ path: /cart }
         let mut shops = BTreeSet::new();
         for turn in 0..8 {
             let (path, served) = if turn % 2 == 0 { ("/", &mut shops) } else { ("/cart", &mut carts) };
-            let answer = ask(&mut client, path, &format!("Cookie: {cookie}\r\n"));
-            served.insert(answer.text());
-            if let Some(set) = answer.field("set-cookie") {
+            let response = ask(&mut client, path, &format!("Cookie: {cookie}\r\n"));
+            served.insert(response.text());
+            if let Some(set) = response.field("set-cookie") {
                 cookie = set.split(';').next().unwrap().to_owned();
             }
         }
@@ -155,7 +158,7 @@ fn a_client_that_first_sends_and_then_reads_gets_its_refusal() {
         std::thread::sleep(Duration::from_millis(200));
         client.0.get_mut().write_all(&vec![0; 1 << 16]).unwrap();
     }
-    assert_eq!(client.answer().status(), 413);
+    assert_eq!(client.response().status(), 413);
 }
 
 #[test]
@@ -200,7 +203,7 @@ routes:
         failing.address
     )));
     for path in ["/", "/own", "/to"] {
-        let answer = ask(&mut gateway.client(), path, "X-Request-ID: |a;b~1\r\n");
-        assert_eq!(answer.field("x-request-id"), Some("|a;b~1"), "{path}");
+        let response = ask(&mut gateway.client(), path, "X-Request-ID: |a;b~1\r\n");
+        assert_eq!(response.field("x-request-id"), Some("|a;b~1"), "{path}");
     }
 }

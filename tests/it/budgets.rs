@@ -148,8 +148,8 @@ fn a_limit_can_be_tried_out_before_it_refuses_anybody() {
     cluster.apply(0, &document("{ rate: 3, per: 24h, enforce: false }"));
     let mut connection = Connection::open(cluster.web(0)).unwrap();
     for _ in 0..5 {
-        let answer = connection.call("GET", "/", &[], "").unwrap();
-        assert_eq!((answer.status, answer.header("ratelimit")), (200, None));
+        let response = connection.call("GET", "/", &[], "").unwrap();
+        assert_eq!((response.status, response.header("ratelimit")), (200, None));
     }
     let metrics = get(cluster.admin(0), "/metrics").unwrap().text();
     for (decision, count) in [("allowed", 3), ("refused", 0), ("tolerated", 2)] {
@@ -164,8 +164,8 @@ fn a_client_has_one_budget_at_all_nodes() {
     let cluster = TestCluster::start(3);
     cluster.apply(0, &document("{ rate: 30, per: 24h, key: 'header:X-Client' }"));
     let ask = |node: usize, client: &str| {
-        let answer = call(cluster.web(node), "GET", "/", &[("x-client", client)], "").unwrap();
-        answer.status == 200
+        let response = call(cluster.web(node), "GET", "/", &[("x-client", client)], "").unwrap();
+        response.status == 200
     };
     let spent = (0..40).filter(|_| ask(0, "a")).count();
     assert_eq!(spent, 30, "a node alone gives all of it");
@@ -190,7 +190,7 @@ services: {{ echo: {{ endpoints: [{{ address: \"{}\" }}] }} }}",
         service.address
     );
     cluster.apply(0, &text);
-    let connects = |node: usize| get(cluster.web(node), "/").is_ok_and(|answer| answer.status == 200);
+    let connects = |node: usize| get(cluster.web(node), "/").is_ok_and(|response| response.status == 200);
     let (begun, mut opened) = (Instant::now(), 0);
     eventually(SETTLED, "the burst is used, and more", || {
         opened += (0..2).map(|node| (0..15).filter(|_| connects(node)).count()).sum::<usize>();
@@ -204,7 +204,7 @@ services: {{ echo: {{ endpoints: [{{ address: \"{}\" }}] }} }}",
 fn requests_at_a_time_are_counted_over_all_nodes() {
     const MOST: usize = 40;
     let cluster = TestCluster::start(3);
-    // It takes connections and never answers.
+    // It takes connections and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let text = format!(
         "listeners: {{ web: {{ address: \"127.0.0.1:8080\" }} }}

@@ -30,7 +30,7 @@ trusted_proxies: [127.0.0.0/8]",
     ))
 }
 
-/// The answer to a request with this line, host and further lines, each ended by CR LF.
+/// The response to a request with this line, host and further lines, each ended by CR LF.
 fn ask(start: &str, host: &str, lines: &str) -> Message {
     let (upstream, guard) = (
         Upstream::echo(),
@@ -39,7 +39,7 @@ fn ask(start: &str, host: &str, lines: &str) -> Message {
     let gateway = Gateway::start(&document(&upstream, &guard));
     let mut client = gateway.client();
     client.send(&format!("{start} HTTP/1.1\r\nHost: {host}\r\n{lines}\r\n"));
-    client.answer()
+    client.response()
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn a_preflight_stays_one_whatever_connection_names() {
     let fields = "Origin: https://a.example\r\nAccess-Control-Request-Method: DELETE\r\n";
     assert_eq!(ask("OPTIONS /cors", "a", fields).status(), 204);
     let named_away = format!("{fields}Connection: Origin\r\n");
-    let answer = ask("OPTIONS /cors", "a", &named_away);
-    assert_eq!(answer.status(), 204, "the route takes no OPTIONS: {answer:?}");
+    let response = ask("OPTIONS /cors", "a", &named_away);
+    assert_eq!(response.status(), 204, "the route takes no OPTIONS: {response:?}");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_token_behind_a_tab_is_no_way_past_verification() {
 }
 
 #[test]
-fn an_interim_answer_of_the_service_that_is_asked_is_no_answer() {
+fn an_interim_response_of_the_service_that_is_asked_is_no_response() {
     assert_eq!(ask("GET /ask", "a", "").status(), 503);
 }
 

@@ -39,9 +39,9 @@ fn start_in_its_folder(cluster: &mut TestCluster, node: usize) {
 }
 
 fn shop(cluster: &TestCluster) -> Value {
-    let answer = get(cluster.admin(0), "/v1/certificates").unwrap();
-    assert!(answer.status == 200 && !answer.text().contains("PRIVATE KEY"), "{}", answer.text());
-    answer.json()[0].clone()
+    let response = get(cluster.admin(0), "/v1/certificates").unwrap();
+    assert!(response.status == 200 && !response.text().contains("PRIVATE KEY"), "{}", response.text());
+    response.json()[0].clone()
 }
 
 /// Waits until a node has a problem with its certificate, and returns what it says.

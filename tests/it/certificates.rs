@@ -202,9 +202,9 @@ fn peers_know_each_other_by_certificate_and_take_new_ones_without_a_restart() {
     let mut plain = TcpStream::connect(peer).unwrap();
     plain.set_read_timeout(Some(WITHIN)).unwrap();
     plain.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
-    let mut answer = Vec::new();
-    let _ = plain.read_to_end(&mut answer);
-    assert!(answer.first().is_none_or(|first| *first == 0x15), "a TLS alert at most: {answer:?}");
+    let mut response = Vec::new();
+    let _ = plain.read_to_end(&mut response);
+    assert!(response.first().is_none_or(|first| *first == 0x15), "a TLS alert at most: {response:?}");
 
     // New certificates, and meanwhile nothing is lost: neither connections nor the leader.
     let before = cluster.status(0).unwrap()["term"].clone();

@@ -1,4 +1,4 @@
-//! The command line: answers, exit codes, the throw-away cluster.
+//! The command line: output, exit codes, the throw-away cluster.
 
 use std::{
     io::{BufRead, BufReader},
@@ -35,7 +35,7 @@ fn the_exit_code_tells_what_happened() {
     assert!(run(gogate().args(["completions", "bash"])).1.contains("transfer-leader"));
     assert!(run(gogate().arg("--help")).1.contains("\n  ready "), "containers call it");
 
-    // One that accepts a call and never answers it in full: nobody knows what became of it.
+    // One that accepts a call and never responds in full: nobody knows what became of it.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -51,10 +51,10 @@ fn the_exit_code_tells_what_happened() {
 fn the_next_node_is_asked_when_one_is_gone() {
     let cluster = TestCluster::start(1);
     let admin = format!("http://{},http://{}", free_address(), cluster.admin(0));
-    let (code, answer, said) = at(&admin, &["cluster", "status"]);
+    let (code, response, said) = at(&admin, &["cluster", "status"]);
     assert_eq!(code, Some(0), "{said}");
-    assert!(answer.contains("n1") && answer.contains("leader"), "{answer}");
-    assert!(!answer.contains('\x1b'), "no colour unless on a terminal");
+    assert!(response.contains("n1") && response.contains("leader"), "{response}");
+    assert!(!response.contains('\x1b'), "no colour unless on a terminal");
 }
 
 #[test]
@@ -62,9 +62,9 @@ fn services_and_documents_are_handled_by_command() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     let admin = cluster.admins();
     let ok = |arguments: &[&str]| {
-        let (code, answer, said) = at(&admin, arguments);
+        let (code, response, said) = at(&admin, arguments);
         assert_eq!(code, Some(0), "{arguments:?}: {said}");
-        answer
+        response
     };
     let address = service.address.to_string();
     ok(&[
@@ -190,7 +190,7 @@ fn the_throw_away_cluster_stands_serves_and_ends() {
     assert!(second.contains("another `gogate dev` runs there"), "{second}");
     assert!(dev.terminate().success());
     for address in webs.iter().chain(&admins) {
-        assert!(get(*address, "/").is_err(), "{address} still answers");
+        assert!(get(*address, "/").is_err(), "{address} still responds");
     }
     let left = Command::new("pgrep").arg("-f").arg(dir.path()).output();
     assert!(left.is_err() || left.unwrap().stdout.is_empty(), "processes were left");
@@ -224,9 +224,9 @@ fn the_schema_is_printed_without_a_node_and_is_the_one_that_nodes_have() {
     let schema: serde_json::Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(schema["$schema"], "https://json-schema.org/draft/2020-12/schema");
     let cluster = TestCluster::start(1);
-    let answer = get(cluster.admin(0), "/v1/config/schema").unwrap();
-    assert_eq!(answer.header("content-type"), Some("application/schema+json"));
-    assert_eq!(answer.json(), schema);
+    let response = get(cluster.admin(0), "/v1/config/schema").unwrap();
+    assert_eq!(response.header("content-type"), Some("application/schema+json"));
+    assert_eq!(response.json(), schema);
 }
 
 #[test]

@@ -32,7 +32,7 @@ fn wait_for(cluster: &TestCluster, node: usize, id: &str, there: bool) {
     });
 }
 
-/// Returns once an instance that registers now and never beats has expired.
+/// Returns once an instance that registers now and sends no heartbeat has expired.
 fn wait_for_a_life(cluster: &TestCluster, node: usize) {
     let body = r#"{"id":"silent","name":"other","address":"h:1","ttl":"1s"}"#;
     cluster.register_as(node, body);
@@ -50,7 +50,7 @@ async fn a_registration_lives_through_the_loss_of_a_node_and_ends_with_its_guard
     wait_for_a_life(&cluster, 1);
     wait_for(&cluster, 1, &id, true);
 
-    // One of them is the node that it beats at.
+    // One of them is the node that gets its heartbeats.
     for (node, other) in [(0, 1), (1, 2), (2, 0)] {
         cluster.kill(node);
         wait_for_a_life(&cluster, other);
@@ -174,9 +174,9 @@ async fn a_registration_says_why_its_heartbeats_are_refused_and_when_they_are_ta
                 ),
             };
             let length = body.len();
-            let answer =
+            let response =
                 format!("HTTP/1.1 {status} S\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     });
     let instance = Instance { ttl: Duration::from_secs(1), ..Instance::new("a", "h:1") };
@@ -211,8 +211,8 @@ async fn a_watch_goes_on_at_the_next_node_where_it_was() {
             }
             _ => {}
         }
-        let answer = cluster.register((away + 1) % 3, &format!("i{number}"), "api", free_address());
-        expected.push(answer["index"].as_u64().unwrap());
+        let response = cluster.register((away + 1) % 3, &format!("i{number}"), "api", free_address());
+        expected.push(response["index"].as_u64().unwrap());
         if number % 10 == 5 {
             let event = watch.next().await.unwrap();
             assert!(expected.contains(&event.index()), "{event:?}");
@@ -236,7 +236,7 @@ async fn errors_say_what_is_known() {
     assert!(matches!(wrong, Err(Error::Refused { status: 422, .. })), "{wrong:?}");
 }
 
-/// A node that answers every call with `status`, once a connection.
+/// A node that responds to every call with `status`, once a connection.
 async fn node_that_answers(status: u16) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -245,8 +245,9 @@ async fn node_that_answers(status: u16) -> String {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = vec![0; 4096];
             let _ = stream.read(&mut request).await;
-            let answer = format!("HTTP/1.1 {status} S\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{{}}");
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let response =
+                format!("HTTP/1.1 {status} S\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{{}}");
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     });
     address
@@ -255,12 +256,12 @@ async fn node_that_answers(status: u16) -> String {
 #[tokio::test]
 async fn what_a_node_does_not_know_the_next_one_is_asked_if_it_may_be_repeated() {
     let once = Call::new(Method::PUT, "/v1/services/a/heartbeat");
-    let beat = once.clone().repeatable();
+    let heartbeat = once.clone().repeatable();
     for (nodes, call, status) in [
-        (vec![504, 200], &beat, 200),
-        (vec![504, 404], &beat, 404),
+        (vec![504, 200], &heartbeat, 200),
+        (vec![504, 404], &heartbeat, 404),
         (vec![504, 200], &once, 504),
-        (vec![503, 504, 503], &beat, 504),
+        (vec![503, 504, 503], &heartbeat, 504),
         (vec![503, 200], &once, 200),
     ] {
         let mut addresses = Vec::new();

@@ -22,8 +22,8 @@ fn a_document_is_served_compared_and_rolled_back() {
     assert_eq!(json(admin, "GET", "/v1/config", "").0, 404, "there is none yet");
 
     let one = document("/one", service.address);
-    let answer = cluster.apply(0, &one);
-    assert_eq!((&answer["version"], &answer["nodes"]["n1"]), (&1.into(), &"active".into()), "{answer}");
+    let response = cluster.apply(0, &one);
+    assert_eq!((&response["version"], &response["nodes"]["n1"]), (&1.into(), &"active".into()), "{response}");
     assert_eq!(get(web, "/one").unwrap().text(), "echo");
     let read = get(admin, "/v1/config").unwrap();
     assert_eq!((read.text(), read.header("etag")), (one, Some("\"1\"")));
@@ -173,11 +173,11 @@ fn a_dry_run_asks_every_node_as_an_application_does_and_changes_nothing() {
     }
 
     drop(taken);
-    let (status, answer) = dry_run(&bad);
+    let (status, response) = dry_run(&bad);
     assert_eq!(
-        (status, &answer["version"], &answer["nodes"]["n3"]),
+        (status, &response["version"], &response["nodes"]["n3"]),
         (200, &1.into(), &"ready".into()),
-        "{answer}"
+        "{response}"
     );
     assert_eq!(cluster.apply(0, &bad)["version"], 2, "no number was used up");
 }
@@ -186,9 +186,9 @@ fn a_dry_run_asks_every_node_as_an_application_does_and_changes_nothing() {
 fn a_version_that_does_not_run_in_time_is_no_success() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     cluster.apply(0, &document("/", service.address));
-    let (status, answer) = json(cluster.admin(0), "GET", "/v1/config/status?wait=99&timeout=200ms", "");
-    assert_eq!((status, &answer["version"]), (504, &99.into()), "{answer}");
-    assert_eq!(answer["nodes"]["n1"], "pending: still runs version 1");
+    let (status, response) = json(cluster.admin(0), "GET", "/v1/config/status?wait=99&timeout=200ms", "");
+    assert_eq!((status, &response["version"]), (504, &99.into()), "{response}");
+    assert_eq!(response["nodes"]["n1"], "pending: still runs version 1");
 }
 
 #[test]
@@ -421,8 +421,8 @@ fn documents_that_come_at_once_take_effect_one_after_the_other() {
             .map(|number| {
                 let (cluster, address) = (&cluster, service.address);
                 scope.spawn(move || {
-                    let answer = cluster.apply(number % 3, &document(&format!("/{number}"), address));
-                    answer["version"].as_u64().unwrap()
+                    let response = cluster.apply(number % 3, &document(&format!("/{number}"), address));
+                    response["version"].as_u64().unwrap()
                 })
             })
             .collect();
@@ -441,8 +441,8 @@ fn a_patch_changes_what_it_names_and_nothing_else() {
     let patch =
         |body: &str, headers: &[(&str, &str)]| call(admin, "PATCH", "/v1/config", headers, body).unwrap();
     let more = r#"{"services":{"echo":{"balance":"random"}},"routes":[{"name":"r","match":{"path":"/two"},"service":"echo"}]}"#;
-    let answer = patch(more, &[("content-type", "application/merge-patch+json")]);
-    assert_eq!((answer.status, &answer.json()["version"]), (200, &2.into()), "{}", answer.text());
+    let response = patch(more, &[("content-type", "application/merge-patch+json")]);
+    assert_eq!((response.status, &response.json()["version"]), (200, &2.into()), "{}", response.text());
     assert_eq!(get(cluster.web(2), "/two").unwrap().text(), "echo", "the endpoint and the listener are kept");
     assert_eq!(get(cluster.web(2), "/one").unwrap().status, 404);
     assert_eq!(patch(more, &[]).json()["changed"], false, "the same again is no version");
@@ -467,8 +467,8 @@ fn patches_that_meet_are_all_in_the_end() {
             let admin = cluster.admin(number % 3);
             scope.spawn(move || {
                 let body = format!(r#"{{"services":{{"s{number}":{{}}}}}}"#);
-                let answer = call(admin, "PATCH", "/v1/config?timeout=60s", &[], &body).unwrap();
-                assert_eq!(answer.status, 200, "{}", answer.text());
+                let response = call(admin, "PATCH", "/v1/config?timeout=60s", &[], &body).unwrap();
+                assert_eq!(response.status, 200, "{}", response.text());
             });
         }
     });

@@ -74,7 +74,7 @@ fn the_console_is_there_while_the_node_starts() {
     let mut cluster = TestCluster::prepare(3);
     cluster.start_node(0);
     let admin = cluster.admin(0);
-    eventually(Duration::from_secs(15), "the admin address answers", || {
+    eventually(Duration::from_secs(15), "the admin address responds", || {
         get(admin, "/livez").map_err(|error| error.to_string())
     });
     assert_eq!(open(admin, "/").status, 200);

@@ -115,7 +115,7 @@ fn open_stream(gateway: &Gateway, path: &str) -> Peer {
     let mut client = gateway.client();
     let upgrade = if path == "/ws" { "Connection: Upgrade\r\nUpgrade: websocket\r\n" } else { "" };
     client.send(&format!("GET {path} HTTP/1.1\r\nHost: a\r\n{upgrade}\r\n"));
-    assert!(client.answer_to_head().status() <= 200);
+    assert!(client.response_to_head().status() <= 200);
     client
 }
 
@@ -143,7 +143,7 @@ fn connections_to_an_instance_that_left_are_closed_whatever_else_is_under_way() 
         register(&gateway, &[stable.endpoint(1)]);
         await_count("the request and a stream are left", &old.state.connections, 2);
         drop(hold);
-        assert_eq!(waiting.answer().text(), "old");
+        assert_eq!(waiting.response().text(), "old");
         await_count("its own stream is left", &old.state.connections, 1);
         streams.push(opened);
     }
@@ -308,7 +308,7 @@ budgets: {{ b: {{ rate: 1000, burst: 1000, scope: node }} }}",
         await_count("the request has arrived", &instance.state.requests, 3 * round);
         gateway.publish(&yaml("listeners: { web: { address: '127.0.0.1:0' } }"));
         drop(hold);
-        assert_eq!(waiting.answer().status(), 200);
+        assert_eq!(waiting.response().status(), 200);
         for line in [
             format!(
                 "gogate_requests_total{{route=\"all\",service=\"api\",method=\"GET\",code=\"200\"}} {round}"

@@ -17,7 +17,7 @@ const NOTICES: Duration = Duration::from_secs(60);
 /// How long it may take to return once its disk can be written.
 const RETURNS: Duration = Duration::from_secs(10);
 
-/// The life of an instance that beats, longer than a node may take to notice that its disk is full.
+/// The life of an instance with heartbeats, longer than a node may take to notice that its disk is full.
 const TTL: Duration = Duration::from_secs(4);
 
 fn says(cluster: &TestCluster, node: usize, what: &str) -> Result<(), String> {
@@ -29,9 +29,9 @@ fn says(cluster: &TestCluster, node: usize, what: &str) -> Result<(), String> {
 fn fill_and_empty(cluster: &TestCluster, service: &TestService, victim: usize, writer: usize) {
     let name = |what: &str| format!("{what}-{victim}");
     cluster.register(writer, &name("before"), "api", service.address);
-    let beats =
+    let heartbeats =
         format!(r#"{{"id":"{}","name":"beats","address":"h:1","ttl":"{}s"}}"#, name("beats"), TTL.as_secs());
-    cluster.register_as(victim, &beats);
+    cluster.register_as(victim, &heartbeats);
     // A write is acknowledged by the leader: here it is known once a read has waited for it.
     assert!(cluster.instances(victim).unwrap().contains(&name("beats")));
     cluster.fill_disk(victim, true);
@@ -72,7 +72,7 @@ fn heartbeats_go_on(cluster: &TestCluster, victim: usize, other: usize, id: &str
         eventually(TTL, "a heartbeat is taken", || {
             match json(cluster.admin(victim), "PUT", &format!("/v1/services/{id}/heartbeat"), "") {
                 (200, _) => Ok(()),
-                (status, answer) => Err(format!("{status}: {answer}")),
+                (status, response) => Err(format!("{status}: {response}")),
             }
         });
         std::thread::sleep(TTL / 10);
@@ -143,8 +143,8 @@ fn a_damaged_store_is_never_served_and_its_node_lives_and_says_what_to_do() {
     eventually(NOTICES, "it says what to do", || says(&cluster, 0, "move it away and restart"));
     assert_eq!(get(cluster.admin(0), "/livez").unwrap().status, 200);
     assert_eq!(get(cluster.admin(0), "/readyz").unwrap().status, 503);
-    let (status, answer) = json(cluster.admin(0), "GET", "/v1/services?stale", "");
-    assert_eq!((status, answer.as_array().map(Vec::len)), (200, Some(0)));
+    let (status, response) = json(cluster.admin(0), "GET", "/v1/services?stale", "");
+    assert_eq!((status, response.as_array().map(Vec::len)), (200, Some(0)));
 }
 
 /// Overwrites the middle of the largest file below `folder`, as a disk that lies does.

@@ -9,7 +9,7 @@ use crate::{
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// What a path answers, and what it does not say.
+/// A path's response, and what it does not say.
 fn is_closed(cluster: &TestCluster, node: usize, path: &str) {
     let response = get(cluster.web(node), path).unwrap();
     assert_eq!(response.status, 503, "{}", response.text());

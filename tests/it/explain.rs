@@ -85,20 +85,23 @@ fn compare(
     let fields: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let mut client = Peer::connect(listener.1);
     client.send(&format!("{method} {target} HTTP/1.1\r\nHost: {authority}\r\n{fields}\r\n"));
-    let answer = client.answer();
+    let response = client.response();
 
     assert_eq!(told["listener"], listener.0, "{request}");
     if told["response"].is_null() {
         // The endpoint says what it was asked for.
         let start = format!("{method} {}", told["path"].as_str().unwrap());
-        assert!(answer.status() == 200 && answer.text().starts_with(&start), "{request}: {told}\n{answer:?}");
+        assert!(
+            response.status() == 200 && response.text().starts_with(&start),
+            "{request}: {told}\n{response:?}"
+        );
         assert!(told["service"] == "api" && told["route"].is_string(), "{request}: {told}");
     } else {
-        assert_eq!(told["response"]["status"], answer.status(), "{request}: {told}\n{answer:?}");
-        assert_eq!(told["response"]["allow"].as_str(), answer.field("allow"), "{request}");
-        assert_eq!(told["response"]["location"].as_str(), answer.field("location"), "{request}");
-        if matches!(answer.status(), 200 | 201 | 203) {
-            assert_eq!(told["route"], answer.text(), "{request}");
+        assert_eq!(told["response"]["status"], response.status(), "{request}: {told}\n{response:?}");
+        assert_eq!(told["response"]["allow"].as_str(), response.field("allow"), "{request}");
+        assert_eq!(told["response"]["location"].as_str(), response.field("location"), "{request}");
+        if matches!(response.status(), 200 | 201 | 203) {
+            assert_eq!(told["route"], response.text(), "{request}");
         }
     }
     told

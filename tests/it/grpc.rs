@@ -62,22 +62,22 @@ async fn a_call_does_what_its_line_of_the_admin_api_does() {
     );
     assert!(!client.register(request).await.unwrap().into_inner().created, "the same id replaces");
 
-    let beat = |epoch| HeartbeatRequest { id: "a/1".to_owned(), epoch };
-    let replaced = client.heartbeat(beat(Some(registered.epoch))).await.unwrap_err();
+    let heartbeat = |epoch| HeartbeatRequest { id: "a/1".to_owned(), epoch };
+    let replaced = client.heartbeat(heartbeat(Some(registered.epoch))).await.unwrap_err();
     assert_eq!(replaced.code(), Code::FailedPrecondition, "{}", replaced.message());
-    let beat = client.heartbeat(beat(None)).await.unwrap().into_inner();
-    assert_eq!(beat.expires_in_ms, Some(1500));
+    let heartbeat = client.heartbeat(heartbeat(None)).await.unwrap().into_inner();
+    assert_eq!(heartbeat.expires_in_ms, Some(1500));
     let as_before = client.beat(BeatRequest { id: "a/1".to_owned() }).await.unwrap().into_inner();
-    assert_eq!((as_before.epoch, as_before.expires_in_ms), (beat.epoch, Some(1500)));
+    assert_eq!((as_before.epoch, as_before.expires_in_ms), (heartbeat.epoch, Some(1500)));
     let list =
         |tag: &str| ListRequest { name: "api".to_owned(), tag: tag.to_owned(), ..ListRequest::default() };
     let listed = client.list(list("blue")).await.unwrap().into_inner();
-    assert_eq!((listed.instances.len(), listed.index), (1, beat.index));
+    assert_eq!((listed.instances.len(), listed.index), (1, heartbeat.index));
     assert_eq!(client.list(list("red")).await.unwrap().into_inner().instances.len(), 0);
     let blocking = ListRequest { index: Some(listed.index), wait_ms: Some(50), ..list("") };
     assert_eq!(client.list(blocking).await.unwrap().into_inner().index, listed.index);
 
-    let gone = DeregisterRequest { id: "a/1".to_owned(), epoch: Some(beat.epoch) };
+    let gone = DeregisterRequest { id: "a/1".to_owned(), epoch: Some(heartbeat.epoch) };
     assert!(client.deregister(gone.clone()).await.unwrap().into_inner().index > listed.index);
     let unknown = client.deregister(gone).await.unwrap_err();
     assert_eq!((unknown.code(), unknown.message().contains("a/1")), (Code::NotFound, true));
@@ -283,11 +283,11 @@ async fn channel(admin: SocketAddr) -> Channel {
 /// What a node says of the health of a service.
 pub async fn health(admin: SocketAddr, service: &str) -> Result<ServingStatus, Code> {
     let mut client = HealthClient::new(channel(admin).await);
-    let answer = client.check(HealthCheckRequest { service: service.to_owned() }).await;
-    answer.map(|answer| answer.into_inner().status()).map_err(|status| status.code())
+    let response = client.check(HealthCheckRequest { service: service.to_owned() }).await;
+    response.map(|response| response.into_inner().status()).map_err(|status| status.code())
 }
 
-/// What a node's reflection answers to this question.
+/// What a node's reflection replies to this question.
 async fn reflect(
     admin: SocketAddr,
     token: Option<&str>,
@@ -299,11 +299,12 @@ async fn reflect(
     if let Some(token) = token {
         request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
     }
-    let mut answers =
+    let mut responses =
         client.server_reflection_info(request).await.map_err(|status| status.code())?.into_inner();
-    let answer = answers.message().await.map_err(|status| status.code())?.expect("a question has an answer");
-    assert!(answers.message().await.unwrap().is_none(), "it ends with the questions");
-    Ok(answer.message_response.unwrap())
+    let response =
+        responses.message().await.map_err(|status| status.code())?.expect("a question has a response");
+    assert!(responses.message().await.unwrap().is_none(), "it ends with the questions");
+    Ok(response.message_response.unwrap())
 }
 
 /// The services that a node lists by reflection.
@@ -336,8 +337,8 @@ async fn reflection_tells_what_there_is_to_call() {
     let mut older = v1alpha::server_reflection_client::ServerReflectionClient::new(channel(admin).await);
     let question = v1alpha::server_reflection_request::MessageRequest::ListServices(String::new());
     let question = v1alpha::ServerReflectionRequest { message_request: Some(question), ..Default::default() };
-    let answers = older.server_reflection_info(futures_util::stream::iter([question])).await.unwrap();
-    assert!(answers.into_inner().message().await.unwrap().is_some());
+    let responses = older.server_reflection_info(futures_util::stream::iter([question])).await.unwrap();
+    assert!(responses.into_inner().message().await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -41,7 +41,7 @@ fn gateway(endpoint: &Upstream, retries: Option<Retries>) -> (Gateway, Gateway) 
     (Gateway::start(&document), behind)
 }
 
-/// Answers calls with what they were sent, if that is whole.
+/// Responds to calls with what they were sent, if that is whole.
 fn echo() -> Upstream {
     Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
@@ -60,7 +60,7 @@ fn call(client: &mut Peer, path: &str, kind: &str, body: &[u8]) -> Message {
     client.send(&format!(
         "POST {path} HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\r\n{body}"
     ));
-    client.answer()
+    client.response()
 }
 
 #[test]
@@ -69,14 +69,14 @@ fn a_browser_reads_the_trailers_in_the_body() {
     let (gateway, _behind) = gateway(&endpoint, None);
     let mut client = gateway.client();
     let expected = [MESSAGE, b"\x80\0\0\0\x24grpc-status: 0\r\ngrpc-message: fine\r\n"].concat();
-    let answer = call(&mut client, "/shop.Cart/Add", "application/grpc-web+proto", MESSAGE);
-    assert_eq!(answer.field("content-type"), Some("application/grpc-web+proto"));
-    assert_eq!(answer.body, expected);
+    let response = call(&mut client, "/shop.Cart/Add", "application/grpc-web+proto", MESSAGE);
+    assert_eq!(response.field("content-type"), Some("application/grpc-web+proto"));
+    assert_eq!(response.body, expected);
     let text = BASE64.encode(MESSAGE);
-    let answer = call(&mut client, "/shop.Cart/Add", "application/grpc-web-text+proto", text.as_bytes());
-    assert_eq!(answer.field("content-type"), Some("application/grpc-web-text+proto"));
+    let response = call(&mut client, "/shop.Cart/Add", "application/grpc-web-text+proto", text.as_bytes());
+    assert_eq!(response.field("content-type"), Some("application/grpc-web-text+proto"));
     // Each piece is padded by itself.
-    let pieces = answer.text();
+    let pieces = response.text();
     let cut = pieces.find("gAAA").unwrap();
     let decoded = [&pieces[..cut], &pieces[cut..]].map(|piece| BASE64.decode(piece).unwrap()).concat();
     assert_eq!(decoded, expected);
@@ -88,13 +88,13 @@ fn a_browser_whose_call_fails_is_told_so_in_the_head() {
     let endpoint = Upstream::start(drop);
     let (gateway, _behind) = gateway(&endpoint, None);
     let mut client = gateway.client();
-    let answer = call(&mut client, "/shop.Cart/Add", "application/grpc-web", MESSAGE);
-    assert_eq!((answer.status(), answer.field("grpc-status")), (200, Some("14")));
-    assert_eq!(answer.field("content-type"), Some("application/grpc-web"));
+    let response = call(&mut client, "/shop.Cart/Add", "application/grpc-web", MESSAGE);
+    assert_eq!((response.status(), response.field("grpc-status")), (200, Some("14")));
+    assert_eq!(response.field("content-type"), Some("application/grpc-web"));
     for body in ["no base64!!!", "AAAAAAA"] {
-        let answer =
+        let response =
             call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web-text", body.as_bytes());
-        assert_eq!((answer.status(), answer.field("grpc-status")), (200, Some("3")), "{body}");
+        assert_eq!((response.status(), response.field("grpc-status")), (200, Some("3")), "{body}");
     }
 }
 
@@ -114,8 +114,8 @@ fn a_call_is_made_again_whole_if_its_status_says_so() {
     for (grpc, expected, made) in [(1 << 14, "0", 2), (1 << 4, "14", 3)] {
         let on = RetryOn { grpc, ..RetryOn::default() };
         let (gateway, _behind) = gateway(&endpoint, Some(Retries { on, ..Retries::default() }));
-        let answer = call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
-        assert_eq!(answer.field("grpc-status"), Some(expected));
+        let response = call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
+        assert_eq!(response.field("grpc-status"), Some(expected));
         assert_eq!(calls.load(Ordering::SeqCst), made);
     }
 }
@@ -149,8 +149,8 @@ fn a_call_without_a_status_is_counted_by_that_of_http() {
         }
     });
     let (gateway, _behind) = gateway(&endpoint, None);
-    let answer = call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
-    assert_eq!((answer.status(), answer.field("grpc-status")), (503, None));
+    let response = call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
+    assert_eq!((response.status(), response.field("grpc-status")), (503, None));
     gateway.await_metric(r#"gogate_grpc_calls_total{route="all",service="service",grpc_status="14"} 1"#);
 }
 
@@ -169,7 +169,7 @@ fn breaking(runtime: &Runtime) -> SocketAddr {
                     tokio::select! {
                         call = connection.accept() => {
                             let Some(Ok((call, respond))) = call else { return };
-                            tokio::spawn(answer(call, respond, die.clone(), Arc::clone(&has_refused)));
+                            tokio::spawn(serve_call(call, respond, die.clone(), Arc::clone(&has_refused)));
                         }
                         Some(()) = dies.recv() => return,
                     }
@@ -180,7 +180,7 @@ fn breaking(runtime: &Runtime) -> SocketAddr {
     address
 }
 
-async fn answer(
+async fn serve_call(
     call: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
     die: mpsc::UnboundedSender<()>,

@@ -20,7 +20,7 @@ use crate::{
     upstream::{Gateway, PATIENCE, Upstream, eventually, yaml},
 };
 
-/// An endpoint that is probed at `/healthz`: it notes when, and answers as it is told to.
+/// An endpoint that is probed at `/healthz`: it notes when, and responds as it is told to.
 struct Probed {
     upstream: Upstream,
     well: Arc<AtomicBool>,
@@ -86,7 +86,7 @@ fn an_unhealthy_endpoint_has_no_requests_until_it_is_well_again() {
     let check =
         "path: /healthz, interval: 10ms, unhealthy_after: 2, healthy_after: 2, expect: [200-299, 404]";
     let gateway = Gateway::start(&document(check, &[&one, &other]));
-    // The echo answers 200 to anything.
+    // The echo responds with 200 to anything.
     sick.await_probes(3);
     health(&gateway, &one, 1);
     sick.well.store(false, Ordering::SeqCst);
@@ -97,8 +97,8 @@ fn an_unhealthy_endpoint_has_no_requests_until_it_is_well_again() {
     }
     sick.well.store(true, Ordering::SeqCst);
     health(&gateway, &one, 1);
-    let answers: Vec<_> = (0..4).map(|_| client.get("/x").text()).collect();
-    assert!(answers.iter().any(|answer| answer == "ok"), "{answers:?}");
+    let responses: Vec<_> = (0..4).map(|_| client.get("/x").text()).collect();
+    assert!(responses.iter().any(|response| response == "ok"), "{responses:?}");
 }
 
 #[test]
@@ -164,8 +164,8 @@ fn without_a_healthy_endpoint_requests_get_503() {
     {
         let gateway = Gateway::start(&document("interval: 10ms, unhealthy_after: 1", &[&address]));
         health(&gateway, &address, 0);
-        let answer = gateway.client().get("/");
-        assert_eq!((answer.status(), answer.field("retry-after")), (503, Some("1")), "{address}");
+        let response = gateway.client().get("/");
+        assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{address}");
         assert!(has_metric(&gateway.metrics(), "reason=\"no_healthy_endpoint\"} 1"));
         // A check that is no longer written says nothing any more.
         gateway.publish(&yaml(&format!(

@@ -1,7 +1,7 @@
 //! Two tables of messages that parsers read differently: what becomes of each, and what the other side sees.
 //!
 //! `hostile.json` has requests: refused, or forwarded as exactly one request that a strict parser, written here
-//! and sharing nothing with the gateway, reads. `hostile_answers.json` has endpoints' answers. `benches/hostile`
+//! and sharing nothing with the gateway, reads. `hostile_answers.json` has endpoints' responses. `benches/hostile`
 //! shows the same tables to nginx and HAProxy; docs/security.md has what came of it.
 
 use std::{
@@ -46,7 +46,7 @@ struct Case {
 /// A row of `hostile_answers.json`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Answer {
+struct ResponseCase {
     name: String,
     #[serde(rename = "rule")]
     _rule: String,
@@ -222,7 +222,7 @@ fn is_token(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(token)
 }
 
-/// An endpoint that answers what it reads strictly, and writes down what it saw.
+/// An endpoint that responds to what it reads strictly, and writes down what it saw.
 fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<Seen>>>) {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&seen);
@@ -251,10 +251,10 @@ fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<Seen>>>) {
     (upstream, seen)
 }
 
-/// The next answer that is not an interim one.
+/// The next response that is not an interim one.
 fn answer_of(client: &mut Peer) -> u16 {
     loop {
-        let status = client.answer().status();
+        let status = client.response().status();
         if status != 100 {
             return status;
         }
@@ -318,16 +318,16 @@ fn nor_is_one_that_comes_byte_by_byte() {
 }
 
 #[test]
-fn no_answer_is_passed_on_that_can_be_read_in_two_ways() {
+fn no_response_is_passed_on_that_can_be_read_in_two_ways() {
     const GOOD: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
-    let cases: Vec<Answer> = serde_json::from_str(include_str!("hostile_answers.json")).unwrap();
+    let cases: Vec<ResponseCase> = serde_json::from_str(include_str!("hostile_answers.json")).unwrap();
     assert!(cases.len() >= 30, "{} cases", cases.len());
     let script = Arc::new(Mutex::new((GOOD.to_vec(), false)));
     let read = Arc::clone(&script);
     let upstream = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
-            let (answer, closes) = read.lock().unwrap().clone();
-            let _ = peer.0.get_mut().write_all(&answer);
+            let (response, closes) = read.lock().unwrap().clone();
+            let _ = peer.0.get_mut().write_all(&response);
             if closes {
                 let _ = peer.0.get_mut().shutdown(Shutdown::Write);
             }
@@ -339,26 +339,31 @@ fn no_answer_is_passed_on_that_can_be_read_in_two_ways() {
         let mut client = gateway.client();
         let method = if case.head { "HEAD" } else { "GET" };
         client.send(&format!("{method} / HTTP/1.1\r\nHost: a\r\n\r\n"));
-        let answer = if case.head { client.answer_to_head() } else { client.answer() };
+        let response = if case.head { client.response_to_head() } else { client.response() };
         match &case.expect {
             Value::Number(status) => {
-                assert_eq!(u64::from(answer.status()), status.as_u64().unwrap(), "{}: {answer:?}", case.name);
-                assert!(answer.whole, "{}: {answer:?}", case.name);
+                assert_eq!(
+                    u64::from(response.status()),
+                    status.as_u64().unwrap(),
+                    "{}: {response:?}",
+                    case.name
+                );
+                assert!(response.whole, "{}: {response:?}", case.name);
             }
-            _ => assert!(answer.status() == 200 && !answer.whole, "{}: {answer:?}", case.name),
+            _ => assert!(response.status() == 200 && !response.whole, "{}: {response:?}", case.name),
         }
-        if answer.status() == 502 {
-            let status = answer.field("proxy-status");
+        if response.status() == 502 {
+            let status = response.field("proxy-status");
             assert_eq!(status, Some("gogate; error=http_protocol_error"), "{}", case.name);
         }
         if let Some(body) = &case.body {
-            assert_eq!(answer.text(), *body, "{}", case.name);
+            assert_eq!(response.text(), *body, "{}", case.name);
         }
-        let framings = answer
+        let framings = response
             .fields
             .iter()
             .filter(|(name, _)| matches!(name.as_str(), "content-length" | "transfer-encoding"));
-        assert!(framings.count() <= 1, "{}: {answer:?}", case.name);
+        assert!(framings.count() <= 1, "{}: {response:?}", case.name);
         drop(client);
 
         let before = upstream.connections.load(Ordering::SeqCst);

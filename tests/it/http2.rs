@@ -83,7 +83,7 @@ impl Client {
     }
 }
 
-/// An endpoint that answers requests of this path only while nobody has the lock.
+/// An endpoint that responds to requests of this path only while nobody has the lock.
 fn held_upstream(path: &'static str) -> (Upstream, Arc<Mutex<()>>) {
     let held = Arc::new(Mutex::new(()));
     let lock = Arc::clone(&held);
@@ -419,7 +419,7 @@ fn who_waits_to_send_a_body_is_told_to_go_on_only_if_it_is_wanted() {
     }
 }
 
-/// An endpoint of WebSockets that answers their keys with this, and then echoes.
+/// An endpoint of WebSockets that responds to their keys with this, and then echoes.
 fn websocket(accept: fn(&str) -> String) -> Upstream {
     Upstream::start(move |mut peer| {
         let Some(request) = peer.request() else { return };

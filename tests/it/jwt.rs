@@ -76,16 +76,16 @@ fn a_good_token_passes_and_anything_else_is_told_why() {
     let mut client = gateway.client();
     let claims = json!({ "sub": "ada", "iss": "me", "aud": ["shop"], "exp": in_seconds(60) });
     let good = bearer(&hs256(&claims));
-    let answer = ask(&mut client, "/", &good);
-    assert_eq!(answer.status(), 200, "{answer:?}");
-    assert!(answer.text().contains(&good.trim_end().replace("Authorization", "authorization")));
+    let response = ask(&mut client, "/", &good);
+    assert_eq!(response.status(), 200, "{response:?}");
+    assert!(response.text().contains(&good.trim_end().replace("Authorization", "authorization")));
 
-    let answer = ask(&mut client, "/", "");
-    assert_eq!(answer.status(), 401);
+    let response = ask(&mut client, "/", "");
+    assert_eq!(response.status(), 401);
     // RFC 6750, section 3.1: no error where there was no token.
-    assert_eq!(answer.field("www-authenticate"), Some("Bearer realm=\"shop\""));
-    assert_eq!(answer.field("content-type"), Some("application/problem+json"));
-    assert_eq!(answer.field("proxy-status"), Some("gogate; error=http_request_denied"));
+    assert_eq!(response.field("www-authenticate"), Some("Bearer realm=\"shop\""));
+    assert_eq!(response.field("content-type"), Some("application/problem+json"));
+    assert_eq!(response.field("proxy-status"), Some("gogate; error=http_request_denied"));
 
     let with = |key: &str, value: Value| {
         let mut claims = claims.clone();
@@ -114,9 +114,13 @@ fn a_good_token_passes_and_anything_else_is_told_why() {
         (bearer(&"x".repeat(17 << 10)), "invalid_token", "the token is too long"),
         ("Authorization: Bearer\r\n".to_owned(), "invalid_request", "Authorization is malformed"),
     ] {
-        let answer = ask(&mut client, "/", &lines);
+        let response = ask(&mut client, "/", &lines);
         let expected = format!("Bearer realm=\"shop\", error=\"{error}\", error_description=\"{why}\"");
-        assert_eq!((answer.status(), answer.field("www-authenticate")), (401, Some(&*expected)), "{lines}");
+        assert_eq!(
+            (response.status(), response.field("www-authenticate")),
+            (401, Some(&*expected)),
+            "{lines}"
+        );
     }
     gateway.await_metric("gogate_rejections_total{reason=\"unauthorized\"} 10");
 }
@@ -147,18 +151,18 @@ fn claims_reach_the_endpoint_from_the_gateway_alone() {
     assert!(seen.contains("x-user: ada\n") && seen.contains("x-roles: [\"a\",\"b\"]\n"), "{seen}");
     assert!(!seen.contains("root") && !seen.contains("admin") && !seen.contains("authorization"), "{seen}");
     for path in ["/", "/health", "/public/x"] {
-        let answer = ask(&mut client, path, lies);
-        assert_eq!(answer.status(), 200, "{path}");
+        let response = ask(&mut client, path, lies);
+        assert_eq!(response.status(), 200, "{path}");
         assert!(
-            !answer.text().contains("root") && !answer.text().contains("admin"),
+            !response.text().contains("root") && !response.text().contains("admin"),
             "{path}: {}",
-            answer.text()
+            response.text()
         );
     }
     // A claim that would end the field, or change on its way, is not sent.
     for name in ["a\r\nX-Roles: admin", "a\u{0}", " ada", "a\u{7f}"] {
-        let answer = ask(&mut client, "/", &bearer(&hs256(&json!({ "sub": name, "exp": in_seconds(60) }))));
-        assert!(answer.status() == 200 && !answer.text().contains("x-user"), "{name:?}: {answer:?}");
+        let response = ask(&mut client, "/", &bearer(&hs256(&json!({ "sub": name, "exp": in_seconds(60) }))));
+        assert!(response.status() == 200 && !response.text().contains("x-user"), "{name:?}: {response:?}");
     }
     // Only the subject would be somebody else without its spaces.
     let padded = bearer(&hs256(&json!({ "roles": " a b ", "exp": in_seconds(60) })));
@@ -250,8 +254,8 @@ fn every_source_of_keys_lets_in_its_own_tokens() {
         (format!("algorithms: [RS256], public_key: \"{inline}\""), rs256),
     ] {
         let (gateway, _upstream) = gateway(&format!("jwt: {{ {policy} }}"));
-        let answer = ask(&mut gateway.client(), "/", &bearer(&token));
-        assert_eq!(answer.status(), 200, "{policy}: {answer:?}");
+        let response = ask(&mut gateway.client(), "/", &bearer(&token));
+        assert_eq!(response.status(), 200, "{policy}: {response:?}");
     }
 }
 
@@ -283,26 +287,26 @@ fn a_file_that_cannot_be_used_stops_the_document_and_is_named() {
     assert!(error.contains("this is not a JWK set") && !error.contains("s3cr3t"), "{error}");
 }
 
-/// An issuer's server: what it answers can be changed, and it counts.
+/// An issuer's server: its response can be changed, and it counts.
 struct Issuer {
-    answer: Arc<Mutex<String>>,
+    response: Arc<Mutex<String>>,
     fetches: Arc<AtomicUsize>,
     upstream: Upstream,
 }
 
 impl Issuer {
-    fn start(answer: &str) -> Issuer {
-        let answer = Arc::new(Mutex::new(answer.to_owned()));
+    fn start(response: &str) -> Issuer {
+        let response = Arc::new(Mutex::new(response.to_owned()));
         let fetches = Arc::new(AtomicUsize::new(0));
-        let (answers, counted) = (Arc::clone(&answer), Arc::clone(&fetches));
+        let (responses, counted) = (Arc::clone(&response), Arc::clone(&fetches));
         let upstream = Upstream::start(move |mut peer| {
             if peer.request().is_some() {
                 counted.fetch_add(1, Ordering::SeqCst);
-                let answer = answers.lock().unwrap().clone();
-                peer.send(&answer);
+                let response = responses.lock().unwrap().clone();
+                peer.send(&response);
             }
         });
-        Issuer { answer, fetches, upstream }
+        Issuer { response, fetches, upstream }
     }
 
     fn with_keys(ids: &[&str]) -> Issuer {
@@ -317,8 +321,8 @@ impl Issuer {
         )
     }
 
-    fn says(&self, answer: &str) {
-        *self.answer.lock().unwrap() = answer.to_owned();
+    fn says(&self, response: &str) {
+        *self.response.lock().unwrap() = response.to_owned();
     }
 
     fn fetches(&self) -> usize {
@@ -359,7 +363,7 @@ fn fetched_keys_are_kept_and_fetched_again_for_a_key_that_is_new() {
         let token = bearer(&eddsa(&format!("unknown-{number}"), &good_claims()));
         client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{token}\r\n"));
     }
-    assert!(clients.iter_mut().all(|client| client.answer().status() == 401));
+    assert!(clients.iter_mut().all(|client| client.response().status() == 401));
     assert!((issuer.fetches() - before) as u64 <= 1 + began.elapsed().as_secs());
     // A reload that does not change the policy keeps the keys.
     let document = document(&issuer.policy(), "other: {}", _upstream.address);
@@ -374,14 +378,14 @@ fn the_token_of_another_issuer_waits_for_no_keys() {
     let (gateway, _upstream) = gateway(&issuer.policy().replace("jwt: {", "jwt: { issuer: ours,"));
     let token = |key_id, issuer| bearer(&eddsa(key_id, &json!({ "iss": issuer, "exp": in_seconds(60) })));
     assert_eq!(ask(&mut gateway.client(), "/", &token("one", "ours")).status(), 200);
-    let answer = ask(&mut gateway.client(), "/", &token("other", "theirs"));
-    assert!(answer.status() == 401 && answer.text().contains("another issuer"), "{answer:?}");
+    let response = ask(&mut gateway.client(), "/", &token("other", "theirs"));
+    assert!(response.status() == 401 && response.text().contains("another issuer"), "{response:?}");
     assert_eq!(issuer.fetches(), 1);
 }
 
 #[test]
 fn a_failed_fetch_keeps_the_keys_that_are_known() {
-    for answer in [
+    for response in [
         "HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
         "HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\n{\"keys\": []}",
@@ -395,9 +399,9 @@ fn a_failed_fetch_keeps_the_keys_that_are_known() {
         let mut status =
             |key_id: &str| ask(&mut client, "/", &bearer(&eddsa(key_id, &good_claims()))).status();
         assert_eq!(status("one"), 200);
-        issuer.says(answer);
-        assert_eq!(status("two"), 401, "{answer}");
-        assert_eq!((status("one"), issuer.fetches()), (200, 2), "{answer}");
+        issuer.says(response);
+        assert_eq!(status("two"), 401, "{response}");
+        assert_eq!((status("one"), issuer.fetches()), (200, 2), "{response}");
     }
 }
 
@@ -407,8 +411,8 @@ fn without_keys_the_gateway_says_come_back_later_and_recovers() {
     let (gateway, _upstream) = gateway(&issuer.policy());
     let mut client = gateway.client();
     let mut ask = || ask(&mut client, "/", &bearer(&eddsa("one", &good_claims())));
-    let answer = ask();
-    assert_eq!((answer.status(), answer.field("retry-after")), (503, Some("1")), "{answer:?}");
+    let response = ask();
+    assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{response:?}");
     // Once the first fetch has failed nobody waits for the next. The best of some: other work on the machine only ever adds.
     let took = |_| {
         let begun = Instant::now();
@@ -463,8 +467,8 @@ fn keys_are_fetched_over_tls_from_whom_the_ca_has_certified_alone() {
             "jwt: {{ algorithms: [EdDSA], jwks_url: 'https://{address}/keys', ca_file: '{}' }}",
             trusted.file()
         ));
-        let answer = ask(&mut gateway.client(), "/", &bearer(&eddsa("one", &good_claims())));
-        assert_eq!(answer.status(), status, "{certificate:?}");
+        let response = ask(&mut gateway.client(), "/", &bearer(&eddsa("one", &good_claims())));
+        assert_eq!(response.status(), status, "{certificate:?}");
         // Who is not certified is not even asked.
         assert_eq!(issuer.fetches(), usize::from(status == 200), "{certificate:?}");
     }

@@ -84,7 +84,7 @@ policies:
     fn send(&self, start: &str, lines: &str) -> Message {
         let mut client = self.gateway.client();
         client.send(&format!("{start} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
-        client.answer()
+        client.response()
     }
 
     fn status(&self, lines: &str) -> u16 {
@@ -94,14 +94,14 @@ policies:
     /// What the service got of a request that must pass.
     #[track_caller]
     fn seen(&self, start: &str, lines: &str) -> String {
-        let answer = self.send(start, lines);
-        assert_eq!(answer.status(), 200, "{start} {lines}: {answer:?}");
-        answer.text()
+        let response = self.send(start, lines);
+        assert_eq!(response.status(), 200, "{start} {lines}: {response:?}");
+        response.text()
     }
 }
 
-fn challenges(answer: &Message) -> Vec<&str> {
-    let all = answer.fields.iter().filter(|(name, _)| name == "www-authenticate");
+fn challenges(response: &Message) -> Vec<&str> {
+    let all = response.fields.iter().filter(|(name, _)| name == "www-authenticate");
     all.map(|(_, value)| value.split(' ').next().unwrap()).collect()
 }
 
@@ -149,10 +149,10 @@ fn whoever_no_member_accepts_stays_out() {
         bearer("k-shop"),
         "X-API-Key: wrong\r\n".to_owned(),
     ] {
-        let answer = site.send("GET /", &lines);
-        let mut schemes = challenges(&answer);
+        let response = site.send("GET /", &lines);
+        let mut schemes = challenges(&response);
         schemes.sort_unstable();
-        assert_eq!((answer.status(), schemes), (401, vec!["ApiKey", "Basic", "Bearer"]), "{lines}");
+        assert_eq!((response.status(), schemes), (401, vec!["ApiKey", "Basic", "Bearer"]), "{lines}");
     }
     assert_eq!(Site::any_of("office").status(""), 403);
 }
@@ -215,21 +215,21 @@ fn a_refusal_is_that_of_the_member_that_the_client_tried() {
     for members in ["theirs, token, login", "login, token, theirs"] {
         let site = Site::any_of(members);
         site.seen("GET /", &bearer(&hs256(&good_claims())));
-        let answer = site.send("GET /", &bearer(&expired));
+        let response = site.send("GET /", &bearer(&expired));
         assert!(
-            answer.text().contains("has expired") && challenges(&answer) == ["Bearer", "Basic"],
-            "{answer:?}"
+            response.text().contains("has expired") && challenges(&response) == ["Bearer", "Basic"],
+            "{response:?}"
         );
         assert!(site.send("GET /", &basic("ada", "x")).text().contains("the password is wrong"));
     }
     // A browser with a stale cookie is still asked for a password.
-    let answer = Site::any_of("office, login, browser").send("GET /", "Cookie: session=old\r\n");
-    assert_eq!(challenges(&answer), ["Bearer", "Basic"]);
+    let response = Site::any_of("office, login, browser").send("GET /", "Cookie: session=old\r\n");
+    assert_eq!(challenges(&response), ["Bearer", "Basic"]);
     for members in ["browser, key, sso", "sso, key, browser"] {
         let site = Site::any_of(members);
         for lines in [String::new(), format!("Cookie: session={expired}\r\n")] {
-            let answer = site.send("GET /?access_token=", &lines);
-            assert_eq!((answer.status(), answer.text().as_str()), (302, "login"), "{members}");
+            let response = site.send("GET /?access_token=", &lines);
+            assert_eq!((response.status(), response.text().as_str()), (302, "login"), "{members}");
         }
         assert_eq!(site.status("X-API-Key: wrong\r\n"), 401);
         site.send("GET /?access_token=private", "");
@@ -356,8 +356,8 @@ routes: [{{ name: a, match: {{ path: /a }}, redirect: {{ to: '/new{{uri}}' }}, p
     let (gateway, log) =
         Gateway::start_logging(&gogate::config::node::AccessTarget::File(file.clone()), &document);
     let token = hs256(&good_claims());
-    let answer = ask(&mut gateway.client(), &format!("/a?x=1&t={token}"), "");
-    assert_eq!(answer.field("location"), Some("/new/a?x=1"));
+    let response = ask(&mut gateway.client(), &format!("/a?x=1&t={token}"), "");
+    assert_eq!(response.field("location"), Some("/new/a?x=1"));
     assert_eq!(ask(&mut gateway.client(), &format!("/a?x=1&t={token}x"), "").status(), 401);
     assert_eq!(ask(&mut gateway.client(), &format!("/b?x=1&t={token}"), "").status(), 404);
     gateway.runtime.block_on(async {

@@ -70,8 +70,8 @@ fn a_planned_stop_of_the_leader_fails_no_write_and_costs_no_election() {
             while !done.load(Ordering::SeqCst) {
                 let count = written.load(Ordering::SeqCst);
                 let body = format!(r#"{{"id":"w{count}","name":"w","address":"127.0.0.1:1","ttl":"0s"}}"#);
-                let (status, answer) = json(admin, "POST", "/v1/services", &body);
-                assert_eq!(status, 201, "{answer}");
+                let (status, response) = json(admin, "POST", "/v1/services", &body);
+                assert_eq!(status, 201, "{response}");
                 written.store(count + 1, Ordering::SeqCst);
             }
         });
@@ -278,8 +278,8 @@ fn what_would_do_harm_is_refused_with_its_reason() {
     let mut cluster = TestCluster::start(3);
     let leader = cluster.leader();
     let refused = |method: &str, path: &str, body: &str| {
-        let (status, answer) = json(cluster.admin(leader), method, path, body);
-        (status, answer["detail"].as_str().unwrap_or_default().to_owned())
+        let (status, response) = json(cluster.admin(leader), method, path, body);
+        (status, response["detail"].as_str().unwrap_or_default().to_owned())
     };
     assert_eq!(refused("DELETE", "/v1/cluster/members/99", "").0, 404);
     assert_eq!(refused("DELETE", "/v1/cluster/members/n1", "").0, 400);
@@ -294,9 +294,9 @@ fn what_would_do_harm_is_refused_with_its_reason() {
     let (dead_id, living_id) = (id(&cluster, leader, dead), id(&cluster, leader, living));
     cluster.kill(dead);
     let path = format!("/v1/cluster/members/{living_id}");
-    let (status, answer) = json(cluster.admin(leader), "DELETE", &path, "");
+    let (status, response) = json(cluster.admin(leader), "DELETE", &path, "");
     assert_eq!(status, 409);
-    assert!(answer["detail"].as_str().unwrap().contains("no majority"), "{answer}");
+    assert!(response["detail"].as_str().unwrap().contains("no majority"), "{response}");
     let path = format!("/v1/cluster/members/{dead_id}");
     assert_eq!(call(cluster.admin(leader), "DELETE", &path, &[], "").unwrap().status, 204);
     // When it comes back it is told, disturbs nobody and stays out.
@@ -314,10 +314,10 @@ fn without_a_majority_a_removal_is_refused_at_once_and_the_status_says_what_is_m
     let leader = cluster.leader();
     let dead = id(&cluster, leader, 1 - leader);
     cluster.kill(1 - leader);
-    let (status, answer) =
+    let (status, response) =
         json(cluster.admin(leader), "DELETE", &format!("/v1/cluster/members/{dead}?timeout=30s"), "");
-    assert_eq!(status, 409, "{answer}");
-    assert!(answer["detail"].as_str().unwrap().contains("only 1 of 2 respond"), "{answer}");
+    assert_eq!(status, 409, "{response}");
+    assert!(response["detail"].as_str().unwrap().contains("only 1 of 2 respond"), "{response}");
     // Started anew it has nobody to lead.
     cluster.kill(leader);
     cluster.start_node(leader);
@@ -345,8 +345,8 @@ fn a_learner_gateway_serves_takes_calls_and_outlives_the_voters() {
     serves(&cluster, learner);
     cluster.register(learner, "j", "other", "127.0.0.1:1".parse().unwrap());
     assert!(cluster.instances(learner).unwrap().contains("j"));
-    let answer = cluster.apply(learner, &DOCUMENT.replace("path_prefix: /", "path_prefix: /echo"));
-    assert_eq!(answer["nodes"]["n4"], "active", "{answer}");
+    let reply = cluster.apply(learner, &DOCUMENT.replace("path_prefix: /", "path_prefix: /echo"));
+    assert_eq!(reply["nodes"]["n4"], "active", "{reply}");
     assert_eq!(json(cluster.admin(learner), "POST", "/v1/cluster/transfer-leader", "").0, 200);
 
     for voter in 0..3 {

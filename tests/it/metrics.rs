@@ -110,9 +110,9 @@ budgets: {{ few: {{ rate: 1, per: 1h, scope: node }} }}
     let mut client = gateway.client();
     let mut answered = client.get("/api").body.len();
     client.send("POST /api HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello");
-    answered += client.answer().body.len();
+    answered += client.response().body.len();
     client.send("BREW /api HTTP/1.1\r\nHost: a\r\n\r\n");
-    answered += client.answer().body.len();
+    answered += client.response().body.len();
     assert_eq!(client.get("/nowhere").status(), 404);
     let few = client.get("/few");
     assert_eq!(few.status(), 200);

@@ -32,19 +32,19 @@ policies: {{ p: {policy} }}
 /// A GET with these further header lines, each ended by CR LF.
 fn ask(client: &mut Peer, path: &str, lines: &str) -> Message {
     client.send(&format!("GET {path} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
-    client.answer()
+    client.response()
 }
 
 #[test]
-fn only_addresses_that_are_let_in_get_an_answer() {
+fn only_addresses_that_are_let_in_get_a_response() {
     let (gateway, _upstream) =
         gateway("{ ip_allow: [10.0.0.0/8], ip_deny: [10.0.0.13] }", "trusted_proxies: [127.0.0.1]");
     let mut client = gateway.client();
     for (forwarded_for, status) in
         [("10.0.0.1", 200), ("10.0.0.13", 403), ("192.0.2.1", 403), ("10.0.0.1, 192.0.2.1", 403)]
     {
-        let answer = ask(&mut client, "/", &format!("X-Forwarded-For: {forwarded_for}\r\n"));
-        assert_eq!(answer.status(), status, "{forwarded_for}: {answer:?}");
+        let response = ask(&mut client, "/", &format!("X-Forwarded-For: {forwarded_for}\r\n"));
+        assert_eq!(response.status(), status, "{forwarded_for}: {response:?}");
     }
     gateway.await_metric("gogate_rejections_total{reason=\"ip_denied\"} 3");
 }
@@ -63,18 +63,18 @@ fn header_fields_are_edited_both_ways_and_on_refusals() {
         "trusted_proxies: [127.0.0.1]",
     );
     let mut client = gateway.client();
-    let answer = ask(
+    let response = ask(
         &mut client,
         "/",
         "X-Set: old\r\nX-Set: old2\r\nX-Add: first\r\nX-Gone: 1\r\nConnection: X-Set\r\n",
     );
-    let seen = answer.text();
+    let seen = response.text();
     for expected in ["x-set: new\n", "x-add: first\n", "x-add: more\n", "host: inner\n", "x-real-ip: none\n"]
     {
         assert_eq!(seen.matches(expected).count(), 1, "{expected:?} in {seen}");
     }
     assert!(!seen.contains("x-gone") && !seen.contains("old") && !seen.contains("\nhost: gate"), "{seen}");
-    assert_eq!((answer.field("x-frame-options"), answer.field("via")), (Some("DENY"), None));
+    assert_eq!((response.field("x-frame-options"), response.field("via")), (Some("DENY"), None));
     let refused = ask(&mut client, "/", "X-Forwarded-For: 10.0.0.1\r\n");
     assert_eq!((refused.status(), refused.field("x-frame-options")), (403, Some("DENY")));
 }
@@ -219,9 +219,9 @@ fn a_budget_counts_by_a_credential_that_the_endpoint_does_not_get_and_by_a_name_
         );
         let mut client = gateway.client();
         let mut with = |key: &str| {
-            let answer = ask(&mut client, "/", &format!("X-API-Key: {key}\r\nX-Consumer: bob\r\n"));
-            assert!(!answer.text().contains("x-api-key"), "{answer:?}");
-            answer.status()
+            let response = ask(&mut client, "/", &format!("X-API-Key: {key}\r\nX-Consumer: bob\r\n"));
+            assert!(!response.text().contains("x-api-key"), "{response:?}");
+            response.status()
         };
         assert_eq!(["abc", "def", "abc", "def"].map(&mut with), [200, 200, 429, 429], "{field}");
     }
@@ -258,10 +258,10 @@ fn a_preflight_is_answered_here_though_the_route_does_not_take_options() {
         client.send(&format!(
             "OPTIONS / HTTP/1.1\r\nHost: h\r\nOrigin: {origin}\r\nAccess-Control-Request-Method: PUT\r\n\r\n"
         ));
-        client.answer()
+        client.response()
     };
-    let answer = preflight("https://a.shop.example");
-    assert_eq!(answer.status(), 204);
+    let response = preflight("https://a.shop.example");
+    assert_eq!(response.status(), 204);
     for (name, value) in [
         ("access-control-allow-origin", "https://a.shop.example"),
         ("access-control-allow-credentials", "true"),
@@ -269,18 +269,18 @@ fn a_preflight_is_answered_here_though_the_route_does_not_take_options() {
         ("access-control-allow-headers", "x-key"),
         ("access-control-max-age", "3600"),
     ] {
-        assert_eq!(answer.field(name), Some(value), "{answer:?}");
+        assert_eq!(response.field(name), Some(value), "{response:?}");
     }
-    let answer = preflight("https://evil.example");
-    assert_eq!((answer.status(), answer.field("access-control-allow-origin")), (204, None));
-    assert_eq!(answer.field("access-control-allow-methods"), None);
+    let response = preflight("https://evil.example");
+    assert_eq!((response.status(), response.field("access-control-allow-origin")), (204, None));
+    assert_eq!(response.field("access-control-allow-methods"), None);
     assert_eq!(upstream.connections.load(std::sync::atomic::Ordering::SeqCst), 0);
     client.send("OPTIONS / HTTP/1.1\r\nHost: h\r\n\r\n");
-    assert_eq!(client.answer().status(), 405, "it is no preflight");
+    assert_eq!(client.response().status(), 405, "it is no preflight");
 }
 
 #[test]
-fn pages_of_allowed_origins_can_read_answers_and_refusals() {
+fn pages_of_allowed_origins_can_read_responses_and_refusals() {
     let (gateway, _upstream) =
         gateway(&CORS.replacen('{', "{ ip_deny: [10.0.0.1], ", 1), "trusted_proxies: [127.0.0.1]");
     let mut client = gateway.client();
@@ -290,11 +290,11 @@ fn pages_of_allowed_origins_can_read_answers_and_refusals() {
         ("Origin: https://evil.example\r\n", 200, None),
         ("", 200, None),
     ] {
-        let answer = ask(&mut client, "/", lines);
-        assert_eq!(answer.status(), status, "{lines}");
-        assert_eq!(answer.field("access-control-allow-origin"), origin, "{lines}");
-        assert_eq!(answer.field("access-control-expose-headers"), origin.map(|_| "x-total"));
-        let mut varies = answer.fields.iter().filter(|(name, _)| name == "vary");
+        let response = ask(&mut client, "/", lines);
+        assert_eq!(response.status(), status, "{lines}");
+        assert_eq!(response.field("access-control-allow-origin"), origin, "{lines}");
+        assert_eq!(response.field("access-control-expose-headers"), origin.map(|_| "x-total"));
+        let mut varies = response.fields.iter().filter(|(name, _)| name == "vary");
         assert!(varies.any(|(_, value)| value == "Origin"), "{lines}");
     }
 }
@@ -307,10 +307,10 @@ fn with_any_origin_and_no_lists_a_preflight_gets_what_it_asks_for() {
         "OPTIONS / HTTP/1.1\r\nHost: h\r\nOrigin: https://x\r\nAccess-Control-Request-Method: PUT\r\n\
          Access-Control-Request-Headers: x-a,x-b\r\n\r\n",
     );
-    let answer = client.answer();
-    assert_eq!(answer.field("access-control-allow-origin"), Some("*"));
-    assert_eq!(answer.field("access-control-allow-methods"), Some("PUT"));
-    assert_eq!(answer.field("access-control-allow-headers"), Some("x-a,x-b"));
+    let response = client.response();
+    assert_eq!(response.field("access-control-allow-origin"), Some("*"));
+    assert_eq!(response.field("access-control-allow-methods"), Some("PUT"));
+    assert_eq!(response.field("access-control-allow-headers"), Some("x-a,x-b"));
 }
 
 // === paths, bodies, ids ===
@@ -328,10 +328,10 @@ fn the_endpoint_sees_the_rewritten_path_and_what_was_stripped() {
         ("/v1", "GET /api/ ", true),
         ("/v10", "GET /api/v10 ", false),
     ] {
-        let answer = ask(&mut client, path, "X-Forwarded-Prefix: /mine\r\n").text();
-        assert!(answer.starts_with(seen), "{path}: {answer}");
-        assert_eq!(answer.contains("x-forwarded-prefix: /v1\n"), prefix, "{answer}");
-        assert!(!answer.contains("/mine"), "{answer}");
+        let response = ask(&mut client, path, "X-Forwarded-Prefix: /mine\r\n").text();
+        assert!(response.starts_with(seen), "{path}: {response}");
+        assert_eq!(response.contains("x-forwarded-prefix: /v1\n"), prefix, "{response}");
+        assert!(!response.contains("/mine"), "{response}");
     }
 }
 
@@ -339,17 +339,17 @@ fn the_endpoint_sees_the_rewritten_path_and_what_was_stripped() {
 fn a_part_of_a_fields_value_is_replaced() {
     let (gateway, _upstream) =
         gateway("{ request_headers: { replace: { Destination: { regex: '^https:', with: 'http:' } } } }", "");
-    let answer = ask(&mut gateway.client(), "/a", "Destination: https://dav.example/b\r\n").text();
-    assert!(answer.contains("destination: http://dav.example/b\n"), "{answer}");
+    let response = ask(&mut gateway.client(), "/a", "Destination: https://dav.example/b\r\n").text();
+    assert!(response.contains("destination: http://dav.example/b\n"), "{response}");
 }
 
 #[test]
 fn a_service_gets_the_tags_back_that_it_gave_before_compression() {
     let (gateway, _upstream) = gateway("{ compress: {} }", "");
-    let answer =
+    let response =
         ask(&mut gateway.client(), "/", "If-Match: W/\"a\", \"b\"\r\nIf-None-Match: W/\"a\"\r\n").text();
-    assert!(answer.contains("if-match: \"a\", \"b\"\n"), "{answer}");
-    assert!(answer.contains("if-none-match: W/\"a\"\n"), "{answer}");
+    assert!(response.contains("if-match: \"a\", \"b\"\n"), "{response}");
+    assert!(response.contains("if-none-match: W/\"a\"\n"), "{response}");
 }
 
 #[test]
@@ -360,11 +360,14 @@ fn a_buffered_body_has_its_length_and_one_that_is_too_long_is_refused() {
         client.send(&format!(
             "POST / HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n{body}0\r\n\r\n"
         ));
-        client.answer()
+        client.response()
     };
-    let answer = post("3\r\nabc\r\n7\r\ndefghij\r\n").text();
-    assert!(answer.contains("content-length: 10\n") && !answer.contains("transfer-encoding"), "{answer}");
-    assert!(answer.ends_with("abcdefghij"), "{answer}");
+    let response = post("3\r\nabc\r\n7\r\ndefghij\r\n").text();
+    assert!(
+        response.contains("content-length: 10\n") && !response.contains("transfer-encoding"),
+        "{response}"
+    );
+    assert!(response.ends_with("abcdefghij"), "{response}");
     assert_eq!(post("b\r\n0123456789a\r\n").status(), 413);
     assert_eq!(post("").status(), 200);
 }
@@ -375,7 +378,7 @@ fn a_routes_body_limit_stands_in_for_the_documents() {
     let post = |framing: &str| {
         let mut client = gateway.client();
         client.send(&format!("POST / HTTP/1.1\r\nHost: h\r\n{framing}"));
-        client.answer().status()
+        client.response().status()
     };
     assert_eq!(post("Content-Length: 10\r\n\r\n0123456789"), 200);
     assert_eq!(post("Content-Length: 11\r\n\r\n0123456789a"), 413);
@@ -387,26 +390,26 @@ fn a_routes_body_limit_stands_in_for_the_documents() {
 fn a_requests_id_travels_under_the_policys_name() {
     let (gateway, _upstream) = gateway("{ request_id: { header: X-Correlation-ID } }", "");
     let mut client = gateway.client();
-    let answer = ask(&mut client, "/", "X-Correlation-ID: order-7\r\nX-Request-ID: other\r\n");
-    let seen = answer.text();
+    let response = ask(&mut client, "/", "X-Correlation-ID: order-7\r\nX-Request-ID: other\r\n");
+    let seen = response.text();
     assert!(
         seen.contains("x-correlation-id: order-7\n") && seen.contains("x-request-id: order-7\n"),
         "{seen}"
     );
-    assert_eq!(answer.field("x-correlation-id"), Some("order-7"));
-    let answer = ask(&mut client, "/", "");
-    let id = answer.field("x-correlation-id").unwrap();
+    assert_eq!(response.field("x-correlation-id"), Some("order-7"));
+    let response = ask(&mut client, "/", "");
+    let id = response.field("x-correlation-id").unwrap();
     assert_eq!(id.len(), 32);
-    assert!(answer.text().contains(&format!("x-request-id: {id}\n")), "{answer:?}");
+    assert!(response.text().contains(&format!("x-request-id: {id}\n")), "{response:?}");
 }
 
 #[test]
 fn an_id_is_made_where_nobody_is_believed() {
     let (gateway, _upstream) = gateway("{ request_id: { trust: nobody }, ip_deny: [127.0.0.1] }", "");
-    let answer = ask(&mut gateway.client(), "/", "X-Request-ID: forged\r\n");
-    let id = answer.field("x-request-id").unwrap();
-    assert_eq!((answer.status(), id.len()), (403, 32));
-    assert!(answer.text().contains(&format!("\"request_id\":\"{id}\"")), "{answer:?}");
+    let response = ask(&mut gateway.client(), "/", "X-Request-ID: forged\r\n");
+    let id = response.field("x-request-id").unwrap();
+    assert_eq!((response.status(), id.len()), (403, 32));
+    assert!(response.text().contains(&format!("\"request_id\":\"{id}\"")), "{response:?}");
 }
 
 // === max_in_flight ===
@@ -431,9 +434,9 @@ fn a_request_in_excess_is_refused_at_once_and_the_next_one_has_its_place() {
     let refused = second.get("/");
     assert_eq!((refused.status(), refused.field("retry-after")), (503, Some("1")));
     go_on.send(()).unwrap();
-    assert_eq!(first.answer().status(), 200);
+    assert_eq!(first.response().status(), 200);
     go_on.send(()).unwrap();
-    // The place is free when the answer's body is gone, which the client may know first.
+    // The place is free when the response's body is gone, which the client may know first.
     crate::upstream::eventually("there is room again", || match second.get("/").status() {
         200 => Ok(()),
         status => Err(status.to_string()),
@@ -443,7 +446,7 @@ fn a_request_in_excess_is_refused_at_once_and_the_next_one_has_its_place() {
 
 // === compress ===
 
-/// An endpoint that answers with this head and body, the head's last line ended.
+/// An endpoint that responds with this head and body, the head's last line ended.
 fn says(head: &'static str, body: &'static str) -> Upstream {
     Upstream::start(move |mut peer| {
         while let Some(request) = peer.request() {
@@ -456,29 +459,34 @@ fn says(head: &'static str, body: &'static str) -> Upstream {
 }
 
 #[test]
-fn an_answer_is_encoded_as_its_client_likes_it() {
+fn a_response_is_encoded_as_its_client_likes_it() {
     let body: &'static str = "all work and no play ".repeat(200).leak();
     let upstream = says("Content-Type: text/plain\r\nETag: \"a\"\r\n", body);
     let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: {} }", "")));
     let mut client = gateway.client();
     for (accepted, coding) in [("gzip", "gzip"), ("gzip;q=0.5, br", "br"), ("zstd, gzip", "zstd")] {
-        let answer = ask(&mut client, "/", &format!("Accept-Encoding: {accepted}\r\n"));
-        assert_eq!(answer.field("content-encoding"), Some(coding));
-        assert_eq!((answer.field("etag"), answer.field("vary")), (Some("W/\"a\""), Some("Accept-Encoding")));
-        assert_eq!(answer.field("content-length"), None);
-        assert!(answer.whole && answer.body.len() < body.len() / 10, "{coding}: {}", answer.body.len());
+        let response = ask(&mut client, "/", &format!("Accept-Encoding: {accepted}\r\n"));
+        assert_eq!(response.field("content-encoding"), Some(coding));
+        assert_eq!(
+            (response.field("etag"), response.field("vary")),
+            (Some("W/\"a\""), Some("Accept-Encoding"))
+        );
+        assert_eq!(response.field("content-length"), None);
+        assert!(response.whole && response.body.len() < body.len() / 10, "{coding}: {}", response.body.len());
         let mut plain = String::new();
         match coding {
-            "gzip" => flate2::read::GzDecoder::new(&*answer.body).read_to_string(&mut plain).unwrap(),
-            "br" => brotli::Decompressor::new(&*answer.body, 4096).read_to_string(&mut plain).unwrap(),
-            _ => zstd::stream::read::Decoder::new(&*answer.body).unwrap().read_to_string(&mut plain).unwrap(),
+            "gzip" => flate2::read::GzDecoder::new(&*response.body).read_to_string(&mut plain).unwrap(),
+            "br" => brotli::Decompressor::new(&*response.body, 4096).read_to_string(&mut plain).unwrap(),
+            _ => {
+                zstd::stream::read::Decoder::new(&*response.body).unwrap().read_to_string(&mut plain).unwrap()
+            }
         };
         assert_eq!(plain, body, "{coding}");
     }
     let plain = ask(&mut client, "/", "");
     assert_eq!((plain.text(), plain.field("vary")), (body.to_owned(), Some("Accept-Encoding")));
     client.send("HEAD / HTTP/1.1\r\nHost: h\r\nAccept-Encoding: gzip\r\n\r\n");
-    let head = client.answer_to_head();
+    let head = client.response_to_head();
     assert_eq!(head.field("content-encoding"), None);
     assert_eq!(head.field("content-length"), Some(&*body.len().to_string()));
 }
@@ -493,8 +501,8 @@ fn what_is_encoded_or_must_not_be_transformed_goes_as_it_is() {
     ] {
         let upstream = says(head, body);
         let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: { codings: [gzip] } }", "")));
-        let answer = ask(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n");
-        assert_eq!((answer.text(), answer.field("etag")), (body.to_owned(), None), "{head}");
+        let response = ask(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n");
+        assert_eq!((response.text(), response.field("etag")), (body.to_owned(), None), "{head}");
     }
     let upstream = says("Content-Type: text/plain\r\n", "short");
     let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: { min_bytes: 6 } }", "")));
@@ -538,7 +546,7 @@ fn an_event_arrives_before_the_next_one_is_made() {
 }
 
 #[test]
-fn an_encoded_answer_that_breaks_off_has_all_that_came_and_no_end() {
+fn an_encoded_response_that_breaks_off_has_all_that_came_and_no_end() {
     const WORDS: &str = "all work and no play ";
     let upstream = Upstream::start(|mut peer| {
         if let Some(request) = peer.request() {
@@ -554,14 +562,14 @@ fn an_encoded_answer_that_breaks_off_has_all_that_came_and_no_end() {
     let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: {} }", "")));
     for path in ["/chunks", "/length"] {
         for coding in ["gzip", "br", "zstd"] {
-            let answer = ask(&mut gateway.client(), path, &format!("Accept-Encoding: {coding}\r\n"));
-            assert_eq!((answer.status(), answer.whole), (200, false), "{path} {coding}: {answer:?}");
+            let response = ask(&mut gateway.client(), path, &format!("Accept-Encoding: {coding}\r\n"));
+            assert_eq!((response.status(), response.whole), (200, false), "{path} {coding}: {response:?}");
             let mut plain = Vec::new();
             // The error is at the end of what came.
             let _ = match coding {
-                "gzip" => flate2::read::GzDecoder::new(&*answer.body).read_to_end(&mut plain),
-                "br" => brotli::Decompressor::new(&*answer.body, 4096).read_to_end(&mut plain),
-                _ => zstd::stream::read::Decoder::new(&*answer.body).unwrap().read_to_end(&mut plain),
+                "gzip" => flate2::read::GzDecoder::new(&*response.body).read_to_end(&mut plain),
+                "br" => brotli::Decompressor::new(&*response.body, 4096).read_to_end(&mut plain),
+                _ => zstd::stream::read::Decoder::new(&*response.body).unwrap().read_to_end(&mut plain),
             };
             let plain = String::from_utf8(plain).unwrap();
             assert_eq!(plain.trim_end(), WORDS.repeat(200).trim_end(), "{path} {coding}");
@@ -602,10 +610,17 @@ fn browsers_see_a_page_and_programs_read_json() {
     ] {
         let (gateway, _upstream) = gateway(&policy, "");
         let mut client = gateway.client();
-        let answer = ask(&mut client, "/", "Accept: text/html,*/*;q=0.8\r\nX-Request-ID: seven\r\n");
-        assert_eq!((answer.status(), answer.field("content-type")), (403, Some("text/html; charset=utf-8")));
-        assert!(answer.text().contains(expected) && answer.text().contains("seven"), "{}", answer.text());
-        let answer = ask(&mut client, "/", "Accept: */*\r\n");
-        assert_eq!(answer.field("content-type"), Some("application/problem+json"));
+        let response = ask(&mut client, "/", "Accept: text/html,*/*;q=0.8\r\nX-Request-ID: seven\r\n");
+        assert_eq!(
+            (response.status(), response.field("content-type")),
+            (403, Some("text/html; charset=utf-8"))
+        );
+        assert!(
+            response.text().contains(expected) && response.text().contains("seven"),
+            "{}",
+            response.text()
+        );
+        let response = ask(&mut client, "/", "Accept: */*\r\n");
+        assert_eq!(response.field("content-type"), Some("application/problem+json"));
     }
 }

@@ -51,7 +51,7 @@ fn windows_login(open: &Arc<AtomicUsize>) -> Upstream {
 
 fn get_as(client: &mut Peer, token: &str) -> Message {
     client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM {token}\r\n\r\n"));
-    client.answer()
+    client.response()
 }
 
 #[test]
@@ -60,11 +60,11 @@ fn a_login_of_a_connection_is_its_clients_alone() {
     let upstream = windows_login(&open);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
     let mut alice = gateway.client();
-    assert_eq!([alice.get("/"), get_as(&mut alice, "first")].map(|answer| answer.status()), [401; 2]);
+    assert_eq!([alice.get("/"), get_as(&mut alice, "first")].map(|response| response.status()), [401; 2]);
     assert_eq!(get_as(&mut alice, "last").text(), "alice");
     for _ in 0..3 {
         let mut other = gateway.client();
-        assert_eq!([other.get("/"), other.get("/")].map(|answer| answer.status()), [401; 2]);
+        assert_eq!([other.get("/"), other.get("/")].map(|response| response.status()), [401; 2]);
         assert_eq!(alice.get("/").text(), "alice", "she stays logged in");
     }
     drop(alice);
@@ -176,7 +176,7 @@ routes: [{{ name: silent, match: {{ path: /silent }}, service: silent }}, {{ nam
     let mut client = begin("/");
     client.head();
     for _ in 0..3 {
-        assert_eq!(begin("/silent").answer().status(), 408, "it is as slow, and nobody responds to it");
+        assert_eq!(begin("/silent").response().status(), 408, "it is as slow, and nobody responds to it");
         client.send("2\r\nhi\r\n");
         assert_eq!(client.chunk(), b"hi");
     }
@@ -200,7 +200,7 @@ fn an_upgrade_may_have_a_body() {
     ] {
         let mut client = gateway.client();
         client.send(&format!("{head}{body}"));
-        assert_eq!(client.answer().status(), 101);
+        assert_eq!(client.response().status(), 101);
         client.send("you");
         let mut said = String::new();
         client.0.read_to_string(&mut said).unwrap();
@@ -242,8 +242,8 @@ fn an_error_names_the_key_that_a_service_needs() {
     ] {
         let mut document = document(&[endpoint]);
         service(&mut document).protocol = protocol;
-        let answer = Gateway::start(&document).client().get("/");
-        assert!(answer.status() == 502 && answer.text().contains(expected), "{expected}: {answer:?}");
+        let reply = Gateway::start(&document).client().get("/");
+        assert!(reply.status() == 502 && reply.text().contains(expected), "{expected}: {reply:?}");
     }
     // Servers of gRPC end the connection without a word.
     let silent = Upstream::start(|mut peer| peer.head());
@@ -287,9 +287,9 @@ services: {{ a: {{ endpoints: ['{a}'] }}, b: {{ endpoints: ['{b}'] }}, c: {{ end
         let mut client = gateway.client();
         for (request, expected) in first {
             client.0.get_mut().write_all(request).unwrap();
-            let mut answer = [0];
-            client.0.read_exact(&mut answer).unwrap();
-            assert_eq!(answer, expected.as_bytes());
+            let mut response = [0];
+            client.0.read_exact(&mut response).unwrap();
+            assert_eq!(response, expected.as_bytes());
         }
         client.0.get_mut().write_all(&hello(Some(name), 1 << 14)).unwrap();
         let mut said = String::new();

@@ -22,11 +22,11 @@ fn echo() -> (Gateway, Upstream) {
 fn check_refused(gateway: &Gateway, request: &str, status: u16) {
     let mut client = gateway.client();
     client.send(request);
-    let answer = client.answer();
-    assert_eq!(answer.status(), status, "{request:?} {answer:?}");
-    assert_eq!(answer.field("content-type"), Some("application/problem+json"), "{request:?} {answer:?}");
-    assert!(answer.text().contains("request_id"), "{answer:?}");
-    assert!(answer.field("proxy-status").unwrap().starts_with("gogate; error="), "{answer:?}");
+    let response = client.response();
+    assert_eq!(response.status(), status, "{request:?} {response:?}");
+    assert_eq!(response.field("content-type"), Some("application/problem+json"), "{request:?} {response:?}");
+    assert!(response.text().contains("request_id"), "{response:?}");
+    assert!(response.field("proxy-status").unwrap().starts_with("gogate; error="), "{response:?}");
     assert!(client.is_closed(), "{request:?}");
 }
 
@@ -38,8 +38,8 @@ fn a_request_reaches_the_endpoint_with_who_asked() {
         "GET /a//b/../c?q=1 HTTP/1.1\r\nHost: gate.example\r\nX-Forwarded-For: 10.9.9.9\r\n\
          Connection: X-Hop\r\nX-Hop: 1\r\nX-Mine: kept\r\n\r\n",
     );
-    let answer = client.answer();
-    let seen = answer.text();
+    let response = client.response();
+    let seen = response.text();
     assert!(seen.starts_with("GET /a/c?q=1 HTTP/1.1\n"), "{seen}");
     for expected in [
         "x-forwarded-for: 127.0.0.1\n",
@@ -55,7 +55,7 @@ fn a_request_reaches_the_endpoint_with_who_asked() {
     assert!(!seen.contains("via:"), "some services do not compress for proxies: {seen}");
     assert!(!seen.contains("traceparent"), "no trace begins without a collector: {seen}");
     assert!(!seen.contains("x-hop") && !seen.contains("10.9.9.9"), "{seen}");
-    assert_eq!(answer.field("via"), Some("1.1 gogate"));
+    assert_eq!(response.field("via"), Some("1.1 gogate"));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn without_a_collector_what_a_client_says_of_its_trace_goes_on_as_it_came() {
     let mut client = gateway.client();
     for trace in ["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00", "cc-of-another-kind"] {
         client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\ntraceparent: {trace}\r\ntracestate: a=1\r\n\r\n"));
-        let seen = client.answer().text();
+        let seen = client.response().text();
         assert!(seen.contains(&format!("traceparent: {trace}\ntracestate: a=1\n")), "{seen}");
     }
 }
@@ -77,7 +77,7 @@ fn a_trusted_proxys_account_is_continued() {
     let gateway = Gateway::start(&document);
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 10.9.9.9\r\nX-Forwarded-Proto: https\r\n\r\n");
-    let seen = client.answer().text();
+    let seen = client.response().text();
     assert!(seen.contains("x-forwarded-for: 10.9.9.9\n"), "{seen}");
     assert!(seen.contains("x-forwarded-for: 127.0.0.1\n"), "{seen}");
     assert!(seen.contains("x-forwarded-proto: https\n"), "{seen}");
@@ -107,7 +107,7 @@ fn ambiguous_framing_is_refused_and_the_connection_closed() {
 }
 
 #[test]
-fn a_bad_request_behind_a_good_one_is_answered_after_it() {
+fn a_bad_request_behind_a_good_one_gets_a_response_after_it() {
     let (gateway, _upstream) = echo();
     const GET: &str = "GET /good HTTP/1.1\r\nHost: a\r\n\r\n";
     const PUT: &str = "PUT /good HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc";
@@ -119,17 +119,17 @@ fn a_bad_request_behind_a_good_one_is_answered_after_it() {
             let mut client = gateway.client();
             client.send(&format!("{}{bad}", good.concat()));
             for _ in good {
-                let answer = client.answer();
-                assert!(answer.status() == 200 && answer.text().contains(" /good "), "{answer:?}");
+                let response = client.response();
+                assert!(response.status() == 200 && response.text().contains(" /good "), "{response:?}");
             }
-            assert_eq!(client.answer().status(), 400, "{good:?} {bad:?}");
+            assert_eq!(client.response().status(), 400, "{good:?} {bad:?}");
             assert!(client.is_closed());
         }
     }
 }
 
 #[test]
-fn a_bad_request_waits_until_the_answer_before_it_is_written_out() {
+fn a_bad_request_waits_until_the_response_before_it_is_written_out() {
     // More than the sockets and hyper hold between them.
     const LENGTH: usize = 16 << 20;
     let upstream = Upstream::start(|mut peer| {
@@ -140,7 +140,7 @@ fn a_bad_request_waits_until_the_answer_before_it_is_written_out() {
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\nGET /bad HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n");
-    // Reads no more than it takes for the exchange to end with much of its answer not yet written out.
+    // Reads no more than it takes for the exchange to end with much of its response not yet written out.
     let mut read = Vec::new();
     let mut piece = vec![0; 64 << 10];
     while !has_metric(&gateway.metrics(), "method=\"GET\",code=\"200\"} 1") {
@@ -150,7 +150,7 @@ fn a_bad_request_waits_until_the_answer_before_it_is_written_out() {
     client.0.read_to_end(&mut read).unwrap();
     let text = String::from_utf8(read).unwrap();
     let (_, rest) = text.split_once("\r\n\r\n").unwrap();
-    assert!(rest.len() > LENGTH, "the answer ends after {} bytes", rest.len());
+    assert!(rest.len() > LENGTH, "the response ends after {} bytes", rest.len());
     let (body, next) = rest.split_at(LENGTH);
     assert!(body.bytes().all(|byte| byte == b'x'));
     assert!(next.starts_with("HTTP/1.1 400 "), "{next:.100}");
@@ -174,7 +174,7 @@ fn bounds_of_the_document_are_kept() {
     );
     let mut client = gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\n0123456789");
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
 }
 
 #[test]
@@ -189,16 +189,16 @@ fn too_many_connections_are_told_503() {
     first.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
     let mut second = gateway.client();
-    let answer = second.answer();
-    assert_eq!(answer.status(), 503);
-    assert!(answer.field("retry-after").is_some());
+    let response = second.response();
+    assert_eq!(response.status(), 503);
+    assert!(response.field("retry-after").is_some());
     assert!(second.is_closed());
     first.send("x");
-    assert_eq!(first.answer().status(), 200);
+    assert_eq!(first.response().status(), 200);
 }
 
 #[test]
-fn a_client_that_waits_gives_way_to_a_new_one() {
+fn a_client_that_waits_is_evicted_for_a_new_one() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     document.limits.connections = 1;
@@ -208,8 +208,8 @@ fn a_client_that_waits_gives_way_to_a_new_one() {
         let mut idle = gateway.client();
         idle.send(begun);
         gateway.await_metric("gogate_connections_active{listener=\"web\"} 1");
-        let answer = gateway.client().get("/");
-        assert_eq!(answer.status(), 200, "{begun:?}: {answer:?}");
+        let response = gateway.client().get("/");
+        assert_eq!(response.status(), 200, "{begun:?}: {response:?}");
         assert!(idle.is_closed());
         gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
     }
@@ -238,8 +238,8 @@ fn an_unknown_path_is_404_and_another_method_405() {
     let mut client = gateway.client();
     assert_eq!(client.get("/b").status(), 404);
     client.send("DELETE /a HTTP/1.1\r\nHost: a\r\n\r\n");
-    let answer = client.answer();
-    assert_eq!((answer.status(), answer.field("allow")), (405, Some("GET, PUT")));
+    let response = client.response();
+    assert_eq!((response.status(), response.field("allow")), (405, Some("GET, PUT")));
     assert_eq!(client.get("/a").status(), 200, "the connection goes on");
     gateway.await_metric("gogate_rejections_total{reason=\"method_not_allowed\"} 1");
     gateway.await_metric(
@@ -266,9 +266,9 @@ fn bodies_and_trailers_stream_both_ways() {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nTrailer: x-sum\r\n");
         client.send("Transfer-Encoding: chunked\r\n\r\n");
         client.send(&format!("{:x}\r\n{body}\r\n0\r\nx-sum: 7\r\n\r\n", body.len()));
-        let answer = client.answer();
-        assert_eq!((answer.status(), answer.text() == body), (200, true), "{:?}", answer.fields);
-        assert_eq!(answer.field("x-total"), Some("9"));
+        let response = client.response();
+        assert_eq!((response.status(), response.text() == body), (200, true), "{:?}", response.fields);
+        assert_eq!(response.field("x-total"), Some("9"));
     }
     assert_eq!(upstream.connections.load(std::sync::atomic::Ordering::SeqCst), 1, "one connection is used");
 }
@@ -278,14 +278,14 @@ fn an_expecting_client_is_told_to_continue() {
     let (gateway, _upstream) = echo();
     let mut client = gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n");
-    assert_eq!(client.answer().status(), 100);
+    assert_eq!(client.response().status(), 100);
     client.send("abc");
-    let answer = client.answer();
-    assert!(answer.status() == 200 && answer.text().ends_with("\nabc"), "{answer:?}");
+    let response = client.response();
+    assert!(response.status() == 200 && response.text().ends_with("\nabc"), "{response:?}");
 }
 
 #[test]
-fn answers_without_a_body_keep_the_connection() {
+fn responses_without_a_body_keep_the_connection() {
     let upstream = Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
             peer.send(match request.start.split(' ').nth(1) {
@@ -301,22 +301,22 @@ fn answers_without_a_body_keep_the_connection() {
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
     assert_eq!(client.get("/204").status(), 204);
-    let answer = client.get("/304");
-    assert_eq!((answer.status(), answer.field("etag")), (304, Some("\"1\"")));
+    let response = client.get("/304");
+    assert_eq!((response.status(), response.field("etag")), (304, Some("\"1\"")));
     client.send("HEAD / HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert_eq!(client.answer_to_head().field("content-length"), Some("1000"));
-    let answer = client.get("/103");
-    assert_eq!((answer.status(), answer.text().as_str()), (200, "ok"));
+    assert_eq!(client.response_to_head().field("content-length"), Some("1000"));
+    let response = client.get("/103");
+    assert_eq!((response.status(), response.text().as_str()), (200, "ok"));
 }
 
 #[test]
-fn an_answer_that_ends_with_its_connection_is_passed_on() {
+fn a_response_that_ends_with_its_connection_is_passed_on() {
     let upstream = Upstream::says("HTTP/1.1 200 OK\r\n\r\nuntil the end");
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
     for _ in 0..3 {
-        let answer = client.get("/");
-        assert_eq!((answer.status(), answer.text().as_str()), (200, "until the end"));
+        let response = client.get("/");
+        assert_eq!((response.status(), response.text().as_str()), (200, "until the end"));
     }
 }
 
@@ -325,8 +325,8 @@ fn an_http_1_0_client_is_served() {
     let (gateway, _upstream) = echo();
     let mut client = gateway.client();
     client.send("GET /old HTTP/1.0\r\n\r\n");
-    let answer = client.answer();
-    assert!(answer.text().starts_with("GET /old HTTP/1.1\n"), "{answer:?}");
+    let response = client.response();
+    assert!(response.text().starts_with("GET /old HTTP/1.1\n"), "{response:?}");
     assert!(client.is_closed());
 }
 
@@ -338,19 +338,19 @@ fn a_request_in_single_bytes_is_a_request() {
     {
         client.0.get_mut().write_all(&[byte]).unwrap();
     }
-    let answer = client.answer();
-    assert!(answer.status() == 200 && answer.text().ends_with("abc"), "{answer:?}");
+    let response = client.response();
+    assert!(response.status() == 200 && response.text().ends_with("abc"), "{response:?}");
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_order() {
+fn pipelined_requests_get_responses_in_order() {
     let (gateway, _upstream) = echo();
     let mut client = gateway.client();
     let requests: String = (0..20).map(|n| format!("GET /{n} HTTP/1.1\r\nHost: a\r\n\r\n")).collect();
     client.send(&requests);
     for n in 0..20 {
-        let answer = client.answer();
-        assert!(answer.text().starts_with(&format!("GET /{n} ")), "{n}: {answer:?}");
+        let response = client.response();
+        assert!(response.text().starts_with(&format!("GET /{n} ")), "{n}: {response:?}");
     }
 }
 
@@ -359,7 +359,7 @@ fn a_client_that_leaves_takes_its_request_along() {
     let (left, is_left) = std::sync::mpsc::channel();
     let upstream = Upstream::start(move |mut peer| {
         peer.request();
-        // Never answers: the only end is that the gateway closes.
+        // Never responds: the only end is that the gateway closes.
         left.send(peer.is_closed()).unwrap();
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
@@ -383,7 +383,7 @@ fn a_client_that_resets_is_noticed_whatever_it_sent_before() {
         // Before it says so: the next one must not hear that this one is over.
         let is_over = is_over.lock().unwrap();
         asked.send(()).unwrap();
-        // Reads no more and never answers.
+        // Reads no more and never responds.
         let _ = is_over.recv();
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
@@ -432,9 +432,9 @@ fn a_service_has_its_own_times() {
     service(&mut document).timeouts.request = Duration::from_millis(100);
     let gateway = Gateway::start(&document);
     let mut client = gateway.client();
-    let answer = client.get("/");
-    assert_eq!(answer.status(), 504);
-    assert_eq!(answer.field("proxy-status"), Some("gogate; error=http_response_timeout"));
+    let response = client.get("/");
+    assert_eq!(response.status(), 504);
+    assert_eq!(response.field("proxy-status"), Some("gogate; error=http_response_timeout"));
     // A route's own time goes before it.
     document.routes[0].timeout = Some(Duration::from_millis(100));
     service(&mut document).timeouts.request = Duration::from_secs(600);

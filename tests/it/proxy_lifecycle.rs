@@ -30,8 +30,8 @@ fn a_reload_under_load_drops_nothing() {
             scope.spawn(|| {
                 let mut client = gateway.client();
                 while !stop.load(Ordering::SeqCst) {
-                    let answer = client.get("/");
-                    assert_eq!(answer.status(), 200, "{answer:?}");
+                    let response = client.get("/");
+                    assert_eq!(response.status(), 200, "{response:?}");
                     answered.fetch_add(1, Ordering::SeqCst);
                 }
             });
@@ -201,8 +201,8 @@ fn a_drain_lets_a_slow_request_finish_and_takes_no_new_one() {
     assert!(idle.is_closed(), "an idle connection goes at once");
     assert!(!drained.is_finished(), "the slow request is still under way");
     finish.send(()).unwrap();
-    let answer = slow.answer();
-    assert_eq!((answer.text().as_str(), answer.field("connection")), ("ok", Some("close")));
+    let response = slow.response();
+    assert_eq!((response.text().as_str(), response.field("connection")), ("ok", Some("close")));
     assert!(slow.is_closed());
     gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
 }
@@ -224,9 +224,9 @@ fn a_listener_that_changes_its_name_only_never_stops_accepting() {
         scope.spawn(|| {
             while !stop.load(Ordering::SeqCst) {
                 // Refused or reset while the listener is away.
-                let answer = Peer::connect(address).get("/");
+                let response = Peer::connect(address).get("/");
                 // 404 where the old name meets the new table.
-                assert_eq!(answer.status(), 200, "{answer:?}");
+                assert_eq!(response.status(), 200, "{response:?}");
                 connected.fetch_add(1, Ordering::SeqCst);
             }
         });
@@ -255,8 +255,8 @@ fn a_listener_may_have_an_ipv6_address() {
     document.listeners.insert("web".to_owned(), Listener::http("[::1]:0".parse().unwrap()));
     let gateway = Gateway::start(&document);
     assert!(gateway.address().is_ipv6());
-    let answer = gateway.client().get("/");
-    assert!(answer.text().contains("x-forwarded-for: ::1\n"), "{answer:?}");
+    let response = gateway.client().get("/");
+    assert!(response.text().contains("x-forwarded-for: ::1\n"), "{response:?}");
 }
 
 #[test]
@@ -385,12 +385,12 @@ fn idle_clients_leave_descriptors_to_everyone_else() {
     let web = cluster.web(0);
     let mut busy: Vec<_> = (0..TOGETHER).map(|_| Peer::connect(web)).collect();
     busy.iter_mut().for_each(|client| client.send("GET /together HTTP/1.1\r\nHost: a\r\n\r\n"));
-    busy.iter_mut().for_each(|client| assert_eq!(client.answer().status(), 200));
+    busy.iter_mut().for_each(|client| assert_eq!(client.response().status(), 200));
     let ports = [web, cluster.admin(0), cluster.peer(0).parse().unwrap()];
     let idle: Vec<_> =
         ports.iter().cycle().take(3 * DESCRIPTORS).map(|port| TcpStream::connect(port).unwrap()).collect();
-    let answer = Peer::connect(web).get("/");
-    assert_eq!(answer.status(), 200, "a client that has a request: {answer:?}");
+    let response = Peer::connect(web).get("/");
+    assert_eq!(response.status(), 200, "a client that has a request: {response:?}");
     for (method, path) in [("GET", "/livez"), ("POST", "/v1/cluster/snapshot")] {
         assert_eq!(call(cluster.admin(0), method, path, &[], "").unwrap().status, 200, "{path}");
     }
@@ -433,7 +433,7 @@ fn ten_thousand_routes_cost_what_ten_cost() {
             let started = Instant::now();
             for _ in 0..50 {
                 client.send(request);
-                assert_eq!(client.answer().status(), 200);
+                assert_eq!(client.response().status(), 200);
             }
             *best = started.elapsed().min(*best);
         }

@@ -60,8 +60,8 @@ fn a_proxy_header_says_who_the_client_is() {
             } else {
                 peer.0.get_mut().write_all(&bytes).unwrap();
             }
-            let answer = peer.answer();
-            assert!(answer.text().contains(&format!("x-forwarded-for: {client}\n")), "{answer:?}");
+            let response = peer.response();
+            assert!(response.text().contains(&format!("x-forwarded-for: {client}\n")), "{response:?}");
             assert_eq!(peer.get("/").status(), 200, "the connection goes on as any other");
         }
     }
@@ -100,7 +100,7 @@ fn a_header_from_anybody_else_is_not_believed() {
     let mut peer = gateway.client();
     peer.0.get_mut().write_all(b"PROXY TCP4 192.0.2.7 198.51.100.1 4096 80\r\n").unwrap();
     peer.0.get_mut().write_all(REQUEST).unwrap();
-    assert_eq!(peer.answer().status(), 400, "it is a malformed request");
+    assert_eq!(peer.response().status(), 400, "it is a malformed request");
     assert_eq!(upstream.connections.load(std::sync::atomic::Ordering::SeqCst), before);
 }
 
@@ -136,7 +136,7 @@ routes: [{ name: all, service: s }]",
         let mut peer = gateway.client();
         peer.send(&format!("PROXY TCP4 {client} 198.51.100.1 4096 80\r\n"));
         peer.0.get_mut().write_all(REQUEST).unwrap();
-        peer.answer().status()
+        peer.response().status()
     };
     for client in ["192.0.2.1", "192.0.2.2", "192.0.2.3"] {
         assert_eq!(status(client), 200);
@@ -211,7 +211,7 @@ fn each_request_is_announced_with_its_own_client() {
         assert_eq!(read_exactly(&mut accepted.0, expected.len()), expected.as_bytes());
         assert_eq!(accepted.request().unwrap().start, "GET /x HTTP/1.1");
         accepted.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
-        assert_eq!(peers[turn].answer().text(), "ok");
+        assert_eq!(peers[turn].response().text(), "ok");
         assert!(accepted.is_closed(), "no other client may get this connection");
     }
 }

@@ -16,7 +16,7 @@ use crate::upstream::{Gateway, PATIENCE, Peer, Upstream, document, service, yaml
 
 #[test]
 fn a_stale_pooled_connection_never_gives_502() {
-    // Closes after a number of answers that varies, at once or a moment later, so that every race is met.
+    // Closes after a number of responses that varies, at once or a moment later, so that every race is met.
     let turns = AtomicUsize::new(0);
     let upstream = Upstream::start(move |mut peer| {
         let turn = turns.fetch_add(1, Ordering::SeqCst);
@@ -38,8 +38,8 @@ fn a_stale_pooled_connection_never_gives_502() {
     let requests = |gateway: &Gateway| {
         let mut client = gateway.client();
         for n in 0..250 {
-            let answer = client.get("/");
-            assert_eq!(answer.status(), 200, "{n}: {answer:?}");
+            let response = client.get("/");
+            assert_eq!(response.status(), 200, "{n}: {response:?}");
         }
     };
     std::thread::scope(|scope| {
@@ -68,7 +68,7 @@ fn a_post_that_reached_the_endpoint_is_not_sent_again() {
     let mut client = gateway.client();
     assert_eq!(client.get("/").status(), 200);
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
-    assert_eq!(client.answer().status(), 502);
+    assert_eq!(client.response().status(), 502);
     assert_eq!(posts.load(Ordering::SeqCst), 1);
 }
 
@@ -85,46 +85,46 @@ fn an_endpoint_that_refuses_is_passed_over() {
         assert_eq!(client.get("/").status(), 200);
     }
     let gateway = Gateway::start(&document(&[refusing]));
-    let answer = gateway.client().get("/");
-    assert_eq!(answer.status(), 502);
-    assert_eq!(answer.field("proxy-status"), Some("gogate; error=connection_refused"));
+    let response = gateway.client().get("/");
+    assert_eq!(response.status(), 502);
+    assert_eq!(response.field("proxy-status"), Some("gogate; error=connection_refused"));
 }
 
 #[test]
 fn a_service_without_endpoints_is_503() {
     let gateway = Gateway::start(&document(&[]));
-    let answer = gateway.client().get("/");
-    assert_eq!((answer.status(), answer.field("retry-after")), (503, Some("1")));
+    let response = gateway.client().get("/");
+    assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")));
 }
 
 #[test]
-fn an_answer_that_is_not_http_is_502_and_its_connection_not_used_again() {
-    for (answer, error) in [
+fn a_response_that_is_not_http_is_502_and_its_connection_not_used_again() {
+    for (response, error) in [
         ("SSH-2.0-OpenSSH\r\n\r\n", "http_protocol_error"),
         ("HTTP/1.1 200 OK\r\nno colon\r\n\r\n", "http_protocol_error"),
         ("HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\n\r\n", "http_protocol_error"),
         ("HTTP/1.1 200 O", "connection_terminated"),
         ("", "connection_terminated"),
     ] {
-        let upstream = Upstream::says(answer);
+        let upstream = Upstream::says(response);
         let gateway = Gateway::start(&document(&[upstream.address]));
         let mut client = gateway.client();
         for _ in 0..2 {
             let seen = client.get("/");
-            assert_eq!(seen.status(), 502, "{answer:?} {seen:?}");
-            assert_eq!(seen.field("proxy-status"), Some(&*format!("gogate; error={error}")), "{answer:?}");
+            assert_eq!(seen.status(), 502, "{response:?} {seen:?}");
+            assert_eq!(seen.field("proxy-status"), Some(&*format!("gogate; error={error}")), "{response:?}");
         }
-        assert_eq!(upstream.connections.load(Ordering::SeqCst), 2, "{answer:?}");
+        assert_eq!(upstream.connections.load(Ordering::SeqCst), 2, "{response:?}");
     }
 }
 
 #[test]
-fn half_an_answer_is_not_made_whole() {
-    for answer in [
+fn half_a_response_is_not_made_whole() {
+    for response in [
         "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n",
     ] {
-        let upstream = Upstream::says(answer);
+        let upstream = Upstream::says(response);
         let gateway = Gateway::start(&document(&[upstream.address]));
         let seen = gateway.client().get("/");
         assert!(seen.status() == 200 && !seen.whole, "{seen:?}");
@@ -146,9 +146,9 @@ fn a_body_that_stands_still_is_given_up() {
 }
 
 #[test]
-fn an_answer_before_the_body_is_passed_on() {
+fn a_response_before_the_body_is_passed_on() {
     const ANSWER: &str = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nno!";
-    // What the endpoint does once it has answered; closing with bytes unread resets the connection.
+    // What the endpoint does once it has responded; closing with bytes unread resets the connection.
     type After = fn(&mut Peer);
     let after: [(&str, After); 4] = [
         ("closes", |_| ()),
@@ -173,9 +173,13 @@ fn an_answer_before_the_body_is_passed_on() {
                 sending.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000000\r\n\r\n");
                 sending.send(&"x".repeat(sent));
             });
-            let answer = client.answer();
-            assert_eq!((answer.status(), answer.text().as_str()), (413, "no!"), "{what}, {sent}: {answer:?}");
-            assert_eq!(answer.field("connection"), Some("close"), "{what}, {sent}");
+            let response = client.response();
+            assert_eq!(
+                (response.status(), response.text().as_str()),
+                (413, "no!"),
+                "{what}, {sent}: {response:?}"
+            );
+            assert_eq!(response.field("connection"), Some("close"), "{what}, {sent}");
             assert!(client.is_closed(), "{what}, {sent}");
             upload.join().unwrap();
             let opened = upstream.connections.load(Ordering::SeqCst);
@@ -220,9 +224,9 @@ fn a_full_pool_makes_requests_wait_and_then_503() {
     let mut first = gateway.client();
     first.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
-    let answer = gateway.client().get("/");
-    assert_eq!(answer.status(), 503, "{answer:?}");
-    assert_eq!(answer.field("proxy-status"), Some("gogate; error=connection_limit_reached"));
+    let response = gateway.client().get("/");
+    assert_eq!(response.status(), 503, "{response:?}");
+    assert_eq!(response.field("proxy-status"), Some("gogate; error=connection_limit_reached"));
 }
 
 #[test]
@@ -239,7 +243,7 @@ fn idle_connections_are_closed_in_time() {
 fn a_busy_worker_keeps_the_connections_it_needs_and_closes_the_rest_later() {
     const CLIENTS: usize = 300;
     const ROUNDS: usize = 6;
-    // Nobody is answered before all have asked, so that every round needs as many connections as there are clients.
+    // Nobody gets a response before all have asked, so that every round needs as many connections as there are clients.
     let asked = Barrier::new(CLIENTS);
     let upstream = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
@@ -256,7 +260,7 @@ fn a_busy_worker_keeps_the_connections_it_needs_and_closes_the_rest_later() {
             client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
         }
         for client in &mut clients {
-            assert_eq!(client.answer().text(), "ok");
+            assert_eq!(client.response().text(), "ok");
         }
     }
     let opened = upstream.connections.load(Ordering::SeqCst);
@@ -293,9 +297,9 @@ fn an_endpoint_may_have_a_name() {
     assert_eq!(gateway.client().get("/").status(), 200);
     service(&mut document).endpoints = vec![named("nowhere.invalid")];
     gateway.publish(&document);
-    let answer = gateway.client().get("/");
-    assert_eq!(answer.status(), 502);
-    assert_eq!(answer.field("proxy-status"), Some("gogate; error=dns_error"));
+    let response = gateway.client().get("/");
+    assert_eq!(response.status(), 502);
+    assert_eq!(response.field("proxy-status"), Some("gogate; error=dns_error"));
     gateway.await_metric("gogate_rejections_total{reason=\"dns_error\"} 1");
     assert!(!gateway.metrics().contains("gogate_backend_health"), "nobody has checked it");
 }

@@ -166,20 +166,20 @@ fn what_a_release_stored_opens_whole_and_its_metrics_go_on() {
         node.arg("serve").args(settings.iter().flat_map(|setting| ["--set", setting]));
         let mut node = Program::start(&mut node);
         eventually(SOON, "it is ready", || match get(admin, "/readyz?verbose") {
-            Ok(answer) if answer.status == 200 => Ok(()),
+            Ok(response) if response.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         });
         let Value::Object(state) = serde_json::from_str(&state).unwrap() else { panic!("it is an object") };
         for (path, before) in state {
-            let answer = get(admin, &path).unwrap();
-            let now = if before.is_string() { answer.text().into() } else { answer.json() };
+            let response = get(admin, &path).unwrap();
+            let now = if before.is_string() { response.text().into() } else { response.json() };
             assert_eq!(lost(&before, &now, &[]), [""; 0], "{}: {path}", release.display());
         }
 
         let instance = format!(r#"{{"name":"api","address":"{}","ttl":"0s"}}"#, service.address);
         assert_eq!(json(admin, "POST", "/v1/services", &instance).0, 201);
         eventually(SOON, "the service is reached", || match get(web, "/api") {
-            Ok(answer) if answer.status == 200 => Ok(()),
+            Ok(response) if response.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         });
         let before = fs::read_to_string(release.join("metrics.txt")).unwrap();
@@ -248,7 +248,7 @@ fn calls_and_messages_of_a_release_are_there() {
     node.arg("serve").args(settings.iter().flat_map(|setting| ["--set", setting]));
     let mut node = Program::start(&mut node);
     eventually(SOON, "it is ready", || match get(admin, "/readyz") {
-        Ok(answer) if answer.status == 200 => Ok(()),
+        Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let whole = |schema: &Value| resolved(schema, schema);

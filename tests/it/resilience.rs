@@ -24,17 +24,17 @@ fn named(name: &'static str) -> Upstream {
     })
 }
 
-/// Reads requests, counts them, and answers these bytes; nothing: it closes.
-fn counting(answer: &'static str) -> (Upstream, Arc<AtomicUsize>) {
+/// Reads requests, counts them, and responds with these bytes; nothing: it closes.
+fn counting(response: &'static str) -> (Upstream, Arc<AtomicUsize>) {
     let count = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&count);
     let upstream = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
             counted.fetch_add(1, Ordering::SeqCst);
-            if answer.is_empty() {
+            if response.is_empty() {
                 return;
             }
-            peer.send(answer);
+            peer.send(response);
         }
     });
     (upstream, count)
@@ -81,8 +81,8 @@ fn an_endpoint_that_fails_again_and_again_is_ejected_and_returns_by_time() {
     assert_eq!(count.load(Ordering::SeqCst), 3, "errors in a row that it took");
     // As long as it is out, nothing goes there; then it gets requests again.
     eventually("it has returned", || {
-        let answer = client.get("/");
-        if answer.status() == 503 { Ok(()) } else { Err(answer.text()) }
+        let response = client.get("/");
+        if response.status() == 503 { Ok(()) } else { Err(response.text()) }
     });
     assert_eq!(count.load(Ordering::SeqCst), 4);
 }
@@ -108,9 +108,9 @@ fn no_more_endpoints_are_ejected_than_the_cap_allows() {
     let alone = Gateway::start(&document("outlier: { consecutive_errors: 1 }", "", &endpoints[..1]));
     let mut client = alone.client();
     for _ in 0..5 {
-        let answer = client.get("/");
+        let response = client.get("/");
         assert_eq!(
-            (answer.status(), answer.field("proxy-status")),
+            (response.status(), response.field("proxy-status")),
             (503, None),
             "the only one is never ejected"
         );
@@ -185,7 +185,7 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
             let (tell, told) = mpsc::channel();
             asked.send(tell).unwrap();
             match told.recv() {
-                Ok(answer) => peer.send(answer),
+                Ok(response) => peer.send(response),
                 Err(_) => return,
             }
         }
@@ -199,7 +199,7 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     };
     let mut client = ask();
     asks.recv_timeout(PATIENCE).unwrap().send(UNAVAILABLE).unwrap();
-    assert_eq!(client.answer().status(), 503);
+    assert_eq!(client.response().status(), 503);
     gateway.await_metric(&format!(
         "gogate_circuit_breaker_state{{service=\"service\",endpoint=\"{}\"}} 1",
         upstream.address
@@ -211,7 +211,7 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
         let mut left = Vec::new();
         for mut client in clients.drain(..) {
             client.0.get_ref().set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-            match client.answer().status() {
+            match client.response().status() {
                 503 => {}
                 _ => left.push(client),
             }
@@ -232,7 +232,7 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     });
     drop(probe);
     next.1.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
-    assert_eq!(next.0.answer().status(), 200);
+    assert_eq!(next.0.response().status(), 200);
     // It takes two: still one at a time.
     let mut clients: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
     let second = asks.recv_timeout(PATIENCE).unwrap();
@@ -240,9 +240,9 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     assert_eq!(left.len(), 1);
     second.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
     left[0].0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
-    assert_eq!(left[0].answer().status(), 200);
+    assert_eq!(left[0].response().status(), 200);
     let _open: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
-    // Kept: an endpoint that closes instead of answering would open it again.
+    // Kept: an endpoint that closes instead of responding would open it again.
     let _asked: Vec<_> = (0..CLIENTS).map(|_| asks.recv_timeout(PATIENCE).unwrap()).collect();
 }
 
@@ -305,7 +305,7 @@ fn a_dead_endpoint_costs_no_request_whatever_the_method_and_is_tried_again() {
     let mut client = gateway.client();
     for _ in 0..30 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
-        assert_eq!(client.answer().text(), "good");
+        assert_eq!(client.response().text(), "good");
     }
     let metrics = gateway.metrics();
     assert!(
@@ -332,7 +332,7 @@ routes: [{{ name: all, service: s, retries: {{ attempts: 1, on: ['grpc:unavailab
     client.send(
         "POST /a.B/C HTTP/1.1\r\nHost: a\r\nContent-Type: application/grpc\r\nContent-Length: 0\r\n\r\n",
     );
-    assert_eq!(client.answer().text(), "good");
+    assert_eq!(client.response().text(), "good");
 }
 
 #[test]
@@ -368,12 +368,12 @@ fn an_endpoint_that_hangs_is_passed_over_while_others_respond() {
 
 #[test]
 fn a_failed_request_is_sent_to_another_endpoint_when_the_route_says_so() {
-    for (answer, on) in [
+    for (response, on) in [
         (UNAVAILABLE, "'503'"),
         ("", "reset"),
         ("HTTP/1.1 502 No\r\nContent-Length: 9\r\n\r\nnot today", "502"),
     ] {
-        let ((bad, count), good) = (counting(answer), named("good"));
+        let ((bad, count), good) = (counting(response), named("good"));
         let route = format!("retries: {{ attempts: 2, on: [connect, {on}], backoff: 1ms }}");
         let gateway = one_worker(&document("", &route, &[&bad, &good]));
         assert_eq!(texts(&mut gateway.client(), 6), ["good"; 6], "{on}");
@@ -393,7 +393,7 @@ fn a_request_is_sent_as_often_as_its_attempts_allow() {
     let (bad, count) = counting(UNAVAILABLE);
     let gateway = one_worker(&document("", "retries: { attempts: 3, on: ['503'], backoff: 1ms }", &[&bad]));
     let mut client = gateway.client();
-    assert_eq!(client.get("/").status(), 503, "the endpoint's own answer is passed on in the end");
+    assert_eq!(client.get("/").status(), 503, "the endpoint's own response is passed on in the end");
     assert_eq!(count.load(Ordering::SeqCst), 4);
     // The fields are all there each time.
     let upstream = {
@@ -412,7 +412,7 @@ fn a_request_is_sent_as_often_as_its_attempts_allow() {
         one_worker(&document("", "retries: { attempts: 2, on: [reset], backoff: 1ms }", &[&upstream]));
     let mut client = gateway.client();
     client.send("GET /x HTTP/1.1\r\nHost: a\r\nX-Twice: 1\r\nX-Twice: 2\r\n\r\n");
-    let seen = client.answer().text();
+    let seen = client.response().text();
     for field in ["(\"x-twice\", \"1\")", "(\"x-twice\", \"2\")", "(\"host\", \"a\")"] {
         assert_eq!(seen.matches(field).count(), 1, "{field} in {seen}");
     }
@@ -420,9 +420,9 @@ fn a_request_is_sent_as_often_as_its_attempts_allow() {
 
 #[test]
 fn what_reached_the_endpoint_and_is_not_safe_to_repeat_is_not_sent_again() {
-    for answer in [UNAVAILABLE, ""] {
+    for response in [UNAVAILABLE, ""] {
         let ((bad, count), route) = (
-            counting(answer),
+            counting(response),
             "retries: { attempts: 5, on: [connect, reset, timeout, 502, 503, 504], backoff: 1ms }",
         );
         let gateway = one_worker(&document("", route, &[&bad]));
@@ -437,7 +437,7 @@ fn what_reached_the_endpoint_and_is_not_safe_to_repeat_is_not_sent_again() {
         ] {
             let mut client = gateway.client();
             client.send(request);
-            assert!(client.answer().status() >= 502);
+            assert!(client.response().status() >= 502);
             sent += 1;
             assert_eq!(count.load(Ordering::SeqCst), sent, "{request:?} was sent again");
         }
@@ -454,7 +454,7 @@ fn what_reached_the_endpoint_and_is_not_safe_to_repeat_is_not_sent_again() {
     let mut client = gateway.client();
     for _ in 0..4 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
-        assert_eq!(client.answer().text(), "good");
+        assert_eq!(client.response().text(), "good");
     }
 }
 
@@ -508,7 +508,7 @@ fn a_cookie_keeps_a_client_at_its_endpoint_until_it_is_gone() {
     let send = |cookie: &str| {
         let mut client = gateway.client();
         client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nCookie: x=1; {cookie}\r\n\r\n"));
-        client.answer()
+        client.response()
     };
     let first = send("y=2");
     let set = first.field("set-cookie").unwrap();
@@ -549,15 +549,15 @@ routes: [{{ name: all, split: [{{ service: old, weight: 1 }}, {{ service: new, w
     let mut cookies = std::collections::BTreeMap::new();
     let mut client = gateway.client();
     while cookies.len() < 2 {
-        let answer = client.get("/");
-        let cookie = answer.field("set-cookie").unwrap().split_once(';').unwrap().0.to_owned();
-        cookies.insert(answer.text(), cookie);
+        let response = client.get("/");
+        let cookie = response.field("set-cookie").unwrap().split_once(';').unwrap().0.to_owned();
+        cookies.insert(response.text(), cookie);
     }
     for (service, cookie) in &cookies {
         for _ in 0..5 {
             client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nCookie: {cookie}\r\n\r\n"));
-            let answer = client.answer();
-            assert_eq!((&answer.text(), answer.field("set-cookie")), (service, None));
+            let response = client.response();
+            assert_eq!((&response.text(), response.field("set-cookie")), (service, None));
         }
     }
 }
@@ -571,21 +571,21 @@ fn a_new_endpoint_gets_a_small_share_at_first() {
         let keys = format!("balance: {balance}, slow_start: 24h");
         let gateway = one_worker(&document(&keys, "", &[&old]));
         gateway.publish(&document(&keys, "", &[&old, &new]));
-        let answers = texts(&mut gateway.client(), 110);
-        let share = answers.iter().filter(|answer| *answer == "new").count();
+        let responses = texts(&mut gateway.client(), 110);
+        let share = responses.iter().filter(|response| *response == "new").count();
         assert!((9..=11).contains(&share), "{balance}: {share} of 110 with a tenth of the weight");
         // Whoever is there from the beginning has its full share.
         let gateway = one_worker(&document(&keys, "", &[&old, &new]));
-        let answers = texts(&mut gateway.client(), 10);
-        assert_eq!(answers.iter().filter(|answer| *answer == "new").count(), 5, "{balance}");
+        let responses = texts(&mut gateway.client(), 10);
+        assert_eq!(responses.iter().filter(|response| *response == "new").count(), 5, "{balance}");
     }
     let keys = "slow_start: 1ms";
     let gateway = one_worker(&document(keys, "", &[&old]));
     gateway.publish(&document(keys, "", &[&old, &new]));
     let mut client = gateway.client();
     eventually("its full share", || {
-        let answers = texts(&mut client, 10);
-        let share = answers.iter().filter(|answer| *answer == "new").count();
+        let responses = texts(&mut client, 10);
+        let share = responses.iter().filter(|response| *response == "new").count();
         if share == 5 { Ok(()) } else { Err(share.to_string()) }
     });
 }

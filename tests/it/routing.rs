@@ -13,7 +13,7 @@ use gogate::config::document::Document;
 
 use crate::upstream::{Gateway, Message, PATIENCE, Peer, Upstream, yaml};
 
-/// An endpoint that answers with this name and the request's line.
+/// An endpoint that responds with this name and the request's line.
 fn named(name: &'static str) -> Upstream {
     Upstream::start(move |mut peer| {
         while let Some(request) = peer.request() {
@@ -44,7 +44,7 @@ fn gateway(routes: &str) -> Gateway {
 fn ask(client: &mut Peer, head: &str) -> Message {
     let host = if head.contains("\nHost:") { "" } else { "\r\nHost: gate.example" };
     client.send(&format!("{}{host}\r\n\r\n", head.replace('\n', "\r\n")));
-    client.answer()
+    client.response()
 }
 
 #[test]
@@ -67,14 +67,14 @@ fn host_path_method_fields_and_query_choose_the_route() {
         ("GET /x?v+w=a%2Fb HTTP/1.1\nHost: z\nx-beta: 1", "b: GET /x?v+w=a%2Fb HTTP/1.1"),
         ("PUT /y HTTP/1.1\nHost: z\nContent-Length: 0", "a: PUT /y HTTP/1.1"),
     ] {
-        let answer = ask(&mut client, head);
-        assert_eq!((answer.status(), &*answer.text()), (200, expected), "{head}");
+        let response = ask(&mut client, head);
+        assert_eq!((response.status(), &*response.text()), (200, expected), "{head}");
     }
     for head in ["GET /users/7x HTTP/1.1\nHost: z", "GET /x HTTP/1.1\nHost: z\nx-beta: 1"] {
         assert_eq!(ask(&mut client, head).status(), 404, "{head}");
     }
-    let answer = ask(&mut client, "GET /y HTTP/1.1\nHost: z");
-    assert_eq!((answer.status(), answer.field("allow")), (405, Some("DELETE, PUT")));
+    let response = ask(&mut client, "GET /y HTTP/1.1\nHost: z");
+    assert_eq!((response.status(), response.field("allow")), (405, Some("DELETE, PUT")));
 }
 
 #[test]
@@ -85,13 +85,13 @@ fn an_encoded_slash_leads_past_no_route() {
 - { name: all, service: b }",
     );
     let mut client = gateway.client();
-    let answer = ask(&mut client, "GET /files//%41%2fb HTTP/1.1");
-    assert_eq!((answer.status(), &*answer.text()), (200, "a: GET /files/A%2Fb HTTP/1.1"));
-    let answer = ask(&mut client, "GET /a%2Fb HTTP/1.1");
-    assert_eq!((answer.status(), &*answer.text()), (200, "b: GET /a%2Fb HTTP/1.1"), "no route is for /a");
+    let response = ask(&mut client, "GET /files//%41%2fb HTTP/1.1");
+    assert_eq!((response.status(), &*response.text()), (200, "a: GET /files/A%2Fb HTTP/1.1"));
+    let response = ask(&mut client, "GET /a%2Fb HTTP/1.1");
+    assert_eq!((response.status(), &*response.text()), (200, "b: GET /a%2Fb HTTP/1.1"), "no route is for /a");
     for path in ["/files%2Fsecret", "/files/..%2fsecret", "/files/%00", "/files/a%2F%2e%2e/b"] {
-        let answer = ask(&mut gateway.client(), &format!("GET {path} HTTP/1.1"));
-        assert_eq!(answer.status(), 400, "{path}");
+        let response = ask(&mut gateway.client(), &format!("GET {path} HTTP/1.1"));
+        assert_eq!(response.status(), 400, "{path}");
     }
 }
 
@@ -117,8 +117,12 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
         "/a;v=1/b^|{}",
         "/x?u=a//b&c=%c3%a9&d=a^b`c\\d/../e",
     ] {
-        let answer = ask(&mut client, &format!("GET {target} HTTP/1.1"));
-        assert_eq!((answer.status(), answer.text()), (200, format!("a: GET {target} HTTP/1.1")), "{target}");
+        let response = ask(&mut client, &format!("GET {target} HTTP/1.1"));
+        assert_eq!(
+            (response.status(), response.text()),
+            (200, format!("a: GET {target} HTTP/1.1")),
+            "{target}"
+        );
     }
     for (target, sent) in [
         ("/img/https://x/%7e", "/https://x/%7e"),
@@ -126,8 +130,12 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
         ("/judged//%7Ea", "/judged/~a"),
         ("/x/../a//b", "/a/b"),
     ] {
-        let answer = ask(&mut client, &format!("GET {target} HTTP/1.1"));
-        assert_eq!((answer.status(), answer.text()), (200, format!("a: GET {sent} HTTP/1.1")), "{target}");
+        let response = ask(&mut client, &format!("GET {target} HTTP/1.1"));
+        assert_eq!(
+            (response.status(), response.text()),
+            (200, format!("a: GET {sent} HTTP/1.1")),
+            "{target}"
+        );
     }
     for target in [
         "//admin",
@@ -147,8 +155,8 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
         "/item%2F7%252F8",
         "/judged/a%2Fb",
     ] {
-        let answer = ask(&mut gateway.client(), &format!("GET {target} HTTP/1.1"));
-        assert_eq!(answer.status(), 400, "{target}: {}", answer.text());
+        let response = ask(&mut gateway.client(), &format!("GET {target} HTTP/1.1"));
+        assert_eq!(response.status(), 400, "{target}: {}", response.text());
     }
     for target in ["/%61dmin", "/x/../admin", "/x/%2e%2e/admin/", "/admin//x", "/item/%37"] {
         assert_eq!(ask(&mut client, &format!("GET {target} HTTP/1.1")).status(), 403, "{target}");
@@ -171,17 +179,17 @@ fn a_redirect_repeats_what_was_asked_and_no_other_host() {
         ("GET //same//evil.example HTTP/1.1", 303, "/same/evil.example?again=1"),
         ("GET /same/%5Cevil.example HTTP/1.1", 303, "/same/%5Cevil.example?again=1"),
     ] {
-        let answer = ask(&mut client, head);
-        assert_eq!((answer.status(), answer.field("location")), (status, Some(place)), "{head}");
-        assert_eq!(answer.body, b"", "{head}");
+        let response = ask(&mut client, head);
+        assert_eq!((response.status(), response.field("location")), (status, Some(place)), "{head}");
+        assert_eq!(response.body, b"", "{head}");
     }
-    let answer = ask(&mut client, "GET /same/%0d%0aSet-Cookie:x HTTP/1.1");
-    assert_eq!(answer.field("location"), Some("/same/%0D%0ASet-Cookie:x?again=1"));
+    let response = ask(&mut client, "GET /same/%0d%0aSet-Cookie:x HTTP/1.1");
+    assert_eq!(response.field("location"), Some("/same/%0D%0ASet-Cookie:x?again=1"));
     gateway.await_metric("gogate_requests_total{route=\"https\",service=\"\",method=\"GET\",code=\"308\"} 1");
 }
 
 #[test]
-fn a_fixed_answer_is_framed_as_its_status_and_method_want() {
+fn a_fixed_response_is_framed_as_its_status_and_method_want() {
     let gateway = gateway(
         "- { name: hello, match: { path: /hello }, respond: { body: 'hello', headers: { Cache-Control: no-store } } }
 - { name: none, match: { path: /none }, respond: { status: 204 } }
@@ -189,24 +197,24 @@ fn a_fixed_answer_is_framed_as_its_status_and_method_want() {
 - { name: down, match: { path: /down }, respond: { status: 503, body: '{}', content_type: application/json } }",
     );
     let mut client = gateway.client();
-    let answer = client.get("/hello");
-    assert_eq!((answer.status(), &*answer.text()), (200, "hello"));
-    assert_eq!(answer.field("content-type"), Some("text/plain; charset=utf-8"));
+    let response = client.get("/hello");
+    assert_eq!((response.status(), &*response.text()), (200, "hello"));
+    assert_eq!(response.field("content-type"), Some("text/plain; charset=utf-8"));
     assert_eq!(
-        (answer.field("cache-control"), answer.field("content-length")),
+        (response.field("cache-control"), response.field("content-length")),
         (Some("no-store"), Some("5"))
     );
     client.send("HEAD /hello HTTP/1.1\r\nHost: a\r\n\r\n");
-    let answer = client.answer_to_head();
-    assert_eq!((answer.status(), answer.field("content-length")), (200, Some("5")));
+    let response = client.response_to_head();
+    assert_eq!((response.status(), response.field("content-length")), (200, Some("5")));
     for (path, status) in [("/none", 204), ("/same", 304)] {
-        let answer = client.get(path);
-        assert_eq!((answer.status(), answer.field("content-length")), (status, None), "{path}");
-        assert_eq!(answer.field("transfer-encoding"), None, "{path}");
+        let response = client.get(path);
+        assert_eq!((response.status(), response.field("content-length")), (status, None), "{path}");
+        assert_eq!(response.field("transfer-encoding"), None, "{path}");
     }
     client.send("POST /down HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nok");
-    let answer = client.answer();
-    assert_eq!((answer.status(), answer.field("content-type")), (503, Some("application/json")));
+    let response = client.response();
+    assert_eq!((response.status(), response.field("content-type")), (503, Some("application/json")));
 }
 
 #[test]
@@ -218,7 +226,7 @@ fn a_split_is_exact_over_any_hundred_requests_of_all_workers() {
     let mut clients: Vec<Peer> = (0..10).map(|_| gateway.client()).collect();
     let mut ask = |number: usize| clients[number % 10].get("/").text();
     let first: Vec<String> = (0..150).map(&mut ask).collect();
-    let of_b = |answers: &[String]| answers.iter().filter(|answer| answer.starts_with("b:")).count();
+    let of_b = |responses: &[String]| responses.iter().filter(|response| response.starts_with("b:")).count();
     for window in first.windows(100) {
         assert_eq!(of_b(window), 5);
     }
@@ -246,40 +254,40 @@ routes:
     )))
 }
 
-/// An endpoint that hands over every request and answers as it likes.
-fn recording(answer: &'static str) -> (SocketAddr, Receiver<Message>) {
+/// An endpoint that hands over every request and responds as it likes.
+fn recording(response: &'static str) -> (SocketAddr, Receiver<Message>) {
     let (sender, receiver) = mpsc::channel();
     let sender = Mutex::new(sender);
     let upstream = Upstream::start(move |mut peer| {
         while let Some(request) = peer.request() {
             sender.lock().unwrap().send(request).unwrap();
-            peer.send(answer);
+            peer.send(response);
         }
     });
     (upstream.address, receiver)
 }
 
 #[test]
-fn a_copy_is_the_request_and_its_answer_goes_nowhere() {
+fn a_copy_is_the_request_and_its_response_goes_nowhere() {
     let (shadow, copies) = recording("HTTP/1.1 500 No\r\nContent-Length: 3\r\n\r\nbad");
     let gateway = mirroring(shadow, 100);
     let mut client = gateway.client();
     client.send("PUT /a//b?c=d HTTP/1.1\r\nHost: h\r\nX-A: 1\r\nConnection: X-B\r\nX-B: 2\r\nContent-Length: 4\r\n\r\nbody");
-    let answer = client.answer();
-    assert!(answer.status() == 200 && answer.text().ends_with("\nbody"), "{answer:?}");
+    let response = client.response();
+    assert!(response.status() == 200 && response.text().ends_with("\nbody"), "{response:?}");
     let copy = copies.recv_timeout(PATIENCE).unwrap();
     assert_eq!((&*copy.start, &*copy.text()), ("PUT /a//b?c=d HTTP/1.1", "body"));
     assert_eq!((copy.field("host"), copy.field("x-a"), copy.field("x-b")), (Some("h"), Some("1"), None));
     client.send("POST /chunks HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n");
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
     let copy = copies.recv_timeout(PATIENCE).unwrap();
     assert_eq!((copy.field("content-length"), &*copy.text()), (Some("5"), "abcde"));
     assert_eq!(copy.field("transfer-encoding"), None);
     client.send("HEAD /head HTTP/1.1\r\nHost: h\r\n\r\n");
-    assert_eq!(client.answer_to_head().status(), 200);
+    assert_eq!(client.response_to_head().status(), 200);
     assert!(copies.recv_timeout(PATIENCE).unwrap().start.starts_with("HEAD /head"));
     client.send("GET /up HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
     assert_eq!(client.get("/last").status(), 200);
     let copy = copies.recv_timeout(PATIENCE).unwrap();
     assert!(copy.start.starts_with("GET /last"), "an upgrade was copied: {copy:?}");
@@ -316,9 +324,9 @@ routes:
         ("/all?b=1&key=abc", "X-Shop-Key: abc", "/all?b=1&key=abc", [true; 4]),
     ] {
         client.send(&format!("GET {target} HTTP/1.1\r\nHost: h\r\n{secrets}\r\n{line}\r\n\r\n"));
-        let answer = client.answer();
-        let seen = answer.text();
-        assert!(answer.status() == 200 && seen.contains(target) && seen.contains("a=secret"), "{seen}");
+        let response = client.response();
+        let seen = response.text();
+        assert!(response.status() == 200 && seen.contains(target) && seen.contains("a=secret"), "{seen}");
         let copy = copies.recv_timeout(PATIENCE).unwrap();
         assert_eq!(copy.start, format!("GET {copied} HTTP/1.1"));
         assert_eq!(fields.map(|name| copy.field(name).is_some()), has, "{copy:?}");
@@ -350,13 +358,13 @@ fn a_shadow_that_is_silent_dead_overrun_or_speaks_another_protocol_changes_nothi
     assert!(begun.elapsed() < Duration::from_secs(10), "requests waited: {:?}", begun.elapsed());
     let long = "x".repeat((64 << 10) + 1);
     client.send(&format!("POST / HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n{long}", long.len()));
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
     client.send("POST / HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n");
     for _ in 0..3 {
         client.send(&format!("8000\r\n{}\r\n", "y".repeat(0x8000)));
     }
     client.send("0\r\n\r\n");
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"body_too_long\"} 2");
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"failed\"} 20");
 

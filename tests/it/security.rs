@@ -203,7 +203,7 @@ impl Guarded {
     }
 }
 
-/// The status of a call whose answer may have no end, and what of it came with the head.
+/// The status of a call whose response may have no end, and what of it came with the head.
 fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WITHIN)).unwrap();
@@ -214,14 +214,14 @@ fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str
         "{method} {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\ncontent-length: {length}\r\n{authorization}\r\n"
     );
     stream.write_all(format!("{head}{body}").as_bytes()).unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut piece = [0; 4096];
-    while !answer.windows(4).any(|window| window == b"\r\n\r\n") {
+    while !response.windows(4).any(|window| window == b"\r\n\r\n") {
         let length = stream.read(&mut piece).unwrap();
         assert!(length > 0, "{method} {path}: the connection ended");
-        answer.extend_from_slice(&piece[..length]);
+        response.extend_from_slice(&piece[..length]);
     }
-    let text = String::from_utf8_lossy(&answer).into_owned();
+    let text = String::from_utf8_lossy(&response).into_owned();
     (text[9..12].parse().unwrap(), text)
 }
 
@@ -241,14 +241,14 @@ fn every_route_takes_the_roles_that_it_should_and_no_other() {
     for (method, _, path, body, least) in CALLS {
         let least = ROLES.iter().position(|role| role == least).unwrap();
         for (place, role) in ROLES.iter().enumerate() {
-            let (code, answer) = status(node.admin(), method, path, node.token(role), body);
+            let (code, response) = status(node.admin(), method, path, node.token(role), body);
             let refused = matches!(code, 401 | 403 | 429);
-            assert_eq!(!refused, place >= least, "{method} {path} as {role}: {answer}");
+            assert_eq!(!refused, place >= least, "{method} {path} as {role}: {response}");
             if refused {
-                assert_eq!(code, if *role == "nobody" { 401 } else { 403 }, "{answer}");
-                assert!(answer.contains("application/problem+json"), "{answer}");
+                assert_eq!(code, if *role == "nobody" { 401 } else { 403 }, "{response}");
+                assert!(response.contains("application/problem+json"), "{response}");
             }
-            assert!(!answer.contains("there is no path"), "{method} {path} has no handler");
+            assert!(!response.contains("there is no path"), "{method} {path} has no handler");
         }
     }
 }
@@ -293,9 +293,12 @@ fn a_registrar_may_touch_its_own_services_only() {
         ("PUT", "/v1/services/w/disabled", String::new()),
         ("DELETE", "/v1/services/w/disabled", String::new()),
     ] {
-        let (code, answer) = node.json("shop", method, path, &body);
-        assert_eq!(code, 403, "{method} {path}: {answer}");
-        assert!(answer["detail"].as_str().unwrap().contains("limited to the services shop-*"), "{answer}");
+        let (code, response) = node.json("shop", method, path, &body);
+        assert_eq!(code, 403, "{method} {path}: {response}");
+        assert!(
+            response["detail"].as_str().unwrap().contains("limited to the services shop-*"),
+            "{response}"
+        );
     }
     assert_eq!(node.json("shop", "GET", "/v1/services/w", "").1["name"], "web");
     assert_eq!(node.json("shop", "DELETE", "/v1/services/s", "").0, 204);
@@ -473,9 +476,9 @@ fn a_call_that_was_begun_before_its_token_was_revoked_changes_nothing() {
         other => Err(other.to_string()),
     });
     stream.write_all(b"services: {}").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 401"), "{response}");
     assert_eq!(node.json("read", "GET", "/v1/config", "").0, 404, "there is no document");
 }
 
@@ -516,7 +519,7 @@ fn who_asks_for_changes_too_fast_is_told_when_to_come_back() {
             .unwrap()
     };
     assert_eq!(put("write").status, 200);
-    let refused = (0..100).map(|_| put("write")).find(|answer| answer.status != 200).unwrap();
+    let refused = (0..100).map(|_| put("write")).find(|response| response.status != 200).unwrap();
     assert_eq!(refused.status, 429, "{}", refused.text());
     assert_eq!(refused.header("retry-after"), Some("1"));
     assert!(refused.text().contains("write from 127.0.0.1 exceeds `admin.change_rate` (1 per second)"));
@@ -550,14 +553,14 @@ fn changes_and_refusals_are_audited_by_name() {
     assert_eq!(node.json("admin", "GET", "/v1/config?secrets=true", "").0, 200);
     node.logs(&["audit: request", "by=admin", "the document with its secrets"]);
     let log = node.log();
-    assert!(!log.contains("heartbeat"), "a beat is no change: {log}");
+    assert!(!log.contains("heartbeat"), "a heartbeat is no change: {log}");
     for (name, token) in &node.tokens[1..] {
         assert!(!log.contains(token.as_str()), "the token of {name} is in the log");
     }
 }
 
 #[test]
-fn who_leaves_before_the_answer_is_audited_too() {
+fn who_leaves_before_the_response_is_audited_too() {
     let guarded = Guarded::start();
     // A member to be that takes the node's call and says nothing.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -578,19 +581,19 @@ fn who_leaves_before_the_answer_is_audited_too() {
 #[test]
 fn secrets_are_shown_to_admins_who_ask() {
     let node = Guarded::start();
-    let (code, answer) = node.json("write", "PUT", "/v1/config", SECRETS);
-    assert_eq!(code, 200, "{answer}");
+    let (code, response) = node.json("write", "PUT", "/v1/config", SECRETS);
+    assert_eq!(code, 200, "{response}");
     for name in ["read", "write", "admin"] {
         let (code, shown) = node.json(name, "GET", "/v1/config", "");
         let shown = shown.as_str().unwrap();
         assert_eq!(code, 200);
         assert_eq!(HIDDEN.iter().find(|secret| shown.contains(**secret)), None, "{shown}");
         assert!(shown.starts_with("# what runs\n") && shown.contains("secret: \"***\" } }   # for all"));
-        let (code, answer) = node.json("write", "PUT", "/v1/config", shown);
+        let (code, response) = node.json("write", "PUT", "/v1/config", shown);
         assert_eq!(
-            (code, &answer["version"], &answer["changed"]),
+            (code, &response["version"], &response["changed"]),
             (200, &1.into(), &false.into()),
-            "{answer}"
+            "{response}"
         );
         let (_, diff) = node.json(name, "GET", "/v1/config/diff", "");
         assert_eq!(HIDDEN.iter().find(|secret| diff.to_string().contains(**secret)), None, "{diff}");
@@ -655,17 +658,20 @@ fn a_document_is_edited_by_who_may_not_see_what_it_injects_and_matches() {
     assert_eq!(whole(), edited);
 
     let moved = shown.replace("X-Sign-Key", "X-Other-Key");
-    let (code, answer) = node.json("write", "PUT", "/v1/config", &moved);
-    assert_eq!((code, answer["problems"].as_array().unwrap().len()), (422, 1), "{answer}");
-    assert_eq!(answer["problems"][0]["path"], "policies.sign.request_headers.set.X-Other-Key", "{answer}");
+    let (code, response) = node.json("write", "PUT", "/v1/config", &moved);
+    assert_eq!((code, response["problems"].as_array().unwrap().len()), (422, 1), "{response}");
+    assert_eq!(
+        response["problems"][0]["path"], "policies.sign.request_headers.set.X-Other-Key",
+        "{response}"
+    );
 
     let patch = |name: &str| {
         format!(r#"{{"policies":{{"sign":{{"request_headers":{{"set":{{"{name}":"***"}}}}}}}}}}"#)
     };
     assert_eq!(node.json("write", "PATCH", "/v1/config", &patch("X-Sign-Key")).0, 200);
     assert_eq!(whole().to_string().matches("hunter2").count(), 7, "{}", whole());
-    let (code, answer) = node.json("write", "PATCH", "/v1/config", &patch("X-Other-Key"));
-    assert!(code == 422 && answer.to_string().contains("set.X-Other-Key"), "{answer}");
+    let (code, response) = node.json("write", "PATCH", "/v1/config", &patch("X-Other-Key"));
+    assert!(code == 422 && response.to_string().contains("set.X-Other-Key"), "{response}");
 }
 
 #[test]
@@ -714,9 +720,9 @@ fn files_that_never_end_hold_up_neither_calls_nor_the_node() {
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, mode, 0).unwrap();
     for file in [&*pipe.display().to_string(), "/proc/self/fd/1"] {
         let document = format!("policies: {{ p: {{ api_key: {{ keys_file: {file} }} }} }}");
-        let (status, answer) = node.json("write", "PUT", "/v1/config?dry_run", &document);
-        assert_eq!(status, 422, "{answer}");
-        assert!(answer.to_string().contains("it is not a regular file"), "{answer}");
+        let (status, response) = node.json("write", "PUT", "/v1/config?dry_run", &document);
+        assert_eq!(status, 422, "{response}");
+        assert!(response.to_string().contains("it is not a regular file"), "{response}");
     }
     assert_eq!(node.json("read", "GET", "/v1/config", "").0, 200);
 }
@@ -742,7 +748,7 @@ fn an_address_beyond_loopback_needs_a_credential_unless_it_is_insisted() {
     insisted.args(["serve", "--insecure"]).args(&arguments).stdout(Stdio::null()).stderr(log);
     let mut insisted = Program::start(&mut insisted);
     eventually(WITHIN, "it serves", || match get(admin, "/v1/cluster") {
-        Ok(answer) if answer.status == 200 => Ok(()),
+        Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let log = std::fs::read_to_string(folder.path().join("log")).unwrap();
@@ -764,9 +770,10 @@ fn nobody_joins_a_node_that_is_alone_unless_its_node_file_names_the_peers_port()
         let (secret, after) = peer.split_once(", listen: \"").unwrap();
         without_section(&format!("{before}peer:{secret}{}", after.split_once('"').unwrap().1), "cluster")
     });
-    let (status, answer) = node.json("admin", "POST", "/v1/cluster/members", r#"{"address":"127.0.0.1:9"}"#);
-    assert_eq!(status, 409, "{answer}");
-    let detail = answer["detail"].as_str().unwrap();
+    let (status, response) =
+        node.json("admin", "POST", "/v1/cluster/members", r#"{"address":"127.0.0.1:9"}"#);
+    assert_eq!(status, 409, "{response}");
+    let detail = response["detail"].as_str().unwrap();
     assert!(detail.contains("`peer.listen`") && detail.contains("`peer.secret_file`"), "{detail}");
 }
 
@@ -850,8 +857,8 @@ async fn calls_over_grpc_need_the_same_tokens() {
             let bearer = format!("Bearer {}", node.token(name));
             request.metadata_mut().insert("authorization", bearer.parse().unwrap());
         }
-        let answer = client.register(request).await;
-        assert_eq!(answer.map(drop).map_err(|status| status.code()), expected, "{name}");
+        let response = client.register(request).await;
+        assert_eq!(response.map(drop).map_err(|status| status.code()), expected, "{name}");
     }
     // What there is to call is for those who may see the index; a health check is a probe.
     assert_eq!(grpc::reflected(node.admin(), None).await, Err(Code::Unauthenticated));

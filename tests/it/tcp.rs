@@ -395,8 +395,8 @@ fn a_full_http_listener_says_503() {
     let gateway = Gateway::start(&document);
     let mut first = gateway.client();
     assert_eq!(first.get("/").status(), 200);
-    let answer = gateway.client().answer();
-    assert_eq!((answer.status(), answer.field("connection")), (503, Some("close")));
+    let response = gateway.client().response();
+    assert_eq!((response.status(), response.field("connection")), (503, Some("close")));
     assert_eq!(first.get("/").status(), 200);
 }
 
@@ -416,9 +416,9 @@ fn a_client_opens_connections_no_faster_than_its_rate() {
     document.listeners.get_mut("web").unwrap().connection_rate =
         Some(gogate::config::document::ConnectionRate { rate: 1, burst: 1 });
     let gateway = Gateway::start(&document);
-    let answers: Vec<_> = (0..3).map(|_| gateway.client().get("/")).collect();
-    assert_eq!(answers[0].status(), 200);
-    let limited = answers.iter().find(|answer| answer.status() == 429).expect("one is too many");
+    let responses: Vec<_> = (0..3).map(|_| gateway.client().get("/")).collect();
+    assert_eq!(responses[0].status(), 200);
+    let limited = responses.iter().find(|response| response.status() == 429).expect("one is too many");
     assert!(limited.field("retry-after").is_some());
 }
 
@@ -645,7 +645,7 @@ fn what_is_no_client_hello_is_closed_and_counted() {
 }
 
 #[test]
-fn a_client_that_does_not_finish_its_hello_gives_way_to_a_new_one() {
+fn a_client_that_does_not_finish_its_hello_is_evicted_for_a_new_one() {
     let endpoint = Upstream::start(|mut peer| peer.send("a"));
     let document = yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: tls_passthrough, sni: {{ a.example.com: a }} }} }}

@@ -45,8 +45,8 @@ fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() 
                     let id = format!("s{service}-{number}");
                     let body =
                         format!(r#"{{"id":"{id}","name":"s{service}","address":"10.0.0.1:80","ttl":"1s"}}"#);
-                    let (status, answer) = json(admin, "POST", "/v1/services", &body);
-                    assert_eq!(status, 201, "{answer}");
+                    let (status, response) = json(admin, "POST", "/v1/services", &body);
+                    assert_eq!(status, 201, "{response}");
                 }
             });
         }
@@ -89,10 +89,10 @@ fn a_document_applied_at_one_node_changes_what_all_serve() {
     let (cluster, service) = (TestCluster::start(NODES), TestService::start("echo"));
     cluster.register(0, "i", "s0", service.address);
     for (prefix, gone) in [("a", "b"), ("b", "a"), ("a", "b")] {
-        let answer = cluster.apply(1, &document(1, prefix));
-        assert_eq!(answer["nodes"], serde_json::json!({"n1": "active", "n2": "active", "n3": "active"}));
+        let response = cluster.apply(1, &document(1, prefix));
+        assert_eq!(response["nodes"], serde_json::json!({"n1": "active", "n2": "active", "n3": "active"}));
         for node in 0..NODES {
-            // At once: the answer came when every node ran it.
+            // At once: the response came when every node ran it.
             assert_eq!(get(cluster.web(node), &format!("/{prefix}0")).unwrap().status, 200);
             assert_eq!(get(cluster.web(node), &format!("/{gone}0")).unwrap().status, 404);
         }
@@ -177,7 +177,7 @@ impl Traffic {
         }
     }
 
-    /// Returns when so many were answered, or one failed.
+    /// Returns when so many got a response, or one failed.
     fn wait_for(&self, count: u64) {
         eventually(Duration::from_secs(60), "requests are answered", || {
             let answered = self.answered.load(Ordering::SeqCst);
@@ -261,7 +261,7 @@ fn has_all(cluster: &TestCluster, node: usize, expected: &std::collections::BTre
 }
 
 #[test]
-fn a_node_that_slept_takes_no_beat_of_what_expired_meanwhile() {
+fn a_node_that_slept_takes_no_heartbeat_of_what_expired_meanwhile() {
     const CALLS: usize = 20;
     let cluster = TestCluster::start(NODES);
     let leader = cluster.leader();
@@ -291,9 +291,9 @@ fn a_node_that_slept_takes_no_beat_of_what_expired_meanwhile() {
         .collect();
     cluster.signal(sleeper, rustix::process::Signal::CONT);
     for stream in &mut calls {
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
     }
 }
 

@@ -87,8 +87,8 @@ fn encrypt(tcp: TcpStream, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
 
 fn get(peer: &mut TlsPeer, host: &str) -> (u16, String) {
     peer.send(&format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    let answer = peer.answer();
-    (answer.status(), answer.text())
+    let response = peer.response();
+    (response.status(), response.text())
 }
 
 #[test]
@@ -128,9 +128,9 @@ fn a_postgresql_client_is_told_to_go_on_by_tls() {
     let mut client = TcpStream::connect(gateway.address()).unwrap();
     for (request, expected) in [(GSSAPI_REQUEST, b'N'), (TLS_REQUEST, b'S')] {
         client.write_all(&request).unwrap();
-        let mut answer = [0];
-        client.read_exact(&mut answer).unwrap();
-        assert_eq!(answer, [expected]);
+        let mut response = [0];
+        client.read_exact(&mut response).unwrap();
+        assert_eq!(response, [expected]);
     }
     let mut client = encrypt(client, &site.trust(None), "a.example");
     assert_eq!(get(&mut client, "a.example").0, 200, "what follows is the service's");
@@ -176,7 +176,7 @@ fn services_are_told_which_certificate_a_client_has_shown_and_no_other() {
         client.send(
             "GET / HTTP/1.1\r\nHost: a.example\r\nX-Forwarded-Client-Cert: Subject=\"CN=boss\"\r\n\r\n",
         );
-        client.answer().text()
+        client.response().text()
     };
     let seen = ask(Some("b"));
     assert!(seen.contains("x-forwarded-client-cert: Hash=") && seen.contains("Subject=\"CN=b\""), "{seen}");
@@ -226,9 +226,9 @@ fn a_certificate_may_stand_in_the_document() {
 fn clear_text_is_told_to_use_https() {
     let site = Site::new();
     let gateway = Gateway::start(&site.document(""));
-    let answer = gateway.client().get("/");
-    assert_eq!(answer.status(), 400);
-    assert!(answer.text().contains("https://"), "{}", answer.text());
+    let response = gateway.client().get("/");
+    assert_eq!(response.status(), 400);
+    assert!(response.text().contains("https://"), "{}", response.text());
 }
 
 #[test]
@@ -239,8 +239,8 @@ fn bodies_and_upgrades_go_both_ways() {
     let body = "0123456789abcdef".repeat(60_000);
     client
         .send(&format!("POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
-    let answer = client.answer();
-    assert!(answer.whole && answer.text().ends_with(&body));
+    let response = client.response();
+    assert!(response.whole && response.text().ends_with(&body));
 
     let upstream = Upstream::start(|mut peer| {
         peer.request();
@@ -253,7 +253,7 @@ fn bodies_and_upgrades_go_both_ways() {
     document.services.get_mut("s").unwrap().endpoints[0].address = upstream.address.to_string();
     gateway.publish(&document);
     client.send("GET / HTTP/1.1\r\nHost: a.example\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n");
-    assert_eq!(client.answer().status(), 101);
+    assert_eq!(client.response().status(), 101);
     client.send("hello");
     let mut heard = String::new();
     client.0.read_to_string(&mut heard).unwrap();
@@ -317,10 +317,10 @@ fn services_are_reached_by_tls_over_both_versions_of_http() {
         let mut client = gateway.client();
         for _ in 0..3 {
             client.send("POST /x HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhello");
-            let answer = client.answer();
-            assert_eq!(answer.status(), 200, "{protocol}: {}", answer.text());
-            assert!(answer.text().starts_with("POST /x HTTP/1.1\n"), "{}", answer.text());
-            assert!(answer.text().ends_with("\nhello"), "{}", answer.text());
+            let response = client.response();
+            assert_eq!(response.status(), 200, "{protocol}: {}", response.text());
+            assert!(response.text().starts_with("POST /x HTTP/1.1\n"), "{}", response.text());
+            assert!(response.text().ends_with("\nhello"), "{}", response.text());
         }
         gateway.await_metric(r#"gogate_upstream_connections{service="s",state="idle"} 1"#);
     }
@@ -337,15 +337,15 @@ fn an_endpoint_with_the_wrong_certificate_is_sent_nothing() {
         ("tls: { ca_file: 'CA' }", "tls_certificate_error"),
     ] {
         let gateway = before(&site, behind.address(), keys);
-        let answer = gateway.client().get("/");
-        assert_eq!(answer.status(), 502, "{keys}");
-        assert!(answer.field("proxy-status").unwrap().contains(expected), "{keys}: {answer:?}");
+        let response = gateway.client().get("/");
+        assert_eq!(response.status(), 502, "{keys}");
+        assert!(response.field("proxy-status").unwrap().contains(expected), "{keys}: {response:?}");
     }
     let gateway = before(&site, behind.address(), "tls: { verify: false, server_name: a.example }");
     assert_eq!(gateway.client().get("/").status(), 200);
     let gateway = before(&site, site.upstream.address, "tls: { verify: false }");
-    let answer = gateway.client().get("/");
-    assert!(answer.field("proxy-status").unwrap().contains("tls_protocol_error"), "{answer:?}");
+    let response = gateway.client().get("/");
+    assert!(response.field("proxy-status").unwrap().contains("tls_protocol_error"), "{response:?}");
 }
 
 #[test]
@@ -392,8 +392,8 @@ services: {{ s: {{ endpoints: ['{}'] }} }}\nroutes: [{{ name: all, service: s }}
     ] {
         let behind = shows(shown, "");
         let keys = format!("tls: {{ ca_file: {FOLDER}/{ca}.pem, server_name: {host} }}");
-        let answer = before(&site, behind.address(), &keys).client().get("/");
-        assert_eq!(answer.status(), status, "{shown} by {ca} for {host}: {answer:?}");
+        let response = before(&site, behind.address(), &keys).client().get("/");
+        assert_eq!(response.status(), status, "{shown} by {ca} for {host}: {response:?}");
     }
     let behind = shows("own", &format!(", client_auth: required, client_ca_file: {FOLDER}/ca.pem"));
     for (own, status) in [("v1", 200), ("own", 502)] {

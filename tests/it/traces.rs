@@ -150,15 +150,15 @@ fn a_request_through_two_gateways_is_one_trace() {
     let outer = collector.trace(&document(&[inner.gateway.address()]));
     let mut client = outer.gateway.client();
     client.send(&format!("GET /a?b=c HTTP/1.1\r\nHost: gate.example\r\nTraceparent: {CLIENTS}\r\n\r\n"));
-    let answer = client.answer();
-    assert_eq!(answer.status(), 200);
+    let response = client.response();
+    assert_eq!(response.status(), 200);
     drop(client);
     assert_eq!((outer.end(), inner.end()), (0, 0));
 
     let spans = collector.spans();
     assert_eq!(spans.len(), 4, "{spans:#?}");
     // From the endpoint back to the client, each span names the one before.
-    let mut expected = told(&answer.text());
+    let mut expected = told(&response.text());
     for (kind, name) in [(3, "GET"), (2, "GET all"), (3, "GET"), (2, "GET all")] {
         let span = spans.iter().find(|span| span.traceparent() == expected).unwrap_or_else(|| {
             panic!("nobody has {expected}: {spans:#?}");
@@ -232,7 +232,7 @@ fn only_what_is_sampled_is_recorded_and_the_next_one_is_told() {
         }
         let theirs = format!("{}{flags}", &CLIENTS[..53]);
         client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nTraceparent: {theirs}\r\n\r\n"));
-        let next = told(&client.answer().text());
+        let next = told(&client.response().text());
         assert_eq!(next != theirs, is_recorded, "{next}");
         assert!(next.ends_with(flags));
     }
@@ -253,7 +253,7 @@ routes: [{{ name: api, service: api, policies: [own] }}]",
     )));
     let mut client = traced.gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello");
-    let seen = client.answer().text();
+    let seen = client.response().text();
     for line in ["traceparent: x\n", "x-gateway: gogate\n", "content-length: 5\n", "\nhello"] {
         assert!(seen.contains(line), "{line:?} is not in {seen}");
     }

@@ -40,7 +40,7 @@ impl Line {
     fn tunnel(&self) -> (Peer, Peer) {
         let (mut client, mut endpoint, _) = self.asked(ASK);
         endpoint.send(GRANT);
-        assert_eq!(client.answer().status(), 101);
+        assert_eq!(client.response().status(), 101);
         (client, endpoint)
     }
 }
@@ -69,12 +69,12 @@ fn an_upgrade_is_asked_for_and_granted_without_what_concerns_one_hop_only() {
     assert_eq!(request.field("sec-websocket-key"), Some("k"));
     assert_eq!(request.field("x-forwarded-for"), Some("127.0.0.1"));
     endpoint.send(GRANT);
-    let answer = client.answer();
-    assert_eq!(answer.status(), 101, "{answer:?}");
-    assert_eq!(answer.field("upgrade"), Some("chat/1"));
-    assert_eq!(answer.field("connection"), Some("upgrade"));
-    assert_eq!(answer.field("sec-websocket-accept"), Some("x"));
-    assert!(answer.field("content-length").is_none() && answer.field("transfer-encoding").is_none());
+    let response = client.response();
+    assert_eq!(response.status(), 101, "{response:?}");
+    assert_eq!(response.field("upgrade"), Some("chat/1"));
+    assert_eq!(response.field("connection"), Some("upgrade"));
+    assert_eq!(response.field("sec-websocket-accept"), Some("x"));
+    assert!(response.field("content-length").is_none() && response.field("transfer-encoding").is_none());
     pass(&mut client, &mut endpoint, "\0not HTTP\r\n\r\n");
     pass(&mut endpoint, &mut client, "HTTP/1.1 200 OK\r\n\r\n");
 }
@@ -123,7 +123,7 @@ fn what_either_side_sends_too_early_is_not_lost() {
     let line = line(|_| {});
     let (mut client, mut endpoint, _) = line.asked(&format!("{ASK}\0early, and not HTTP"));
     endpoint.send(&format!("{GRANT}right behind"));
-    assert_eq!(client.answer().status(), 101);
+    assert_eq!(client.response().status(), 101);
     expect(&mut endpoint, "\0early, and not HTTP");
     expect(&mut client, "right behind");
     pass(&mut client, &mut endpoint, "later");
@@ -135,10 +135,10 @@ fn what_follows_a_request_whose_upgrade_is_refused_is_read_as_http() {
     let next = "GET /next HTTP/1.1\r\nHost: a\r\n\r\n";
     let (mut client, mut endpoint, _) = line.asked(&format!("{ASK}{next}"));
     endpoint.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno");
-    assert_eq!(client.answer().text(), "no");
+    assert_eq!(client.response().text(), "no");
     assert_eq!(endpoint.request().unwrap().start, "GET /next HTTP/1.1");
     endpoint.send("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nyes");
-    assert_eq!(client.answer().text(), "yes");
+    assert_eq!(client.response().text(), "yes");
 
     // What no two parsers read alike is refused as ever.
     let line = self::line(|_| {});
@@ -146,27 +146,27 @@ fn what_follows_a_request_whose_upgrade_is_refused_is_read_as_http() {
         "{ASK}POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
     ));
     endpoint.send("HTTP/1.1 426 Upgrade Required\r\nContent-Length: 0\r\n\r\n");
-    assert_eq!(client.answer().status(), 426);
-    assert_eq!(client.answer().status(), 400);
+    assert_eq!(client.response().status(), 426);
+    assert_eq!(client.response().status(), 400);
     assert!(client.is_closed());
 }
 
 #[test]
-fn a_101_that_nobody_asked_for_is_a_bad_answer() {
-    for (request, answer) in [
+fn a_101_that_nobody_asked_for_is_a_bad_response() {
+    for (request, response) in [
         ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", GRANT),
         (ASK, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n"),
         (ASK, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/2\r\n\r\n"),
         (ASK, "HTTP/1.1 101 Switching Protocols\r\n\r\n"),
         ("GET / HTTP/1.0\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat/1\r\n\r\n", GRANT),
     ] {
-        let upstream = Upstream::says(answer);
+        let upstream = Upstream::says(response);
         let gateway = Gateway::start(&document(&[upstream.address]));
         let mut client = gateway.client();
         client.send(request);
-        let answer = client.answer();
-        assert_eq!(answer.status(), 502, "{request}");
-        assert_eq!(answer.field("proxy-status"), Some("gogate; error=http_protocol_error"));
+        let response = client.response();
+        assert_eq!(response.status(), 502, "{request}");
+        assert_eq!(response.field("proxy-status"), Some("gogate; error=http_protocol_error"));
     }
 }
 
@@ -176,9 +176,9 @@ fn a_request_that_offers_http_2_only_is_a_request_as_any_other() {
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n\r\n");
-    let answer = client.answer();
-    assert_eq!(answer.status(), 200);
-    let text = answer.text();
+    let response = client.response();
+    assert_eq!(response.status(), 200);
+    let text = response.text();
     assert!(!text.contains("upgrade") && !text.contains("http2-settings"), "{text}");
     assert_eq!(client.get("/").status(), 200);
 }
@@ -299,10 +299,10 @@ fn several_upgrades_and_requests_share_a_gateway() {
     let mut endpoint = Peer::new(line.endpoint.accept().unwrap().0);
     endpoint.request().unwrap();
     endpoint.send("HTTP/1.1 204 No Content\r\n\r\n");
-    assert_eq!(client.answer().status(), 204);
+    assert_eq!(client.response().status(), 204);
     client.send(ASK);
     assert_eq!(endpoint.request().unwrap().field("upgrade"), Some("Chat/1, websocket"));
     endpoint.send(GRANT);
-    assert_eq!(client.answer().status(), 101);
+    assert_eq!(client.response().status(), 101);
     pass(&mut client, &mut endpoint, "three");
 }

@@ -93,7 +93,7 @@ impl Upstream {
         Upstream { address, connections }
     }
 
-    /// Answers every request with its own head and body as text.
+    /// Responds to every request with its own head and body as text.
     pub fn echo() -> Upstream {
         Upstream::start(|mut peer| {
             while let Some(request) = peer.request() {
@@ -109,10 +109,10 @@ impl Upstream {
     }
 
     /// Reads a request on each connection, then sends these bytes and closes.
-    pub fn says(answer: &'static str) -> Upstream {
+    pub fn says(response: &'static str) -> Upstream {
         Upstream::start(move |mut peer| {
             if peer.request().is_some() {
-                peer.send(answer);
+                peer.send(response);
             }
         })
     }
@@ -145,7 +145,7 @@ impl<S: Read + Write> Peer<S> {
 
     pub fn get(&mut self, path: &str) -> Message {
         self.send(&format!("GET {path} HTTP/1.1\r\nHost: gate.example\r\n\r\n"));
-        self.answer()
+        self.response()
     }
 
     /// The next request, if the peer sends one.
@@ -154,12 +154,16 @@ impl<S: Read + Write> Peer<S> {
         message.whole.then_some(message)
     }
 
-    /// The answer to anything but HEAD.
-    pub fn answer(&mut self) -> Message {
+    /// The response to anything but HEAD.
+    pub fn response(&mut self) -> Message {
         self.message(false, false)
     }
 
-    pub fn answer_to_head(&mut self) -> Message {
+    pub fn answer(&mut self) -> Message {
+        self.response()
+    }
+
+    pub fn response_to_head(&mut self) -> Message {
         self.message(false, true)
     }
 
@@ -359,7 +363,7 @@ pub fn eventually<T>(what: &str, mut ask: impl FnMut() -> Result<T, String>) -> 
     let deadline = Instant::now() + PATIENCE;
     loop {
         match ask() {
-            Ok(answer) => return answer,
+            Ok(response) => return response,
             Err(seen) if Instant::now() > deadline => panic!("not in time: {what}; last seen: {seen}"),
             Err(_) => std::thread::sleep(Duration::from_millis(5)),
         }

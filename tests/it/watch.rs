@@ -53,11 +53,11 @@ fn a_watcher_begins_with_a_snapshot_and_sees_every_kind_of_change() {
     assert_eq!(snapshot.data["instances"][0]["address"], at().to_string());
 
     let body = r#"{"id":"b","name":"api","address":"h:1","ttl":"1s","tags":["x"],"metadata":{"zone":"1"}}"#;
-    let (_, answer) = json(admin, "POST", "/v1/services", body);
+    let (_, response) = json(admin, "POST", "/v1/services", body);
     let registered = events.expect();
     assert_eq!(registered.name, "registered");
-    assert_eq!(registered.data, answer, "an event shows the instance as the answer does");
-    assert_eq!(registered.id, answer["index"].as_u64());
+    assert_eq!(registered.data, response, "an event shows the instance as the response does");
+    assert_eq!(registered.id, response["index"].as_u64());
     register(&cluster, 0, "a", "api");
     deregister(admin, "a");
     assert_eq!(events.take(3), pairs(&[("updated", "a"), ("deregistered", "a"), ("expired", "b")]));
@@ -152,9 +152,9 @@ fn a_watcher_that_does_not_read_is_told_and_cut_and_the_others_go_on() {
             r#"{{"id":"i{}","name":"api","address":"h:1","ttl":"0s","metadata":{{{metadata}}},"tags":[{tags}]}}"#,
             number % 10
         );
-        let answer = connection.call("POST", "/v1/services", &[], &body).unwrap();
-        assert!(matches!(answer.status, 200 | 201), "{}", answer.text());
-        last = answer.json()["index"].as_u64().unwrap();
+        let response = connection.call("POST", "/v1/services", &[], &body).unwrap();
+        assert!(matches!(response.status, 200 | 201), "{}", response.text());
+        last = response.json()["index"].as_u64().unwrap();
         assert_eq!(quick.expect().id, Some(last), "one that reads misses nothing");
     }
     let mut slow = slow.unwrap();
@@ -207,8 +207,8 @@ fn a_blocking_query_wakes_at_a_change_of_what_it_asks_for_and_ends_in_time() {
         // Of the service, but not of the tag.
         register(&cluster, 1, "b", "api");
         let body = r#"{"id":"c","name":"api","address":"h:1","ttl":"0s","tags":["blue"]}"#;
-        let answer = call(cluster.admin(2), "POST", "/v1/services", &[], body).unwrap();
-        let registered = answer.json()["index"].as_u64().unwrap();
+        let reply = call(cluster.admin(2), "POST", "/v1/services", &[], body).unwrap();
+        let registered = reply.json()["index"].as_u64().unwrap();
         assert_eq!(waiting.join().unwrap(), (registered, 1));
         registered
     });

@@ -1,4 +1,4 @@
-//! What holds on the wire beside single messages: trailers, names with underscores, answers that do not end where
+//! What holds on the wire beside single messages: trailers, names with underscores, responses that do not end where
 //! they should, and clients that take their time.
 
 use std::{
@@ -30,7 +30,7 @@ fn a_name_with_underscores_does_not_stand_for_one_with_hyphens() {
     let gateway = Gateway::start(&document(&upstream, ""));
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nX_Forwarded_For: 10.0.0.1\r\nHOST_: b\r\napi_key: 7\r\n\r\n");
-    let seen = client.answer().text();
+    let seen = client.response().text();
     assert!(!seen.contains("10.0.0.1") && seen.contains("api_key: 7\n"), "{seen}");
 }
 
@@ -48,14 +48,14 @@ fn trailers_say_nothing_that_belongs_into_a_head() {
     let mut client = gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nTrailer: x-sum, x-forwarded-for\r\n");
     client.send("Transfer-Encoding: chunked\r\n\r\n0\r\nx-sum: 7\r\nx-forwarded-for: 10.0.0.1\r\n\r\n");
-    let answer = client.answer();
-    assert_eq!((answer.status(), answer.field("x-total")), (200, Some("9")), "{answer:?}");
-    assert_eq!(answer.field("via"), Some("1.1 gogate"), "{answer:?}");
-    assert_eq!(answer.fields.iter().filter(|(name, _)| name == "via").count(), 1, "{answer:?}");
+    let response = client.response();
+    assert_eq!((response.status(), response.field("x-total")), (200, Some("9")), "{response:?}");
+    assert_eq!(response.field("via"), Some("1.1 gogate"), "{response:?}");
+    assert_eq!(response.fields.iter().filter(|(name, _)| name == "via").count(), 1, "{response:?}");
 }
 
 #[test]
-fn bytes_after_an_answer_end_its_connection() {
+fn bytes_after_a_response_end_its_connection() {
     const GOOD: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
     const EVIL: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
     // At once, and when the connection is idle.
@@ -74,8 +74,12 @@ fn bytes_after_an_answer_end_its_connection() {
         });
         let gateway = Gateway::start_with(1, Duration::ZERO, &document(&upstream, ""));
         for number in 1..=3 {
-            let answer = gateway.client().get("/");
-            assert_eq!((answer.status(), answer.text().as_str()), (200, "good"), "{at_once} {answer:?}");
+            let response = gateway.client().get("/");
+            assert_eq!(
+                (response.status(), response.text().as_str()),
+                (200, "good"),
+                "{at_once} {response:?}"
+            );
             both.recv_timeout(PATIENCE).unwrap();
             assert_eq!(upstream.connections.load(Ordering::SeqCst), number);
         }
@@ -83,7 +87,7 @@ fn bytes_after_an_answer_end_its_connection() {
 }
 
 #[test]
-fn an_answer_that_goes_wrong_after_its_head_is_cut_off() {
+fn a_response_that_goes_wrong_after_its_head_is_cut_off() {
     let (read, is_read) = std::sync::mpsc::channel();
     let is_read = std::sync::Mutex::new(is_read);
     let upstream = Upstream::start(move |mut peer| {
@@ -117,8 +121,8 @@ fn a_body_that_trickles_is_told_408() {
             std::thread::sleep(Duration::from_millis(20));
         }
     });
-    let answer = client.answer();
-    assert_eq!(answer.status(), 408, "{answer:?}");
+    let response = client.response();
+    assert_eq!(response.status(), 408, "{response:?}");
     assert!(client.is_closed());
     sender.join().unwrap();
     // One that keeps up takes longer than the grace, and is served, though it may stall for seconds.
@@ -128,7 +132,7 @@ fn a_body_that_trickles_is_told_408() {
         client.send(&"x".repeat(100));
         std::thread::sleep(Duration::from_millis(40));
     }
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
 }
 
 #[test]
@@ -204,9 +208,9 @@ fn many_small_chunks_are_passed_on_whole() {
         }
     });
     let gateway = Gateway::start(&document(&upstream, ""));
-    let answer = gateway.client().get("/");
+    let response = gateway.client().get("/");
     let expected: String = (0..3_000).map(|number| format!("{number:05}")).collect();
-    assert!(answer.whole && answer.text() == expected, "{answer:?}");
+    assert!(response.whole && response.text() == expected, "{response:?}");
 }
 
 #[test]
@@ -224,7 +228,7 @@ fn a_slow_endpoint_is_not_the_clients_fault() {
     const LENGTH: usize = 16 << 20;
     client.send(&format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {LENGTH}\r\n\r\n"));
     client.send(&"x".repeat(LENGTH));
-    assert_eq!(client.answer().status(), 200);
+    assert_eq!(client.response().status(), 200);
 }
 
 #[test]
@@ -274,7 +278,7 @@ fn forwarded_is_sent_where_the_document_asks_for_it() {
         let gateway = Gateway::start(&document(&upstream, more));
         let mut client = gateway.client();
         client.send("GET / HTTP/1.1\r\nHost: a\r\nForwarded: for=6.6.6.6\r\n\r\n");
-        let seen = client.answer().text();
+        let seen = client.response().text();
         let lines: String = seen
             .lines()
             .filter(|line| line.starts_with("forwarded:"))
@@ -285,7 +289,7 @@ fn forwarded_is_sent_where_the_document_asks_for_it() {
 }
 
 #[test]
-fn an_answer_before_the_requests_end_ends_both_connections() {
+fn a_response_before_the_requests_end_ends_both_connections() {
     let upstream = Upstream::start(|mut peer| {
         peer.head();
         peer.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno");
@@ -295,9 +299,9 @@ fn an_answer_before_the_requests_end_ends_both_connections() {
     for number in 1..=2 {
         let mut client = gateway.client();
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\nhalf");
-        let answer = client.answer();
-        assert_eq!((answer.status(), answer.text().as_str()), (413, "no"), "{answer:?}");
-        assert_eq!(answer.field("connection"), Some("close"), "{answer:?}");
+        let response = client.response();
+        assert_eq!((response.status(), response.text().as_str()), (413, "no"), "{response:?}");
+        assert_eq!(response.field("connection"), Some("close"), "{response:?}");
         assert!(client.is_closed());
         assert_eq!(upstream.connections.load(Ordering::SeqCst), number);
     }

@@ -5,7 +5,7 @@
 //! asks the budget's owner for each request. The owner is the member with the highest hash of itself and the key
 //! (rendezvous hashing, Thaler and Ravishankar 1998): all nodes find the same one without asking, and when one goes
 //! only its keys move. Invariants: nothing here is agreed on, so nothing waits for a quorum; an owner that does not
-//! answer is passed over for a while, and the next one begins with what it is told. What that costs in exactness is in
+//! respond is passed over for a while, and the next one begins with what it is told. What that costs in exactness is in
 //! docs/limits.md. Neighbours: `peers` hands on what other nodes tell; the count itself is the data plane's.
 
 use std::{

@@ -112,14 +112,14 @@ impl Admission {
 
     /// Takes one step for the node that asks, or passes it on to the leader once.
     pub(crate) async fn join(&self, request: v1::JoinRequest) -> v1::JoinReply {
-        let answer = match self.group.leader() {
+        let reply = match self.group.leader() {
             Leader::Here { .. } => self.lead_in(&request).await,
             _ if request.passed_on => Err(NotYet::Retry("the leader is changing".to_owned())),
             Leader::There(link) => return pass_on(&link, request).await,
             Leader::Unknown => Err(NotYet::Retry("there is no leader".to_owned())),
         };
         let uuid = self.profile.identity().cluster_uuid.clone();
-        match answer {
+        match reply {
             Ok(node) => v1::JoinReply { cluster_uuid: uuid, node, ..v1::JoinReply::default() },
             Err(NotYet::Retry(retry)) => v1::JoinReply { retry, ..v1::JoinReply::default() },
             Err(NotYet::Refused(refused)) => v1::JoinReply { refused, ..v1::JoinReply::default() },

@@ -34,7 +34,7 @@ use crate::{
 /// How long a peer has to say whether it would vote.
 const QUESTION_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// After a campaign, or a question that was answered with no, this node waits for a time between these.
+/// After a campaign, or a question that was refused, this node waits for a time between these.
 const AGAIN_MIN: Duration = Duration::from_millis(40);
 const AGAIN_MAX: Duration = Duration::from_millis(160);
 
@@ -319,7 +319,7 @@ impl Election {
         while !membership.is_majority(&granted) {
             match questions.next().await {
                 None => return false,
-                Some(answer) => granted.extend(answer),
+                Some(response) => granted.extend(response),
             }
         }
         true

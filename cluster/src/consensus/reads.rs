@@ -1,7 +1,7 @@
 //! Linearizable reads: which index a read has to wait for.
 //!
 //! Job: one round to a majority tells it for every reader that asked before the round began. On a follower
-//! the round is one call to the leader. Invariant: a reader is only answered by a round that began after it
+//! the round is one call to the leader. Invariant: a reader is only served by a round that began after it
 //! asked. Neighbours: `handle` then waits until that index is applied.
 
 use std::time::Duration;
@@ -42,8 +42,8 @@ pub(crate) struct Rounds {
 impl Reader {
     /// The index that holds every write acknowledged before this call; cancelled by dropping it.
     pub(crate) async fn index(&self) -> Result<u64, String> {
-        let (answer, index) = oneshot::channel();
-        self.queue.try_send(answer).map_err(|_| "too many reads are waiting on this node".to_owned())?;
+        let (reply, index) = oneshot::channel();
+        self.queue.try_send(reply).map_err(|_| "too many reads are waiting on this node".to_owned())?;
         index.await.map_err(|_| "this node is stopping".to_owned())
     }
 }
@@ -77,9 +77,9 @@ impl Rounds {
                 }
                 match self.round().await {
                     Some(index) => {
-                        for answer in self.waiting.drain(..) {
+                        for reply in self.waiting.drain(..) {
                             // The reader may have given up.
-                            let _ = answer.send(index);
+                            let _ = reply.send(index);
                         }
                     }
                     None => {
@@ -87,7 +87,7 @@ impl Rounds {
                             () = tokio::time::sleep(RETRY_PAUSE) => {}
                             true = self.roles.changed() => {}
                         }
-                        self.waiting.retain(|answer| !answer.is_closed());
+                        self.waiting.retain(|reply| !reply.is_closed());
                     }
                 }
             }

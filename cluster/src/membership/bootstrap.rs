@@ -28,7 +28,7 @@
 //!
 //! - Of the founder before (1): nothing, all are fresh.
 //! - Of the founder between (1) and (3): it starts with an identity, a list of founders and a pristine log, and
-//!   goes on at (2); `Adopt` with the same uuid is answered with yes again.
+//!   goes on at (2); `Adopt` with the same uuid succeeds again.
 //! - Of the founder between (1) and (3) with the loss of its disk: it comes back fresh; the others are adopted,
 //!   but pristine, so they count as fresh: it founds anew, and they adopt the new uuid. They may do so only
 //!   because nothing can have been agreed: a first membership needs the votes of a majority, and a vote would
@@ -102,10 +102,10 @@ pub(crate) async fn first_start(
         }
         let invited_to = node_identity.invited_to();
         let asked = others.iter().copied().chain(&invited_to);
-        let answers = join_all(asked.map(|peer| identify(node_identity, peer))).await;
+        let replies = join_all(asked.map(|peer| identify(node_identity, peer))).await;
         let mut seen = Seen::default();
-        for answer in answers {
-            seen.sort_in(node_identity, answer)?;
+        for reply in replies {
+            seen.sort_in(node_identity, reply)?;
         }
         // Another one each round: who was removed, or is cut off, does not know whom to pass it on to.
         if let Some(member) = seen.members.get(rand::random_range(0..seen.members.len().max(1))) {
@@ -171,7 +171,7 @@ impl Progress {
     }
 }
 
-/// What the peers answered in one round.
+/// The peers' replies in one round.
 #[derive(Default)]
 struct Seen {
     /// The addresses of peers that are part of a running cluster, or were.
@@ -188,9 +188,9 @@ impl Seen {
     fn sort_in(
         &mut self,
         node_identity: &NodeIdentity,
-        (address, answer): (String, Result<v1::IdentifyReply, Status>),
+        (address, response): (String, Result<v1::IdentifyReply, Status>),
     ) -> Result<(), StartError> {
-        let reply = match answer {
+        let reply = match response {
             Ok(reply) => reply,
             Err(status) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
                 return Err(node_identity.error(format!("{address}: {}", status.message())));
@@ -372,8 +372,8 @@ async fn adopt(
     identity: &Identity,
     (id, record): &(NodeId, NodeRecord),
 ) -> Option<String> {
-    let (_, answer) = identify(node_identity, &record.peer).await;
-    match answer {
+    let (_, response) = identify(node_identity, &record.peer).await;
+    match response {
         Err(status) => return Some(format!("`{}` at {}: {}", record.name, record.peer, reason(&status))),
         Ok(reply) if reply.incarnation != record.incarnation && reply.node == 0 => {
             replace_founder(node_identity, *id, &reply);
@@ -420,7 +420,7 @@ mod tests {
         let mut progress = Progress::new(watch::Sender::default());
         let start = Instant::now();
         let reasons = ["no leader is known", "cannot be reached"];
-        let logged: Vec<u32> = (0..150)
+        let logged: Vec<u32> = (0..150_u32)
             .filter(|round| {
                 progress.is_due(reasons[usize::from(round % 2 == 1)], start + ROUND_PAUSE * *round)
             })

@@ -1,7 +1,7 @@
 //! A node's own way into the group, to a vote, and out.
 //!
 //! Job: [`seek_vote`] has a node that joined ask until it votes; [`check_membership`] has one that nobody speaks to ask
-//! whether it was removed, and one that moved say where it is. Neighbours: `admission` answers on the leader, `bootstrap`
+//! whether it was removed, and one that moved say where it is. Neighbours: `admission` replies on the leader, `bootstrap`
 //! asks before there is a node, `manage` is what operators ask for, `moves` finds members without a leader.
 
 use std::{

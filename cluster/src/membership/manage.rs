@@ -160,8 +160,8 @@ async fn pass_on(link: &Link, change: &Change, deadline: Instant) -> Tried {
     }
 }
 
-/// Answers a node that passed a change on.
-pub(crate) async fn answer(node: &Node, request: v1::ManageRequest) -> v1::ManageReply {
+/// Responds to a node that passed a change on.
+pub(crate) async fn respond(node: &Node, request: v1::ManageRequest) -> v1::ManageReply {
     let change = match request.change {
         Some(manage_request::Change::Transfer(to)) => Change::Transfer((to > 0).then_some(to)),
         Some(manage_request::Change::Add(v1::Invitation { address, role })) => {
@@ -239,13 +239,13 @@ pub(crate) async fn ask(
     nodes: impl IntoIterator<Item = NodeId>,
 ) -> BTreeMap<NodeId, v1::StatusReply> {
     let asked = nodes.into_iter().filter_map(|id| Some((id, membership.nodes.get(&id)?)));
-    let answers = join_all(asked.map(|(id, record)| async move {
+    let replies = join_all(asked.map(|(id, record)| async move {
         if id == node.id {
             return Some((id, node.status_reply()));
         }
         Some((id, status::ask(&node.group.links.member(id, record), STATUS_TIMEOUT).await?))
     }));
-    answers.await.into_iter().flatten().collect()
+    replies.await.into_iter().flatten().collect()
 }
 
 fn names(membership: &Membership, nodes: impl IntoIterator<Item = NodeId>) -> String {
@@ -274,9 +274,9 @@ async fn transfer(node: &Node, to: Option<NodeId>, deadline: Instant) -> Result<
     if others.is_empty() {
         return Err(ManageError::Refused("there is no other voter to become the leader".to_owned()));
     }
-    let answers = ask(node, &membership, others.iter().copied()).await;
+    let replies = ask(node, &membership, others.iter().copied()).await;
     let matched = node.group.core.progress().matched;
-    let mut candidates: Vec<_> = answers
+    let mut candidates: Vec<_> = replies
         .iter()
         .map(|(id, status)| (status.draining, std::cmp::Reverse(matched.get(id).copied()), *id))
         .collect();

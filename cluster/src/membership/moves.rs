@@ -67,9 +67,9 @@ async fn ask_all(node_identity: &NodeIdentity, membership: &Membership) -> Found
     let profile = &node_identity.profile;
     let known = membership.nodes.values().map(|record| &record.peer);
     let addresses: BTreeSet<&String> = known.chain(&profile.configured.peers).collect();
-    let answers = join_all(addresses.into_iter().map(|address| identify(node_identity, address))).await;
+    let replies = join_all(addresses.into_iter().map(|address| identify(node_identity, address))).await;
     let mut found = Found::new();
-    for (address, reply) in answers {
+    for (address, reply) in replies {
         let Ok(reply) = reply else { continue };
         if reply.cluster_uuid != profile.identity().cluster_uuid {
             continue;
@@ -117,25 +117,25 @@ mod tests {
         Membership { voters: vec![[1, 2, 3].into()], nodes: (1..=4).map(|id| (id, node(id))).collect() }
     }
 
-    fn found(answers: &[(u64, u64, &str)]) -> Found {
+    fn found(replies: &[(u64, u64, &str)]) -> Found {
         let mut found = Found::new();
-        for (incarnation, process, address) in answers {
+        for (incarnation, process, address) in replies {
             found.entry(*incarnation).or_default().insert(*process, (*address).to_owned());
         }
         found
     }
 
     #[test]
-    fn a_member_is_followed_to_where_it_alone_answers() {
-        let answers = found(&[(10, 1, "new:1"), (20, 2, "new:2"), (30, 3, "new:3"), (30, 4, "old:3")]);
+    fn a_member_is_followed_to_where_it_alone_responds() {
+        let replies = found(&[(10, 1, "new:1"), (20, 2, "new:2"), (30, 3, "new:3"), (30, 4, "old:3")]);
         let expected = [(2, ("old:2".to_owned(), "new:2".to_owned()))].into();
-        assert_eq!(moved(&membership(), &answers, 1), expected, "not itself, and not one of two");
+        assert_eq!(moved(&membership(), &replies, 1), expected, "not itself, and not one of two");
     }
 
     #[test]
     fn a_node_that_moved_votes_only_if_each_other_voter_is_there_once() {
-        let check = |answers: &[(u64, u64, &str)], expected| {
-            assert_eq!(each_once(&membership(), &found(answers), 1), expected, "{answers:?}");
+        let check = |replies: &[(u64, u64, &str)], expected| {
+            assert_eq!(each_once(&membership(), &found(replies), 1), expected, "{replies:?}");
         };
         check(&[(20, 2, "new:2"), (30, 3, "new:3")], true);
         check(&[(20, 2, "new:2")], false);

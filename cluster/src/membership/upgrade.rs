@@ -100,15 +100,15 @@ impl Upgrade {
     /// The newest format that all members understand, if the cluster does not write it yet; else why not.
     async fn common(&self) -> Result<u8, String> {
         let membership = self.node.group.core.roles().membership();
-        let answers = ask(&self.node, &membership, membership.nodes.keys().copied()).await;
+        let replies = ask(&self.node, &membership, membership.nodes.keys().copied()).await;
         let current = self.node.replica.read(State::format);
-        if let Some((id, reply)) = answers.iter().find(|(_, reply)| reply.holds_format) {
+        if let Some((id, reply)) = replies.iter().find(|(_, reply)| reply.holds_format) {
             return Err(format!(
                 "the cluster keeps format {current}, because node {id} (`{}`) holds it: `gogate cluster upgrade --finish` lets it rise",
                 reply.name
             ));
         }
-        let understands = |id: &NodeId| answers.get(id).map(|reply| said(reply.format));
+        let understands = |id: &NodeId| replies.get(id).map(|reply| said(reply.format));
         let newest = membership.nodes.keys().map(understands).min().flatten().unwrap_or(current);
         if newest > current {
             return Ok(newest.min(self.node.format()));

@@ -91,10 +91,10 @@ impl Activation {
     /// Whether all that live can run `version`; else who cannot, and why.
     async fn ask_all(&self, version: u64) -> Result<(), String> {
         let members = self.node.group.core.roles().membership().nodes;
-        let mut answers: FuturesUnordered<_> =
+        let mut replies: FuturesUnordered<_> =
             members.iter().map(|(id, record)| self.ask(*id, record, version)).collect();
-        while let Some((name, answer)) = answers.next().await {
-            answer.map_err(|reason| format!("{name}: {reason}"))?;
+        while let Some((name, reply)) = replies.next().await {
+            reply.map_err(|reason| format!("{name}: {reason}"))?;
         }
         Ok(())
     }
@@ -108,19 +108,19 @@ impl Activation {
     ) -> (&'a str, Result<(), String>) {
         let deadline = Instant::now() + READY_TIMEOUT;
         while Instant::now() < deadline {
-            let answer = if id == self.node.id {
+            let reply = if id == self.node.id {
                 self.node.readiness.of(version, QUESTION_WAIT).await
             } else {
                 match self.ask_once(id, record, version).await {
-                    Ok(answer) => answer,
+                    Ok(reply) => reply,
                     Err(problem) => {
                         tracing::info!(node = id, name = record.name, %problem, "node does not respond: the document is activated without it");
                         return (&record.name, Ok(()));
                     }
                 }
             };
-            if let Some(answer) = answer {
-                return (&record.name, answer);
+            if let Some(reply) = reply {
+                return (&record.name, reply);
             }
         }
         let reason =

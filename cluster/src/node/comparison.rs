@@ -90,9 +90,9 @@ pub(crate) async fn compare(node: Arc<Node>, keep_votes_from: impl Fn(u64) -> Re
             undecided = 0;
             continue;
         }
-        let answers = join_all(voters.iter().map(|id| ask(&node, *id, index))).await;
+        let replies = join_all(voters.iter().map(|id| ask(&node, *id, index))).await;
         let others: BTreeMap<_, _> =
-            voters.iter().copied().zip(answers).filter_map(|(id, answer)| Some((id, answer?))).collect();
+            voters.iter().copied().zip(replies).filter_map(|(id, response)| Some((id, response?))).collect();
         let verdicts = PARTS.map(|part| (part(&own), judge(&membership, node.id, part(&own), &others, part)));
         let index_of = |wanted| Some(verdicts.iter().find(|(_, verdict)| *verdict == wanted)?.0?.index);
         if let Some(index) = index_of(Verdict::Differs) {
@@ -113,7 +113,7 @@ pub(crate) async fn compare(node: Arc<Node>, keep_votes_from: impl Fn(u64) -> Re
 }
 
 /// What this node holds, for another one that compares.
-pub(crate) fn answer(node: &Node, index: u64) -> v1::CompareReply {
+pub(crate) fn respond(node: &Node, index: u64) -> v1::CompareReply {
     let Hashes { entries, lineage, state } = Hashes::of(node, index);
     let [entries, lineage, state] =
         [entries, lineage, state].map(|held| held.unwrap_or(HashAt { index: 0, hash: 0 }));

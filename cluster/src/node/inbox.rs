@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beat_is_forgotten_once_the_tick_after_it_is_applied() {
+    fn a_heartbeat_is_forgotten_once_the_tick_after_it_is_applied() {
         let unlogged = UnloggedHeartbeats::default();
         let now = Instant::now();
         note(&unlogged, 7, 3, &["a"], now);

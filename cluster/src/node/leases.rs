@@ -1,8 +1,8 @@
 //! Leases of cluster-wide budgets, from a node's question to what it may spend.
 //!
 //! Job: [`Leases`] is a node's own end: it tells the leader what the node has use for, and reads from the node's own
-//! replica what it has; [`Questions`] is the part of it that needs no network. A question has no answer of its own: the
-//! answer is in the log, or there is none. Neighbours: `asks` has the leader's end, `state::budget` grants.
+//! replica what it has; [`Questions`] is the part of it that needs no network. A question has no response of its own: the
+//! reply is in the log, or there is none. Neighbours: `asks` has the leader's end, `state::budget` grants.
 //!
 //! Invariants:
 //! - A lease is counted from before its question left, so it ends here before it ends in the state.
@@ -26,7 +26,7 @@ use crate::{
     state::{LEASE, NodeId, State, floor, places},
 };
 
-/// Questions whose answer may yet come; a lease is over before there are more.
+/// Questions whose response may yet come; a lease is over before there are more.
 const ASKED_MAX: usize = 256;
 
 /// How long a question may take to the leader. The next one follows soon.

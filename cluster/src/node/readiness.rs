@@ -1,6 +1,6 @@
 //! Whether this node can run a document, as whoever compiles says.
 //!
-//! Neighbours: `activation` has every node asked, `peers` passes the question on, the control plane answers.
+//! Neighbours: `activation` has every node asked, `peers` passes the question on, the control plane replies.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -18,7 +18,7 @@ pub struct DryRun {
     /// The document.
     pub content: Arc<str>,
     /// Where the response goes; an error says why not.
-    pub answer: oneshot::Sender<Result<(), String>>,
+    pub reply: oneshot::Sender<Result<(), String>>,
 }
 
 /// Whether this node can run a staged document: the last that it said.
@@ -66,8 +66,8 @@ impl Readiness {
     /// Whether this node could run a document; none: it cannot say.
     pub(crate) async fn dry_run(&self, content: Arc<str>) -> Option<Result<(), String>> {
         let sender = self.dry_runs.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        let (answer, answered) = oneshot::channel();
-        sender.send(DryRun { content, answer }).await.ok()?;
-        answered.await.ok()
+        let (reply, replied) = oneshot::channel();
+        sender.send(DryRun { content, reply }).await.ok()?;
+        replied.await.ok()
     }
 }

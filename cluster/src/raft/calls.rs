@@ -77,13 +77,13 @@ impl Core {
         Fitting(request): Fitting,
         permit: OwnedSemaphorePermit,
     ) -> Result<v1::AppendReply, Status> {
-        // A task of its own, which ends with the core's answer.
+        // A task of its own, which ends with the core's response.
         let raft = self.raft.clone();
-        let answer = tokio::spawn(async move {
+        let reply = tokio::spawn(async move {
             let _permit = permit;
             raft.append_entries(request).await
         });
-        let response = answer.await.map_err(|error| stopped(&error))?.map_err(|error| stopped(&error))?;
+        let response = reply.await.map_err(|error| stopped(&error))?.map_err(|error| stopped(&error))?;
         use v1::append_reply::Result as Reply;
         let result = match response {
             AppendEntriesResponse::Success => Reply::Success(true),

@@ -23,7 +23,7 @@
 //! other. So what this node proposes as the leader of its term is reported at once, and counts for a majority
 //! before it is on this disk (Ongaro's thesis, 10.2.1, lets the leader's write run beside the others', and counts
 //! it when it is done). What makes up for it is that nobody learns of such a commit before [`Durable`] says that
-//! the entry is on this disk as well: the state machine applies it only then (so does every answer and every
+//! the entry is on this disk as well: the state machine applies it only then (so does every response and every
 //! read, which wait for what is applied), and `network` holds a message back that tells a follower of it. So a
 //! crash takes only what nobody was told of, and while this node lives it is a member whose log holds the entry:
 //! it votes for none that lacks it, and a vote it gives is on the disk after the entry. What else the library does
@@ -732,16 +732,16 @@ impl Writer {
                     Ok(()) => appended.drain(..).for_each(|flushed| flushed.log_io_completed(Ok(()))),
                     Err(_) => self.flush(appended),
                 }
-                answer(done, result);
+                report_result(done, result);
             }
             Write::Committed { position } => self.hint = Some(position),
             Write::KeepCommitted { done } => {
                 self.keep_hint();
-                answer(done, self.barrier());
+                report_result(done, self.barrier());
             }
             Write::Truncate { from, done } => {
                 self.ends_at(self.end.min(from));
-                answer(done, self.attempt(|store| store.truncate(from)));
+                report_result(done, self.attempt(|store| store.truncate(from)));
             }
             Write::Purge { upto, all, position, done } => {
                 let end = if all { upto + 1 } else { self.end.max(upto + 1) };
@@ -749,7 +749,7 @@ impl Writer {
                 // Noted first: a log whose beginning is gone without a note cannot be opened.
                 let noted = self.attempt(|store| store.put(Meta::Purged, Some(&position)));
                 self.leftover = Some(upto).filter(|_| !all);
-                answer(
+                report_result(
                     done,
                     noted.and_then(|()| match all {
                         true => self.attempt(|store| purge(store, upto, all)),
@@ -827,7 +827,7 @@ fn purge(store: &dyn LogStore, upto: u64, all: bool) -> Result<(), StorageError>
 }
 
 /// The core that asked may be gone already.
-fn answer(done: Done, result: Result<(), StorageError>) {
+fn report_result(done: Done, result: Result<(), StorageError>) {
     let _ = done.send(result);
 }
 

@@ -120,7 +120,7 @@ const SNAPSHOT_ENTRIES_DEFAULT: u64 = 50_000;
 /// The same in bytes, for an entry may have a million of them.
 const SNAPSHOT_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// A leader that no majority has answered for so long leads nobody: it takes in no writes, which it could not
+/// A leader that no majority has responded to for so long leads nobody: it takes in no writes, which it could not
 /// commit, and no heartbeats. Longer than any election, so that it does not refuse while all is well.
 const MAJORITY_SILENT_MS_MAX: u64 = 1000;
 
@@ -158,23 +158,23 @@ impl Core {
         Ok(Self { id, raft, log: view, replica, difference: watch::Sender::new(None) })
     }
 
-    /// Hands a batch over. Calls are taken in their order; the answer comes when the entry is applied.
+    /// Hands a batch over. Calls are taken in their order; the response comes when the entry is applied.
     pub(crate) async fn submit(
         &self,
         batch: Bytes,
     ) -> impl Future<Output = Result<Vec<Outcome>, SubmitError>> + use<> {
         let appended = Arc::new(AtomicBool::new(false));
         let proposal = Proposal { batch, appended: Some(appended.clone()) };
-        let answer = self.raft.client_write_ff(proposal).await;
+        let reply = self.raft.client_write_ff(proposal).await;
         async move {
             let failed = || match appended.load(Ordering::Acquire) {
                 true => SubmitError::Unknown,
                 false => SubmitError::NotLeader,
             };
-            match answer {
+            match reply {
                 // The core is gone: it never took the message.
                 Err(_) => Err(SubmitError::NotLeader),
-                Ok(answer) => match answer.await {
+                Ok(reply) => match reply.await {
                     Ok(Ok(response)) => Ok(response.data.0),
                     Ok(Err(
                         ClientWriteError::ForwardToLeader(_) | ClientWriteError::ChangeMembershipError(_),

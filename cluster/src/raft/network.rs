@@ -77,7 +77,7 @@ struct Shared {
     /// Empty until this node is part of a cluster.
     cluster: RwLock<Option<AsciiMetadataValue>>,
     channels: Mutex<BTreeMap<String, Channel>>,
-    /// Members that answer elsewhere than at the address that the group knows, which comes first.
+    /// Members that respond elsewhere than at the address that the group knows, which comes first.
     moved: RwLock<BTreeMap<NodeId, (String, String)>>,
     unproven: Arc<UnprovenMembers>,
     /// The term in which this node campaigns because the leader asked it to; 0: none.

@@ -78,9 +78,9 @@ pub(super) async fn call(
     stream.write_all(&message).await?;
     match stream.read_u8().await? {
         0 => {
-            let mut answer = [0; MAC_BYTES];
-            stream.read_exact(&mut answer).await?;
-            let verified = hmac::verify(&key, &signed(ANSWER, &nonces, &reached, ""), &answer);
+            let mut reply = [0; MAC_BYTES];
+            stream.read_exact(&mut reply).await?;
+            let verified = hmac::verify(&key, &signed(ANSWER, &nonces, &reached, ""), &reply);
             verified.map_err(|_| Unproven::Secret(address.to_owned()).into())
         }
         ANOTHER_ADDRESS => Err(Unproven::Address(address.to_owned()).into()),
@@ -90,7 +90,7 @@ pub(super) async fn call(
 
 /// Proves itself to a caller who begins as [`call`] does; any other may speak at once. `own` is the address that others
 /// are told. Returns whether the caller proved itself.
-pub(super) async fn answer(
+pub(super) async fn respond(
     stream: &mut TcpStream,
     secret: Option<&PeerSecret>,
     own: &str,
@@ -184,7 +184,7 @@ mod tests {
         let called = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let secret = ends.called.map(|lines| PeerSecret::new(lines).unwrap());
-            answer(&mut stream, secret.as_ref(), ends.told.unwrap_or(&address)).await.is_ok()
+            respond(&mut stream, secret.as_ref(), ends.told.unwrap_or(&address)).await.is_ok()
         };
         let caller = async {
             let mut stream = TcpStream::connect(&address).await.unwrap();
@@ -225,7 +225,7 @@ mod tests {
         let secret = PeerSecret::new("s").unwrap();
         let own = async {
             let (mut stream, _) = node.accept().await.unwrap();
-            answer(&mut stream, Some(&secret), told).await.map(drop).map_err(|error| error.to_string())
+            respond(&mut stream, Some(&secret), told).await.map(drop).map_err(|error| error.to_string())
         };
         let between = async {
             let (mut caller, _) = relay.accept().await.unwrap();
@@ -262,7 +262,7 @@ mod tests {
         client.write_all(b"PRI").await.unwrap();
         let (mut stream, _) = listener.accept().await.unwrap();
         let secret = PeerSecret::new("s").unwrap();
-        assert!(!answer(&mut stream, Some(&secret), "n1:7170").await.unwrap());
+        assert!(!respond(&mut stream, Some(&secret), "n1:7170").await.unwrap());
         let mut first = [0; 3];
         stream.read_exact(&mut first).await.unwrap();
         assert_eq!(&first, b"PRI");

@@ -11,7 +11,7 @@
 //! lack the newest of them. What it holds beyond that was proposed and perhaps never acknowledged: it is kept,
 //! because it may have been.
 //!
-//! The order: (1) the new uuid, so that from here on nobody of the old group answers this node; (2) the snapshot;
+//! The order: (1) the new uuid, so that from here on nobody of the old group replies to this node; (2) the snapshot;
 //! (3) the log, which it covers, is emptied. After (1) alone the node knows the old members and reaches none of
 //! them: it leads nothing until the call is repeated.
 

@@ -149,7 +149,7 @@ pub(crate) async fn accept(
                         let mut stream = stream;
                         let configured = &profile.configured;
                         let secret = configured.secret.as_deref();
-                        let proved = proof::answer(&mut stream, secret, &configured.advertise).await?;
+                        let proved = proof::respond(&mut stream, secret, &configured.advertise).await?;
                         // Without a secret there is nothing to prove.
                         let proved = proved || secret.is_none();
                         Ok((Transport::Plain(stream), proved))
@@ -244,7 +244,7 @@ impl Stream {
         Self { transport, shown, owner: Owner::Stranger(end), taken: 0 }
     }
 
-    /// The transport, unless its owner has been a stranger for too long. Asked both ways: one that takes no answers
+    /// The transport, unless its owner has been a stranger for too long. Asked both ways: one that takes no responses
     /// is not read from either.
     fn transport(&mut self, context: &mut Context<'_>) -> io::Result<&mut Transport> {
         if let Owner::Stranger(end) = &mut self.owner {

@@ -1,4 +1,4 @@
-//! What both ends of a connection between nodes go by. Neighbours: `network` calls, `peers` answers.
+//! What both ends of a connection between nodes go by. Neighbours: `network` calls, `peers` replies.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(crate) const META_FROM: &str = "gogate-from";
 /// The largest message: a full batch of the largest commands with its frame.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// A connection without an answer to its pings for this long is given up, by either end.
+/// A connection without a response to its pings for this long is given up, by either end.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 

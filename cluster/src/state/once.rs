@@ -1,4 +1,4 @@
-//! What was answered to commands with an idempotency key: a repetition gets the same response and does nothing.
+//! The outcomes of commands with an idempotency key: a repetition gets the same response and does nothing.
 //!
 //! Invariants: a response is kept for [`KEPT_MS`] on the log clock, unless more than [`ANSWERS_MAX`] came since; what
 //! was refused is kept like what was done, so that a repetition never does what its first try did not. Neighbours:
@@ -66,13 +66,13 @@ fn with_labels(outcome: &Outcome, metadata: BTreeMap<String, String>, tags: Vec<
 // === impl Answers ===
 
 impl Answers {
-    /// What this key was answered; refused, if it was for something else.
+    /// The outcome under this key; refused, if it was for something else.
     pub(super) fn get(&self, key: &str, fingerprint: [u8; 16]) -> Option<Outcome> {
         let (known, outcome) = self.by_key.get(key)?;
         Some(if *known == fingerprint { outcome.clone() } else { Outcome::Refused(Refusal::KeyReused) })
     }
 
-    /// Keeps what a key was answered that has no response yet.
+    /// Keeps the outcome under a key that has none yet.
     pub(super) fn keep(&mut self, key: Arc<str>, fingerprint: [u8; 16], outcome: Outcome, now_ms: u64) {
         // Nothing was decided on the request itself: whoever repeats it wants to know how it ends.
         if matches!(outcome, Outcome::Refused(Refusal::Staging { .. } | Refusal::UploadGone)) {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_bounded_and_the_oldest_go_first() {
+    fn responses_are_bounded_and_the_oldest_go_first() {
         let mut answers = Answers::default();
         let key = |number: usize| Arc::from(number.to_string());
         for number in 0..=ANSWERS_MAX {

@@ -88,15 +88,15 @@ fn a_heartbeat_is_counted_from_when_it_was_heard() {
 }
 
 #[test]
-fn a_tick_of_beats_alone_counts_them_from_when_they_were_heard() {
+fn a_tick_of_heartbeats_alone_counts_them_from_when_they_were_heard() {
     let mut state = state([register("a", 1500)]);
-    let beats = Command::Tick { elapsed_ms: 0, heartbeats: vec![heartbeat("a", 1, 100)] };
-    state.apply(beats, 900, &mut Vec::new());
+    let tick = Command::Tick { elapsed_ms: 0, heartbeats: vec![heartbeat("a", 1, 100)] };
+    state.apply(tick, 900, &mut Vec::new());
     assert_eq!(state.expires_in_ms("a"), Some(900 - 100 + 1500));
 }
 
 #[test]
-fn a_beat_in_the_last_moment_counts_while_it_is_on_its_way() {
+fn a_heartbeat_in_the_last_moment_counts_while_it_is_on_its_way() {
     let mut state = state([register("a", 1500)]);
     assert_eq!(tick(&mut state, 1500, vec![]), [""; 0]);
     assert_eq!(tick(&mut state, EXPIRY_GRACE_MS, vec![heartbeat("a", 1, EXPIRY_GRACE_MS)]), [""; 0]);

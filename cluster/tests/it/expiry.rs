@@ -39,10 +39,10 @@ async fn register_for(node: &Cluster, ttl: Duration) -> Heartbeat {
 }
 
 /// The places of those that are not there, once the leader was sure in time, on a busy machine.
-async fn unknown(node: &Cluster, beats: &[Heartbeat]) -> Vec<usize> {
+async fn unknown(node: &Cluster, heartbeats: &[Heartbeat]) -> Vec<usize> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        match node.forward_heartbeats(beats.to_vec()).await {
+        match node.forward_heartbeats(heartbeats.to_vec()).await {
             Ok(unknown) => return unknown,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -57,8 +57,8 @@ async fn a_silent_instance_expires_once_everywhere_and_not_early() {
     let silent = Registration { ttl_ms: 3_600_000, ..registration("silent") };
     nodes[leads].propose(Command::Register(silent), TIMEOUT).await.unwrap();
     let log_clock = |node: &Cluster| node.read(|state| state.expires_in_ms("silent"));
-    let beat = register_mortal(&nodes[(leads + 1) % 3]).await;
-    let (begun, mut last_beat, mut leader_is_there) = (Instant::now(), Instant::now(), true);
+    let heartbeat = register_mortal(&nodes[(leads + 1) % 3]).await;
+    let (begun, mut last_heartbeat, mut leader_is_there) = (Instant::now(), Instant::now(), true);
     // Through a follower, past its first life, and past the life of a leader.
     while begun.elapsed() < TTL * 5 / 4 {
         if leader_is_there && begun.elapsed() > TTL / 2 {
@@ -68,8 +68,8 @@ async fn a_silent_instance_expires_once_everywhere_and_not_early() {
         let before = log_clock(&nodes[0]);
         eventually("a tick passes", || (log_clock(&nodes[0]) != before).then_some(())).await;
         let sent = Instant::now();
-        assert_eq!(unknown(&nodes[0], std::slice::from_ref(&beat)).await, [0; 0], "it lives");
-        last_beat = sent;
+        assert_eq!(unknown(&nodes[0], std::slice::from_ref(&heartbeat)).await, [0; 0], "it lives");
+        last_heartbeat = sent;
     }
     assert!(has(&nodes[0], "mortal"), "it was heard from");
     let mut changes: Vec<_> = nodes.iter().map(Cluster::changes).collect();
@@ -78,7 +78,7 @@ async fn a_silent_instance_expires_once_everywhere_and_not_early() {
         seen.push(expired(changes).await);
     }
     assert_eq!(seen[0].0, seen[1].0, "at one index");
-    let lived = seen.iter().map(|(_, at)| at.duration_since(last_beat)).min().unwrap();
+    let lived = seen.iter().map(|(_, at)| at.duration_since(last_heartbeat)).min().unwrap();
     assert!(lived >= TTL, "{lived:?}");
     eventually("it is gone", || (!has(&nodes[0], "mortal")).then_some(())).await;
     shutdown_all(nodes).await;
@@ -90,13 +90,13 @@ async fn more_heartbeats_than_one_entry_holds_stop_no_tick() {
     let node = places[0].start(&places).await.unwrap();
     let mortal = register_mortal(&node).await;
     let mut changes = node.changes();
-    // Above what one write may hold; nobody knows these ids, and a beat of theirs renews nothing.
+    // Above what one write may hold; nobody knows these ids, and a heartbeat of theirs renews nothing.
     let unknown = |at| Heartbeat { id: format!("{at:0>250}").into(), epoch: 1, age_ms: 0 };
-    let mut beats: Vec<_> = (0..20_000).map(unknown).collect();
+    let mut heartbeats: Vec<_> = (0..20_000).map(unknown).collect();
     // The last of them all, in the last of the ticks.
-    beats.push(mortal);
+    heartbeats.push(mortal);
     let heard = Instant::now();
-    node.forward_heartbeats(beats).await.unwrap();
+    node.forward_heartbeats(heartbeats).await.unwrap();
     let lived = expired(&mut changes).await.1.duration_since(heard);
     assert!(lived >= TTL, "{lived:?}");
     node.shutdown().await;
@@ -111,8 +111,8 @@ async fn a_beat_is_taken_of_the_life_that_is_there_only() {
     let another = Heartbeat { id: "another".into(), ..mortal.clone() };
     let before = Heartbeat { epoch: mortal.epoch - 1, ..mortal.clone() };
     for node in [leads, (leads + 1) % 3] {
-        let beats = [mortal.clone(), another.clone(), before.clone(), mortal.clone()];
-        assert_eq!(unknown(&nodes[node], &beats).await, [1, 2]);
+        let heartbeats = [mortal.clone(), another.clone(), before.clone(), mortal.clone()];
+        assert_eq!(unknown(&nodes[node], &heartbeats).await, [1, 2]);
     }
     let gone = nodes[leads].propose(Command::Deregister { id: mortal.id.clone() }, TIMEOUT).await;
     assert!(matches!(gone, Ok(Outcome::Deregistered { .. })), "{gone:?}");
@@ -155,7 +155,7 @@ async fn a_beat_that_was_taken_outlives_the_leader_wherever_it_arrived() {
         let places = places(3);
         let mut nodes = start_all(&places).await;
         let leads = leader(&nodes).await;
-        let beat = register_for(&nodes[leads], LIFE).await;
+        let heartbeat = register_for(&nodes[leads], LIFE).await;
         let silent = Registration { ttl_ms: 60_000, ..registration("silent") };
         nodes[leads].propose(Command::Register(silent), TIMEOUT).await.unwrap();
         eventually("some of its life is over everywhere", || {
@@ -166,7 +166,7 @@ async fn a_beat_that_was_taken_outlives_the_leader_wherever_it_arrived() {
         })
         .await;
         // At the leader, or at another node; before the next tick, but for one time in a hundred.
-        assert_eq!(unknown(&nodes[(leads + arrives) % 3], &[beat]).await, [0; 0]);
+        assert_eq!(unknown(&nodes[(leads + arrives) % 3], &[heartbeat]).await, [0; 0]);
         nodes.remove(leads).shutdown().await;
         eventually("the next leader knows of it", || {
             nodes.iter().all(|node| ahead_ms(node) > SPENT_MS / 2).then_some(())

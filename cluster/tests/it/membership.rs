@@ -286,7 +286,7 @@ async fn eventually_refused(node: &Cluster, address: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_joins_is_not_held_up_by_a_removed_node_that_still_runs() {
-    // In the order in which they are asked: the removed one is the last that answers as a member.
+    // In the order in which they are asked: the removed one is the last that responds as a member.
     let mut all = places(4);
     all.sort_by(|left, right| left.address.cmp(&right.address));
     let (joining, founders) = all.split_first().expect("there are four");

@@ -75,8 +75,8 @@ async fn many_writers_share_entries() {
 async fn a_proposal_without_time_is_not_done_or_unknown() {
     let places = places(1);
     let node = places[0].start(&places).await.unwrap();
-    let answer = node.propose(Command::Deregister { id: "a".into() }, Duration::ZERO).await;
-    assert!(answer.is_err(), "{answer:?}");
+    let reply = node.propose(Command::Deregister { id: "a".into() }, Duration::ZERO).await;
+    assert!(reply.is_err(), "{reply:?}");
     node.shutdown().await;
 }
 
@@ -85,7 +85,7 @@ async fn the_connection_of_a_peer_that_vanished_is_given_up() {
     let places = places(1);
     let node = places[0].start(&places).await.unwrap();
     let mut vanished = tokio::net::TcpStream::connect(&places[0].address).await.unwrap();
-    // The preface and an empty SETTINGS (RFC 9113, 3.4), and never an answer to a ping.
+    // The preface and an empty SETTINGS (RFC 9113, 3.4), and never a response to a ping.
     vanished.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     let ended = tokio::time::timeout(TIMEOUT, vanished.read_to_end(&mut Vec::new())).await;
     assert!(ended.is_ok(), "it is open after {TIMEOUT:?}");

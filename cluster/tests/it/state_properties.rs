@@ -28,9 +28,9 @@ enum Event {
     Tick,
     /// A tick that is stamped and never agreed on.
     LoseTick,
-    /// Another leader; the beats that the old one gathered may be sent to it again.
+    /// Another leader; the heartbeats that the old one gathered may be sent to it again.
     Lead {
-        keeps_beats: bool,
+        keeps_heartbeats: bool,
     },
     Register {
         id: u8,
@@ -48,8 +48,8 @@ enum Event {
     Release {
         id: u8,
     },
-    /// A beat is heard; of an earlier life, if `stale`.
-    Beat {
+    /// A heartbeat is heard; of an earlier life, if `stale`.
+    Heartbeat {
         id: u8,
         stale: bool,
     },
@@ -136,13 +136,13 @@ fn event() -> impl Strategy<Value = Event> {
         6 => (0..3500u64).prop_map(|ms| Event::Wait { ms }),
         6 => Just(Event::Tick),
         1 => Just(Event::LoseTick),
-        1 => any::<bool>().prop_map(|keeps_beats| Event::Lead { keeps_beats }),
+        1 => any::<bool>().prop_map(|keeps_heartbeats| Event::Lead { keeps_heartbeats }),
         4 => (0..6u8, 0..3u8, prop_oneof![Just(0), 1..8000u64])
             .prop_map(|(id, name, ttl_ms)| Event::Register { id, name, ttl_ms }),
         1 => (0..6u8).prop_map(|id| Event::Deregister { id }),
         2 => (0..6u8, option::of(1..8000u64)).prop_map(|(id, for_ms)| Event::Hold { id, for_ms }),
         1 => (0..6u8).prop_map(|id| Event::Release { id }),
-        4 => (0..6u8, any::<bool>()).prop_map(|(id, stale)| Event::Beat { id, stale }),
+        4 => (0..6u8, any::<bool>()).prop_map(|(id, stale)| Event::Heartbeat { id, stale }),
         2 => (option::of(0..80u64), 0..3u8).prop_map(|(expected, content)| Event::Put { expected, content }),
         2 => (0..2u64, 0..2u32).prop_map(|(upload, part)| Event::Store { upload, part }),
         1 => (0..2u64).prop_map(|upload| Event::PutStored { upload }),
@@ -178,7 +178,7 @@ struct World {
     now_ms: u64,
     ticked_ms: Option<u64>,
     /// Instance, epoch, when it was heard.
-    beats: Vec<(u8, u64, u64)>,
+    pending: Vec<(u8, u64, u64)>,
     lives: BTreeMap<u8, Life>,
     epochs: BTreeMap<u8, Vec<u64>>,
     /// Who is held back, and until when on the log clock.
@@ -203,8 +203,8 @@ struct World {
     restored: Option<(u64, u64)>,
     /// What was registered under a key.
     kept: BTreeSet<u8>,
-    /// What was answered under a key, and for which instance.
-    answers: BTreeMap<u8, (u8, Outcome)>,
+    /// The outcome under a key, and for which instance.
+    replies: BTreeMap<u8, (u8, Outcome)>,
 }
 
 /// What came of a backup.
@@ -268,23 +268,23 @@ impl World {
                 self.ticked_ms = Some(self.now_ms);
                 return None;
             }
-            Event::Lead { keeps_beats } => {
+            Event::Lead { keeps_heartbeats } => {
                 self.ticked_ms = None;
-                if !keeps_beats {
-                    self.beats.clear();
+                if !keeps_heartbeats {
+                    self.pending.clear();
                 }
                 return None;
             }
-            Event::Beat { id, stale } => {
+            Event::Heartbeat { id, stale } => {
                 let mut epochs = self.epochs.get(&id).into_iter().flatten().rev();
                 if let Some(epoch) = epochs.nth(usize::from(stale)) {
-                    self.beats.push((id, *epoch, self.now_ms));
+                    self.pending.push((id, *epoch, self.now_ms));
                 }
                 return None;
             }
             Event::Tick => {
                 self.ticked_ms = Some(self.now_ms);
-                let heartbeats = self.beats.iter().map(|(number, epoch, heard_ms)| Heartbeat {
+                let heartbeats = self.pending.iter().map(|(number, epoch, heard_ms)| Heartbeat {
                     id: id(*number),
                     epoch: *epoch,
                     age_ms: self.now_ms - heard_ms,
@@ -546,12 +546,12 @@ impl World {
                 }
             }
             (Event::Decide { late, .. }, Outcome::Refused(_)) => assert!(*late || self.staged.is_none()),
-            (Event::Repeat { key, id }, outcome) => match self.answers.get(key) {
-                Some((of, answer)) if of == id => assert_eq!(outcome, answer, "it is answered alike"),
+            (Event::Repeat { key, id }, outcome) => match self.replies.get(key) {
+                Some((of, reply)) if of == id => assert_eq!(outcome, reply, "it is answered alike"),
                 Some(_) => assert_eq!(*outcome, Outcome::Refused(Refusal::KeyReused)),
                 None => {
                     assert!(!changes.is_empty(), "it is done the first time");
-                    self.answers.insert(*key, (*id, outcome.clone()));
+                    self.replies.insert(*key, (*id, outcome.clone()));
                     self.kept.insert(*id);
                 }
             },
@@ -698,7 +698,7 @@ impl World {
         let clock_ms = self.clock_ms;
         self.stored.retain(|_, (_, at_ms)| *at_ms + UPLOAD_FORGOTTEN_MS > clock_ms);
         self.gathered.take_if(|gathered| gathered.began_ms + RESTORE_FORGOTTEN_MS <= clock_ms);
-        for (number, epoch, heard_ms) in std::mem::take(&mut self.beats) {
+        for (number, epoch, heard_ms) in std::mem::take(&mut self.pending) {
             if let Some(life) = self.lives.get_mut(&number).filter(|life| life.epoch == epoch) {
                 life.heard_ms = life.heard_ms.max(heard_ms);
                 life.expires_in_ms = None;

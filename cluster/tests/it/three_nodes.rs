@@ -263,7 +263,7 @@ async fn a_stranger_is_refused_before_its_message_and_does_not_stay() {
         let length = usize::from(*high) << 16 | usize::from(*middle) << 8 | usize::from(*low);
         left = rest.get(5 + length..).unwrap_or_default();
     }
-    assert!(kinds.contains(&1), "there is no answer: {kinds:?}");
+    assert!(kinds.contains(&1), "there is no response: {kinds:?}");
     shutdown_all(nodes).await;
 }
 
@@ -304,18 +304,18 @@ async fn a_write_on_an_isolated_leader_is_unknown_in_time() {
         loop {
             let begun = Instant::now();
             let write = || alone.propose(Command::Deregister { id: "b".into() }, Duration::from_millis(400));
-            let answers = futures_util::future::join_all((0..50).map(|_| write())).await;
+            let replies = futures_util::future::join_all((0..50).map(|_| write())).await;
             assert!(begun.elapsed() < TIMEOUT, "they end at their deadline: {:?}", begun.elapsed());
-            if answers.iter().any(|answer| matches!(answer, Err(ProposeError::Unknown { .. }))) {
+            if replies.iter().any(|reply| matches!(reply, Err(ProposeError::Unknown { .. }))) {
                 break;
             }
-            assert!(Instant::now() < deadline, "{answers:?}");
+            assert!(Instant::now() < deadline, "{replies:?}");
         }
     };
     futures_util::future::join(shutdown_all(nodes), writes).await;
     eventually("it knows that nobody hears it", || alone.status().leader.is_none().then_some(())).await;
-    let answer = alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(400)).await;
-    assert!(matches!(answer, Err(ProposeError::NotDone { .. })), "{answer:?}");
+    let reply = alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(400)).await;
+    assert!(matches!(reply, Err(ProposeError::NotDone { .. })), "{reply:?}");
     alone.shutdown().await;
 }
 

@@ -121,7 +121,7 @@ impl Sums {
 /// What is admitted in a quiet second with enough demand.
 fn check_use<'a>(events: &[Event], requests: impl Iterator<Item = &'a Operation>, judgement: &mut Judgement) {
     let rate = RATE as usize;
-    // By second, how many were answered, and how many of these admitted.
+    // By second, how many got a response, and how many of these admitted.
     let mut answered: Vec<(usize, usize)> = Vec::new();
     for request in requests {
         let is_refused = matches!(request.outcome, Outcome::Fail { status: Some(429), .. });

@@ -1,8 +1,8 @@
 //! Instances that several write at once: each is linearizable, and its epochs go up.
 //!
-//! Per instance, an order is searched in which every answer fits (`linearizability`). A list is a read of each
+//! Per instance, an order is searched in which every response fits (`linearizability`). A list is a read of each
 //! instance. Beside that, an epoch is one registration's: it has one content, which nobody sends again and so has no
-//! other epoch; a later registration has a higher one, and no answer goes back to a lower one.
+//! other epoch; a later registration has a higher one, and no response goes back to a lower one.
 
 use std::{collections::BTreeMap, time::Duration};
 

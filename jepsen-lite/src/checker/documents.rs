@@ -138,7 +138,7 @@ fn contents(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, 
     }
 }
 
-/// The last answers of all nodes are alike, and not older than what was acknowledged.
+/// The last responses of all nodes are alike, and not older than what was acknowledged.
 fn at_the_end(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, judgement: &mut Judgement) {
     let mut last: BTreeMap<(&str, bool), (u64, &Operation)> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.client == FINAL_CLIENT) {

@@ -1,9 +1,9 @@
 //! P6: nobody vanishes who was heard, and nobody stays who was not.
 //!
-//! An instance's life is counted from when its last acknowledged beat (or registration) was *sent*: before the
-//! TTL has passed since then, no linearizable answer may lack it. One that fell silent has to be gone after
+//! An instance's life is counted from when its last acknowledged heartbeat (or registration) was *sent*: before the
+//! TTL has passed since then, no linearizable response may lack it. One that fell silent has to be gone after
 //! the TTL, 1.5 s, 2 s for each election, and the time in which there may have been no quorum, counted from
-//! the *answer* to its last beat; all the time that anything was disturbed counts as such.
+//! the *response* to its last heartbeat; all the time that anything was disturbed counts as such.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ const SLACK_US: u64 = 1_000_000;
 /// One instance, from its registration on.
 struct Life<'a> {
     ttl_us: u64,
-    /// The last registration or beat that was acknowledged.
+    /// The last registration or heartbeat that was acknowledged.
     heard: &'a Operation,
     /// The last one that may have been taken in; none: that may be any time, its outcome is unknown.
     silent_since_us: Option<u64>,
@@ -90,7 +90,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
     }
 }
 
-/// Registrations and beats make a life, or make it longer.
+/// Registrations and heartbeats make a life, or make it longer.
 fn take<'a>(lives: &mut BTreeMap<&'a str, Life<'a>>, operation: &'a Operation) {
     let (id, ttl_us) = match &operation.call {
         Call::Register { id, ttl_ms, .. } => (id.as_str(), Some(ttl_ms * 1000)),
@@ -105,7 +105,7 @@ fn take<'a>(lives: &mut BTreeMap<&'a str, Life<'a>>, operation: &'a Operation) {
             life.heard = operation;
             life.silent_since_us = life.silent_since_us.and(operation.ended_us);
         }
-        // A registration may come into force later; a beat that is carried late carries its age.
+        // A registration may come into force later; a heartbeat that is carried late carries its age.
         (Outcome::Unknown { .. }, Some(_), Some(life)) => life.silent_since_us = None,
         (Outcome::Unknown { .. }, None, Some(life)) => {
             life.silent_since_us = life.silent_since_us.and(operation.ended_us);

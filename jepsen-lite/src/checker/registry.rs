@@ -108,7 +108,7 @@ impl<'a> Life<'a> {
         self.settled_by = Some(operation);
     }
 
-    /// An answer has to fit one of the things that the id may be.
+    /// A response has to fit one of the things that the id may be.
     fn expect(&mut self, fits: bool, id: &str, operation: &'a Operation, judgement: &mut Judgement) {
         if fits || self.condemned {
             return;

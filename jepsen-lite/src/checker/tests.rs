@@ -294,7 +294,7 @@ fn nodes_have_to_agree_on_what_is_unknown() {
 }
 
 #[test]
-fn an_answer_that_knows_nothing_of_an_acknowledged_registration_is_found() {
+fn a_response_that_knows_nothing_of_an_acknowledged_registration_is_found() {
     let id = || "a".to_owned();
     for call in [Call::Heartbeat { id: id() }, Call::Get { id: id() }, Call::Deregister { id: id() }] {
         let mut history = History::default();
@@ -493,7 +493,7 @@ fn a_fault_that_did_not_take_hold_does_not_count() {
 }
 
 #[test]
-fn an_answer_that_the_contract_does_not_give_is_a_doubt() {
+fn a_response_that_the_contract_does_not_give_is_a_doubt() {
     for outcome in [fail(422), Outcome::Unknown { status: Some(500), reason: String::new() }] {
         let mut history = History::default();
         history.write(register("a", "1"), outcome);

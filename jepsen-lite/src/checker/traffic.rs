@@ -1,4 +1,4 @@
-//! A node that is up answers, whatever happens to the others (P1, P8, P10).
+//! A node that is up responds, whatever happens to the others (P1, P8, P10).
 
 use super::{
     Judgement,
@@ -6,7 +6,7 @@ use super::{
 };
 use crate::history::{Call, Event, FaultKind, Operation, Outcome};
 
-/// Fewer answered requests mean nothing.
+/// Fewer responses mean nothing.
 const ANSWERED_MIN: usize = 1000;
 
 pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut Judgement) {

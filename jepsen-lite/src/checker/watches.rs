@@ -3,12 +3,12 @@
 //! What is known to have happened is what any watcher was told, and what was acknowledged with its index. A watcher
 //! covers all indices from a snapshot to the last one that it was told of; there, it must have been told all of
 //! that. No content is sent twice, so none comes twice. And a snapshot has what the changes before it make of the first one. A call that waits never goes back, does not
-//! overlook what was acknowledged before it began, and answers what is there at the index that it tells.
+//! overlook what was acknowledged before it began, and returns what is there at the index that it tells.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Judgement;
-use crate::history::{Call, Event, Operation, Outcome, Seen, Told};
+use crate::history::{Call, Event, Operation, Outcome, Seen, WatchEvent};
 
 /// A change is known by its index and the instance.
 type Key<'a> = (u64, &'a str);
@@ -60,11 +60,11 @@ fn stretches<'a>(events: &'a [Event], judgement: &mut Judgement) -> Vec<Stretch<
         let Event::Watched { watcher, node, index, told, .. } = event else { continue };
         let watcher = watcher.as_str();
         match told {
-            Told::Snapshot { instances } => {
+            WatchEvent::Snapshot { instances } => {
                 let stretch = Stretch { watcher, snapshot: (*index, instances), changes: Vec::new() };
                 stretches.extend(open.insert(watcher, stretch));
             }
-            Told::Change { id, content } => match open.get_mut(watcher) {
+            WatchEvent::Change { id, content } => match open.get_mut(watcher) {
                 Some(stretch) => stretch.changes.push(((*index, id), content.as_deref(), node)),
                 None => {
                     let text =
@@ -162,7 +162,7 @@ fn snapshots(stretches: &[Stretch<'_>], known: &BTreeMap<Key<'_>, Change<'_>>, j
     }
 }
 
-/// An answer to a call that waited.
+/// A response to a call that waited.
 struct Waited<'a> {
     operation: &'a Operation,
     service: Option<&'a str>,
@@ -193,7 +193,7 @@ fn waits(stretches: &[Stretch<'_>], operations: &[Operation], judgement: &mut Ju
             judgement.violation("a call that waits goes back", text, vec![operation]);
         }
     }
-    // One that answers in vain tells the old index, and perhaps what came in the moment of its answer.
+    // One that responds in vain tells the old index, and perhaps what came in the moment of its response.
     waited.retain(|waited| waited.since != Some(waited.index));
     waited.sort_by_key(|waited| waited.index);
     let mut compared = vec![false; waited.len()];

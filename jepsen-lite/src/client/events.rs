@@ -26,7 +26,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// Asks for the stream at `path`; everything on it has to come before the deadline. An answer that is no
+    /// Asks for the stream at `path`; everything on it has to come before the deadline. A response that is no
     /// stream is an error.
     pub fn open(address: SocketAddr, path: &str, deadline: Instant) -> Result<Self, HttpError> {
         let mut connection = Connection::open(address, deadline)?;

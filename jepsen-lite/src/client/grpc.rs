@@ -1,6 +1,6 @@
 //! A stream of events over gRPC: `gogate.v1.Registry/Watch` of `proto/gogate/v1/control.proto`, at the admin port.
 //!
-//! Just as much of protobuf as one call takes that is answered by a stream, written down here once more, as in `http2`.
+//! Just as much of protobuf as one call takes that returns a stream, written down here once more, as in `http2`.
 //! Invariant: an event is told whole or not at all.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Instant};
@@ -9,7 +9,7 @@ use super::{
     http::{Connection, HttpError},
     http2::Http2,
 };
-use crate::history::{Told, content_hash};
+use crate::history::{WatchEvent, content_hash};
 
 /// More than any event needs.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -19,7 +19,7 @@ pub struct GrpcEvent {
     /// Its index.
     pub index: u64,
     /// What it says of instances.
-    pub told: Option<Told>,
+    pub told: Option<WatchEvent>,
 }
 
 /// A stream that goes on.
@@ -69,14 +69,14 @@ impl GrpcEvents {
                     if self.take_snapshot(bytes)? {
                         return Some(None);
                     }
-                    told = Some(Told::Snapshot { instances: std::mem::take(&mut self.snapshot) });
+                    told = Some(WatchEvent::Snapshot { instances: std::mem::take(&mut self.snapshot) });
                 }
                 (3 | 4, Field::Bytes(bytes)) => {
                     let (id, content) = instance(bytes)?;
-                    told = Some(Told::Change { id, content: Some(content) });
+                    told = Some(WatchEvent::Change { id, content: Some(content) });
                 }
                 (5 | 6, Field::Bytes(bytes)) => {
-                    told = Some(Told::Change { id: instance(bytes)?.0, content: None });
+                    told = Some(WatchEvent::Change { id: instance(bytes)?.0, content: None });
                 }
                 _ => {}
             }

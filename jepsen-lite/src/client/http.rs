@@ -12,10 +12,10 @@ use std::{
 use rustls::{ClientConfig, ClientConnection, pki_types::ServerName};
 use serde_json::Value;
 
-/// More than any answer needs; a longer one counts as lost.
+/// More than any response needs; a longer one counts as lost.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// Why there is no answer.
+/// Why there is no response.
 #[derive(Debug)]
 pub enum HttpError {
     /// No byte of the request was sent: it cannot have happened.
@@ -24,9 +24,9 @@ pub enum HttpError {
     Lost(String),
 }
 
-/// An answer, read to its end.
+/// A response, read to its end.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     /// The status.
     pub status: u16,
     /// Names in lower case.
@@ -96,7 +96,7 @@ impl Connection {
         self.stream.set_nonblocking(false).is_ok() && quiet
     }
 
-    /// Sends one request and reads its answer.
+    /// Sends one request and reads its response.
     pub fn exchange(
         &mut self,
         method: &str,
@@ -104,7 +104,7 @@ impl Connection {
         body: Option<&str>,
         if_match: Option<u64>,
         deadline: Instant,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<Response, HttpError> {
         let body = body.unwrap_or_default();
         let if_match = if_match.map_or_else(String::new, |version| format!("If-Match: \"{version}\"\r\n"));
         let request = format!(
@@ -112,11 +112,11 @@ impl Connection {
             body.len(),
         );
         self.send(request.as_bytes(), deadline)
-            .and_then(|()| self.answer(deadline))
+            .and_then(|()| self.response(deadline))
             .map_err(|error| HttpError::Lost(error.to_string()))
     }
 
-    /// Sends a request whose answer goes on; [`Self::chunk`] reads it if the status, which is told, is 200.
+    /// Sends a request whose response goes on; [`Self::chunk`] reads it if the status, which is told, is 200.
     pub fn ask_for_stream(&mut self, path: &str, deadline: Instant) -> Result<u16, HttpError> {
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n");
         self.send(request.as_bytes(), deadline)
@@ -139,23 +139,24 @@ impl Connection {
         Ok(())
     }
 
-    fn answer(&mut self, deadline: Instant) -> io::Result<Answer> {
+    fn response(&mut self, deadline: Instant) -> io::Result<Response> {
         let head = self.line_block(deadline)?;
         let (status, headers) = parse_head(&head)?;
-        let mut answer = Answer { status, headers, body: Vec::new(), closes: false };
-        answer.closes = answer.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
+        let mut response = Response { status, headers, body: Vec::new(), closes: false };
+        response.closes =
+            response.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
         if status == 204 || status == 304 {
-            return Ok(answer);
+            return Ok(response);
         }
-        if answer.header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked")) {
-            answer.body = self.chunks(deadline)?;
-        } else if let Some(length) = answer.header("content-length") {
+        if response.header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked")) {
+            response.body = self.chunks(deadline)?;
+        } else if let Some(length) = response.header("content-length") {
             let length = length.parse().map_err(io::Error::other)?;
-            answer.body = self.take(length, deadline)?;
+            response.body = self.take(length, deadline)?;
         } else {
-            return Err(io::Error::other("the answer says neither how long it is nor that it is chunked"));
+            return Err(io::Error::other("the response says neither how long it is nor that it is chunked"));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn chunks(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
@@ -167,7 +168,7 @@ impl Connection {
             }
             body.extend(chunk);
             if body.len() > ANSWER_BYTES_MAX {
-                return Err(io::Error::other("the answer is too long"));
+                return Err(io::Error::other("the response is too long"));
             }
         }
     }
@@ -207,7 +208,7 @@ impl Connection {
     /// The next so many bytes, whatever they are.
     pub fn take(&mut self, length: usize, deadline: Instant) -> io::Result<Vec<u8>> {
         if length > ANSWER_BYTES_MAX {
-            return Err(io::Error::other("the answer is too long"));
+            return Err(io::Error::other("the response is too long"));
         }
         while self.buffer.len() < length {
             self.receive(deadline)?;
@@ -231,9 +232,9 @@ impl Connection {
     }
 }
 
-// === impl Answer ===
+// === impl Response ===
 
-impl Answer {
+impl Response {
     /// The first header of this name, which is in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
@@ -260,7 +261,7 @@ fn parse_head(lines: &[String]) -> io::Result<(u16, Vec<(String, String)>)> {
     let status = lines
         .next()
         .and_then(|line| line.strip_prefix("HTTP/1.")?.split(' ').nth(1)?.parse().ok())
-        .ok_or_else(|| io::Error::other("this is not an HTTP/1.1 answer"))?;
+        .ok_or_else(|| io::Error::other("this is not an HTTP/1.1 response"))?;
     let headers = lines
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
@@ -271,7 +272,7 @@ fn parse_head(lines: &[String]) -> io::Result<(u16, Vec<(String, String)>)> {
 /// What is left; never zero, which a socket would take for "for ever".
 fn still(deadline: Instant) -> io::Result<Duration> {
     match deadline.saturating_duration_since(Instant::now()) {
-        Duration::ZERO => Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")),
+        Duration::ZERO => Err(io::Error::new(io::ErrorKind::TimedOut, "no response in time")),
         left => Ok(left),
     }
 }
@@ -282,16 +283,16 @@ mod tests {
 
     use super::*;
 
-    /// Answers each of `answers` to one request, on one connection.
-    fn node(answers: Vec<&'static str>) -> SocketAddr {
+    /// Sends each of `responses` to one request, on one connection.
+    fn node(responses: Vec<&'static str>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
-            for answer in answers {
+            for response in responses {
                 let mut request = [0; 4096];
                 let _ = stream.read(&mut request).unwrap();
-                stream.write_all(answer.as_bytes()).unwrap();
+                stream.write_all(response.as_bytes()).unwrap();
             }
         });
         address
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_answers_with_a_length_in_chunks_and_without_a_body() {
+    fn reads_responses_with_a_length_in_chunks_and_without_a_body() {
         let address = node(vec![
             "HTTP/1.1 200 OK\r\nX-Gogate-Index: 7\r\nContent-Length: 2\r\n\r\n{}",
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\n\r\n",

@@ -5,7 +5,7 @@
 
 use std::{io, time::Instant};
 
-use super::http::{Answer, Connection, HttpError};
+use super::http::{Connection, HttpError, Response};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -70,7 +70,7 @@ impl Http2 {
     }
 
     /// Sends one request without a body and reads its response. A status other than 200 is an error that has the body.
-    pub fn get(&mut self, path: &str, deadline: Instant) -> Result<Answer, HttpError> {
+    pub fn get(&mut self, path: &str, deadline: Instant) -> Result<Response, HttpError> {
         let lost = |error: io::Error| HttpError::Lost(error.to_string());
         self.send(&[(":method", "GET"), (":path", path)], &[], deadline).map_err(lost)?;
         let (mut is_200, mut body) = (false, Vec::new());
@@ -85,8 +85,8 @@ impl Http2 {
                 break;
             }
         }
-        let answer = Answer { status: 200, headers: Vec::new(), body, closes: false };
-        if is_200 { Ok(answer) } else { Err(HttpError::Lost(format!("not 200: {}", answer.excerpt()))) }
+        let response = Response { status: 200, headers: Vec::new(), body, closes: false };
+        if is_200 { Ok(response) } else { Err(HttpError::Lost(format!("not 200: {}", response.excerpt()))) }
     }
 
     /// Begins a request, whose response is read by [`Self::piece`]. Fields whose names begin with a colon come first.
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_response_with_the_status_200_is_an_answer() {
+    fn only_a_response_with_the_status_200_is_accepted() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let node = thread::spawn(move || {

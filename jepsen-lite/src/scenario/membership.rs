@@ -32,7 +32,7 @@ const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 /// The pause between two changes.
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=500;
 
-/// How long a new process may take until it answers at all.
+/// How long a new process may take until it responds at all.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long it may take in quiet periods until everything that was begun is done, and all members say the same.
@@ -45,7 +45,7 @@ const VOTERS_MIN: usize = 3;
 pub(super) struct Members {
     client: Client,
     /// By place.
-    standings: Vec<Standing>,
+    states: Vec<MemberState>,
     /// Begun, with an unknown outcome, at this place.
     pending: Option<(Change, usize)>,
     bag: Vec<Kind>,
@@ -54,7 +54,7 @@ pub(super) struct Members {
 
 /// What is known of who runs at a place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum MemberState {
     /// Nobody who takes part.
     Nobody,
     /// A voter of this id.
@@ -103,19 +103,19 @@ impl Members {
     pub(super) fn found(stage: &Stage, seed: u64) -> Option<Self> {
         let mut client = stage.client(CHANGING_CLIENT, CHANGE_PATIENCE);
         let Outcome::Ok { seen: Seen::Members { members } } = client.members(0) else { return None };
-        let mut standings = vec![Standing::Nobody; stage.processes.len()];
+        let mut states = vec![MemberState::Nobody; stage.processes.len()];
         for (id, member) in members {
-            standings[stage.processes.by_name(&member.name)?] = Standing::Voter(id);
+            states[stage.processes.by_name(&member.name)?] = MemberState::Voter(id);
         }
         let rng = StdRng::seed_from_u64(seed.wrapping_add(2000));
-        Some(Self { client, standings, pending: None, bag: Vec::new(), rng })
+        Some(Self { client, states, pending: None, bag: Vec::new(), rng })
     }
 
     /// The places of those that take part for certain.
     pub(super) fn places(&self) -> Vec<usize> {
         let takes_part =
-            |place: &usize| !matches!(self.standings[*place], Standing::Nobody | Standing::Unsure);
-        (0..self.standings.len()).filter(takes_part).collect()
+            |place: &usize| !matches!(self.states[*place], MemberState::Nobody | MemberState::Unsure);
+        (0..self.states.len()).filter(takes_part).collect()
     }
 
     /// Makes changes until then. No process at one of the `held` places is ended.
@@ -149,7 +149,7 @@ impl Members {
                 break;
             }
         }
-        let is_gone = |place: &usize| self.standings[*place] == Standing::Nobody;
+        let is_gone = |place: &usize| self.states[*place] == MemberState::Nobody;
         let gone: Vec<usize> = stage.all().into_iter().filter(is_gone).collect();
         if !gone.is_empty() {
             nemesis::kill(&mut stage.processes, &stage.recorder, &gone, "it takes no part any more")?;
@@ -171,14 +171,14 @@ impl Members {
         let Outcome::Ok { seen: Seen::Members { members } } = said else { return false };
         members.len() == self.places().len()
             && members.iter().all(|(id, member)| {
-                let standing = stage.processes.by_name(&member.name).map(|place| self.standings[place]);
-                let voter = if member.voter { Standing::Voter(*id) } else { Standing::Learner(*id) };
-                standing == Some(voter)
+                let state = stage.processes.by_name(&member.name).map(|place| self.states[place]);
+                let voter = if member.voter { MemberState::Voter(*id) } else { MemberState::Learner(*id) };
+                state == Some(voter)
             })
     }
 
     fn voters(&self) -> usize {
-        self.standings.iter().filter(|standing| matches!(standing, Standing::Voter(_))).count()
+        self.states.iter().filter(|state| matches!(state, MemberState::Voter(_))).count()
     }
 
     /// The next change of a bag that can be made now; what it takes is started.
@@ -214,23 +214,23 @@ impl Members {
         let spare_voter = self.voters() > VOTERS_MIN;
         let suits = |place: &usize| {
             let (leads, is_held) = (leader == Some(*place), held.contains(place));
-            match (kind, self.standings[*place]) {
-                (Kind::AddVoter | Kind::AddLearner, Standing::Nobody) => !is_held,
-                (Kind::Promote | Kind::Remove, Standing::Learner(_)) => true,
-                (Kind::Remove, Standing::Voter(_)) => spare_voter && !leads,
-                (Kind::RemoveLeader, Standing::Voter(_)) => spare_voter && leads,
-                (Kind::Replace, Standing::Voter(_)) => !is_held,
-                (Kind::Transfer, Standing::Voter(_)) => true,
+            match (kind, self.states[*place]) {
+                (Kind::AddVoter | Kind::AddLearner, MemberState::Nobody) => !is_held,
+                (Kind::Promote | Kind::Remove, MemberState::Learner(_)) => true,
+                (Kind::Remove, MemberState::Voter(_)) => spare_voter && !leads,
+                (Kind::RemoveLeader, MemberState::Voter(_)) => spare_voter && leads,
+                (Kind::Replace, MemberState::Voter(_)) => !is_held,
+                (Kind::Transfer, MemberState::Voter(_)) => true,
                 _ => false,
             }
         };
-        let mut places: Vec<usize> = (0..self.standings.len()).filter(suits).collect();
+        let mut places: Vec<usize> = (0..self.states.len()).filter(suits).collect();
         places.shuffle(&mut self.rng);
         let Some(place) = places.first().copied() else { return Ok(None) };
         let name = stage.processes.name(place).to_owned();
-        let id = match self.standings[place] {
-            Standing::Voter(id) | Standing::Learner(id) => id,
-            Standing::Nobody | Standing::Unsure => 0,
+        let id = match self.states[place] {
+            MemberState::Voter(id) | MemberState::Learner(id) => id,
+            MemberState::Nobody | MemberState::Unsure => 0,
         };
         let change = match kind {
             Kind::AddVoter | Kind::AddLearner => {
@@ -253,9 +253,9 @@ impl Members {
     /// Asks a member for the change, and then who the members are. `again`: it may have been done already.
     fn carry_out(&mut self, stage: &Stage, change: Change, place: usize, again: bool) {
         stage.progress(&format!("{change:?}"));
-        let before = self.standings[place];
+        let before = self.states[place];
         if !matches!(change, Change::Transfer { .. }) {
-            self.standings[place] = Standing::Unsure;
+            self.states[place] = MemberState::Unsure;
         }
         let mut asked = self.places();
         if matches!(change, Change::Remove { .. } | Change::Promote { .. }) {
@@ -282,7 +282,7 @@ impl Members {
         &mut self,
         change: Change,
         place: usize,
-        before: Standing,
+        before: MemberState,
         again: bool,
         outcome: &Outcome,
         known: &Outcome,
@@ -297,30 +297,30 @@ impl Members {
         };
         let gone = matches!(outcome, Outcome::Fail { status: Some(404), .. }) && again;
         let refused = matches!(outcome, Outcome::Fail { .. }) && !again;
-        self.standings[place] = match (&change, id) {
+        self.states[place] = match (&change, id) {
             (Change::Transfer { .. }, _) => return,
-            (Change::Add { learner: true, .. }, Some(id)) => Standing::Learner(id),
+            (Change::Add { learner: true, .. }, Some(id)) => MemberState::Learner(id),
             (
                 Change::Add { learner: false, .. } | Change::Promote { .. } | Change::Replace { .. },
                 Some(id),
-            ) if votes(id) => Standing::Voter(id),
+            ) if votes(id) => MemberState::Voter(id),
             // It was let in, and votes once it has caught up.
             (Change::Add { .. } | Change::Promote { .. } | Change::Replace { .. }, Some(id)) => {
                 self.pending = Some((Change::Promote { id }, place));
-                Standing::Unsure
+                MemberState::Unsure
             }
-            (Change::Remove { .. }, Some(_)) => Standing::Nobody,
-            (Change::Remove { .. }, None) if gone => Standing::Nobody,
+            (Change::Remove { .. }, Some(_)) => MemberState::Nobody,
+            (Change::Remove { .. }, None) if gone => MemberState::Nobody,
             (Change::Remove { .. } | Change::Promote { .. }, None) if refused => before,
             (_, None) => {
                 self.pending = Some((change, place));
-                Standing::Unsure
+                MemberState::Unsure
             }
         };
     }
 }
 
-/// Ends who runs at a place, starts somebody new there with an empty disk, and waits until that answers.
+/// Ends who runs at a place, starts somebody new there with an empty disk, and waits until that responds.
 fn renew(stage: &mut Stage, links: &Links, place: usize, joins: Joins, why: &str) -> io::Result<()> {
     if stage.all().contains(&place) {
         nemesis::kill(&mut stage.processes, &stage.recorder, &[place], why)?;

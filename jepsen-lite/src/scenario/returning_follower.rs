@@ -35,7 +35,7 @@ const PAUSE_MS_MAX: u64 = 200;
 
 /// What all nodes said, one after another.
 struct Said {
-    /// How far each node's state has come in the log; none: it did not answer.
+    /// How far each node's state has come in the log; none: it did not respond.
     applied: Vec<Option<u64>>,
 }
 

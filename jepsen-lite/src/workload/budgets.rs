@@ -1,6 +1,6 @@
 //! More requests than a budget of the cluster has, through all proxies, at a steady pace.
 //!
-//! Job: a budget, a route that the proxies answer by themselves, and a demand of three times the rate. For a few seconds
+//! Job: a budget, a route that the proxies serve by themselves, and a demand of three times the rate. For a few seconds
 //! it lands at one node alone, then evenly, then at the next one alone: leases have to follow it, and a node that is
 //! cut off may hold nearly all while the others want it. Judged by `checker::budgets` (P9).
 

@@ -1,7 +1,7 @@
 //! Documents that several clients replace, and what each proxy makes of them.
 //!
 //! A writer reads the current version and replaces it, as long as it is still that one (If-Match). Each
-//! document has a route by which the proxy itself answers the document's marker. Judged by
+//! document has a route by which the proxy itself responds with the document's marker. Judged by
 //! `checker::documents` and `checker::served`: no update is lost, and no proxy goes back.
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ const PAUSE_MS_MAX: u64 = 400;
 /// Between two looks at a proxy.
 const LOOK: Duration = Duration::from_millis(25);
 
-/// A proxy answers from memory.
+/// A proxy responds from memory.
 const LOOK_PATIENCE: Patience = Patience { asked: None, own: Duration::from_secs(2) };
 
 /// Some who write, and one who looks at each proxy.

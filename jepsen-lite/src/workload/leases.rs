@@ -1,6 +1,6 @@
 //! Instances that live by heartbeats: some are kept alive, some fall silent.
 //!
-//! Those that are kept alive beat several times in a TTL, each time at another node, as a client does that
+//! Those that are kept alive send heartbeats several times in a TTL, each time at another node, as a client does that
 //! knows all of them. Invariant: an id that fell silent is never used again. Judged by `checker::leases`: nobody
 //! vanishes who was heard (P6), and nobody stays who was not.
 
@@ -20,11 +20,11 @@ use crate::{
 /// Short, so that a fault of a few seconds is longer.
 const TTL: Duration = Duration::from_secs(3);
 
-/// A beat that takes longer is tried at another node: several tries fit in a TTL.
+/// A heartbeat that takes longer is tried at another node: several tries fit in a TTL.
 const PATIENCE: Patience =
     Patience { asked: Some(Duration::from_millis(400)), own: Duration::from_millis(600) };
 
-/// Between two beats.
+/// Between two heartbeats.
 const BEAT_MS: std::ops::RangeInclusive<u64> = 200..=500;
 
 /// Between two instances that fall silent.

@@ -2,7 +2,7 @@
 //!
 //! Job: a service, a route to it in every document, and clients that each send one request after another to
 //! one node, by each protocol in turn. Judged by `checker::traffic`: whatever happens to the others, a node
-//! that is up answers (P1, P8, P10).
+//! that is up responds (P1, P8, P10).
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -25,7 +25,7 @@ const REQUEST_PATIENCE: Patience = Patience { asked: None, own: Duration::from_s
 /// Between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What the service answers.
+/// The service's response.
 const ANSWER: &str = "served";
 
 /// The clients. Each node has some, with connections of their own; it is waited until the first document is
@@ -73,7 +73,7 @@ fn each_protocol(site: &Site, index: usize, roots: &RootCertStore) -> Vec<Client
     clients
 }
 
-/// A service that answers every request alike, for as long as this process lives.
+/// A service that responds to every request alike, for as long as this process lives.
 fn serve() -> io::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;

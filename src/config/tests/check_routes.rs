@@ -398,7 +398,7 @@ fn a_redirect_in_a_circle_is_refused() {
 }
 
 #[test]
-fn a_fixed_answer_is_whole() {
+fn a_fixed_response_is_whole() {
     let at = "f:4: routes[0].respond";
     for (text, expected) in [
         ("status: 100", ".status: expected a whole number from 200 to 599, found the number 100"),

@@ -1,6 +1,6 @@
 //! `/v1/backends`: every endpoint as every node sees it.
 //!
-//! Answered without a quorum too. Invariants: the response says what it left out, nodes and endpoints; an endpoint that one
+//! Served without a quorum too. Invariants: the response says what it left out, nodes and endpoints; an endpoint that one
 //! node sees fail has the word of the others beside it. Neighbours: `observation::endpoints` selects on each node.
 
 use std::{

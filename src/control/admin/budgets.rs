@@ -1,6 +1,6 @@
 //! `/v1/budgets`: the cluster-wide budgets, and what each node has and spends of them.
 //!
-//! Answered without a quorum too: it shows then who lives on its floor.
+//! Served without a quorum too: it shows then who lives on its floor.
 
 use std::time::Duration;
 

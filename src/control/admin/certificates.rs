@@ -1,6 +1,6 @@
 //! `/v1/certificates`: the certificates of the gateway document and their state on each node.
 //!
-//! Answered without a quorum too: it is what an operator looks at when clients refuse to connect. Invariant: nothing of a
+//! Served without a quorum too: it is what an operator looks at when clients refuse to connect. Invariant: nothing of a
 //! private key is in a response. Neighbour: `publish` on every node says what it shows its clients.
 
 use std::{collections::BTreeMap, time::Duration};

@@ -1,6 +1,6 @@
 //! `/v1/cluster`: who is in it, who leads, who lags.
 //!
-//! Answered without a quorum too: it is what an operator looks at when there is none.
+//! Served without a quorum too: it is what an operator looks at when there is none.
 
 use std::time::Duration;
 

@@ -236,7 +236,7 @@ async fn change(
         let new = New { content: made.into(), expected, once: once.take(), changes };
         let keyed = new.once.is_some();
         match put_document(context, caller, new, dry_run, deadline).await {
-            // With a key, what was answered first is what is answered again.
+            // With a key, the first response is sent again.
             Err(ApiError::Stale { .. }) if given.is_none() && !keyed && Instant::now() < deadline => {}
             response => return response,
         }

@@ -3,7 +3,7 @@
 //! Invariants: their number is bounded, and neither idle ones nor bodies that never end keep a probe out. Watchers and
 //! calls share them, and neither keeps the other out: there is room for more connections than the watchers that
 //! `control::watch` admits. A client that takes nothing of what it is sent, signs of life at least, does not stay, nor
-//! one that does not answer a ping over HTTP/2. A TLS handshake has one deadline for all of its bytes, and so has the
+//! one that does not respond to a ping over HTTP/2. A TLS handshake has one deadline for all of its bytes, and so has the
 //! head of a call over HTTP/1.1. Neighbours: `slot` knows what each does, and `super` responds to the calls.
 
 use std::{
@@ -118,7 +118,7 @@ pub async fn serve(
     let mut connections = Connections::default();
     let mut spare = None;
     loop {
-        // For a caller who comes when there is no descriptor left: whoever watches this node is answered then, too.
+        // For a caller who comes when there is no descriptor left: whoever watches this node is served then, too.
         spare = spare.or_else(|| listener.as_fd().try_clone_to_owned().ok());
         if spare.is_none() && !connections.open.is_empty() && !*stop.borrow() {
             // One has its place. Only with a spare one can be seen whether another waits.
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_over_http2_that_take_no_answer_make_room_at_once() {
+    async fn connections_over_http2_that_take_no_response_make_room_at_once() {
         let (_stop, stopped) = tokio::sync::watch::channel(false);
         let mut connections = Connections::default();
         let mut held = Vec::new();

@@ -1,8 +1,8 @@
-//! `?dry_run`: what an application of a document would be answered, without one.
+//! `?dry_run`: the response that applying a document would get, without one.
 //!
 //! Invariants: nothing is proposed; the nodes are asked as for a document that is staged, so that what is approved here
 //! is refused by none of them a moment later unless something changed. Neighbours: `config` has checked the document,
-//! `publish` answers on every node.
+//! `publish` replies on every node.
 
 use std::{collections::BTreeMap, sync::Arc};
 

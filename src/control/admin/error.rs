@@ -1,4 +1,4 @@
-//! What the admin API answers when it cannot do what was asked: one enum, one table.
+//! The admin API's response when it cannot do what was asked: one enum, one table.
 //!
 //! Invariant: a call whose outcome is not known is `Unknown` and nothing else (P5). Neighbours: every handler
 //! returns [`ApiError`]; `response` alone turns it into RFC 9457 problem+json.
@@ -211,7 +211,7 @@ impl ApiError {
         }
     }
 
-    /// The status that it is answered with.
+    /// The status of its response.
     pub(super) fn status(&self) -> StatusCode {
         self.table().0
     }

@@ -1,6 +1,6 @@
 //! `/v1/explain`: which listener, route and service a request would take, and why other routes do not take it.
 //!
-//! Answered by what this node runs, without a quorum; another version is read and compiled beside it. Invariants: nothing
+//! Served from what this node runs, without a quorum; another version is read and compiled beside it. Invariants: nothing
 //! that runs is touched; one call at a time does the work, off the threads that serve calls. Neighbours:
 //! `proxy::exchange::explain` finds out, `gogate explain` shows it.
 

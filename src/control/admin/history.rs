@@ -1,6 +1,6 @@
 //! `/v1/stats/history` and `/v1/events`: the last minutes, for those who did not look then.
 //!
-//! Answered without a quorum too, and from memory: a node forgets both when it restarts. Neighbours: `observation::history`
+//! Served without a quorum too, and from memory: a node forgets both when it restarts. Neighbours: `observation::history`
 //! samples the traffic on each node, `control::watch` keeps the events.
 
 use std::{collections::BTreeMap, sync::Arc};

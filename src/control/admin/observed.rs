@@ -1,6 +1,6 @@
 //! `/v1/stats` and `/v1/failures`: what the nodes of the cluster see, put together.
 //!
-//! Answered without a quorum too. Invariant: who did not respond is named. Neighbour: `views` asks the nodes.
+//! Served without a quorum too. Invariant: who did not respond is named. Neighbour: `views` asks the nodes.
 
 use std::{collections::BTreeMap, sync::Arc};
 

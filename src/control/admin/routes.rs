@@ -1,6 +1,6 @@
 //! `/v1/routes`: the routes of the current document, with what they match and where they lead.
 //!
-//! Answered without a quorum too. Invariants: a version is read once, however many ask, and off the thread that serves calls; of
+//! Served without a quorum too. Invariants: a version is read once, however many ask, and off the thread that serves calls; of
 //! conditions on headers and the query only the names are shown, because their values may be secrets.
 
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! `/v1/services`: register, list, get, deregister, heartbeat.
 //!
-//! Invariants: what is proposed was checked and is bounded; a heartbeat costs no log entry and is answered with what
+//! Invariants: what is proposed was checked and is bounded; a heartbeat costs no log entry and gets what
 //! the leader says; a call that waits for a change waits no longer than it said. Neighbours:
 //! `heartbeats` carries the heartbeats to the leader, `control::watch` says when something changed.
 

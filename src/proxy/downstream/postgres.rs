@@ -1,6 +1,6 @@
 //! How PostgreSQL speaks TLS: the client asks for it in clear text, and begins once the server agrees.
 //!
-//! Job: [`agree_on_tls`] answers clients in the server's place, and [`ask_for_tls`] asks an endpoint in the client's, so that a
+//! Job: [`agree_on_tls`] responds to clients in the server's place, and [`ask_for_tls`] asks an endpoint in the client's, so that a
 //! ClientHello with its server name comes before an endpoint has to be chosen. Invariant: nothing that follows a request is
 //! taken. Neighbours: `tcp` and `tls` call it for connections that begin with [`FIRST`].
 
@@ -71,14 +71,14 @@ async fn read(client: &TcpStream, count: usize) -> io::Result<Vec<u8>> {
 
 /// Has an endpoint expect a ClientHello.
 pub(super) async fn ask_for_tls(endpoint: &Io) -> Result<(), ProxyError> {
-    let mut answer = Vec::with_capacity(1);
+    let mut response = Vec::with_capacity(1);
     let asked = async {
         // A new connection has room for so little.
         poll_fn(|cx| endpoint.poll_write(cx, &TLS)).await?;
-        poll_fn(|cx| endpoint.poll_read(cx, &mut (&mut answer).limit(1))).await
+        poll_fn(|cx| endpoint.poll_read(cx, &mut (&mut response).limit(1))).await
     };
     match asked.await {
-        Ok(1) if answer == YES => Ok(()),
+        Ok(1) if response == YES => Ok(()),
         Ok(1) => Err(ProxyError::TlsFailed),
         Ok(_) | Err(_) => Err(ProxyError::ConnectFailed),
     }

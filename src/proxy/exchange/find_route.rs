@@ -46,7 +46,7 @@ pub(super) struct Routed {
     pub(super) doubt: Option<PreflightDoubt>,
 }
 
-/// A preflight names fields without their values, so it may be answered by another route than its request takes.
+/// A preflight names fields without their values, so it may be handled by another route than its request takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PreflightDoubt {
     /// This is such a preflight: its response holds for one request.

@@ -200,12 +200,12 @@ fn check_responses(bytes: &[u8], due: Due) {
     if due == Due::ResponseToHead {
         *request.method_mut() = Method::HEAD;
     }
-    let mut answer = pin!(async { sender.send_request(request).await?.into_body().collect().await });
+    let mut response = pin!(async { sender.send_request(request).await?.into_body().collect().await });
     let mut connection = pin!(connection);
     let mut open = true;
     for _ in 0..1000 {
-        if let Poll::Ready(answer) = answer.as_mut().poll(&mut cx) {
-            let seen = answer.map(|answer| answer.to_bytes());
+        if let Poll::Ready(response) = response.as_mut().poll(&mut cx) {
+            let seen = response.map(|response| response.to_bytes());
             let text = String::from_utf8_lossy(bytes);
             assert_eq!(seen.expect(&text), data, "hyper reads other data in {text:?}");
             return;
@@ -216,7 +216,7 @@ fn check_responses(bytes: &[u8], due: Due) {
 }
 
 #[test]
-fn answers_are_read_alike_however_they_come() {
+fn responses_are_read_alike_however_they_come() {
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
         check_responses(bytes, Due::Response);
         check_responses(bytes, Due::ResponseToHead);
@@ -224,7 +224,7 @@ fn answers_are_read_alike_however_they_come() {
 }
 
 #[test]
-fn sentences_of_answers_are_read_alike_however_they_come() {
+fn sentences_of_responses_are_read_alike_however_they_come() {
     bolero::check!().with_iterations(5000).for_each(|choices: &[u8]| {
         let choices = &choices[..choices.len().min(24)];
         for due in [Due::Response, Due::ResponseToHead] {

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_end_where_their_framing_says() {
+    fn responses_end_where_their_framing_says() {
         let ends = |response: &str, data: &str| check(response.as_bytes(), Due::Response, Ok(Some(data)));
         ends("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", "abc");
         ends("HTTP/1.1 200\r\nContent-Length: 0\r\n\r\n", "");
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_two_clients_read_differently_are_refused() {
+    fn responses_that_two_clients_read_differently_are_refused() {
         let head = |fields: &str| format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n").into_bytes();
         for fields in [
             "Content-Length: 3\r\nTransfer-Encoding: chunked",
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_whole_whatever_follows_it() {
+    fn a_response_is_whole_whatever_follows_it() {
         let mut bytes = Bytes::from_static(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\naHTTP/1.1 200");
         let mut framing = ResponseFraming::default();
         framing.begin(Due::Response);
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_of_unknown_length_ends_with_its_stream() {
+    fn only_a_response_of_unknown_length_ends_with_its_stream() {
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\nabc", true),
             ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nabc", false),

@@ -2,7 +2,7 @@
 //!
 //! Job: the one answer to "which address does the client have", for policies, hashing and the access log, and to
 //! which addresses are one client. Invariant: only the word of trusted proxies counts, so nobody can choose an
-//! address for themselves. Neighbours: `record` keeps the answer for a request, `connection_rate` and
+//! address for themselves. Neighbours: `record` keeps the result for a request, `connection_rate` and
 //! `policy::rate_limit` count clients.
 
 use std::{

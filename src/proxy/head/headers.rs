@@ -377,7 +377,7 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
 /// Fields that Connection may not name away: they address the message and frame it.
 static END_TO_END: [HeaderName; 2] = [header::HOST, header::CONTENT_LENGTH];
 
-/// What concerns one hop only, beside Connection and what it names. Expect is answered by the gateway itself.
+/// What concerns one hop only, beside Connection and what it names. Expect is handled by the gateway itself.
 static HOP_BY_HOP: [HeaderName; 9] = [
     KEEP_ALIVE,
     PROXY,

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_with_the_least_number_gives_way() {
+    fn the_key_with_the_least_number_is_evicted() {
         let set = Set::default();
         for key in 1..=WAYS as u64 {
             set.update(key, &|_| (Some(key), ()));

@@ -136,7 +136,7 @@ pub struct OwnerQuestion {
     /// The budget's name, as [`ClusterBudget::name`].
     pub budget: Arc<str>,
     /// Whether it is admitted; none: nobody who could say so responds.
-    pub answer: oneshot::Sender<Option<bool>>,
+    pub reply: oneshot::Sender<Option<bool>>,
 }
 
 /// The budget's name, and where its questions go.
@@ -234,12 +234,12 @@ impl Limiter {
 
     /// Asks the node that has all of a small budget for one request. The only decision that waits, and not for long.
     pub(crate) async fn ask(&self) -> Decision {
-        let (answer, answered) = oneshot::channel();
+        let (reply, replied) = oneshot::channel();
         let asked = self.owner.get().is_some_and(|(name, owner)| {
-            owner.try_send(OwnerQuestion { budget: Arc::clone(name), answer }).is_ok()
+            owner.try_send(OwnerQuestion { budget: Arc::clone(name), reply }).is_ok()
         });
-        let answer = if asked { answered.await.ok().flatten() } else { None };
-        let allowed = answer.unwrap_or(self.budget.on_partition == OnPartition::Allow);
+        let admitted = if asked { replied.await.ok().flatten() } else { None };
+        let allowed = admitted.unwrap_or(self.budget.on_partition == OnPartition::Allow);
         let counter = if allowed { &self.admitted } else { &self.refused };
         counter.fetch_add(1, Ordering::Relaxed);
         if allowed { Decision::ALLOWED } else { Decision { wait: self.interval(), ..Decision::REFUSED } }

@@ -1,4 +1,4 @@
-//! Policies that ask who it is and answer themselves: `jwt`, `api_key`, `basic_auth`; and `error_pages`, which
+//! Policies that ask who it is and respond themselves: `jwt`, `api_key`, `basic_auth`; and `error_pages`, which
 //! has files as they do.
 //!
 //! Job: their state for a table: compiled once a policy, carried over from table to table

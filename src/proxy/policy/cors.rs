@@ -1,9 +1,9 @@
 //! `cors`: which pages of other origins may read responses (the Fetch standard, section 3.2).
 //!
-//! Job: answer preflights, and mark the route's responses, refusals included: a page must be able to read why it was
+//! Job: respond to preflights, and mark the route's responses, refusals included: a page must be able to read why it was
 //! refused. Invariants: the gateway's word replaces the endpoint's; whoever asks without an Origin, or with one
 //! that is not allowed, gets the same response without the marks; a response that depends on the origin says so in
-//! Vary. It is no access control: a request of another origin is answered, its page just cannot read it.
+//! Vary. It is no access control: a request of another origin is served, its page just cannot read it.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 

@@ -4,7 +4,7 @@
 //! 0. `recovery` around all of it, on every route;
 //! 1. `request_id`;
 //! 2. `ip_filter`: `ip_deny`, then `ip_allow`;
-//! 3. `cors` answers a preflight;
+//! 3. `cors` responds to a preflight;
 //! 4. `max_in_flight`;
 //! 5. `rate_limit` by address, route or all together;
 //! 6. `any_of`, `jwt`, `api_key`, `basic_auth`, `forward_auth`: who it is;

@@ -107,7 +107,7 @@ pub(crate) struct ResponsePolicies {
 // === impl RoutePolicies ===
 
 impl RoutePolicies {
-    /// Whether preflights are answered here, whatever methods the route takes.
+    /// Whether preflights are handled here, whatever methods the route takes.
     pub(crate) fn answers_preflights(&self) -> bool {
         self.cors.is_some()
     }
@@ -117,7 +117,7 @@ impl RoutePolicies {
         self.cors.as_ref().is_some_and(|cors| cors.allows(origin))
     }
 
-    /// The response to a preflight, if it is answered here.
+    /// The response to a preflight, if it is handled here.
     pub(crate) fn preflight(&self, headers: &HeaderMap) -> Option<Response<Bytes>> {
         self.cors.as_ref().map(|cors| cors.preflight(headers))
     }

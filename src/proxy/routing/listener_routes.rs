@@ -21,7 +21,7 @@ pub(crate) struct ListenerRoutes {
     pub(crate) index: Arc<RouteIndex>,
     /// By the route's place in the document. None costs a request nothing.
     policies: Box<[Option<Arc<RoutePolicies>>]>,
-    /// Whether a preflight may be answered by another route than the one that its request takes.
+    /// Whether a preflight may be handled by another route than the one that its request takes.
     pub(crate) has_uncertain_preflights: bool,
 }
 
@@ -58,7 +58,7 @@ impl ListenerRoutes {
         self.policies(place).is_some_and(|policies| policies.allows_origin(origin))
     }
 
-    /// The route that answers a preflight: the one that takes the request which it asks about. It names that request's
+    /// The route that responds to a preflight: the one that takes the request which it asks about. It names that request's
     /// fields and not their values, so of the routes that match by these, it is the first that allows the origin.
     pub(crate) fn of_preflight(&self, asked: &Asked<'_>, origin: &HeaderValue) -> Option<usize> {
         let names =

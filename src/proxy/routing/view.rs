@@ -3,7 +3,7 @@
 //! Job: [`View`] is a table and the worker's part in it: what requests of this worker need beside it. Invariant: it is
 //! made when the table changes, never per request; what did not change keeps its pools and counters, and what is gone
 //! is told so, whoever still holds it. Neighbours:
-//! `server` refreshes it, `exchange` answers a request by one from its beginning to its end.
+//! `server` refreshes it, `exchange` responds to a request by one from its beginning to its end.
 
 use std::{collections::HashMap, rc::Rc, sync::Arc, time::Instant};
 

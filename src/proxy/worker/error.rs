@@ -29,7 +29,7 @@ pub(crate) enum ProxyError {
     AuthOverload,
     /// A policy of the route does not let the client's address in.
     IpDenied,
-    /// A page has sent it to a route that does not allow its origin, after a preflight that another route may have answered.
+    /// A page has sent it to a route that does not allow its origin, after a preflight that another route may have handled.
     OriginDenied,
     /// This budget is spent; in so many seconds there is more.
     RateLimited(Arc<str>, u64),

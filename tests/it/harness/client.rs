@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use super::openapi;
 
-/// How long an answer may take before a test fails.
+/// How long a response may take before a test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An answer.
+/// A response.
 #[derive(Debug, Clone)]
 pub struct Response {
     pub status: u16,
@@ -45,7 +45,7 @@ pub fn get(address: SocketAddr, path: &str) -> io::Result<Response> {
     call(address, "GET", path, &[], "")
 }
 
-/// A call whose answer is JSON; panics if there is none.
+/// A call whose response is JSON; panics if there is none.
 #[track_caller]
 pub fn json(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, Value) {
     let response =

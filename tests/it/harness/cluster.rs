@@ -288,10 +288,10 @@ impl TestCluster {
     /// Applies a document at `node`; panics unless all nodes run it and the schema of documents takes it.
     #[track_caller]
     pub fn apply(&self, node: usize, document: &str) -> Value {
-        let (status, answer) = json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
+        assert_eq!(status, 200, "{response}");
         assert_eq!(refusal(document), None, "{document:.1000}");
-        answer
+        response
     }
 
     /// Registers an instance at `node` that never expires; panics unless it is acknowledged.
@@ -306,10 +306,10 @@ impl TestCluster {
     pub fn register_as(&self, node: usize, body: &str) -> Value {
         eventually(READY, "the instance is registered", || {
             match json(self.admin(node), "POST", "/v1/services?timeout=20s", body) {
-                (503 | 504, answer) => Err(answer.to_string()),
-                (status, answer) => {
-                    assert!(matches!(status, 200 | 201), "{answer}");
-                    Ok(answer)
+                (503 | 504, response) => Err(response.to_string()),
+                (status, response) => {
+                    assert!(matches!(status, 200 | 201), "{response}");
+                    Ok(response)
                 }
             }
         })
@@ -322,8 +322,8 @@ impl TestCluster {
         if response.status != 200 {
             return Err(response.text());
         }
-        let answer = response.json();
-        let ids = answer.as_array().into_iter().flatten().filter_map(|instance| instance["id"].as_str());
+        let reply = response.json();
+        let ids = reply.as_array().into_iter().flatten().filter_map(|instance| instance["id"].as_str());
         Ok(ids.map(str::to_owned).collect())
     }
 

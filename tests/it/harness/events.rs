@@ -33,7 +33,7 @@ pub struct Events {
 // === impl Events ===
 
 impl Events {
-    /// Watches at `path`; panics unless it is answered with a stream.
+    /// Watches at `path`; panics unless it gets a stream.
     #[track_caller]
     pub fn open(address: SocketAddr, path: &str) -> Self {
         Self::open_after(address, path, None)

@@ -1,4 +1,4 @@
-//! A service behind the gateway: answers every request with its name.
+//! A service behind the gateway: responds to every request with its name.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -33,7 +33,7 @@ impl TestService {
                     return;
                 }
                 if let Ok(stream) = stream {
-                    std::thread::spawn(move || answer(stream, name));
+                    std::thread::spawn(move || respond(stream, name));
                 }
             }
         });
@@ -49,8 +49,8 @@ impl Drop for TestService {
     }
 }
 
-/// Answers requests without bodies until the connection ends.
-fn answer(stream: TcpStream, name: &str) {
+/// Responds to requests without bodies until the connection ends.
+fn respond(stream: TcpStream, name: &str) {
     let _ = stream.set_nodelay(true);
     let mut reader = BufReader::new(stream);
     loop {

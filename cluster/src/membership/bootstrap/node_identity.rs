@@ -1,7 +1,7 @@
 //! Who this node is, for its peers: what it is asked before it is anybody, and what it keeps of the responses.
 //!
 //! Invariants: an identity is on the disk before anybody hears of it; once something can have been agreed with this
-//! node it stays who it is. Neighbours: `bootstrap` says what the calls are for, `peers` answers them from
+//! node it stays who it is. Neighbours: `bootstrap` says what the calls are for, `peers` serves them from
 //! here, `storage` keeps the identity.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -138,7 +138,7 @@ impl NodeIdentity {
         self.profile.show(identity);
     }
 
-    /// What this node answers when it is asked who it is; nothing once it has stopped.
+    /// What this node replies when it is asked who it is; nothing once it has stopped.
     pub(crate) async fn identify(&self) -> Result<v1::IdentifyReply, Status> {
         let pristine = self.is_pristine().await.map_err(Status::unavailable)?;
         let current = self.profile.identity();

@@ -1,10 +1,10 @@
 //! What watchers were told: what must be found, and what must not.
 
 use super::*;
-use crate::history::Told;
+use crate::history::WatchEvent;
 
 impl History {
-    fn told(&mut self, watcher: &str, index: u64, told: Told) {
+    fn told(&mut self, watcher: &str, index: u64, told: WatchEvent) {
         self.clock_us += 1000;
         let (watcher, node) = (watcher.to_owned(), "n1".to_owned());
         self.events.push(Event::Watched { at_us: self.clock_us, watcher, node, index, told });
@@ -12,12 +12,12 @@ impl History {
 
     fn change(&mut self, watcher: &str, index: u64, id: &str, content: Option<&str>) {
         let (id, content) = (id.to_owned(), content.map(str::to_owned));
-        self.told(watcher, index, Told::Change { id, content });
+        self.told(watcher, index, WatchEvent::Change { id, content });
     }
 
     fn snapshot(&mut self, watcher: &str, index: u64, instances: &[(&str, &str)]) {
         let Seen::Instances { instances, .. } = list(instances) else { unreachable!("a list has instances") };
-        self.told(watcher, index, Told::Snapshot { instances });
+        self.told(watcher, index, WatchEvent::Snapshot { instances });
     }
 
     #[track_caller]
@@ -117,7 +117,7 @@ fn waited(since: Option<u64>, service: Option<&str>) -> Call {
     Call::Wait { since, service: service.map(str::to_owned) }
 }
 
-fn answer(index: u64, instances: &[(&str, &str)]) -> Outcome {
+fn response(index: u64, instances: &[(&str, &str)]) -> Outcome {
     let Seen::Instances { instances, .. } = list(instances) else { unreachable!("a list has instances") };
     ok_seeing(Seen::Instances { index, instances })
 }
@@ -125,28 +125,28 @@ fn answer(index: u64, instances: &[(&str, &str)]) -> Outcome {
 #[test]
 fn calls_that_wait_are_told_what_is_there_and_may_be_told_the_old_index() {
     let mut history = watched();
-    history.call("p1", "n1", waited(None, None), answer(3, &[("a", "1")]));
-    history.call("p1", "n1", waited(Some(3), None), answer(5, &[("b", "2")]));
-    history.call("p2", "n1", waited(Some(3), Some("b")), answer(5, &[("b", "2")]));
-    history.call("p2", "n1", waited(Some(5), Some("b")), answer(5, &[("b", "other")]));
+    history.call("p1", "n1", waited(None, None), response(3, &[("a", "1")]));
+    history.call("p1", "n1", waited(Some(3), None), response(5, &[("b", "2")]));
+    history.call("p2", "n1", waited(Some(3), Some("b")), response(5, &[("b", "2")]));
+    history.call("p2", "n1", waited(Some(5), Some("b")), response(5, &[("b", "other")]));
     let acknowledged = ok_seeing(Seen::Registered { created: true, epoch: 6 });
     history.write(register("c", "3"), acknowledged);
-    history.call("p2", "n1", waited(Some(5), Some("b")), answer(5, &[("b", "2")]));
+    history.call("p2", "n1", waited(Some(5), Some("b")), response(5, &[("b", "2")]));
     history.watches_break(&[]);
 }
 
 #[test]
 fn a_call_that_waits_and_goes_back_overlooks_or_makes_up_is_found() {
     let mut history = watched();
-    history.call("p1", "n1", waited(Some(5), None), answer(4, &[("a", "1"), ("b", "2")]));
+    history.call("p1", "n1", waited(Some(5), None), response(4, &[("a", "1"), ("b", "2")]));
     history.watches_break(&["a call that waits goes back"]);
 
     let mut history = watched();
     history.write(register("c", "3"), ok_seeing(Seen::Registered { created: true, epoch: 6 }));
-    history.call("p1", "n1", waited(Some(5), None), answer(5, &[("b", "2")]));
+    history.call("p1", "n1", waited(Some(5), None), response(5, &[("b", "2")]));
     history.watches_break(&["a call that waits overlooks a change"]);
 
     let mut history = watched();
-    history.call("p1", "n1", waited(Some(3), None), answer(4, &[("a", "1")]));
+    history.call("p1", "n1", waited(Some(3), None), response(4, &[("a", "1")]));
     history.watches_break(&["a call that waits is told what is not there"]);
 }

@@ -104,17 +104,17 @@ fn lease(id: &str) -> Call {
     Call::Register { id: id.to_owned(), content: "1".to_owned(), ttl_ms: 3000, flaw: None }
 }
 
-fn beat(id: &str) -> Call {
+fn heartbeat(id: &str) -> Call {
     Call::Heartbeat { id: id.to_owned() }
 }
 
-/// Registered, then after so long a beat, then after so long a look that sees it or not.
+/// Registered, then after so long a heartbeat, then after so long a look that sees it or not.
 fn looked_at(beat_after_ms: u64, look_after_ms: u64, there: bool) -> History {
     let mut history = History::default();
     history.status("n1", Some("n1"), 1);
     history.write(lease("a"), registered(true, 1));
     history.clock_us += beat_after_ms * 1000;
-    history.write(beat("a"), ok());
+    history.write(heartbeat("a"), ok());
     history.clock_us += look_after_ms * 1000;
     let seen: &[(&str, &str)] = if there { &[("a", "1")] } else { &[] };
     history.call("c2", "n2", Call::List { stale: false }, ok_seeing(list(seen)));
@@ -133,7 +133,7 @@ fn an_early_expiry_is_found() {
     looked_at(2000, 2900, false).rules(Work::Leases, &["an instance expires early"]);
     let mut history = History::default();
     history.write(lease("a"), registered(true, 1));
-    history.write(beat("a"), fail(404));
+    history.write(heartbeat("a"), fail(404));
     history.rules(Work::Leases, &["an instance expires early"]);
 }
 

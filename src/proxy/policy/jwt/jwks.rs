@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answers_lifetime_is_kept_within_bounds() {
+    fn the_responses_lifetime_is_kept_within_bounds() {
         for (value, seconds) in [
             ("", 300),
             ("public", 300),

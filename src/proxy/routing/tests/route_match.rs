@@ -175,7 +175,7 @@ fn expressions_match_whole_paths_in_order_after_prefixes_and_before_no_path() {
 }
 
 #[test]
-fn an_expression_whose_route_does_not_fit_gives_way_to_the_next() {
+fn an_expression_whose_route_does_not_fit_is_skipped() {
     let post = Written { methods: &["POST"], ..at("", "~/a.*") };
     let beta = Written { headers: &[("x-beta", "1")], ..at("", "~/a.*") };
     let written =
@@ -196,7 +196,7 @@ fn an_expression_whose_route_does_not_fit_gives_way_to_the_next() {
 }
 
 #[test]
-fn more_conditions_come_first_and_what_does_not_fit_gives_way() {
+fn more_conditions_come_first_and_what_does_not_fit_is_skipped() {
     let written = &[
         at("", "/a*"),
         Written { query: &[("v", "2")], ..at("", "/a*") },
