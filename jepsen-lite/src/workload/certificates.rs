@@ -10,7 +10,7 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::json;
 
-use super::{PATIENCE, Site, Step};
+use super::{Site, Step};
 use crate::{
     client::{Client, Patience},
     history::Outcome,
@@ -27,6 +27,10 @@ const PAUSE_MS_MAX: u64 = 600;
 
 /// Between two handshakes with a proxy.
 const LOOK: Duration = Duration::from_millis(25);
+
+/// A renewal is several writes, and then waits 1.5 s for each node that is away.
+const RENEW_PATIENCE: Patience =
+    Patience { asked: Some(Duration::from_secs(5)), own: Duration::from_secs(8) };
 
 /// A proxy shakes hands from memory.
 const LOOK_PATIENCE: Patience = Patience { asked: None, own: Duration::from_secs(2) };
@@ -47,7 +51,7 @@ pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
     });
     let replacer = site.replacer(document, "/probe")?;
     let renewers = (0..RENEWERS).map(|index| {
-        let mut client = site.client(&format!("renew{index}"), PATIENCE);
+        let mut client = site.client(&format!("renew{index}"), RENEW_PATIENCE);
         let mut rng = StdRng::seed_from_u64(site.seed.wrapping_add(index as u64));
         Box::new(move || {
             client.renew(rng.random_range(0..client.nodes()), HOSTS[rng.random_range(0..HOSTS.len())]);

@@ -24,6 +24,7 @@ use crate::config::{
     certificates::Certified,
     document::{Acme, Challenge, Directory},
 };
+use crate::control::secrets::SecretError;
 
 /// How long one turn at an order may take; after the first failure, the next one goes on with it.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -157,7 +158,11 @@ impl Attempt {
             (record.is_requested, record.next_step) = (true, 0);
             stored.save().await?;
         }
-        Ok(secrets.remove(&name, Some(revision)).await?)
+        match secrets.remove(&name, Some(revision)).await {
+            // Another wish came meanwhile: the next turn sees whether this one has fulfilled it.
+            Ok(()) | Err(SecretError::Conflict { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Whether nothing but its age speaks for a new one.
