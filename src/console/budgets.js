@@ -24,7 +24,7 @@ function refused({ enforce, now }) {
 
 function topKeys({ now }) {
   if (!now?.top_keys.length) return NONE;
-  return h('span', { class: 'views' }, now.top_keys.map(({ key, refused }) => h('span', { 'data-key': key }, breakable(key), `: ${count(refused)}`)));
+  return h('span', { class: 'views' }, now.top_keys.map(({ key, refused }) => h('span', { 'data-key': key }, breakable(key), ` (${count(refused)})`)));
 }
 
 function view({ budgets, stats }, context) {
