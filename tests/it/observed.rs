@@ -31,9 +31,9 @@ routes:
 }
 
 fn ask(cluster: &TestCluster, node: usize, path: &str) -> Value {
-    let answer = get(cluster.admin(node), path).unwrap();
-    assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-    answer.json()
+    let response = get(cluster.admin(node), path).unwrap();
+    assert_eq!(response.status, 200, "{path}: {}", response.text());
+    response.json()
 }
 
 /// The row of this name.

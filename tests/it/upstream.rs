@@ -159,10 +159,6 @@ impl<S: Read + Write> Peer<S> {
         self.message(false, false)
     }
 
-    pub fn answer(&mut self) -> Message {
-        self.response()
-    }
-
     pub fn response_to_head(&mut self) -> Message {
         self.message(false, true)
     }
