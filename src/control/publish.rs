@@ -624,13 +624,14 @@ mod tests {
 
     #[test]
     fn endpoints_change_while_a_document_is_compiled() {
-        // Documents are compiled on the one thread for blocking work, which the test can hold.
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        runtime.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap().block_on(async {
+        // Documents are compiled on its one thread for blocking work, which the test can hold. The cluster needs others.
+        let mut control = tokio::runtime::Builder::new_multi_thread();
+        let control = control.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
             let folder = tempfile::tempdir().unwrap();
             let cluster = cluster_of_one(&folder).await;
             let (proxy, publisher) = publisher(&cluster);
-            tokio::spawn(publisher.run(cluster.changes()));
+            control.spawn(publisher.run(cluster.changes()));
             let stage = async |content: &str| {
                 let document =
                     NewDocument { expected: None, content: content.into(), by: String::new(), at_ms: 0 };
@@ -653,7 +654,7 @@ mod tests {
             until_endpoints_are(&proxy, &["127.0.0.1:1"]).await;
 
             let (release, released) = std::sync::mpsc::channel::<()>();
-            tokio::task::spawn_blocking(move || released.recv());
+            control.spawn_blocking(move || released.recv());
             assert_eq!(stage("services: { a: {}, b: {} }").await, Outcome::Staged { version: 2 });
             register("b", "127.0.0.1:2").await;
             register("a", "127.0.0.1:3").await;
