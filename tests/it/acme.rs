@@ -148,7 +148,11 @@ fn all_nodes_show_a_self_signed_certificate_until_the_ca_is_up_and_then_its_own(
         text(&failing["error"]).contains("the CA cannot be used") && failing["next_attempt"].is_string(),
         "{failing}"
     );
-    assert!(text(&failing["nodes"]["n1"]["problem"]).contains("self-signed"), "{failing}");
+    // A node of a new cluster first says that it waits for the key of the secrets.
+    eventually(PATIENCE, "n1 says what it shows", || {
+        let problem = site.reaches("failing")["nodes"]["n1"]["problem"].take();
+        text(&problem).contains("self-signed").then_some(()).ok_or_else(|| problem.to_string())
+    });
     assert_eq!(failing["not_after"], Value::Null);
 
     site.ca.state().is_down = false;

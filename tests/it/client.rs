@@ -213,16 +213,16 @@ async fn a_watch_goes_on_at_the_next_node_where_it_was() {
         }
         let response = cluster.register((away + 1) % 3, &format!("i{number}"), "api", free_address());
         expected.push(response["index"].as_u64().unwrap());
-        if number % 10 == 5 {
-            let event = watch.next().await.unwrap();
-            assert!(expected.contains(&event.index()), "{event:?}");
+        // Two changes after its node has gone, and not after the next restart: a node has the changes since it started.
+        if number % 10 == 9 {
+            for index in expected.drain(..) {
+                let event = tokio::time::timeout(SOON, watch.next()).await.expect("it goes on").unwrap();
+                assert!(
+                    matches!(event, Event::Registered { .. }) && event.index() == index,
+                    "{index}: {event:?}"
+                );
+            }
         }
-    }
-    // Those that were read on the way are six.
-    for index in &expected[6..] {
-        let event = tokio::time::timeout(SOON, watch.next()).await.expect("it goes on").unwrap();
-        assert_eq!(event.index(), *index);
-        assert!(matches!(event, Event::Registered { .. }), "{event:?}");
     }
 }
 

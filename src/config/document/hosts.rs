@@ -37,7 +37,7 @@ pub(super) fn add_certificates(
         let has_others = !tls.certificates.is_empty();
         let hosts = hosts(&field, acme, routes.map(|route| &route.matches.host), has_others);
         for host in &hosts {
-            let wanted = Certificate::Acme { acme: acme.for_host(host), is_of_route: true };
+            let wanted = Certificate::Acme { acme: Box::new(acme.for_host(host)), is_of_route: true };
             // One that is declared under the host's name takes its place.
             let known = certificates.entry(host.clone()).or_insert_with(|| wanted.clone());
             if matches!(known, Certificate::Acme { is_of_route: true, .. }) && *known != wanted {

@@ -87,7 +87,7 @@ pub enum Certificate {
     /// Ordered by the cluster.
     Acme {
         /// For what, and from whom.
-        acme: Acme,
+        acme: Box<Acme>,
         /// It is not declared: a listener's route names its host.
         is_of_route: bool,
     },
@@ -145,7 +145,7 @@ fn certificate(field: &Field<'_>) -> Option<Certificate> {
             let suggestion = "keep `acme`, or the certificate and its key";
             field.problem("a certificate is ordered or given, not both", Some(suggestion.into()));
         }
-        return Some(Certificate::Acme { acme: keys.acme?, is_of_route: false });
+        return Some(Certificate::Acme { acme: Box::new(keys.acme?), is_of_route: false });
     }
     match given {
         ((true, false), (true, false)) => {

@@ -74,7 +74,7 @@ fn route(route: &Route, document: &Document) -> Value {
     match &route.action {
         Action::Service(service) => told["services"] = json!([service]),
         Action::Split(shares) => {
-            told["services"] = shares.iter().map(|share| share.service.as_str()).collect()
+            told["services"] = shares.iter().map(|share| share.service.as_str()).collect();
         }
         Action::Redirect(redirect) => told["status"] = redirect.status.into(),
         Action::Respond(respond) => told["status"] = respond.status.into(),

@@ -133,7 +133,8 @@ impl<'a> Compiler<'a> {
             let way = match kind {
                 PolicyKind::IpAllow(networks) => Way::Address(Networks::new(networks)),
                 PolicyKind::ForwardAuth(asked) => {
-                    Way::Service(ForwardAuth::new(asked, *self.services.get(asked.service.as_str())?))
+                    let service = *self.services.get(asked.service.as_str())?;
+                    Way::Service(Box::new(ForwardAuth::new(asked, service)))
                 }
                 _ => Way::Credential(self.auths.of(name, kind)?.clone()),
             };

@@ -38,7 +38,7 @@ pub(super) struct Guard {
 pub(super) enum Way {
     Address(Networks),
     Credential(Auth),
-    Service(ForwardAuth),
+    Service(Box<ForwardAuth>),
 }
 
 /// A request before the guards of its route.

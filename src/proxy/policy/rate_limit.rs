@@ -105,7 +105,7 @@ impl RateLimit {
         };
         match who.consumer {
             Some(name) => {
-                metrics.refused.count(&self.name, name, || String::from_utf8_lossy(name).into(), at)
+                metrics.refused.count(&self.name, name, || String::from_utf8_lossy(name).into(), at);
             }
             None => metrics.refused.count(&self.name, &key, name, at),
         }
