@@ -581,7 +581,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cluster = cluster_of_one(&folder).await;
         let (proxy, mut publisher) = publisher(&cluster);
-        let content = "services: { new: {} }".into();
+        let content = on_any_port("services: { new: {} }");
         let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
         let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
         assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
@@ -610,6 +610,10 @@ mod tests {
         cluster.shutdown().await;
     }
 
+    fn on_any_port(rest: &str) -> Arc<str> {
+        format!("listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n{rest}").into()
+    }
+
     async fn until_endpoints_are(proxy: &Proxy, expected: &[&str]) {
         let addresses = || {
             let endpoints = proxy.backends().into_iter().flat_map(|service| service.endpoints);
@@ -633,8 +637,12 @@ mod tests {
             let (proxy, publisher) = publisher(&cluster);
             control.spawn(publisher.run(cluster.changes()));
             let stage = async |content: &str| {
-                let document =
-                    NewDocument { expected: None, content: content.into(), by: String::new(), at_ms: 0 };
+                let document = NewDocument {
+                    expected: None,
+                    content: on_any_port(content),
+                    by: String::new(),
+                    at_ms: 0,
+                };
                 cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap()
             };
             let register = async |name: &str, address: &str| {
