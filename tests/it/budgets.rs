@@ -1,7 +1,7 @@
 //! Rate limits that hold for the cluster (P9), decided on each node.
 
 use std::{
-    io::Write,
+    io::{Read, Write},
     net::{TcpListener, TcpStream},
     time::{Duration, Instant},
 };
@@ -220,30 +220,33 @@ routes: [{{ name: slow, match: {{ path: / }}, service: slow, policies: [few] }}]
         stream.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").unwrap();
         stream
     };
-    let asked: Vec<TcpStream> = (0..3).flat_map(|node| (0..MOST).map(move |_| ask(node))).collect();
-    let refused = eventually(SETTLED, "whoever is refused is told", || {
-        let told = |stream: &&TcpStream| {
-            stream.set_nonblocking(true).unwrap();
-            stream.peek(&mut [0; 12]).is_ok()
-        };
-        let refused = asked.iter().filter(told).count();
-        if refused >= 2 * MOST { Ok(refused) } else { Err(format!("{refused} of {}", asked.len())) }
-    });
-    let under_way = asked.len() - refused;
-    assert!((MOST * 3 / 4..=MOST).contains(&under_way), "{under_way} of {MOST}");
-    drop(asked);
-    let mut held = Vec::new();
-    eventually(SETTLED, "the slots are free again, and go where they are needed", || {
-        for stream in (0..MOST).map(|_| ask(2)).collect::<Vec<_>>() {
-            stream.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-            if stream.peek(&mut [0; 12]).is_err() {
-                held.push(stream);
-            }
+    silent.set_nonblocking(true).unwrap();
+    let has_bytes = |stream: &TcpStream| {
+        stream.set_nonblocking(true).unwrap();
+        stream.peek(&mut [0]).is_ok_and(|bytes| bytes > 0)
+    };
+    // Each request is refused or arrives, however long that takes. They end with the round.
+    let admits = |nodes: &[usize], least: usize| {
+        let asked: Vec<TcpStream> = nodes.iter().flat_map(|node| (0..MOST).map(|_| ask(*node))).collect();
+        let mut accepted = Vec::new();
+        let under_way = eventually(SETTLED, "each is refused or arrives", || {
+            accepted.extend(silent.incoming().map_while(Result::ok));
+            let [refused, arrived] =
+                [&asked, &accepted].map(|all| all.iter().filter(|one| has_bytes(one)).count());
+            (refused + arrived == asked.len()).then_some(arrived).ok_or(format!("{refused} and {arrived}"))
+        });
+        assert!(under_way <= MOST, "{under_way} of {MOST}");
+        drop(asked);
+        for mut stream in accepted {
+            stream.set_nonblocking(false).unwrap();
+            stream.set_read_timeout(Some(SETTLED)).unwrap();
+            let _ = stream.read_to_end(&mut Vec::new());
         }
-        assert!(held.len() <= MOST, "{} of {MOST}", held.len());
-        // All but the floors of others.
-        if held.len() >= MOST - 5 { Ok(()) } else { Err(format!("{} at one node", held.len())) }
-    });
+        (under_way >= least).then_some(()).ok_or(format!("{under_way} of {MOST}"))
+    };
+    eventually(SETTLED, "the nodes share the slots", || admits(&[0, 1, 2], MOST * 3 / 4));
+    // All but the floors of others.
+    eventually(SETTLED, "the slots are free again, and go where they are needed", || admits(&[2], MOST - 5));
 }
 
 #[test]
