@@ -65,7 +65,7 @@ impl Core {
         )))
     }
 
-    fn others_are_majority(&self) -> bool {
+    pub(super) fn others_are_majority(&self) -> bool {
         let membership = self.roles().membership();
         let others = membership.nodes.keys().copied().filter(|id| *id != self.id).collect();
         membership.is_majority(&others)

@@ -226,9 +226,18 @@ impl Core {
     }
 
     /// The term in which this node leads, and where its log ends, which then has all that was ever committed.
+    ///
+    /// To be elected does not show that: a node whose disk alone was not put back wins by its higher term, though the majority
+    /// has written on since and refuses its entries. So one of them has to be committed, unless nobody can do without this node.
     pub(crate) fn leads_with(&self) -> Option<(u64, u64)> {
         let roles = self.roles();
         let term = roles.leading()?;
+        let applied = self.raft.data_metrics().borrow().last_applied;
+        let is_followed =
+            applied.is_some_and(|last| (last.leader_id.term, last.leader_id.node_id) == (term, self.id));
+        if !is_followed && self.others_are_majority() {
+            return None;
+        }
         let last = self.log.last()?;
         // It led when it looked.
         (roles.leading() == Some(term)).then_some((term, last))

@@ -4,25 +4,21 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use gogate_cluster::{
     Backup, Cluster,
-    state::{Command, FORMAT, OLDEST, Registration, State},
+    state::{Command, FORMAT, OLDEST, State},
     storage::{
         DataDir, Identity, LogStore, Owner,
         codec::{self, Batch, EntryRecord, PayloadRecord},
     },
 };
 
-use crate::harness::{
-    Place, TIMEOUT, eventually, eventually_within, has, leader, places, register, registration, shutdown_all,
-    start_all,
-};
+use crate::harness::{Place, TIMEOUT, eventually, has, leader, places, register, shutdown_all, start_all};
 
-/// Half of what it takes until the ticks of the clock alone have made the log as long as the other one.
-const SOON: Duration = Duration::from_secs(10);
+/// Twice as many as the ticks of the clock add to a log while a test waits.
+const ENTRIES_AHEAD: usize = 2 * TIMEOUT.as_secs() as usize;
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -104,15 +100,18 @@ async fn two_disks_are_put_back(led: usize, leads: usize, format: u8) {
     shutdown_all(nodes).await;
     let copies = [Copy::of(&places[0]), Copy::of(&places[1])];
     let nodes = start_led_by(&places, 3, led, format).await;
-    register_all(&nodes[0], "old", 20).await;
+    register_all(&nodes[0], "old", ENTRIES_AHEAD).await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
     shutdown_all(nodes).await;
 
     copies.iter().zip(&places).for_each(|(copy, place)| copy.put_back(place));
     let mut nodes = start_led_by(&places, 2, leads, format).await;
     register(&nodes[0], "new").await;
-    nodes.push(places[2].start(&places).await.unwrap());
-    eventually_within(SOON, "the third one takes over", || {
+    // It is never elected, as it could be on a busy machine: without hashes nothing would tell its entries from theirs.
+    let mut config = places[2].config(&places);
+    (config.timers.campaign_min, config.timers.campaign_max) = (10 * TIMEOUT, 10 * TIMEOUT);
+    nodes.push(Cluster::start(config).await.unwrap());
+    eventually("the third one takes over", || {
         (has(&nodes[2], "new") && !has(&nodes[2], "old-0")).then_some(())
     })
     .await;
@@ -125,14 +124,11 @@ async fn two_disks_are_put_back(led: usize, leads: usize, format: u8) {
         assert_eq!(told.contains("set-aside-1.backup"), member.name == "n3", "{}: {told}", member.name);
     }
 
-    // It is as good as any once it has what it may have acknowledged. The leadership may change meanwhile, which leaves an
-    // outcome unknown: the same id again changes nothing.
-    for number in 0..30 {
-        let later = || Command::Register(registration(&format!("later-{number}")));
-        while nodes[0].propose(later(), TIMEOUT).await.is_err() {}
-    }
+    // It is as good as any once it has what it may have acknowledged.
+    register_all(&nodes[0], "later", ENTRIES_AHEAD + 10).await;
     all_hold_the_same(&nodes).await;
-    nodes.remove(0).shutdown().await;
+    shutdown_all(nodes).await;
+    let nodes = start_with_short_logs(&places[1..], &places).await;
     register(&nodes[1], "last").await;
     shutdown_all(nodes).await;
 }
@@ -164,22 +160,9 @@ async fn start_with_short_logs(started: &[Place], places: &[Place]) -> Vec<Clust
     started.await.into_iter().map(|started| started.unwrap()).collect()
 }
 
-/// The leadership may change meanwhile, which leaves an outcome unknown: the same id again does no harm.
-async fn register_surely(node: &Cluster, id: &str) {
-    let command = || Command::Register(Registration { address: "127.0.0.1:9000".into(), ..registration(id) });
-    let registered = async {
-        while node.propose(command(), TIMEOUT).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, registered).await.unwrap_or_else(|_| panic!("{id} was not registered"));
-}
-
 /// Writes, and returns when each of `nodes` would start with that.
 async fn write_and_keep(nodes: &[Cluster], name: &str, count: usize) {
-    for number in 0..count {
-        register_surely(&nodes[0], &format!("{name}-{number}")).await;
-    }
+    register_all(&nodes[0], name, count).await;
     for node in nodes {
         node.linearizable(TIMEOUT).await.unwrap();
         node.keep_applied().await;
@@ -228,7 +211,7 @@ async fn a_node_that_is_ahead_by_more_than_its_log_keeps_takes_nothing_from_the_
     .await;
     shutdown_all(nodes).await;
     let nodes = start_with_short_logs(&places[1..], &places).await;
-    register_surely(&nodes[0], "last").await;
+    register(&nodes[0], "last").await;
     shutdown_all(nodes).await;
 }
 
@@ -239,6 +222,26 @@ async fn a_node_that_differs_and_is_behind_by_more_than_the_logs_keep_sets_its_s
     write_and_keep(&nodes, "new", 4 * SNAPSHOT_ENTRIES).await;
     nodes.extend(start_with_short_logs(&places[2..], &places).await);
     third_takes_over(&nodes, &places).await;
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_gives_way_to_a_leader_that_was_elected_for_a_log_that_only_it_has() {
+    let places = third_is_ahead_by(4, 1).await;
+    let nodes = start_with_short_logs(&places[..2], &places).await;
+    write_and_keep(&nodes, "new", 2 * SNAPSHOT_ENTRIES).await;
+    shutdown_all(nodes).await;
+
+    // The third one wins by its term, with the shorter log; without the first one no majority tells who is right.
+    let mut nodes = start_with_short_logs(&places[1..], &places).await;
+    eventually("they are found to differ", || {
+        nodes.iter().any(|node| node.metrics().differences > 0).then_some(())
+    })
+    .await;
+    nodes.extend(start_with_short_logs(&places[..1], &places).await);
+    all_hold_the_same(&nodes).await;
+    assert!(nodes.iter().all(|node| has(node, "new-0")), "an acknowledged write is lost");
+    assert_eq!(places.iter().map(|place| set_aside(place).len()).collect::<Vec<_>>(), [0, 0, 1]);
     shutdown_all(nodes).await;
 }
 

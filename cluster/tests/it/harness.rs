@@ -156,7 +156,7 @@ pub fn registration(id: &str) -> Registration {
     Registration {
         id: id.into(),
         name: "api".into(),
-        address: "10.0.0.1:9000".to_owned(),
+        address: "127.0.0.1:9000".to_owned(),
         ttl_ms: 0,
         weight: 1,
         metadata: BTreeMap::new(),
@@ -164,10 +164,15 @@ pub fn registration(id: &str) -> Registration {
     }
 }
 
+/// A busy machine may elect another leader at any moment, which leaves an outcome unknown: the same id again does no harm.
 pub async fn register(node: &Cluster, id: &str) -> Arc<Instance> {
-    match node.propose(Command::Register(registration(id)), TIMEOUT).await {
-        Ok(Outcome::Registered { instance, .. }) => instance,
-        other => panic!("{id} was not registered: {other:?}"),
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match node.propose(Command::Register(registration(id)), TIMEOUT).await {
+            Ok(Outcome::Registered { instance, .. }) => return instance,
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(10)).await,
+            other => panic!("{id} was not registered: {other:?}"),
+        }
     }
 }
 
