@@ -65,6 +65,8 @@ services:
   cart: {}
   # The same for a sidecar on each node, which registers itself at 127.0.0.1 with a token of its own.
   sidecar: { allow_loopback: true }
+  # Only some of its instances; tokens of other parts may use it.
+  reports: { subset: { tag: v2, metadata: { zone: a } }, part: default, shared: true }
   # All addresses that DNS has for a name, or `srv: _http._tcp.search.internal`, whose records have the port.
   search: { discover: { dns: search.internal, port: 9000 } }
   cache: { endpoints: [{ address: "10.0.0.3:6379" }] }

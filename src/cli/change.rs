@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value, json};
 
 use super::client::{Call, Client};
-use crate::config::{self, document::Document, problem::nearest};
+use crate::config::{
+    self,
+    document::{Document, declared_name},
+    problem::nearest,
+};
 
 /// The sections whose entries have names, one and several.
 const SECTIONS: [(&str, &str); 6] = [
@@ -102,8 +106,10 @@ pub(super) async fn without_endpoints(
         .iter()
         .filter(|(_, service)| service.endpoints.is_empty() && service.discover.is_none())
         .map(|(name, _)| {
-            let routes =
-                document.routes.iter().filter(|route| route.services().any(|service| service == name));
+            let routes = document
+                .routes
+                .iter()
+                .filter(|route| route.services().any(|service| declared_name(service) == name));
             (name, routes.map(|route| route.name.as_str()).collect::<Vec<_>>())
         })
         .filter(|(_, routes)| !routes.is_empty())

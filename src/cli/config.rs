@@ -12,7 +12,13 @@ use super::{
     client::{self, Call, Client},
     output::{Table, cell, print, printable, show},
 };
-use crate::{config, proxy::ways_round};
+use crate::{
+    config::{
+        self,
+        named_parts::{DEFAULT_PART, has_named_parts},
+    },
+    proxy::ways_round,
+};
 
 /// How often a change is tried that others come before each time.
 const TRIES_MAX: u32 = 20;
@@ -24,6 +30,9 @@ pub(super) enum Config {
         /// Another version than the current one
         #[arg(long, value_name = "N")]
         version: Option<u64>,
+        /// Only this part
+        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        part: Option<String>,
         /// Include secrets; requires the role admin
         #[arg(long)]
         secrets: bool,
@@ -31,7 +40,7 @@ pub(super) enum Config {
         #[arg(long)]
         stale: bool,
     },
-    /// Apply a file as the current document, on all nodes
+    /// Apply a file as the current document, or as one part of it, on all nodes
     Apply {
         /// YAML or JSON; `-` reads the standard input
         file: PathBuf,
@@ -41,6 +50,17 @@ pub(super) enum Config {
         /// Only if this version is the current one
         #[arg(long, value_name = "N")]
         if_version: Option<u64>,
+        /// Replace only this part [default: the part `default`; the whole, if entries of the file name parts]
+        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        part: Option<String>,
+    },
+    /// List the parts of the document
+    Parts,
+    /// Remove a part of the document, with all its entries
+    Remove {
+        /// The part
+        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        part: String,
     },
     /// Show what changed between two versions
     Diff {
@@ -58,6 +78,9 @@ pub(super) enum Config {
     Schema,
     /// List the stored versions
     Log {
+        /// Only those in which this part changed
+        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        part: Option<String>,
         /// Read the node's last known state, without asking the leader
         #[arg(long)]
         stale: bool,
@@ -68,7 +91,19 @@ pub(super) enum Config {
     Rollback {
         /// The old one; without it, the stored versions are listed
         version: Option<u64>,
+        /// Only this part; the others stay as they are
+        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        part: Option<String>,
     },
+}
+
+/// What a file replaces.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    Whole,
+    Part(&'a str),
+    /// The whole if its entries name parts, as those of `gogate config get` do; else the default part.
+    ByFile,
 }
 
 // === impl Config ===
@@ -81,8 +116,8 @@ impl Config {
         environment: &Environment,
     ) -> Result<(), CliError> {
         match self {
-            Self::Get { version, secrets, stale } => {
-                let reply = client.call(&get(version, secrets, stale)).await?;
+            Self::Get { version, part, secrets, stale } => {
+                let reply = client.call(&get(part.as_deref(), version, secrets, stale)).await?;
                 let text = String::from_utf8_lossy(&reply.body);
                 if output != Format::Json {
                     return print(&text);
@@ -91,13 +126,27 @@ impl Config {
                 let json = config::merge(&text, &json!({}));
                 print(&json.map_err(|problem| CliError::Failed(problem.message()))?)
             }
-            Self::Apply { file, dry_run, if_version } => {
-                apply(client, output, file, dry_run, if_version).await
+            Self::Apply { file, dry_run, if_version, part } => {
+                let scope = part.as_deref().map_or(Scope::ByFile, Scope::Part);
+                apply(client, output, file, scope, dry_run, if_version).await
+            }
+            Self::Parts => {
+                let value = client.call(&Call::get("/v1/config/parts")).await?.json()?;
+                show(output, &value, || {
+                    let mut table = Table::new(&["PART", "ENTRIES", "VERSION", "AT", "BY"]);
+                    for part in value.as_array().into_iter().flatten() {
+                        table.row(["name", "entries", "version", "at", "by"].map(|key| cell(&part[key])));
+                    }
+                    table
+                })
+            }
+            Self::Remove { part } => {
+                applied(output, &propose(client, &Call::new(Method::DELETE, path(Some(&part))), None).await?)
             }
             Self::Diff { a, b, stale } => diff(client, a, b, stale).await,
             Self::Edit => edit(client, output, environment).await,
             Self::Schema => print(&format!("{:#}\n", config::check::schema())),
-            Self::Log { stale } => log(client, output, stale).await,
+            Self::Log { part, stale } => log(client, output, part.as_deref(), stale).await,
             Self::Status => {
                 let value = client.call(&Call::get("/v1/config/status")).await?.json()?;
                 show(output, &value, || {
@@ -110,21 +159,25 @@ impl Config {
                     table
                 })
             }
-            Self::Rollback { version: None } => {
-                log(client, output, false).await?;
+            Self::Rollback { version: None, part } => {
+                log(client, output, part.as_deref(), false).await?;
                 Err(CliError::Usage("say which version: gogate config rollback N".into()))
             }
-            Self::Rollback { version: Some(version) } => {
-                let call =
-                    Call::new(Method::POST, "/v1/config/rollback").json(&json!({ "version": version }));
+            Self::Rollback { version: Some(version), part } => {
+                let mut body = json!({ "version": version });
+                if let Some(part) = part {
+                    body["part"] = part.into();
+                }
+                let call = Call::new(Method::POST, "/v1/config/rollback").json(&body);
                 applied(output, &propose(client, &call, None).await?)
             }
         }
     }
 }
 
-async fn log(client: &Client, output: Format, stale: bool) -> Result<(), CliError> {
-    let value = client.call(&Call::get(format!("/v1/config/versions?stale={stale}"))).await?.json()?;
+async fn log(client: &Client, output: Format, part: Option<&str>, stale: bool) -> Result<(), CliError> {
+    let part = part.map_or_else(String::new, |part| format!("&part={part}"));
+    let value = client.call(&Call::get(format!("/v1/config/versions?stale={stale}{part}"))).await?.json()?;
     show(output, &value, || {
         let mut table = Table::new(&["VERSION", "AT", "BY", "SIZE", "SHA256"]);
         for version in value.as_array().into_iter().flatten() {
@@ -136,25 +189,38 @@ async fn log(client: &Client, output: Format, stale: bool) -> Result<(), CliErro
     })
 }
 
-fn get(version: Option<u64>, secrets: bool, stale: bool) -> Call {
+fn part_name(name: &str) -> Result<String, &'static str> {
+    config::check_name(name).map(|()| name.to_owned())
+}
+
+/// Of a part, or of the whole.
+fn path(part: Option<&str>) -> String {
+    part.map_or_else(|| "/v1/config".to_owned(), |part| format!("/v1/config/parts/{part}"))
+}
+
+fn get(part: Option<&str>, version: Option<u64>, secrets: bool, stale: bool) -> Call {
     let version = version.map_or_else(String::new, |version| format!("&version={version}"));
-    Call::get(format!("/v1/config?secrets={secrets}&stale={stale}{version}"))
+    Call::get(format!("{}?secrets={secrets}&stale={stale}{version}", path(part)))
 }
 
 async fn apply(
     client: &Client,
     output: Format,
     file: PathBuf,
+    scope: Scope<'_>,
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<(), CliError> {
     let content = config::read_argument(&file);
     let content =
         content.map_err(|problem| CliError::Failed(problem.in_file(&file.display().to_string())))?;
-    let mut call = Call::new(Method::PUT, if dry_run { "/v1/config?dry_run" } else { "/v1/config" });
-    call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
+    let part = match scope {
+        Scope::Part(part) => Some(part),
+        Scope::ByFile if !has_named_parts(&content) => Some(DEFAULT_PART),
+        Scope::ByFile | Scope::Whole => None,
+    };
     // Before the first version, everything is new.
-    let before = match client.call(&get(None, false, true)).await {
+    let before = match client.call(&get(part, None, false, true)).await {
         Ok(reply) => Outline::of(&String::from_utf8_lossy(&reply.body)),
         Err(_) => None,
     };
@@ -169,13 +235,13 @@ async fn apply(
         }
     }
     let changes = before.zip(Outline::of(&content)).map(|(old, new)| old.changes_to(&new));
-    call.body = content.into();
-    let value = if dry_run {
-        let call = if_version.into_iter().fold(call.repeatable(), Call::if_version);
-        client.call(&call).await?.json()?
-    } else {
-        propose(client, &call, if_version).await?
-    };
+    let value = match put(client, part, &content, dry_run, if_version).await {
+        // A node of a release without parts, whose document has none.
+        Err(client::Error::Refused { status: 404, .. }) if part == Some(DEFAULT_PART) => {
+            put(client, None, &content, dry_run, if_version).await
+        }
+        value => value,
+    }?;
     applied(output, &value)?;
     if !dry_run {
         warn_of_certificates(client).await;
@@ -186,6 +252,23 @@ async fn apply(
         }
         None => Ok(()),
     }
+}
+
+async fn put(
+    client: &Client,
+    part: Option<&str>,
+    content: &str,
+    dry_run: bool,
+    if_version: Option<u64>,
+) -> Result<Value, client::Error> {
+    let mut call = Call::new(Method::PUT, format!("{}{}", path(part), if dry_run { "?dry_run" } else { "" }));
+    call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
+    call.body = content.to_owned().into();
+    if !dry_run {
+        return propose(client, &call, if_version).await;
+    }
+    let call = if_version.into_iter().fold(call.repeatable(), Call::if_version);
+    client.call(&call).await?.json()
 }
 
 /// What clients of the new version may stumble over: a certificate that has expired, or soon will.
@@ -205,7 +288,7 @@ async fn warn_of_certificates(client: &Client) {
 
 /// Changes the document once, at whichever node responds. One that was paused may get on with the call much later: it is for the
 /// version that was current here, unless `if_version` says which.
-async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Result<Value, CliError> {
+async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Result<Value, client::Error> {
     let mut tries = 0;
     loop {
         let version = match if_version {
@@ -216,13 +299,13 @@ async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Resul
         match client.call(&call.clone().once().if_version(version)).await {
             // Another change came in between: this one is to follow it.
             Err(client::Error::Refused { status: 412, .. }) if if_version.is_none() && tries < TRIES_MAX => {}
-            reply => return Ok(reply?.json()?),
+            reply => return reply?.json(),
         }
     }
 }
 
 /// None: there is no document yet.
-async fn current_version(client: &Client) -> Result<Option<u64>, CliError> {
+async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> {
     let versions = client.call(&Call::get("/v1/config/versions")).await?.json()?;
     Ok(versions.get(0).and_then(|version| version["version"].as_u64()))
 }
@@ -257,7 +340,7 @@ async fn side(client: &Client, named: Option<String>, stale: bool) -> Result<(St
             }
         },
     };
-    let reply = match client.call(&get(version, false, stale)).await {
+    let reply = match client.call(&get(None, version, false, stale)).await {
         // Before the first version everything is new.
         Err(client::Error::Refused { status: 404, .. }) if version.is_none() => {
             return Ok(("/dev/null".into(), String::new()));
@@ -275,9 +358,9 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
     let version =
         version.ok_or_else(|| CliError::Failed("there is no gateway document yet: apply one".into()))?;
     // Who may not see secrets edits the rest: a mark that stays where it is keeps what it stands for.
-    let reply = match client.call(&get(Some(version), true, false)).await {
+    let reply = match client.call(&get(None, Some(version), true, false)).await {
         Ok(reply) => reply,
-        Err(_) => client.call(&get(Some(version), false, false)).await?,
+        Err(_) => client.call(&get(None, Some(version), false, false)).await?,
     };
     let mut file = tempfile::Builder::new()
         .prefix("gogate-")
@@ -301,7 +384,7 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
     if edited == reply.body {
         return print("no edits: nothing was changed\n");
     }
-    let result = apply(client, output, path.clone(), false, Some(version)).await;
+    let result = apply(client, output, path.clone(), Scope::Whole, false, Some(version)).await;
     if result.is_err() && file.keep().is_ok() {
         let path = path.display();
         eprintln!(

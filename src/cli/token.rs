@@ -31,9 +31,18 @@ pub(super) enum Token {
         /// Role; each includes those before it
         #[arg(long, value_parser = ["read", "register", "write", "admin"])]
         role: String,
-        /// With the role register: a service it may register instances of (`web-*` for several, `*` for all); can be repeated
+        /// With the role register: a service it may register instances of (`web-*` for several, `*` for all); with --part: one that it may declare; can be repeated
         #[arg(long = "service", value_name = "NAME")]
         services: Vec<String>,
+        /// With the role write: the only part of the document that it may change
+        #[arg(long, value_name = "NAME")]
+        part: Option<String>,
+        /// With --part: a host that its routes may name, such as `*.shop.example.com`; can be repeated
+        #[arg(long = "host", value_name = "HOST", requires = "part")]
+        hosts: Vec<String>,
+        /// With --part: a name that its services may be reached at, such as `*.shop.internal`; can be repeated
+        #[arg(long = "endpoint", value_name = "HOST", requires = "part")]
+        endpoints: Vec<String>,
         /// Add the entry to this tokens file, and print only the token
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
@@ -44,9 +53,9 @@ pub(super) enum Token {
 
 impl Token {
     pub(super) fn run(self, output: Format) -> Result<(), CliError> {
-        let Self::New { name, role, services, file } = self;
+        let Self::New { name, role, services, part, hosts, endpoints, file } = self;
         check_name(&name).map_err(|rule| CliError::Usage(format!("--name: {rule}")))?;
-        if (role == "register") == services.is_empty() {
+        if part.is_none() && (role == "register") == services.is_empty() {
             let wrong =
                 "--role register requires at least one --service ('*' for all); other roles take none";
             return Err(CliError::Usage(wrong.into()));
@@ -57,18 +66,29 @@ impl Token {
         let token = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
         let sha256 = sha256_hex(&token);
         let mut entry = format!("- {{ name: {name}, sha256: \"{sha256}\", role: {role}");
-        if !services.is_empty() {
-            entry.push_str(&format!(", services: {}", json!(services)));
+        let lists = [("services", services), ("hosts", hosts), ("endpoints", endpoints)];
+        let lists =
+            lists.into_iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| (key, json!(list)));
+        let limits: Vec<_> = part.iter().map(|part| ("part", json!(part))).chain(lists).collect();
+        for (key, value) in &limits {
+            entry.push_str(&format!(", {key}: {value}"));
         }
         entry.push_str(" }");
+        if part.is_some()
+            && let Err(problems) = tokens::parse(&format!("tokens:\n  {entry}"))
+        {
+            return Err(CliError::Usage(
+                problems.first().map(|first| first.problem.clone()).unwrap_or_default(),
+            ));
+        }
         if let Some(file) = file {
             add(&file, &entry)?;
             return print(&format!("{token}\n"));
         }
         if output != Format::Table {
             let mut fields = json!({ "name": name, "sha256": sha256, "role": role });
-            if !services.is_empty() {
-                fields["services"] = json!(services);
+            for (key, value) in limits {
+                fields[key] = value;
             }
             return show(output, &json!({ "token": token, "entry": fields }), || Table::new(&[]));
         }

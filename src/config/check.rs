@@ -56,17 +56,29 @@ pub fn stored_document(text: &str) -> Result<(Document, Vec<Problem>), Vec<Probl
 
 fn read(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
-    let example = || Some(format!("a minimal one:\n{}", EXAMPLE.trim_end()));
     let Some(root) = root.filter(|root| !field::is_null(root)) else {
         return Err(vec![Problem::general(EMPTY, example())]);
     };
-    let field = Field { node: &root, path: String::new(), report: &report };
+    read_tree(&root, report)
+}
+
+/// The same of a tree, whose values may come from several texts.
+pub(super) fn tree(root: &yaml::Node) -> Result<Document, Vec<Problem>> {
+    read_tree(root, Report::default()).map(|(document, _)| document)
+}
+
+fn example() -> Option<String> {
+    Some(format!("a minimal one:\n{}", EXAMPLE.trim_end()))
+}
+
+fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    let field = Field { node: root, path: String::new(), report: &report };
     // Templates make it of a value that is missing, and it would take every route away.
     if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
         field.mistake(EMPTY, example());
     }
     let document = field.section(Document::keys()).and_then(|top| document::read(&top)).unwrap_or_default();
-    redact::refuse_marks(&root, &report);
+    redact::refuse_marks(root, &report);
     if report.is_empty() { Ok((document, report.into_warnings())) } else { Err(report.into_problems()) }
 }
 

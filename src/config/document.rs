@@ -21,12 +21,14 @@ mod identity;
 mod jwt;
 mod limits;
 mod listener;
+mod ownership;
 mod policy;
 mod retries;
 mod route;
 mod route_match;
 mod route_policies;
 mod service;
+mod subset;
 mod tls;
 mod trusted_proxy;
 mod values;
@@ -62,6 +64,7 @@ pub use self::{
     jwt::{HttpUrl, Jwt, JwtKeys, SkipPath},
     limits::Limits,
     listener::{ConnectionRate, Listener, Protocol, default_listeners},
+    ownership::DEFAULT_PART,
     policy::{
         ErrorPage, HeaderEdit, Policy, PolicyKind, ReplacePath, ReplaceValue, RequestIdPolicy, TrustId,
     },
@@ -72,6 +75,7 @@ pub use self::{
         CircuitBreaker, DnsName, Endpoint, Outlier, Pool, ProxyProtocol, SameSite, Secure, Service,
         ServiceProtocol, Sticky, Timeouts,
     },
+    subset::{Subset, declared_name},
     tls::{Certificate, ClientAuth, ListenerTls, ServiceTls, TlsVersion},
     trusted_proxy::TrustedProxy,
 };
@@ -108,7 +112,7 @@ fn name_probed_hosts(Document { services, routes, .. }: &mut Document) {
     for route in routes.iter() {
         if let HostPattern::Exact(host) = &route.matches.host {
             route.action.services().for_each(|service| {
-                hosts.entry(service).or_default().insert(host);
+                hosts.entry(declared_name(service)).or_default().insert(host);
             });
         }
     }
@@ -118,6 +122,15 @@ fn name_probed_hosts(Document { services, routes, .. }: &mut Document) {
         };
         let hosts = hosts.get(name.as_str()).filter(|hosts| hosts.len() == 1);
         check.host = hosts.and_then(BTreeSet::first).map(|host| (*host).to_owned());
+    }
+}
+
+/// Each subset that a route names becomes a service, with registered instances alone.
+fn add_subsets(services: &mut BTreeMap<String, Service>, named: subset::Named) {
+    for (name, subset) in named.subsets {
+        let Some(declared) = services.get(declared_name(&name)) else { continue };
+        let subset = Some(subset.within(declared.subset.as_ref()));
+        services.insert(name, Service { subset, endpoints: Vec::new(), discover: None, ..declared.clone() });
     }
 }
 
@@ -131,9 +144,11 @@ pub(super) fn read(top: &Section<'_>) -> Option<Document> {
     document.policies = policy::policies(top, services, budgets);
     any_of::check(top, &document.policies);
     route_policies::read_for_listeners(top, &mut document.listeners, &document.policies);
-    document.routes = route::routes(top, &document.listeners, services, &document.policies);
+    let mut subsets = subset::Named::default();
+    document.routes = route::routes(top, &document.listeners, services, &document.policies, &mut subsets);
     identity::reserve_fields(&mut document.routes, &document.listeners, &document.policies);
     name_probed_hosts(&mut document);
+    add_subsets(&mut document.services, subsets);
     document.certificates =
         certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect();
     hosts::add_certificates(top, &mut document.listeners, &document.routes, &mut document.certificates);

@@ -40,7 +40,8 @@ fn merge_value(target: &mut Value, patch: &Value) {
     }
 }
 
-fn json(node: &Node) -> Value {
+/// What a tree says, whatever the order of its keys.
+pub(super) fn json(node: &Node) -> Value {
     match &node.value {
         yaml::Value::Scalar { text, style: Style::Plain } => plain(text),
         yaml::Value::Scalar { text, style: Style::Quoted | Style::Given } => Value::String(text.clone()),

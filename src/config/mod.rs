@@ -10,6 +10,7 @@ pub mod check;
 pub mod document;
 pub mod jose;
 pub mod named_file;
+pub mod named_parts;
 pub mod node;
 pub mod node_file;
 pub mod password;

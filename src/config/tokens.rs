@@ -7,9 +7,13 @@
 use std::collections::BTreeMap;
 
 use super::{
-    document::{HOW_TO_HASH_A_KEY, sha256_hash},
+    address::{self, HostPattern},
+    document::{DEFAULT_PART, HOW_TO_HASH_A_KEY, sha256_hash},
     field::{Field, Section, is_null},
-    kind::{By, Inner, List, NAME, any_text_schema, by, inner, later, list, size, text_schema, whole, words},
+    kind::{
+        By, Inner, List, NAME, accept, any_text_schema, by, inner, later, list, size, text_schema, whole,
+        words,
+    },
     problem::{Problem, Report, shown},
     table::{Table, open, secret, section},
     yaml,
@@ -34,12 +38,18 @@ section! {
         certificate: Option<String> = open(by(|field| field.text_as("a name in the certificate").map(str::to_owned), text_schema)),
         /// What it may do.
         role: Option<Role> = open(words(&ROLES)).required("add role: read, register, write or admin").or_none(),
-        /// With `role: register`: the services, such as `api` or `web-*`.
+        /// With `role: register` or `part`: the services, such as `api` or `web-*`.
         services: Option<Vec<ServicePattern>> = open(SERVICES),
         /// With `role: register`: how many instances it may have at one time.
         max_instances: Option<u64> = open(whole(1, u64::MAX)),
         /// With `role: register`: how many bytes their texts may have together.
         max_bytes: Option<u64> = open(size(1, u64::MAX)),
+        /// With `role: write`: the part of the document that it may change, and nothing else.
+        part: Option<String> = open(NAME),
+        /// With `part`: the hosts that its routes may name.
+        hosts: Option<Vec<HostPattern>> = open(HOSTS),
+        /// With `part`: the names that its services may be reached at.
+        endpoints: Option<Vec<HostPattern>> = open(HOSTS),
     }
 }
 
@@ -47,6 +57,8 @@ const ENTRIES: List<Inner<Entry, Entry>> =
     list("entries", inner()).not_empty("the list is empty, so nobody would be accepted", HOW_TO_MAKE);
 const SERVICES: List<By<ServicePattern>> = list("names of services", by(service, text_schema))
     .not_empty("the list is empty", "name a service, or \"*\" for all");
+const HOSTS: List<By<HostPattern>> =
+    list("hosts", by(host, text_schema)).not_empty("the list is empty", "name a host, or remove the key");
 
 /// What only callers of [`Role::Register`] are limited by.
 const LIMITS: [&str; 3] = ["services", "max_instances", "max_bytes"];
@@ -85,6 +97,21 @@ pub struct Credential {
     pub max_instances: u64,
     /// Of [`Role::Register`]: bytes that their texts may have together.
     pub max_bytes: u64,
+    /// Of [`Role::Write`]: it may change one part of the document, and nothing else.
+    pub part: Option<PartGrant>,
+}
+
+/// What a token that is limited to a part is granted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PartGrant {
+    /// The part.
+    pub name: String,
+    /// The hosts that its routes may name; empty: those that no other part has.
+    pub hosts: Vec<HostPattern>,
+    /// The services that it may declare; empty: those under whose names nothing is registered.
+    pub services: Vec<ServicePattern>,
+    /// The names that it may have the gateway connect to.
+    pub endpoints: Vec<HostPattern>,
 }
 
 /// What a caller shows.
@@ -159,7 +186,8 @@ fn entries(field: &Field<'_>) -> Vec<Credential> {
 }
 
 fn entry(section: &Section<'_>) -> Option<Credential> {
-    let Entry { name, sha256, certificate, role, services, max_instances, max_bytes } = Entry::read(section)?;
+    let Entry { name, sha256, certificate, role, services, max_instances, max_bytes, part, hosts, endpoints } =
+        Entry::read(section)?;
     let problem = |problem: &str, suggestion: &str| {
         section.field.problem(problem, Some(suggestion.into()));
     };
@@ -174,16 +202,36 @@ fn entry(section: &Section<'_>) -> Option<Credential> {
         problem("`services` is missing", "add services: [NAME, \"PREFIX-*\"], or [\"*\"] for all");
     }
     if role.is_some_and(|role| role != Role::Register) {
-        for key in LIMITS.iter().filter(|key| section.get(key).is_some()) {
+        for key in
+            LIMITS.iter().filter(|key| section.get(key).is_some() && (part.is_none() || **key != "services"))
+        {
             let limits = format!("`{key}` limits the role `register` only");
             problem(&limits, "remove it, or choose that role");
         }
     }
+    match part.as_deref() {
+        Some(DEFAULT_PART) => problem("the default part has what holds for all parts", "name another part"),
+        Some(_) if role.is_some_and(|role| role != Role::Write) => {
+            problem("`part` limits the role `write` only", "remove it, or choose that role");
+        }
+        None if hosts.is_some() || endpoints.is_some() => {
+            problem("`hosts` and `endpoints` go with `part`", "add part: NAME, or remove them");
+        }
+        _ => {}
+    }
+    let mut services = services.unwrap_or_default();
+    let part = part.map(|name| PartGrant {
+        name,
+        hosts: hosts.unwrap_or_default(),
+        services: std::mem::take(&mut services),
+        endpoints: endpoints.unwrap_or_default(),
+    });
     Some(Credential {
         name: name?,
         proof: sha256.map(Proof::Token).or(certificate.map(Proof::Certificate))?,
         role: role?,
-        services: services.unwrap_or_default(),
+        services,
+        part,
         max_instances: max_instances.unwrap_or(u64::MAX),
         max_bytes: max_bytes.unwrap_or(u64::MAX),
     })
@@ -197,6 +245,10 @@ fn hash(field: &Field<'_>) -> Option<[u8; 32]> {
         field.problem("this is not a SHA-256 hash", Some(suggestion.into()));
     }
     hash
+}
+
+fn host(field: &Field<'_>) -> Option<HostPattern> {
+    accept(field, address::host_pattern(field.text_as("a host such as shop.example.com or *.example.com")?))
 }
 
 fn service(field: &Field<'_>) -> Option<ServicePattern> {

@@ -10,7 +10,7 @@ use gogate_cluster::state::Registry;
 use crate::{
     config::{
         Problem, check,
-        document::{Document, Endpoint, Listener, Route},
+        document::{Document, Endpoint, Listener, Route, Subset, declared_name},
     },
     proxy::RoutingTable,
 };
@@ -20,14 +20,18 @@ use crate::{
 pub fn registered<'a>(
     registry: &Registry,
     names: impl IntoIterator<Item = &'a String>,
+    subset_of: impl Fn(&str) -> Option<&'a Subset>,
 ) -> BTreeMap<String, Vec<Endpoint>> {
-    names.into_iter().map(|name| (name.clone(), endpoints(registry, name))).collect()
+    names.into_iter().map(|name| (name.clone(), endpoints(registry, name, subset_of(name)))).collect()
 }
 
 /// The registered endpoints of one service: by address, each once, though several instances may have it.
-fn endpoints(registry: &Registry, name: &str) -> Vec<Endpoint> {
+fn endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<Endpoint> {
     let mut endpoints: BTreeMap<&str, (u32, bool, u64)> = BTreeMap::new();
-    for (instance, checked) in registry.endpoints_of(name) {
+    for (instance, checked) in registry.endpoints_of(declared_name(name)) {
+        if subset.is_some_and(|subset| !subset.has(&instance.tags, &instance.metadata)) {
+            continue;
+        }
         let (weight, is_checked, epoch) = endpoints.entry(&instance.address).or_insert((0, true, 0));
         *epoch = instance.epoch.max(*epoch);
         *weight = instance.weight.max(*weight);
@@ -75,7 +79,8 @@ pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Proble
     compiles(check::stored_document(content)?.0)
 }
 
-fn compiles(document: Document) -> Result<Document, Vec<Problem>> {
+/// The document, if a routing table can be made of it.
+pub(super) fn compiles(document: Document) -> Result<Document, Vec<Problem>> {
     let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default());
     compiled.map_err(|error| vec![Problem::general(error.to_string(), None)])?;
     Ok(document)
@@ -122,7 +127,7 @@ mod tests {
         register(&mut state, "a", "api", "10.0.0.1:80");
         register(&mut state, "b", "api", "10.0.0.1:80");
         register(&mut state, "c", "other", "10.0.0.2:80");
-        let registered = registered(state.registry(), &["api".to_owned(), "none".to_owned()]);
+        let registered = registered(state.registry(), &["api".to_owned(), "none".to_owned()], |_| None);
         assert_eq!(registered["api"].len(), 1);
         assert!(registered["none"].is_empty());
         assert!(!registered.contains_key("other"));

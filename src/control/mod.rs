@@ -29,6 +29,7 @@ mod dns;
 pub mod drain;
 pub mod heartbeats;
 pub mod leases;
+pub mod named_parts;
 pub mod observation;
 mod parts;
 pub mod publish;

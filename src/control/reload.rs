@@ -5,6 +5,8 @@
 //! the data folder has what this node last proposed or applied (`Known`); a file with problems changes nothing, and the log,
 //! `/readyz?verbose`, `/metrics` and `gogate config status` have them. Neighbour: `compile::check` judges.
 
+mod default_part;
+
 use std::{
     fs::{self, File},
     io::{self, Write},
@@ -21,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
 
+use self::default_part::History;
 use super::compile;
 use crate::config::{
     self, Problem,
@@ -200,8 +203,7 @@ impl Reload {
             }
         };
         let sha256 = sha256_hex(content.as_bytes());
-        let next = || self.cluster.read(|state| FileAction::of(state.documents(), known, &sha256));
-        let mut step = next();
+        let mut step = self.next_action(known, &content, &sha256).await;
         if matches!(step, FileAction::Propose(_)) {
             // What was wrong with the content before is not with this one.
             self.say(String::new());
@@ -209,7 +211,7 @@ impl Reload {
             if self.cluster.linearizable(TIMEOUT).await.is_err() {
                 return false;
             }
-            step = next();
+            step = self.next_action(known, &content, &sha256).await;
         }
         let refused = match step {
             FileAction::Propose(current)
@@ -252,6 +254,22 @@ impl Reload {
         true
     }
 
+    async fn next_action(&self, known: &Known, content: &Arc<str>, sha256: &str) -> FileAction {
+        let (action, kept) = self.cluster.read(|state| {
+            let kept: Vec<_> = state.documents().iter().rev().cloned().collect();
+            (FileAction::of(state.documents(), known, sha256), kept)
+        });
+        let (current, file) = (kept.first().map_or(0, |current| current.version), content.clone());
+        match tokio::task::spawn_blocking(move || default_part::history(&kept, &file)).await {
+            Ok(History::Current) => FileAction::Runs,
+            Ok(History::First) => FileAction::Propose(current),
+            Ok(History::Was(version)) if version > known.version && known.sha256 != sha256 => {
+                FileAction::Replaced(version)
+            }
+            _ => action,
+        }
+    }
+
     /// Tells why the file is refused, which is empty if it is not.
     fn say(&self, refused: String) {
         self.cluster.report_file(refused.clone());
@@ -287,6 +305,20 @@ impl Reload {
     /// be tried again.
     async fn propose(&self, content: Arc<str>, current: u64, why: &str) -> Option<String> {
         let file = self.file.display();
+        let whole = self.cluster.read(|state| {
+            state.documents().get(current).map_or_else(|| "".into(), |current| current.content.clone())
+        });
+        let whole = tokio::task::spawn_blocking(move || default_part::document(&whole, content));
+        let content = match whole.await.ok()? {
+            Ok(content) => content,
+            Err(problems) => {
+                problems.iter().for_each(|problem| error!("{}", problem.in_file(&file.to_string())));
+                error!(%file, why, "the gateway file does not fit the named parts of the document; what runs stays");
+                return Some(format!(
+                    "{file} does not fit the named parts of the document: `gogate config apply --dry-run {file}` says why"
+                ));
+            }
+        };
         let by = format!("{file} on {}", self.node);
         let document = NewDocument { expected: Some(current), content, by, at_ms: wall_clock_ms() };
         let version = match self.cluster.propose(Command::PutDocument(document), TIMEOUT).await {

@@ -13,7 +13,7 @@ use super::{admin_api::AdminApi, parts::Parts};
 use crate::{
     config::node::NodeConfig,
     control::{
-        admin::{context::Context, redacted::Redacted, views::Views},
+        admin::{context::Context, part_versions::PartVersions, redacted::Redacted, views::Views},
         certificates::{Certificates, leader::Leader},
         credentials::{self, Watched},
         discovery,
@@ -149,6 +149,7 @@ impl ControlPlane {
             caught_up: has_caught_up,
             file_error,
             redacted: Redacted::default(),
+            part_versions: PartVersions::default(),
             views: Views::default(),
             serves_peers,
             build: BUILD,

@@ -195,7 +195,7 @@ async fn a_document_is_applied_compared_and_rolled_back() {
     assert_eq!(config.patch(patch).await.unwrap().into_inner().version, 2);
     let diff = config.diff(v1::DiffConfigRequest::default()).await.unwrap().into_inner().content;
     assert!(diff.lines().any(|line| line.starts_with('+') && line.contains("other")), "{diff}");
-    let back = v1::RollbackConfigRequest { version: 1, if_version: None };
+    let back = v1::RollbackConfigRequest { version: 1, ..Default::default() };
     assert_eq!(config.rollback(back).await.unwrap().into_inner().version, 3);
     let versions =
         config.list_versions(v1::ListVersionsRequest::default()).await.unwrap().into_inner().versions;

@@ -12,14 +12,17 @@ use super::{
         table::{Table, open, secret_fields, section},
     },
     service::{Service, declared_service},
+    subset::{self, SUBSET, Subset},
     values::is_token,
 };
 
 section! {
     /// One service of a split.
     pub struct Share {
-        /// Each service once.
+        /// Each service once, or each of its subsets.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
+        /// Only these of its registered instances.
+        subset: Option<Subset> = open(SUBSET),
         /// Its share of the requests, relative to the other weights.
         weight: u32 = open(whole(0, 1_000_000)).required("add weight: with a whole number, the same for equal shares"),
     }
@@ -163,6 +166,32 @@ pub(super) fn action(
     redirect.or_else(|| Some(Action::Service(declared_service(section.get("service")?, service?, declared)?)))
 }
 
+/// From now on the action names the subsets of its services; `subset` is the route's own.
+pub(super) fn name_subsets(
+    action: &mut Action,
+    subset: Option<&Subset>,
+    section: &Section<'_>,
+    named: &mut subset::Named,
+) {
+    match (action, subset.zip(section.get("subset"))) {
+        (Action::Service(service), Some((subset, field))) => named.add(service, subset, field),
+        (_, Some((_, field))) => {
+            field.problem(
+                "`subset` goes with `service`",
+                Some("put it beside a `service`, in `split` too".into()),
+            );
+        }
+        (Action::Split(shares), None) => {
+            for Share { service, subset, .. } in shares {
+                if let Some(subset) = subset {
+                    named.add(service, subset, &section.field);
+                }
+            }
+        }
+        (_, None) => {}
+    }
+}
+
 // === split, mirror ===
 
 fn split(field: &Field<'_>, declared: &BTreeMap<String, Service>) -> Option<Vec<Share>> {
@@ -179,7 +208,7 @@ fn split(field: &Field<'_>, declared: &BTreeMap<String, Service>) -> Option<Vec<
         if let Some(field) = section.get("service") {
             declared_service(field, share.service.clone(), declared);
         }
-        if shares.iter().any(|known| known.service == share.service) {
+        if shares.iter().any(|known| known.service == share.service && known.subset == share.subset) {
             let problem = format!("`{}` is in the list already", share.service);
             item.problem(problem, Some("keep one of them, with the sum of the weights".into()));
         }

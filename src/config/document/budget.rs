@@ -12,6 +12,7 @@ use super::{
         problem::shown,
         table::{Table, open, section},
     },
+    ownership::PART,
     values::{header_name, undeclared},
 };
 
@@ -34,6 +35,8 @@ section! {
         on_partition: OnPartition = open(words(&ON_PARTITION)).or("floor"),
         /// `false` only counts what is too much, and lets it pass.
         enforce: bool = open(BOOLEAN).or("true"),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
     }
 }
 
@@ -131,7 +134,7 @@ impl Budget {
 
 impl From<BudgetKeys> for Budget {
     fn from(keys: BudgetKeys) -> Self {
-        let BudgetKeys { rate, in_flight, per, burst, key, scope, on_partition, enforce } = keys;
+        let BudgetKeys { rate, in_flight, per, burst, key, scope, on_partition, enforce, part: () } = keys;
         let rate = rate.unwrap_or(1);
         let burst = in_flight.or(burst).unwrap_or(rate);
         Self { rate, per, burst, in_flight, key, scope, on_partition, enforce }

@@ -15,6 +15,7 @@ use super::{
     listener::{Listener, inherited_lists},
     policy::{Policy, PolicyKind},
     route::Route,
+    subset::declared_name,
 };
 
 /// Fills in [`Route::reserved_fields`].
@@ -40,7 +41,7 @@ pub(super) fn reserve_fields(
             PolicyKind::ForwardAuth(forward_auth) => Some(&forward_auth.service),
             _ => None,
         });
-        let services: Vec<&str> = route.services().chain(asked).map(String::as_str).collect();
+        let services: Vec<&str> = route.services().chain(asked).map(|name| declared_name(name)).collect();
         for service in &services {
             by_service
                 .entry(service)

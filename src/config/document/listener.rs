@@ -17,6 +17,7 @@ use super::{
         table::{Table, open, section},
     },
     budget::{Budget, declared_budget},
+    ownership::PART,
     service::{Service, declared_service},
     tls::{Certificate, ListenerTls, check_certificates, listener_tls},
 };
@@ -46,6 +47,8 @@ section! {
         idle_timeout: Option<Duration> = open(TIMEOUT),
         /// Names of policies that apply to all its routes, before their own.
         policies: () = open(later(list("names of policies", NAME))).or_empty(),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
     }
 }
 

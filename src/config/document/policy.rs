@@ -25,6 +25,7 @@ use super::{
     compress::{Compress, compress},
     cors::{Cors, cors},
     jwt::{Jwt, jwt},
+    ownership::{PART, SHARED},
     service::{Service, declared_service},
     values::{EDITABLE_HEADER, NETWORK, PATH, editable, header_fields},
 };
@@ -74,6 +75,10 @@ section! {
         grpc_web: bool = open(BOOLEAN).or_empty(),
         /// By status codes, such as `"502"` or `"500-599"`: what browsers see when a request fails.
         error_pages: Vec<ErrorPage> = open(by(error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
+        /// Lets tokens of other parts use it.
+        shared: () = open(SHARED).or_empty(),
     }
 }
 
@@ -308,7 +313,7 @@ impl PolicyKind {
     }
 
     /// The fields in which it tells a service who it is. Those in which clients have a word of their own are left out.
-    pub(super) fn identity_fields(&self) -> Vec<&HeaderName> {
+    pub(in crate::config) fn identity_fields(&self) -> Vec<&HeaderName> {
         match self {
             Self::Jwt(jwt) => jwt.forward_claims.iter().map(|(_, field)| field).collect(),
             Self::ApiKey(api_key) => vec![&api_key.forward_name],

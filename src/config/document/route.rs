@@ -20,11 +20,13 @@ use super::{
     action::{self, Action, Mirror, Redirect, Respond, SPLIT},
     hidden,
     listener::{Listener, inherited_lists},
+    ownership::{self, PART},
     policy::Policy,
     retries::Retries,
     route_match::{Match, MatchKeys, PathPattern, matches},
     route_policies::{POLICIES, read_for_route},
     service::Service,
+    subset::{self, SUBSET, Subset},
     values::undeclared,
 };
 
@@ -39,6 +41,8 @@ section! {
         r#match: () = open(later(inner::<MatchKeys>())).or_empty(),
         /// Sends requests to this service.
         service: Option<String> = open(NAME),
+        /// Only to these of the service's registered instances.
+        subset: Option<Subset> = open(SUBSET),
         /// Distributes requests over several services.
         split: () = open(later(SPLIT)).or_empty(),
         /// Redirects the client.
@@ -57,6 +61,8 @@ section! {
         timeout: Option<Duration> = open(TIMEOUT),
         /// Sends failed requests again.
         retries: Option<Retries> = open(inner()),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
     }
 }
 
@@ -136,6 +142,7 @@ pub(in crate::config) fn routes(
     listeners: &BTreeMap<String, Listener>,
     services: &BTreeMap<String, Service>,
     policies: &BTreeMap<String, Policy>,
+    subsets: &mut subset::Named,
 ) -> Vec<Route> {
     let Some(field) = top.get("routes") else { return Vec::new() };
     let items = field.list("routes").unwrap_or_default();
@@ -152,14 +159,18 @@ pub(in crate::config) fn routes(
     for item in items {
         let before = item.report.len();
         let Some(section) = item.section(RouteKeys::keys()) else { continue };
-        let Some(keys) = RouteKeys::read(&section) else { continue };
+        let Some(mut keys) = RouteKeys::read(&section) else { continue };
         let line = item.node.place.line;
         if let Some(line) = keys.name.as_ref().and_then(|name| names.insert(name.clone(), line)) {
             let problem = format!("another route has this name, on line {line}");
             let name = section.get("name").unwrap_or(&item);
             name.problem(problem, Some("give each route a name of its own".into()));
         }
-        let route = route(keys, &section, listeners, &everywhere, services, policies);
+        let subset = keys.subset.take();
+        let mut route = route(keys, &section, listeners, &everywhere, services, policies);
+        if let Some(route) = &mut route {
+            action::name_subsets(&mut route.action, subset.as_ref(), &section, subsets);
+        }
         // A match that was read with problems is not what the operator meant, so it is not compared.
         if item.report.len() != before {
             continue;
@@ -175,7 +186,10 @@ pub(in crate::config) fn routes(
         matches: &route.matches,
         field,
     });
-    hidden::report(&all.collect::<Vec<_>>(), http);
+    let all: Vec<_> = all.collect();
+    if ownership::report(&all) {
+        hidden::report(&all, http);
+    }
     expressions(&routes, &places);
     routes
 }

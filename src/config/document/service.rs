@@ -22,6 +22,8 @@ use super::{
     },
     balance::{BALANCE, Balance, HashOn, cookie_name, hash_key, hash_on_schema},
     health_check::{HealthCheck, Probe, health_check},
+    ownership::{PART, SHARED},
+    subset::{SUBSET, Subset},
     tls::{ServiceTls, service_tls},
     values::undeclared,
 };
@@ -61,6 +63,12 @@ section! {
         send_proxy_protocol: Option<ProxyProtocol> = open(words(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
         /// Lets tokens with the role `register` register loopback and link-local addresses, and those of nodes.
         allow_loopback: bool = open(BOOLEAN).or("false"),
+        /// Which of the registered instances are endpoints; by default all.
+        subset: Option<Subset> = open(SUBSET),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
+        /// Lets tokens of other parts use it.
+        shared: () = open(SHARED).or_empty(),
     }
 }
 

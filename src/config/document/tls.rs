@@ -14,6 +14,7 @@ use super::{
     },
     acme::{self, Acme},
     auth::Secret,
+    ownership::PART,
     values::undeclared,
 };
 
@@ -30,6 +31,8 @@ section! {
         key: Option<Secret> = secret(by(|field| pem(field).map(Secret), text_schema)),
         /// Orders the certificate from a CA, and renews it.
         acme: Option<Acme> = open(judged(acme::of_certificate)),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
     }
 }
 

@@ -263,7 +263,7 @@ routes:
 ",
     );
     let action = |place: usize| &document.routes[place].action;
-    let share = |service: &str, weight| Share { service: service.into(), weight };
+    let share = |service: &str, weight| Share { service: service.into(), subset: None, weight };
     assert_eq!(*action(0), Action::Split(vec![share("a", 95), share("b", 5)]));
     assert_eq!(
         document.routes[0].mirror,

@@ -26,7 +26,7 @@ use super::{
 use crate::config::{
     problem::shown,
     sha256,
-    tokens::{Credential, Proof, Role},
+    tokens::{Credential, PartGrant, Proof, Role},
 };
 
 /// Wrong tokens that an address may show within [`GUESS_WINDOW`]. One that is shown again is no new guess: a client
@@ -186,6 +186,7 @@ impl Access {
                     services: Vec::new(),
                     max_instances: u64::MAX,
                     max_bytes: u64::MAX,
+                    part: None,
                 })),
                 None => {
                     let detail =
@@ -428,7 +429,22 @@ impl Caller {
 
     /// Whether it may do so with some services only.
     pub(super) fn is_limited(&self) -> bool {
-        self.role() == Role::Register
+        self.role() == Role::Register || self.part_grant().is_some()
+    }
+
+    /// What it is granted, if it is limited to a part of the document.
+    pub(super) fn part_grant(&self) -> Option<&PartGrant> {
+        self.who.as_ref()?.part.as_ref()
+    }
+
+    /// Refuses a change of another part than its own; none: of something that is no part.
+    pub(super) fn check_part(&self, part: Option<&str>) -> Result<(), ApiError> {
+        match self.part_grant() {
+            Some(PartGrant { name, .. }) if part != Some(name.as_str()) => {
+                Err(self.refusal(&format!("it may change the part `{name}` only (`--part {name}`)")))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// As whom it registers instances, if it may have only so many; `is_checked`: whether nodes look where they lead.

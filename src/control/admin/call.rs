@@ -201,6 +201,9 @@ impl Call {
             Some(role) if caller.role() < *role => {
                 Err(caller.refusal(&format!("{method} {path} requires the role {}", role.word())))
             }
+            // These two check which part it is. So a new call is closed to tokens of a part.
+            _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
+            Some(role) if *role > Role::Read => caller.check_part(None),
             _ => Ok(()),
         }
     }

@@ -14,7 +14,7 @@ use super::{
     error::ApiError,
     explain,
     grpc::rpc,
-    health, history, members, observed, openapi,
+    health, history, members, named_parts, observed, openapi,
     query::{
         DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE, TIMEOUT, duration, flag, header, in_path,
         number, text, texts,
@@ -32,6 +32,8 @@ const EPOCH: Parameter = number(
 );
 const NODE_ID: Parameter =
     in_path("id", "Of a node, as in `/v1/cluster`.").of(r##"{ "$ref": "#/components/schemas/Id" }"##);
+const PART: Parameter = in_path("part", "Of the document; `default` has the entries that name none.")
+    .of(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
 const NAME: Parameter = text("name", "Of this service only.");
 
 const STRING: &str = r#"{ "type": "string" }"#;
@@ -201,20 +203,59 @@ pub static CALLS: &[Call] = &[
         .fails(&[409, 422, 504])
         .grpc(rpc::<v1::ApplyConfigRequest, v1::ApplyConfigReply>("Config/Apply")),
     patch("/v1/config", Some(Write), |call| Box::pin(config::patch(call)))
-        .named("config", "patchDocument", "Change a part of the gateway document")
+        .named("config", "patchDocument", "Change some keys of the gateway document")
         .described("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
         .takes(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body("Patch")
         .responds(&[json(200, "Every node that responds runs it.", "Applied").with(VERSIONED)])
         .fails(&[409, 422, 504])
         .grpc(rpc::<v1::PatchConfigRequest, v1::ApplyConfigReply>("Config/Patch")),
+    get("/v1/config/parts", Some(Read), |call| Box::pin(named_parts::list(call)))
+        .named("config", "listParts", "The parts of the gateway document")
+        .takes(&[STALE, TIMEOUT])
+        .responds(&[json(200, "By name.", "[NamedPart]")])
+        .grpc(rpc::<v1::ListPartsRequest, v1::ListPartsReply>("Config/ListParts")),
+    get("/v1/config/parts/{part}", Some(Read), |call| Box::pin(named_parts::get(call)))
+        .named("config", "getPart", "One part of the gateway document")
+        .takes(&[
+            PART,
+            number("version", "As in this version of the document; the current one by default."),
+            flag("secrets", "Show them; for the role `admin`."),
+            STALE,
+            TIMEOUT,
+        ])
+        .responds(&[content(
+            200,
+            "Its entries, and the version since which they are so. Secrets are `***`.",
+            &["application/yaml", "application/json"],
+            OBJECT,
+        )
+        .with(VERSIONED)])
+        .fails(&[404])
+        .grpc(rpc::<v1::GetPartRequest, v1::Document>("Config/GetPart").of_text()),
+    put("/v1/config/parts/{part}", Some(Write), |call| Box::pin(named_parts::put(call)))
+        .named("config", "applyPart", "Replace one part of the gateway document")
+        .described(
+            "Other parts stay as they are. `If-Match` takes any version since which this part is unchanged.",
+        )
+        .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_body("Document")
+        .responds(&[json(200, "Every node that responds runs it.", "Applied").with(VERSIONED)])
+        .fails(&[409, 422, 504])
+        .grpc(rpc::<v1::ApplyPartRequest, v1::ApplyConfigReply>("Config/ApplyPart")),
+    delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(named_parts::delete(call)))
+        .named("config", "removePart", "Remove one part of the gateway document")
+        .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .responds(&[json(200, "Every node that responds runs the rest.", "Applied").with(VERSIONED)])
+        .fails(&[404, 409, 422, 504])
+        .grpc(rpc::<v1::RemovePartRequest, v1::ApplyConfigReply>("Config/RemovePart")),
     get("/v1/config/schema", Some(Read), |call| Box::pin(config::schema(call)))
         .named("config", "getDocumentSchema", "The JSON Schema of the gateway document")
         .takes(&[TIMEOUT])
         .responds(&[content(200, "Draft 2020-12.", &["application/schema+json"], OBJECT)]),
     get("/v1/config/versions", Some(Read), |call| Box::pin(config::versions(call)))
         .named("config", "listVersions", "The versions that are kept, newest first")
-        .takes(&[STALE, TIMEOUT])
+        .takes(&[text("part", "Those in which this part changed."), STALE, TIMEOUT])
         .responds(&[json(200, "Who applied them, and when.", "[Version]")])
         .grpc(rpc::<v1::ListVersionsRequest, v1::ListVersionsReply>("Config/ListVersions")),
     get("/v1/config/diff", Some(Read), |call| Box::pin(config::diff(call)))
@@ -242,7 +283,7 @@ pub static CALLS: &[Call] = &[
         .responds(&[json(200, "By the nodes' names.", "DocumentStatus")])
         .fails(&[504])
         .grpc(rpc::<v1::ConfigStatusRequest, v1::ConfigStatusReply>("Config/Status")),
-    post("/v1/config/rollback", Some(Write), |call| Box::pin(config::rollback(call)))
+    post("/v1/config/rollback", Some(Write), |call| Box::pin(named_parts::rollback(call)))
         .named("config", "rollBack", "Apply an earlier version again")
         .takes(&[TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body("Rollback")

@@ -4,7 +4,7 @@
 //! the response to a change tells what every node runs, and a node that does not respond is not waited for.
 //! Neighbours: `config::check` judges, the leader activates, `publish` on every node reports.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::{
@@ -19,7 +19,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use super::{
     audit::Subject,
     auth::Caller,
-    body::{Fields, parse, read_body},
+    body::{parse, read_body},
     call::Request,
     context::Context,
     dry_run::{self, Applied},
@@ -33,12 +33,12 @@ use super::{
     work::blocking,
 };
 use crate::{
-    config::{self, Problem},
+    config::{self, Problem, named_parts::keep_parts},
     control::{compile, publish::refusal_of, reload::wall_clock_ms},
 };
 
 /// Bytes of a gateway document.
-const BODY_MAX: usize = config::TEXT_BYTES_MAX;
+pub(super) const BODY_MAX: usize = config::TEXT_BYTES_MAX;
 
 /// Between two looks at what the nodes run.
 const POLL: Duration = Duration::from_millis(10);
@@ -109,12 +109,17 @@ pub(super) async fn get(Request { context, caller, query, .. }: Request<'_>) -> 
         Some(version) => not_kept(version),
         None => ApiError::NotFound("there is no gateway document yet: apply one".into()),
     })?;
-    let json = document.content.trim_start().starts_with('{');
     let content = if secrets {
         Bytes::copy_from_slice(document.content.as_bytes())
     } else {
         context.redacted.text(&document).await?
     };
+    Ok(document_response(content, document.version, secrets))
+}
+
+/// The text of a document, or of a part of it.
+pub(super) fn document_response(content: Bytes, version: u64, secrets: bool) -> Response {
+    let json = content.trim_ascii_start().starts_with(b"{");
     let mut response = Response::new(Full::new(content).into());
     if secrets {
         response.extensions_mut().insert(Subject("the document with its secrets".into()));
@@ -122,8 +127,8 @@ pub(super) async fn get(Request { context, caller, query, .. }: Request<'_>) -> 
     let headers = response.headers_mut();
     let kind = if json { "application/json" } else { "application/yaml" };
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    tag(headers, document.version);
-    Ok(response)
+    tag(headers, version);
+    response
 }
 
 /// `GET /v1/config/schema`
@@ -166,21 +171,34 @@ async fn put_document(
     dry_run: bool,
     deadline: Instant,
 ) -> Result<Response, ApiError> {
+    const FAILED: &str = "the document could not be checked";
     let New { content, expected, once, changes } = new;
-    let judged = content.clone();
-    let checked = blocking("the document could not be checked", move || match changes {
-        Some(current) => compile::check_change(&judged, &current.content),
-        None => compile::check(&judged),
+    let check = move |content: &str| match &changes {
+        Some(current) => compile::check_change(content, &current.content),
+        None => compile::check(content),
+    };
+    // As it was written first, for the lines of its problems, and without a quorum too.
+    let (judged, first) = (content.clone(), check.clone());
+    let document = blocking(FAILED, move || first(&judged)).await?.map_err(ApiError::Invalid)?;
+    context.cluster.linearizable(left(deadline)).await?;
+    let current = context.cluster.read(|state| state.documents().current().cloned());
+    let with_parts = blocking(FAILED, move || {
+        match current.and_then(|current| match keep_parts(&content, &current.content) {
+            Cow::Owned(whole) => Some(whole),
+            Cow::Borrowed(_) => None,
+        }) {
+            Some(whole) => check(&whole).map(|document| (whole.into(), document)),
+            None => Ok((content, document)),
+        }
     });
-    let checked = checked.await?;
-    let document = checked.map_err(ApiError::Invalid)?;
+    let (content, document): (Arc<str>, _) = with_parts.await?.map_err(ApiError::Invalid)?;
     if dry_run {
         return dry_run::dry_run(context, &content, expected, deadline).await;
     }
     context.published.will_run(content.clone(), document);
     let by = format!("{caller} at {}", context.node);
     let command = Command::PutDocument(NewDocument { expected, content, by, at_ms: wall_clock_ms() });
-    apply(context, Once::command(once, command), deadline).await
+    activated(context, stage(context, Once::command(once, command), deadline).await?, deadline).await
 }
 
 pub(super) fn not_kept(version: u64) -> ApiError {
@@ -276,24 +294,18 @@ pub(super) async fn diff(Request { context, query, .. }: Request<'_>) -> Result<
     Ok(text(StatusCode::OK, told.await?))
 }
 
-/// `POST /v1/config/rollback`
-pub(super) async fn rollback(
-    Request { context, caller, head, query, body, .. }: Request<'_>,
+/// A new version with the content of the version `to`.
+pub(super) async fn roll_back_whole(
+    context: &Context,
+    caller: &Caller,
+    to: u64,
+    expected: Option<u64>,
+    once: Option<Once>,
+    deadline: Instant,
 ) -> Result<Response, ApiError> {
-    let deadline = query.deadline()?;
-    let expected = expected(&head.headers)?;
-    let body = read_body(body, 4096, deadline).await?;
-    let once = Once::of(head, &body)?;
-    let mut fields = Fields::new(&body, &["version"])?;
-    let to = fields.number("version");
-    if to.is_none() {
-        fields.wrong("version", "must be the number of a version".into(), "");
-    }
-    fields.checked()?;
-    let to = to.unwrap_or_default();
     let by = format!("{caller} at {}, rollback to {to}", context.node);
     let command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };
-    apply(context, Once::command(once, command), deadline).await
+    activated(context, stage(context, Once::command(once, command), deadline).await?, deadline).await
 }
 
 /// `GET /v1/config/versions`
@@ -305,6 +317,10 @@ pub(super) async fn versions(
         let kept: Vec<Arc<Version>> = state.documents().iter().rev().cloned().collect();
         (state.documents().current_version(), kept)
     });
+    let kept = match query.text("part")? {
+        Some(part) => context.part_versions.changes(kept, part.into_owned()).await?,
+        None => kept,
+    };
     let sees_secrets = caller.check_secrets().is_ok();
     let mut list = Vec::with_capacity(kept.len());
     for version in &kept {
@@ -344,10 +360,17 @@ pub(super) async fn status(Request { context, query, .. }: Request<'_>) -> Resul
     Ok(json(StatusCode::OK, &StatusJson { version, nodes }))
 }
 
-/// Proposes, then waits until it is activated and every live node runs it, or until it is refused because one
-/// cannot (P7).
-async fn apply(context: &Context, command: Command, deadline: Instant) -> Result<Response, ApiError> {
-    let (version, staged) = stage(context, command, deadline).await?;
+/// Waits until what was staged is activated and every live node runs it, or until it is refused because one cannot (P7).
+pub(super) async fn activated(
+    context: &Context,
+    outcome: Outcome,
+    deadline: Instant,
+) -> Result<Response, ApiError> {
+    let (version, staged) = match outcome {
+        Outcome::Staged { version } => (version, true),
+        Outcome::Documented { version, .. } => (version, false),
+        outcome => return Err(unexpected(outcome)),
+    };
     if staged {
         match context.cluster.fate(version, left(deadline)).await {
             Fate::Activated => {}
@@ -386,17 +409,18 @@ async fn apply(context: &Context, command: Command, deadline: Instant) -> Result
     Ok(response)
 }
 
-/// Proposes a document once no other one is being put into force. Its number, and whether it is staged; else it is
-/// what is current.
-async fn stage(context: &Context, command: Command, deadline: Instant) -> Result<(u64, bool), ApiError> {
+/// Proposes a document once no other one is being put into force.
+pub(super) async fn stage(
+    context: &Context,
+    command: Command,
+    deadline: Instant,
+) -> Result<Outcome, ApiError> {
     loop {
         match context.cluster.propose(command.clone(), left(deadline)).await? {
-            Outcome::Staged { version } => return Ok((version, true)),
-            Outcome::Documented { version, .. } => return Ok((version, false)),
             Outcome::Refused(Refusal::Staging { version }) if Instant::now() < deadline => {
                 context.cluster.fate(version, left(deadline)).await;
             }
-            outcome => return Err(unexpected(outcome)),
+            outcome => return Ok(outcome),
         }
     }
 }
@@ -434,7 +458,7 @@ fn in_words(nodes: Vec<NodeState>) -> BTreeMap<String, String> {
 }
 
 /// The version of `If-Match`; `*` and its absence mean any.
-fn expected(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+pub(super) fn expected(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     let mut values = headers.get_all(header::IF_MATCH).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {

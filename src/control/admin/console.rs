@@ -84,6 +84,7 @@ fn is_known(headers: &HeaderMap, tag: &str) -> bool {
 pub(super) async fn caller(Request { context, caller, .. }: Request<'_>) -> Result<Response, ApiError> {
     let told = json!({
         "role": caller.role().word(), "name": caller.name(), "node": context.node,
+        "part": caller.part_grant().map(|grant| &grant.name),
         "cluster": context.cluster_name, "now": rfc3339(wall_clock_ms()),
     });
     Ok(response::json(StatusCode::OK, &told))

@@ -12,7 +12,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{error::ApiError, query::Query, redacted::Redacted, views::Views};
+use super::{error::ApiError, part_versions::PartVersions, query::Query, redacted::Redacted, views::Views};
 use crate::{
     control::{
         certificates::Certificates, discovery::Discovery, drain::Drain, heartbeats::Heartbeats,
@@ -54,6 +54,8 @@ pub struct Context {
     pub file_error: Option<Receiver<String>>,
     /// Documents as everybody may see them.
     pub redacted: Redacted,
+    /// When the named parts of the document changed.
+    pub part_versions: PartVersions,
     /// What the nodes of the cluster said last of what they see.
     pub views: Views,
     /// Whether other nodes can reach this one, and so join.

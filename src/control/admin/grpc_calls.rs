@@ -71,7 +71,8 @@ impl GrpcCall {
         fields.retain(|_, value| !value.is_null() && *value != "");
         let mut path = call.path.to_owned();
         if let Some(variable) = call.variable() {
-            let id = fields.remove("id").ok_or_else(|| ApiError::Malformed("the id is empty".into()))?;
+            let id = fields.remove("id").or_else(|| fields.remove(variable.trim_matches(['{', '}'])));
+            let id = id.ok_or_else(|| ApiError::Malformed("the id is empty".into()))?;
             path = path.replace(variable, &gogate_client::encode(&text(id)));
         }
         if let Some(version) = fields.remove("if_version").and_then(|version| version.as_u64()) {

@@ -53,6 +53,12 @@ impl Once {
         }
     }
 
+    /// The same for one of several attempts, each of which has an outcome of its own. No caller's key has a line break.
+    pub(super) fn for_attempt(&self, attempt: u32) -> Self {
+        let key = if attempt == 0 { self.key.clone() } else { format!("{}\n{attempt}", self.key).into() };
+        Self { key, fingerprint: self.fingerprint }
+    }
+
     /// A number that only this key and request have, for what is made by chance otherwise.
     pub(super) fn number(&self) -> u64 {
         let mut digest = Context::new(&SHA256);

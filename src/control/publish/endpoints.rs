@@ -66,6 +66,17 @@ impl Changed {
 fn is_same_endpoint(was: &Instance, now: &Instance) -> bool {
     (&was.name, &was.address, was.weight, was.held.is_some())
         == (&now.name, &now.address, now.weight, now.held.is_some())
+        && (&was.tags, &was.metadata) == (&now.tags, &now.metadata)
+}
+
+/// Those of `services` that instances of this name may be endpoints of: the service itself, and its subsets.
+fn with_subsets<'a>(
+    services: &'a BTreeSet<String>,
+    name: &str,
+) -> impl Iterator<Item = &'a String> + use<'a> {
+    let prefix = format!("{name}[");
+    let subsets = services.range(prefix.clone()..).take_while(move |subset| subset.starts_with(&prefix));
+    services.get(name).into_iter().chain(subsets)
 }
 
 // === impl Endpoints ===
@@ -80,22 +91,28 @@ impl Endpoints {
         let in_force = self.services.lock().await;
         let before = self.proxy.table();
         for instance in std::mem::take(&mut changed.repeated) {
-            let Instance { id, name, address, epoch, .. } = &*instance;
+            let Instance { id, name, address, epoch, tags, metadata, .. } = &*instance;
             let is_checked = self.cluster.read(|state| state.registry().is_checked(id));
-            if !before.note_registration(name, address, *epoch, is_checked) {
+            let has_it =
+                |service: &&String| before.subset_of(service).is_none_or(|subset| subset.has(tags, metadata));
+            let mut services = with_subsets(&in_force, name).filter(has_it);
+            if !services.all(|service| before.note_registration(service, address, *epoch, is_checked)) {
                 changed.touch(name);
             }
         }
         if changed.named {
             changed.services.extend(before.names().into_values().flatten());
         }
-        let services = if changed.all { &**in_force } else { &changed.services };
-        let services: Vec<&String> = services.intersection(&in_force).collect();
+        let services: BTreeSet<&String> = match changed.all {
+            true => in_force.iter().collect(),
+            false => changed.services.iter().flat_map(|name| with_subsets(&in_force, name)).collect(),
+        };
         if services.is_empty() {
             return false;
         }
-        let registered =
-            self.cluster.read(|state| compile::registered(state.registry(), services.iter().copied()));
+        let registered = self.cluster.read(|state| {
+            compile::registered(state.registry(), services.iter().copied(), |name| before.subset_of(name))
+        });
         let change = |table: RoutingTable| {
             let table = table.with_names(self.discovery.names());
             registered
@@ -118,7 +135,9 @@ impl Endpoints {
         services: Arc<BTreeSet<String>>,
     ) -> Result<(), PublishError> {
         let mut in_force = self.services.lock().await;
-        let registered = self.cluster.read(|state| compile::registered(state.registry(), &*services));
+        let registered = self
+            .cluster
+            .read(|state| compile::registered(state.registry(), &*services, |name| table.subset_of(name)));
         let table = table.with_names(self.discovery.names()).following(&self.proxy.table(), &registered);
         self.proxy.publish_reserved(table, reserved).await?;
         *in_force = services;

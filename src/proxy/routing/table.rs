@@ -16,7 +16,7 @@ use std::{
 use crate::{
     config::document::{
         ConnectionRate, DnsName, Document, Endpoint, HostPattern, Limits, Listener, PolicyKind, Protocol,
-        Route, Service,
+        Route, Service, Subset,
     },
     proxy::{
         head::client_address::TrustedProxies,
@@ -329,6 +329,12 @@ impl RoutingTable {
             }
         }
         all
+    }
+
+    /// Which of the registered instances are endpoints of a service; none: all.
+    #[must_use]
+    pub fn subset_of(&self, service: &str) -> Option<&Subset> {
+        self.upstream(service)?.service.subset.as_ref()
     }
 
     /// Whether a service has `allow_loopback`.
