@@ -7,7 +7,7 @@ import { check, fail } from 'k6';
 import exec from 'k6/execution';
 import http from 'k6/http';
 import ws from 'k6/ws';
-import { ADMIN, answered, number, ready, request, WEB } from './lib/cluster.js';
+import { ADMIN, expecting, number, ready, request, WEB } from './lib/cluster.js';
 
 const DURATION_S = number('DURATION_S', 30);
 const P99_MS = number('P99_MS', 100);
@@ -36,7 +36,7 @@ const CONFIG = { tags: { name: '/v1/config' } };
 // The text and the tag of the document.
 function current(admin) {
   const response = http.get(`${admin}/v1/config`, CONFIG);
-  if (response.status !== 200) fail(`${admin}/v1/config answers ${response.status}`);
+  if (response.status !== 200) fail(`${admin}/v1/config returns ${response.status}`);
   return { text: response.body, tag: response.headers.Etag };
 }
 
@@ -50,7 +50,7 @@ export function setup() {
 }
 
 export function traffic() {
-  check(request(exec.scenario.iterationInTest), { 'a request is answered': (r) => r.status === 200 });
+  check(request(exec.scenario.iterationInTest), { 'a request gets its response': (r) => r.status === 200 });
 }
 
 // The document as it was, with one more service and a route to it: another one each time.
@@ -69,7 +69,7 @@ export function churn(before) {
     'every node runs it': (r) => r.status === 200 && Object.values(r.json('nodes')).every((state) => state === 'active'),
   });
   // A route without an instance is 503, where there was 404.
-  const routed = http.get(`${there}/${name}`, { ...answered(503), tags: { name: 'routed' } });
+  const routed = http.get(`${there}/${name}`, { ...expecting(503), tags: { name: 'routed' } });
   check(routed, { 'another node has its route': (r) => r.status === 503 });
 }
 

@@ -12,7 +12,7 @@ const DURATION = `${number('DURATION_S', 30)}s`;
 const P95_MS = number('P95_MS', 200);
 
 // A client that had a connection needed a new one. On a machine without a free core k6 itself gives some up: Go's transport does when
-// its own goroutine reports more than 50 ms after the answer that the request is written (`maxWriteWaitBeforeConnReuse`).
+// its own goroutine reports more than 50 ms after the response that the request is written (`maxWriteWaitBeforeConnReuse`).
 // Only there may RECONNECTS be more than none.
 const reconnects = new Counter('reconnects');
 const RECONNECTS_MAX = __ENV.RECONNECTS ? number('RECONNECTS', 0) : 0;
@@ -39,7 +39,7 @@ export default function () {
   // A client stays with one node. The first requests are spread over a second.
   if (asked === 0) sleep(Math.random());
   const response = request(exec.vu.idInTest);
-  check(response, { 'a request is answered': (r) => r.status === 200 });
+  check(response, { 'a request gets its response': (r) => r.status === 200 });
   reconnects.add(asked > 0 && response.timings.connecting > 0 ? 1 : 0);
   asked += 1;
   sleep(1);

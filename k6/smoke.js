@@ -6,7 +6,7 @@
 import http from 'k6/http';
 import { check, sleep } from 'k6';
 import exec from 'k6/execution';
-import { ADMIN, answered, ready, request, WEB } from './lib/cluster.js';
+import { ADMIN, expecting, ready, request, WEB } from './lib/cluster.js';
 
 const ROUTED_SECONDS = 2;
 const JSON_BODY = { headers: { 'Content-Type': 'application/json' } };
@@ -47,11 +47,11 @@ export function registry() {
   check(registered, { 'an instance is registered': (r) => r.status === 201 || r.status === 200 });
   const read = http.get(`${there}/v1/services/${id}`, tags);
   check(read, { 'another node knows it at once': (r) => r.status === 200 && r.json('id') === id });
-  const beat = http.put(`${there}/v1/services/${id}/heartbeat`, null, tags);
-  check(beat, { 'any node takes its heartbeat': (r) => r.status === 200 });
+  const heartbeat = http.put(`${there}/v1/services/${id}/heartbeat`, null, tags);
+  check(heartbeat, { 'any node takes its heartbeat': (r) => r.status === 200 });
   const removed = http.del(`${elsewhere}/v1/services/${id}`, null, tags);
   check(removed, { 'a third node removes it': (r) => r.status === 204 });
-  const gone = http.get(`${here}/v1/services/${id}`, { ...tags, ...answered(404) });
+  const gone = http.get(`${here}/v1/services/${id}`, { ...tags, ...expecting(404) });
   check(gone, { 'it is gone everywhere': (r) => r.status === 404 });
 }
 

@@ -28,5 +28,5 @@ export function setup() {
 }
 
 export default function () {
-  check(request(exec.scenario.iterationInTest), { 'a request is answered': (r) => r.status === 200 });
+  check(request(exec.scenario.iterationInTest), { 'a request gets its response': (r) => r.status === 200 });
 }

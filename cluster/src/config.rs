@@ -33,11 +33,11 @@ pub struct ClusterConfig {
     pub advertise: String,
     /// `host:port` of its admin API, told to whoever asks for the cluster's status.
     pub admin: String,
-    /// Shared by all nodes; none: every peer is believed that `tls` lets in.
+    /// Shared by all nodes; none: every peer is believed that `tls` accepts.
     pub secret: Option<Arc<PeerSecret>>,
     /// The peers' certificates; none: they speak without TLS.
     pub tls: Option<Arc<PeerTls>>,
-    /// Told by `Status`.
+    /// Reported by `Status`.
     pub build: String,
     /// The newest format that it understands: the build's [`FORMAT`](crate::state::FORMAT), less only in tests.
     pub format: u8,

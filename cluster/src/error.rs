@@ -4,7 +4,7 @@ use std::{io, path::PathBuf};
 
 use crate::storage::StorageError;
 
-/// Told to callers: fewer than a majority of the voters can reach each other, or this node reaches too few.
+/// For callers: fewer than a majority of the voters can reach each other, or this node reaches too few.
 pub(crate) const NO_LEADER: &str =
     "no leader responded in time: GET /v1/cluster (`gogate cluster status`) shows which nodes respond";
 
@@ -70,7 +70,7 @@ pub enum ManageError {
     /// There is no such node.
     #[error("{0}")]
     UnknownNode(String),
-    /// It would do harm, or makes no sense as things are.
+    /// It would be unsafe, or makes no sense as things are.
     #[error("{0}; nothing was changed")]
     Refused(String),
     /// Nothing was changed; it may be asked for again.

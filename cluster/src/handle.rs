@@ -420,7 +420,7 @@ impl Cluster {
         status::metrics(&self.node())
     }
 
-    /// Tells what this node answers when it is asked which document it runs.
+    /// Tells what this node replies when it is asked which document it runs.
     pub fn report(&self, config_version: u64, config_error: String) {
         let node = self.node();
         let mut report = node.report.lock().unwrap_or_else(PoisonError::into_inner);
@@ -432,7 +432,7 @@ impl Cluster {
         self.node().report.lock().unwrap_or_else(PoisonError::into_inner).file_error = file_error;
     }
 
-    /// Tells what this node answers when it is asked for its cluster-wide budgets.
+    /// Tells what this node replies when it is asked for its cluster-wide budgets.
     pub fn report_budgets(&self, budgets: Vec<BudgetReport>) {
         let budgets = budgets.into_iter().map(|budget| {
             let BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;

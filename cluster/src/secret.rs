@@ -1,6 +1,6 @@
 //! What peers prove to each other by a word that all of them know.
 //!
-//! Job: holds this node's secrets, which may be replaced while it runs. Invariant: a node shows the first and lets in
+//! Job: holds this node's secrets, which may be replaced while it runs. Invariant: a node shows the first and accepts
 //! whoever shows any of them, so that nodes which hear of a new one at different times go on speaking. Neighbours:
 //! `raft::proof` proves it before it is shown, `raft::network` shows, `peers` compares; who reads the file is
 //! not this crate's business.

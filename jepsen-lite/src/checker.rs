@@ -198,7 +198,7 @@ impl Judgement {
     fn doubt_unexpected(&mut self, operations: &[Operation]) {
         let mut unexpected: BTreeMap<(&str, u16), (usize, &str)> = BTreeMap::new();
         for operation in operations {
-            if let Some((status, reason)) = unexpected_answer(operation) {
+            if let Some((status, reason)) = unexpected_response(operation) {
                 unexpected.entry((operation.call.kind(), status)).or_insert((0, reason)).0 += 1;
             }
         }
@@ -252,7 +252,7 @@ impl Judgement {
 }
 
 /// The status and reason of a response that the contract does not give for this call.
-fn unexpected_answer(operation: &Operation) -> Option<(u16, &str)> {
+fn unexpected_response(operation: &Operation) -> Option<(u16, &str)> {
     let (status, reason, known) = match &operation.outcome {
         Outcome::Ok { .. } => return None,
         Outcome::Unknown { status, reason } => ((*status)?, reason, *status == Some(504)),

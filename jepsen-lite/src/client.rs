@@ -66,7 +66,7 @@ enum Session {
 /// How long a client waits.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// Told to the node as `?timeout=`; none: the node's own default.
+    /// Sent to the node as `?timeout=`; none: the node's own default.
     pub asked: Option<Duration>,
     /// After this the client gives up.
     pub own: Duration,
@@ -235,7 +235,7 @@ impl Client {
         })
     }
 
-    /// Has a node let in that waits at `address`, where the peers are.
+    /// Adds a node that waits at `address`, where the peers are.
     pub fn add(&mut self, node: usize, name: &str, address: SocketAddr, learner: bool) -> Outcome {
         let call = Call::Change(Change::Add { name: name.to_owned(), learner });
         let role = if learner { "learner" } else { "voter" };

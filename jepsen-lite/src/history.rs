@@ -169,7 +169,7 @@ pub enum Call {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "snake_case")]
 pub enum Change {
-    /// A node that waits is let in.
+    /// A node that waits is added.
     Add {
         name: String,
         /// It is to follow only.

@@ -69,7 +69,7 @@ pub struct Processes {
 /// How a node comes to a cluster that runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Joins {
-    /// It waits until somebody has it let in, and votes then.
+    /// It waits until somebody adds it, and votes then.
     AsVoter,
     /// The same, but it follows only.
     AsLearner,

@@ -21,14 +21,14 @@ export const number = (name, fallback) => {
 };
 
 // Which statuses count as a request that did not fail.
-export const answered = (...statuses) => ({ responseCallback: http.expectedStatuses(...statuses) });
+export const expecting = (...statuses) => ({ responseCallback: http.expectedStatuses(...statuses) });
 
 // Waits until every node is ready and routes to every sample service.
 export function ready() {
   const deadline = Date.now() + READY_SECONDS * 1000;
   const wait = (url, statuses) => {
-    while (http.get(url, { ...answered(...statuses), tags: { name: 'ready' } }).status !== 200) {
-      if (Date.now() > deadline) fail(`${url} does not answer 200 within ${READY_SECONDS} s`);
+    while (http.get(url, { ...expecting(...statuses), tags: { name: 'ready' } }).status !== 200) {
+      if (Date.now() > deadline) fail(`${url} does not return 200 within ${READY_SECONDS} s`);
       sleep(0.25);
     }
   };
@@ -39,5 +39,5 @@ export function ready() {
 // One request through one of the nodes, in turn by `n`; other statuses than `statuses` count as failed.
 export function request(n, statuses = [200]) {
   const service = SERVICES[n % SERVICES.length];
-  return http.get(`${WEB[n % WEB.length]}/${service}`, { ...answered(...statuses), tags: { name: service } });
+  return http.get(`${WEB[n % WEB.length]}/${service}`, { ...expecting(...statuses), tags: { name: service } });
 }

@@ -232,15 +232,15 @@ fn nodes(value: &Value) -> Table {
 fn leaderless(value: &Value) -> String {
     let nodes = value["nodes"].as_array().into_iter().flatten();
     let voters: Vec<_> = nodes.filter(|node| node["role"] == "voter").collect();
-    let answering = voters.iter().filter(|node| node["state"] != "unreachable").count();
+    let responding = voters.iter().filter(|node| node["state"] != "unreachable").count();
     let needed = voters.len() / 2 + 1;
-    let next = if answering < needed {
+    let next = if responding < needed {
         "start one of the others; if they are lost for good, see `gogate cluster recover --help`"
     } else {
         "an election is in progress"
     };
     format!(
-        "no leader: traffic is served, but nothing can be changed. {answering} of {} voters respond, {needed} are required: {next}",
+        "no leader: traffic is served, but nothing can be changed. {responding} of {} voters respond, {needed} are required: {next}",
         voters.len()
     )
 }

@@ -14,7 +14,7 @@ use super::{Problem, permissions};
 pub struct NodeConfig {
     /// Stable and unique in the cluster.
     pub name: String,
-    /// Whether somebody chose the name; else it is [`Self::host`], and gives way to the one that the data folder knows.
+    /// Whether somebody chose the name; else it is [`Self::host`], and is replaced by the one that the data folder knows.
     pub is_named: bool,
     /// What the machine is called.
     pub host: String,

@@ -12,7 +12,7 @@ async function load({ parameters: { method, url, headers } }) {
   if (!url) return {};
   const header = (headers ?? '').split('\n').map((line) => line.trim()).filter(Boolean);
   try {
-    return { answer: await get(withQuery('/v1/explain', { method, url, header })) };
+    return { explanation: await get(withQuery('/v1/explain', { method, url, header })) };
   } catch (error) {
     // The form stays, and the last result does not.
     if ([400, 404, 409, 422].includes(error.status)) return { refusal: error.message };
@@ -40,12 +40,12 @@ function policy(name, { listener_policies: ofListener, steps }) {
   return notes.length ? `${name} (${notes.join('; ')})` : name;
 }
 
-function result(answer) {
-  const { listener, route, service, split, path, policies, without, response, rejected } = answer;
+function result(explanation) {
+  const { listener, route, service, split, path, policies, without, response, rejected } = explanation;
   const steps = [
     ['Listener', listener],
     ['Route', route],
-    ['Policies', policies?.map((name) => policy(name, answer)).join(', then ')],
+    ['Policies', policies?.map((name) => policy(name, explanation)).join(', then ')],
     ['Without', without?.length > 0 && `${without.join(', ')} (of the listener)`],
     ['Service', service ? link('services', { service }, service) : split?.map((part) => `${part.service} ${part.percent}%`).join(', ')],
     ['Path', path],
@@ -61,10 +61,10 @@ function result(answer) {
   ];
 }
 
-function view({ answer, refusal }, context) {
+function view({ explanation, refusal }, context) {
   return [
     form(context),
-    h('div', { role: 'status' }, refusal && notice('bad', refusal), answer && result(answer)),
+    h('div', { role: 'status' }, refusal && notice('bad', refusal), explanation && result(explanation)),
     !context.parameters.url && notice('', 'Type an address as a client would: you see the route, the policies and the service that take it, by the configuration in force.'),
   ];
 }

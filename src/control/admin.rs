@@ -87,7 +87,7 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
             Err(error) => (error.status(), error.response(context.cluster.status().leader)),
         };
         let method = received.call.map_or(metrics::OTHER, |call| call.method);
-        context.answered.with_label_values(&[method, outcome.as_str()]).inc();
+        context.responses.with_label_values(&[method, outcome.as_str()]).inc();
         received.log(outcome, &response);
         response
     })

@@ -35,7 +35,7 @@ fn endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<En
         let (weight, is_checked, epoch) = endpoints.entry(&instance.address).or_insert((0, true, 0));
         *epoch = instance.epoch.max(*epoch);
         *weight = instance.weight.max(*weight);
-        // Whoever may register anything answers for the address.
+        // Whoever may register anything is responsible for the address.
         *is_checked &= checked;
     }
     let endpoint = |(address, (weight, is_checked, epoch)): (&str, _)| Endpoint {

@@ -153,7 +153,7 @@ impl ControlPlane {
             views: Views::default(),
             serves_peers,
             build: BUILD,
-            answered: Context::count_answers(),
+            responses: Context::count_responses(),
         };
         api.open(context, watches, parts);
         Ok(())

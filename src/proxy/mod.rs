@@ -92,7 +92,7 @@ pub use self::{
     framing::Framing,
     limiter::{BudgetShare, ClusterBudget, OwnerQuestion, WeakBudget},
     routing::{
-        managed::Answers,
+        managed::ChallengeResponses,
         table::{CompileError, RoutingTable},
         tickets::{LIFETIME as TICKET_LIFETIME, TicketKeys},
         way_round::ways_round,

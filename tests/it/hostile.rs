@@ -252,7 +252,7 @@ fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<Seen>>>) {
 }
 
 /// The next response that is not an interim one.
-fn answer_of(client: &mut Peer) -> u16 {
+fn status_of(client: &mut Peer) -> u16 {
     loop {
         let status = client.response().status();
         if status != 100 {
@@ -270,7 +270,7 @@ fn no_request_is_forwarded_that_can_be_read_in_two_ways() {
     for case in &cases {
         let mut client = gateway.client();
         client.0.get_mut().write_all(&bytes(&case.send)).unwrap();
-        let statuses: Vec<u16> = case.statuses().iter().map(|_| answer_of(&mut client)).collect();
+        let statuses: Vec<u16> = case.statuses().iter().map(|_| status_of(&mut client)).collect();
         assert_eq!(statuses, case.statuses(), "{}; the endpoint saw {:?}", case.name, seen.lock().unwrap());
         let refused = statuses.last() != Some(&200);
         if refused || case.closes {
@@ -302,7 +302,7 @@ fn nor_is_one_that_comes_byte_by_byte() {
         // A refusal may come before the last byte.
         let _ = bytes.chunks(1).try_for_each(|byte| client.0.get_mut().write_all(byte));
         for expected in case.statuses() {
-            let status = answer_of(&mut client);
+            let status = status_of(&mut client);
             assert_eq!(status >= 400, expected >= 400, "{}: {status}", case.name);
         }
         if case.statuses().last() == Some(&200) {

@@ -136,7 +136,7 @@ fn a_node_is_let_in_serves_is_taken_out_and_knows_it() {
         (503, text) if text.contains(&waits) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    eventually(PATIENCE, "it is let in", || {
+    eventually(PATIENCE, "it is added", || {
         match cluster.cli(Some(1), &["cluster", "add", cluster.peer(fourth), "-o", "json"]) {
             (Some(0), out, _) => Ok(out),
             (_, _, error) => Err(error),
@@ -175,7 +175,7 @@ fn a_node_is_let_in_serves_is_taken_out_and_knows_it() {
     cluster.stop(fourth);
     cluster.wipe(fourth);
     cluster.start_node(fourth);
-    eventually(PATIENCE, "it is let in again", || {
+    eventually(PATIENCE, "it is added again", || {
         match cluster.cli(Some(2), &["cluster", "add", cluster.peer(fourth)]) {
             (Some(0), ..) => Ok(()),
             (_, _, error) => Err(error),

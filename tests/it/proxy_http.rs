@@ -185,7 +185,7 @@ fn too_many_connections_are_told_503() {
     let gateway = Gateway::start(&document);
     let mut first = gateway.client();
     assert_eq!(first.get("/").status(), 200);
-    // At work, so that it does not give way.
+    // At work, so that it is not evicted.
     first.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
     let mut second = gateway.client();

@@ -311,7 +311,7 @@ fn a_process_out_of_descriptors_goes_on_when_it_has_some_again() {
         std::thread::park_timeout(Duration::from_millis(100));
     }
     let spent = cluster.cpu_time(0) - before;
-    assert!(spent < started.elapsed() / 4, "it rests between the tries, and used {spent:?}");
+    assert!(spent < started.elapsed() / 4, "it pauses between the tries, and used {spent:?}");
     cluster.limit_descriptors(0, 1024);
     for client in &mut waiting {
         assert_eq!(client.get("/").status(), 200);

@@ -147,7 +147,7 @@ fn a_body_that_stands_still_is_given_up() {
 
 #[test]
 fn a_response_before_the_body_is_passed_on() {
-    const ANSWER: &str = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nno!";
+    const RESPONSE: &str = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nno!";
     // What the endpoint does once it has responded; closing with bytes unread resets the connection.
     type After = fn(&mut Peer);
     let after: [(&str, After); 4] = [
@@ -162,7 +162,7 @@ fn a_response_before_the_body_is_passed_on() {
     for (what, after) in after {
         let upstream = Upstream::start(move |mut peer| {
             peer.head();
-            peer.send(ANSWER);
+            peer.send(RESPONSE);
             after(&mut peer);
         });
         let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));

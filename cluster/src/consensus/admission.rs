@@ -9,7 +9,7 @@
 //!
 //! Invariants: every step is idempotent and is driven by the node that wants in, which asks again through any
 //! change of leader; one join at a time; a living node is never replaced; who does not understand what the cluster
-//! writes is not let in (`compatibility`).
+//! writes is not added (`compatibility`).
 
 use std::{
     collections::BTreeSet,

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Entries reach the log in the order in which they were stamped, so the time since the last tick that an
 //!   entry carries agrees with the ticks before it.
-//! - A command is answered `NotDone` only if it is certain that no log has it, and `Unknown` otherwise; only
+//! - A command gets `NotDone` only if it is certain that no log has it, and `Unknown` otherwise; only
 //!   what is certainly not done is tried again, within its deadline (a fail-over looks like a slow write).
 //! - What another node passed on is never passed on again.
 //! - Every response comes by its deadline: an isolated leader keeps entries for ever, its callers do not wait.
@@ -89,17 +89,17 @@ pub(crate) struct Paused {
     pause: Arc<Pause>,
 }
 
-/// Commands that are answered together.
+/// Commands that get one reply.
 struct Submission {
     commands: Vec<Command>,
     bytes: usize,
     origin: Origin,
     deadline: Instant,
     give_up: Instant,
-    answer: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<Reply>,
 }
 
-type Answer = Result<Vec<Outcome>, ProposeError>;
+type Reply = Result<Vec<Outcome>, ProposeError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
@@ -157,7 +157,7 @@ impl Proposer {
         Paused { pause: self.pause.clone() }
     }
 
-    async fn submit(&self, commands: Vec<Command>, origin: Origin, timeout: Duration) -> Answer {
+    async fn submit(&self, commands: Vec<Command>, origin: Origin, timeout: Duration) -> Reply {
         let format = self.replica.read(State::format);
         if let Some(refused) =
             commands.iter().find_map(|command| compatibility::allows(format, command).err())
@@ -173,16 +173,16 @@ impl Proposer {
         let now = Instant::now();
         let deadline = now + timeout;
         let give_up = deadline - GIVE_UP_BEFORE.min(timeout / 4);
-        let (answer, answered) = oneshot::channel();
-        let submission = Submission { commands, bytes, origin, deadline, give_up, answer };
+        let (reply, replied) = oneshot::channel();
+        let submission = Submission { commands, bytes, origin, deadline, give_up, reply };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
                 not_done("too many writes are waiting on this node".to_owned())
             }
             mpsc::error::TrySendError::Closed(_) => not_done(STOPPING.to_owned()),
         })?;
-        match tokio::time::timeout_at(deadline.into(), answered).await {
-            Ok(Ok(answer)) => answer,
+        match tokio::time::timeout_at(deadline.into(), replied).await {
+            Ok(Ok(reply)) => reply,
             // The batcher is gone, or busy: it may have handed the command over.
             Ok(Err(_)) | Err(_) => Err(unknown(now.elapsed())),
         }
@@ -195,7 +195,7 @@ fn weight(command: &Command) -> usize {
     FIXED
         + match command {
             Command::Tick { heartbeats, .. } => {
-                heartbeats.iter().map(|beat| heartbeat_weight(&beat.id)).sum()
+                heartbeats.iter().map(|heartbeat| heartbeat_weight(&heartbeat.id)).sum()
             }
             Command::Register(registration) => registration_weight(registration),
             Command::RegisterLimited { registration, registrar } => {
@@ -276,7 +276,7 @@ fn unknown(waited: Duration) -> ProposeError {
 // === impl Paused ===
 
 impl Paused {
-    /// Returns once all that had gone into the log is answered.
+    /// Returns once all that had gone into the log has its reply.
     pub(crate) async fn quiet(&self) {
         // The batcher's end of it lives as long as this one's.
         let _ = self.pause.quiet.subscribe().wait_for(|quiet| *quiet).await;
@@ -292,9 +292,9 @@ impl Drop for Paused {
 // === impl Submission ===
 
 impl Submission {
-    fn answer(self, answer: Answer) {
+    fn reply(self, reply: Reply) {
         // The caller may have gone away.
-        let _ = self.answer.send(answer);
+        let _ = self.reply.send(reply);
     }
 }
 
@@ -356,7 +356,7 @@ impl Batcher {
     fn refuse_waiting(&mut self) {
         self.queue.close();
         for submission in self.pending.drain(..).chain(std::iter::from_fn(|| self.queue.try_recv().ok())) {
-            submission.answer(Err(not_done(STOPPING.to_owned())));
+            submission.reply(Err(not_done(STOPPING.to_owned())));
         }
     }
 
@@ -379,14 +379,14 @@ impl Batcher {
         let leading = self.roles.leading().is_some();
         let mut kept = VecDeque::with_capacity(self.pending.len());
         for submission in self.pending.drain(..) {
-            if submission.answer.is_closed() {
+            if submission.reply.is_closed() {
                 continue;
             }
             let tick = matches!(submission.commands.first(), Some(Command::Tick { .. }));
             if submission.origin == Origin::LeaderOnly && (!leading || paused && !tick) {
-                submission.answer(Err(not_done(NOT_LEADER.to_owned())));
+                submission.reply(Err(not_done(NOT_LEADER.to_owned())));
             } else if submission.give_up <= now {
-                submission.answer(Err(not_done(NO_LEADER.to_owned())));
+                submission.reply(Err(not_done(NO_LEADER.to_owned())));
             } else {
                 kept.push_back(submission);
             }
@@ -424,7 +424,7 @@ impl Batcher {
         let mut flight = Flight { commands: Vec::new(), waiting: Vec::new() };
         let mut bytes = 0;
         while let Some(mut next) = self.pending.pop_front() {
-            if next.answer.is_closed() {
+            if next.reply.is_closed() {
                 // Whoever gave it up may have gone on: a tick that was given up must not follow the next one.
                 continue;
             }
@@ -435,7 +435,7 @@ impl Batcher {
                 break;
             }
             if next.origin == Origin::LeaderOnly && !to_log {
-                next.answer(Err(not_done(NOT_LEADER.to_owned())));
+                next.reply(Err(not_done(NOT_LEADER.to_owned())));
                 continue;
             }
             bytes += next.bytes;
@@ -457,11 +457,11 @@ impl Batcher {
         let batch = Batch { since_tick_ms, commands };
         let encoded = codec::encode_in(format, &batch);
         flight.commands = batch.commands;
-        let answer = self.group.core.submit(encoded).await;
+        let reply = self.group.core.submit(encoded).await;
         let commit = self.commit.clone();
         self.flights.spawn(async move {
             let latest = flight.latest_deadline();
-            match tokio::time::timeout_at(latest.into(), answer).await {
+            match tokio::time::timeout_at(latest.into(), reply).await {
                 Ok(Ok(outcomes)) => {
                     commit.record(begun.elapsed());
                     flight.done(outcomes);
@@ -527,8 +527,8 @@ impl Flight {
         let mut outcomes = outcomes.into_iter();
         for Waiting { count, submission } in self.waiting {
             let own: Vec<_> = outcomes.by_ref().take(count).collect();
-            // A leader that answers for fewer commands than it was given: what became of these is unknown.
-            submission.answer(if complete { Ok(own) } else { Err(unknown(Duration::ZERO)) });
+            // A leader that replies for fewer commands than it was given: what became of these is unknown.
+            submission.reply(if complete { Ok(own) } else { Err(unknown(Duration::ZERO)) });
         }
     }
 
@@ -545,13 +545,13 @@ impl Flight {
 
     fn unknown(self, waited: Duration) {
         for Waiting { submission, .. } in self.waiting {
-            submission.answer(Err(unknown(waited)));
+            submission.reply(Err(unknown(waited)));
         }
     }
 
     fn refused(self, reason: &str) {
         for Waiting { submission, .. } in self.waiting {
-            submission.answer(Err(not_done(reason.to_owned())));
+            submission.reply(Err(not_done(reason.to_owned())));
         }
     }
 }
@@ -629,9 +629,9 @@ mod tests {
         let mut clock = TickClock::default();
         let start = Instant::now();
         clock.stamp(1, &mut [tick()], start);
-        let mut beats = [Command::Tick { elapsed_ms: 0, heartbeats: Vec::new() }];
-        assert_eq!(clock.stamp(1, &mut beats, start + Duration::from_millis(700)), 700);
-        assert_eq!(elapsed(&beats), Some(0));
+        let mut heartbeats = [Command::Tick { elapsed_ms: 0, heartbeats: Vec::new() }];
+        assert_eq!(clock.stamp(1, &mut heartbeats, start + Duration::from_millis(700)), 700);
+        assert_eq!(elapsed(&heartbeats), Some(0));
         let mut commands = [tick()];
         clock.stamp(1, &mut commands, start + Duration::from_secs(1));
         assert_eq!(elapsed(&commands), Some(1000));

@@ -4,7 +4,7 @@
 //! here. Invariants: one change at a time; none leaves the group without a majority of voters that respond; a
 //! node that leads is never taken out, it hands over first. A removal is a command first (`RetireNode`), so
 //! that it is final, that the removed node hears of it, and that the next leader finishes what this one began.
-//! Neighbours: `admission` lets in whoever asks by itself, `batch` holds still during a hand-over, `election`
+//! Neighbours: `admission` adds whoever asks by itself, `batch` holds still during a hand-over, `election`
 //! campaigns for it.
 //!
 //! # Handing over

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - The format never falls. A member that does not respond keeps it where it is.
 //! - No member meets what it does not understand. The raise is itself of the new format; it is proposed, and a
-//!   node let in, under one lock (`Admission::claim`), and who joins is checked once more after its id was agreed on:
+//!   node added, under one lock (`Admission::claim`), and who joins is checked once more after its id was agreed on:
 //!   then every raise that is ahead of it in the log is in the state.
 //! - If one does all the same (a build that was taken back too late), it stops before it writes anything of it
 //!   (`storage::formats`).

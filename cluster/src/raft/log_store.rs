@@ -300,7 +300,7 @@ impl RaftLog {
         CommittedKeeper { writer: self.writer.downgrade() }
     }
 
-    /// What is applied is committed, whatever was noted of it. Told before the library starts.
+    /// What is applied is committed, whatever was noted of it. Called before the library starts.
     pub(super) fn note_applied(&self, applied: Option<LogId<NodeId>>) {
         let mut tail = self.shared.tail();
         tail.committed = tail.committed.max(applied);

@@ -3,7 +3,7 @@
 //! Job: [`accept`] takes them, [`Connector`] makes them. Invariants: where there is TLS nothing is spoken without it,
 //! and where there is only a secret nothing to those who do not know it ([`proof`]); strangers, which have not made a
 //! call yet that a peer may make, are bounded in number and time, so that whoever reaches the port can take neither the
-//! descriptors that requests need nor the place of a peer. Neighbours: `peers` says who is let in, and speaks gRPC over
+//! descriptors that requests need nor the place of a peer. Neighbours: `peers` says who is authenticated, and speaks gRPC over
 //! them, as `network` does.
 
 use std::{
@@ -82,7 +82,7 @@ pub(crate) struct Stream {
 }
 
 enum Owner {
-    /// It was not let in yet, and can be until then.
+    /// It was not authenticated yet, and can be until then.
     Stranger(End),
     /// It was a stranger for too long.
     Gone,

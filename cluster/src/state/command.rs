@@ -1,4 +1,4 @@
-//! What can be asked of the replicated state, and what it answers.
+//! What can be asked of the replicated state, and its outcomes.
 //!
 //! Invariant: these types are the wire and disk format (`storage::codec`). Variants are only ever added at the end, in
 //! a new format (`format`), and keep their fields; an unknown variant stops a node, it is never skipped.
@@ -59,7 +59,7 @@ pub enum Command {
         /// Which node cannot, and why.
         reason: String,
     },
-    /// Carried out once, however often it is proposed with this key: again, it answers what it answered then.
+    /// Carried out once, however often it is proposed with this key: again, it has the first outcome.
     Once {
         /// Who repeats it gives the same key again.
         key: Arc<str>,

@@ -49,7 +49,7 @@ use self::{
     chain::Chain,
     format::Format,
     held::End,
-    once::{Answers, completed, slimmed},
+    once::{KeptOutcomes, completed, slimmed},
     registry::{INSTANCES_MAX, Kept, RegisteredBy, Replaced},
     restore::{RestoreProgress, Restores},
     uploads::Uploads,
@@ -64,7 +64,7 @@ pub struct State {
     registry: Registry,
     documents: Documents,
     members: Members,
-    answers: Answers,
+    outcomes: KeptOutcomes,
     uploads: Uploads,
     restores: Restores,
     /// Not among its bytes: it is the format in which they are written.
@@ -106,7 +106,7 @@ pub struct Frozen {
     registry: Kept,
     documents: Documents,
     members: Members,
-    answers: Answers,
+    outcomes: KeptOutcomes,
     uploads: Uploads,
     restores: Restores,
     #[serde(skip)]
@@ -201,7 +201,7 @@ impl State {
                 for (was, now) in self.registry.end_holds(now_ms) {
                     self.change(ChangeKind::Updated { was, now }, changes);
                 }
-                self.answers.forget(now_ms);
+                self.outcomes.forget(now_ms);
                 self.uploads.forget(now_ms);
                 self.restores.forget(now_ms);
                 if !self.restores.is_under_way() {
@@ -263,13 +263,13 @@ impl State {
                 self.decided(refused, version, ChangeKind::Refused(version), changes)
             }
             Command::Once { key, fingerprint, command } => {
-                if let Some(known) = self.answers.get(&key, fingerprint) {
+                if let Some(known) = self.outcomes.get(&key, fingerprint) {
                     return completed(known, *command);
                 }
                 let is_limited = matches!(*command, Command::RegisterLimited { .. });
                 let outcome = self.apply(*command, since_tick_ms, changes);
                 let kept = if is_limited { slimmed(&outcome) } else { outcome.clone() };
-                self.answers.keep(key, fingerprint, kept, self.clock.at(since_tick_ms));
+                self.outcomes.keep(key, fingerprint, kept, self.clock.at(since_tick_ms));
                 outcome
             }
             Command::AdmitNode(node) => match self.members.admit(node) {
@@ -497,7 +497,7 @@ impl State {
             registry,
             documents,
             members,
-            answers,
+            outcomes,
             uploads,
             restores,
             format,
@@ -519,7 +519,7 @@ impl State {
             held: registry.all_held().clone(),
             documents: documents.clone(),
             members: members.clone(),
-            answers: answers.clone(),
+            outcomes: outcomes.clone(),
             uploads: uploads.clone(),
             restores: restores.clone(),
         }

@@ -1,6 +1,6 @@
 //! The outcomes of commands with an idempotency key: a repetition gets the same response and does nothing.
 //!
-//! Invariants: a response is kept for [`KEPT_MS`] on the log clock, unless more than [`ANSWERS_MAX`] came since; what
+//! Invariants: a response is kept for [`KEPT_MS`] on the log clock, unless more than [`OUTCOMES_MAX`] came since; what
 //! was refused is kept like what was done, so that a repetition never does what its first try did not. Neighbours:
 //! `State::apply` looks here before it carries out a `Command::Once`.
 
@@ -19,12 +19,12 @@ use super::{
 /// How long a response is kept: longer than any client goes on repeating a call.
 pub const KEPT_MS: u64 = 3_600_000;
 
-/// Answers at one time; of more, the oldest are forgotten.
-pub const ANSWERS_MAX: usize = 65_536;
+/// How many are kept; of more, the oldest are forgotten.
+pub const OUTCOMES_MAX: usize = 65_536;
 
 /// The responses, by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Answers {
+pub(super) struct KeptOutcomes {
     by_key: BTreeMap<Arc<str>, ([u8; 16], Outcome)>,
     /// When each is forgotten, on the log clock, in that order.
     ends: VecDeque<(u64, Arc<str>)>,
@@ -63,9 +63,9 @@ fn with_labels(outcome: &Outcome, metadata: BTreeMap<String, String>, tags: Vec<
     Outcome::Registered { instance, created: *created, expires_in_ms: *expires_in_ms }
 }
 
-// === impl Answers ===
+// === impl KeptOutcomes ===
 
-impl Answers {
+impl KeptOutcomes {
     /// The outcome under this key; refused, if it was for something else.
     pub(super) fn get(&self, key: &str, fingerprint: [u8; 16]) -> Option<Outcome> {
         let (known, outcome) = self.by_key.get(key)?;
@@ -78,7 +78,7 @@ impl Answers {
         if matches!(outcome, Outcome::Refused(Refusal::Staging { .. } | Refusal::UploadGone)) {
             return;
         }
-        if self.ends.len() >= ANSWERS_MAX {
+        if self.ends.len() >= OUTCOMES_MAX {
             self.forget_first();
         }
         self.by_key.insert(key.clone(), (fingerprint, outcome));
@@ -105,15 +105,15 @@ mod tests {
 
     #[test]
     fn responses_are_bounded_and_the_oldest_go_first() {
-        let mut answers = Answers::default();
+        let mut outcomes = KeptOutcomes::default();
         let key = |number: usize| Arc::from(number.to_string());
-        for number in 0..=ANSWERS_MAX {
-            answers.keep(key(number), [0; 16], Outcome::Ticked, number as u64);
+        for number in 0..=OUTCOMES_MAX {
+            outcomes.keep(key(number), [0; 16], Outcome::Ticked, number as u64);
         }
-        assert_eq!(answers.get(&key(0), [0; 16]), None);
-        assert_eq!(answers.get(&key(1), [0; 16]), Some(Outcome::Ticked));
-        answers.forget(KEPT_MS + 1);
-        assert_eq!(answers.get(&key(1), [0; 16]), None);
-        assert_eq!(answers.get(&key(2), [0; 16]), Some(Outcome::Ticked));
+        assert_eq!(outcomes.get(&key(0), [0; 16]), None);
+        assert_eq!(outcomes.get(&key(1), [0; 16]), Some(Outcome::Ticked));
+        outcomes.forget(KEPT_MS + 1);
+        assert_eq!(outcomes.get(&key(1), [0; 16]), None);
+        assert_eq!(outcomes.get(&key(2), [0; 16]), Some(Outcome::Ticked));
     }
 }

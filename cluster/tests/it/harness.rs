@@ -18,7 +18,7 @@ use gogate_cluster::{
 /// Nothing takes longer, however busy the machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections of those who were not let in yet, at each node.
+/// Connections of those who were not authenticated yet, at each node.
 pub const STRANGERS: usize = 16;
 
 /// A place for a node: its address, and the folder that outlives it.

@@ -25,7 +25,7 @@ fn place_of<'a>(places: &'a [Place], node: &Cluster) -> &'a Place {
     places.iter().find(|place| place.name == own.name).expect("it was started from a place")
 }
 
-/// A node that forms nothing and waits to be let in.
+/// A node that forms nothing and waits to be added.
 fn waiting(place: &Place, learner: bool) -> ClusterConfig {
     let mut config = place.config(&[]);
     config.learner = learner;
@@ -149,7 +149,7 @@ async fn a_removed_node_hears_of_it_and_never_comes_back_under_its_id() {
     register(&nodes[0], "b").await;
     out.shutdown().await;
 
-    // Its disk is not let in again: it asks, as it hears of nobody.
+    // Its disk is not added again: it asks, as it hears of nobody.
     let term = nodes[0].status().term;
     let back = place.start(&places).await.unwrap();
     eventually("it is told again", || back.is_removed().then_some(())).await;

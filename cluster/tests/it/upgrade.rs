@@ -188,7 +188,7 @@ async fn an_older_build_neither_starts_on_newer_data_nor_changes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_understand_the_clusters_format_is_not_let_in() {
+async fn who_does_not_understand_the_clusters_format_is_not_added() {
     let all = places(4);
     let (founders, other) = all.split_at(3);
     let nodes = start_all(founders).await;

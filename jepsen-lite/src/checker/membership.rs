@@ -189,7 +189,7 @@ impl Expected {
         }
         members.iter().find_map(|(id, member)| match self.members.get(id) {
             None if self.maybe_come.contains(&member.name) => None,
-            None => Some(format!("node {id} was removed, or never let in")),
+            None => Some(format!("node {id} was removed, or never added")),
             Some(expected) if expected.voter && !member.voter => Some(format!("node {id} was to vote")),
             Some(expected) if member.voter && !expected.voter && !self.maybe_voters.contains(id) => {
                 Some(format!("nobody had node {id} vote"))

@@ -115,9 +115,9 @@ impl<'a> Life<'a> {
         }
         self.condemned = true;
         let text =
-            format!("`{id}` on {}: the answer does not fit what was acknowledged before", operation.node);
+            format!("`{id}` on {}: the response does not fit what was acknowledged before", operation.node);
         let operations = self.settled_by.into_iter().chain([operation]).collect();
-        judgement.violation("an answer contradicts an acknowledgement", text, operations);
+        judgement.violation("a response contradicts an acknowledgement", text, operations);
     }
 
     fn compare(&mut self, id: &str, read: &FinalRead<'a>, judgement: &mut Judgement) {

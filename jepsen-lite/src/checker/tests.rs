@@ -300,7 +300,7 @@ fn a_response_that_knows_nothing_of_an_acknowledged_registration_is_found() {
         let mut history = History::default();
         history.write(register("a", "1"), ok());
         history.write(call, fail(404));
-        breaks(&history.ends_with(&[("a", "1")]), "an answer contradicts an acknowledgement");
+        breaks(&history.ends_with(&[("a", "1")]), "a response contradicts an acknowledgement");
     }
 }
 
@@ -313,7 +313,7 @@ fn a_read_of_an_old_content_is_found() {
         Call::Get { id: "a".to_owned() },
         ok_seeing(Seen::Instance { content: "1".to_owned(), epoch: 1 }),
     );
-    breaks(&history.ends_with(&[("a", "2")]), "an answer contradicts an acknowledgement");
+    breaks(&history.ends_with(&[("a", "2")]), "a response contradicts an acknowledgement");
 }
 
 // === Documents ===

@@ -230,9 +230,9 @@ fn waits(stretches: &[Stretch<'_>], operations: &[Operation], judgement: &mut Ju
         }
     }
     if !compared.contains(&true) {
-        judgement
-            .doubts
-            .push("no answer to a call that waits could be compared with what watchers were told".to_owned());
+        judgement.doubts.push(
+            "no response to a call that waits could be compared with what watchers were told".to_owned(),
+        );
     }
 }
 

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, ClientConnection, pki_types::ServerName};
 use serde_json::Value;
 
 /// More than any response needs; a longer one counts as lost.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Why there is no response.
 #[derive(Debug)]
@@ -167,7 +167,7 @@ impl Connection {
                 return Ok(body);
             }
             body.extend(chunk);
-            if body.len() > ANSWER_BYTES_MAX {
+            if body.len() > RESPONSE_BYTES_MAX {
                 return Err(io::Error::other("the response is too long"));
             }
         }
@@ -207,7 +207,7 @@ impl Connection {
 
     /// The next so many bytes, whatever they are.
     pub fn take(&mut self, length: usize, deadline: Instant) -> io::Result<Vec<u8>> {
-        if length > ANSWER_BYTES_MAX {
+        if length > RESPONSE_BYTES_MAX {
             return Err(io::Error::other("the response is too long"));
         }
         while self.buffer.len() < length {

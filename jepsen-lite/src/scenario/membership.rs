@@ -33,7 +33,7 @@ const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=500;
 
 /// How long a new process may take until it responds at all.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long it may take in quiet periods until everything that was begun is done, and all members say the same.
 const SETTLES_WITHIN: Duration = Duration::from_secs(30);
@@ -304,7 +304,7 @@ impl Members {
                 Change::Add { learner: false, .. } | Change::Promote { .. } | Change::Replace { .. },
                 Some(id),
             ) if votes(id) => MemberState::Voter(id),
-            // It was let in, and votes once it has caught up.
+            // It was added, and votes once it has caught up.
             (Change::Add { .. } | Change::Promote { .. } | Change::Replace { .. }, Some(id)) => {
                 self.pending = Some((Change::Promote { id }, place));
                 MemberState::Unsure
@@ -330,7 +330,7 @@ fn renew(stage: &mut Stage, links: &Links, place: usize, joins: Joins, why: &str
         links.set_process(place, pid);
     }
     let mut probe = stage.client("probe", PROBE_PATIENCE);
-    let deadline = Instant::now() + ANSWERS_WITHIN;
+    let deadline = Instant::now() + RESPONDS_WITHIN;
     while !probe.probe(place, "/livez") && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
     }

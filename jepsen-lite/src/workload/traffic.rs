@@ -26,7 +26,7 @@ const REQUEST_PATIENCE: Patience = Patience { asked: None, own: Duration::from_s
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The service's response.
-const ANSWER: &str = "served";
+const BODY: &str = "served";
 
 /// The clients. Each node has some, with connections of their own; it is waited until the first document is
 /// everywhere.
@@ -50,7 +50,7 @@ pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
         let mut clients = each_protocol(site, index, &roots);
         Box::new(move || {
             clients.rotate_left(1);
-            clients[0].request(node, "/traffic", ANSWER);
+            clients[0].request(node, "/traffic", BODY);
             PAUSE
         }) as Step
     });
@@ -79,19 +79,19 @@ fn serve() -> io::Result<SocketAddr> {
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            thread::spawn(move || answer_all(&stream));
+            thread::spawn(move || respond_to_all(&stream));
         }
     });
     Ok(address)
 }
 
 /// Requests without a body, one after another.
-fn answer_all(mut stream: &TcpStream) -> io::Result<()> {
+fn respond_to_all(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     for line in BufReader::new(stream).lines() {
         if line?.is_empty() {
-            let length = ANSWER.len();
-            write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{ANSWER}")?;
+            let length = BODY.len();
+            write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{BODY}")?;
         }
     }
     Ok(())

@@ -85,7 +85,7 @@ pub struct Access {
 
 #[derive(Debug)]
 enum Known {
-    /// Without credentials: everybody who reaches it, which loopback or `--insecure` answers for.
+    /// Without credentials: everybody who reaches it, which loopback or `--insecure` is responsible for.
     Anyone,
     /// Everybody with a certificate, which was verified before anything came.
     Certificates,

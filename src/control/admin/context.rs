@@ -63,7 +63,7 @@ pub struct Context {
     /// This node's build.
     pub build: &'static str,
     /// Counts the responses of this API.
-    pub answered: IntCounterVec,
+    pub responses: IntCounterVec,
 }
 
 /// The start of this node, as its callers see it.
@@ -111,9 +111,9 @@ impl Start {
 // === impl Context ===
 
 impl Context {
-    /// For `answered`.
+    /// For `responses`.
     #[must_use]
-    pub fn count_answers() -> IntCounterVec {
+    pub fn count_responses() -> IntCounterVec {
         let opts = Opts::new(metrics::ADMIN_REQUESTS_TOTAL, "Calls of the admin API.");
         IntCounterVec::new(opts, &["method", "code"]).expect("the names are valid")
     }

@@ -95,7 +95,7 @@ pub enum ApiError {
         /// What each node runs.
         nodes: BTreeMap<String, String>,
     },
-    /// It would do harm, or makes no sense as things are.
+    /// It would be unsafe, or makes no sense as things are.
     #[error("{0}")]
     Refused(String),
     /// It is written, and not every node runs it yet.

@@ -340,7 +340,7 @@ fn control(context: &Context) -> Result<Vec<MetricFamily>, prometheus::Error> {
         IntCounter::new(metrics::WATCHERS_CUT_TOTAL, "Watchers that were cut because they were too slow.")?;
     cut.inc_by(context.watches.cut());
     registry.register(Box::new(cut))?;
-    registry.register(Box::new(context.answered.clone()))?;
+    registry.register(Box::new(context.responses.clone()))?;
     let metrics = context.cluster.metrics();
     let differences = IntCounter::new(
         metrics::REPLICA_DIFFERENCES_TOTAL,

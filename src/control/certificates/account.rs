@@ -11,7 +11,7 @@ use instant_acme::{Account, AccountCredentials, ExternalAccountKey, NewAccount};
 
 use super::{
     client::{Client, Offers},
-    failure::Failure,
+    failure::OrderFailure,
 };
 use crate::{
     config::{
@@ -42,7 +42,7 @@ impl Accounts {
         client: &Client,
         offers: &Offers,
         acme: &Acme,
-    ) -> Result<Opened, Failure> {
+    ) -> Result<Opened, OrderFailure> {
         // Of two CAs, it is with the one that requires it.
         let is_bound = offers.meta.external_account_required || acme.fallback.is_none();
         let external = acme.account.as_ref().filter(|_| is_bound);
@@ -56,7 +56,7 @@ impl Accounts {
         if let Some((revision, stored)) = secrets.get(&name) {
             drop(turn);
             let credentials: AccountCredentials = serde_json::from_slice(&stored)
-                .map_err(|_| Failure::refused("the stored account cannot be read by this release"))?;
+                .map_err(|_| OrderFailure::refused("the stored account cannot be read by this release"))?;
             return Ok(Opened { account: builder.from_credentials(credentials).await?, name, revision });
         }
         let contact = acme.email.as_ref().map(|email| format!("mailto:{email}"));

@@ -12,7 +12,7 @@ use super::{
     account::Accounts,
     client::Client,
     dns01::Dns01,
-    failure::{Failure, FailureKind, pause_after},
+    failure::{FailureKind, OrderFailure, pause_after},
     imported::{self, Imported},
     internal,
     order::Ordering,
@@ -48,7 +48,7 @@ pub(super) struct Attempt {
 
 impl Attempt {
     /// An error says that the record could not be written.
-    pub(super) async fn run(&self, mut stored: Stored) -> Result<(), Failure> {
+    pub(super) async fn run(&self, mut stored: Stored) -> Result<(), OrderFailure> {
         self.take_up_changes(&mut stored).await?;
         if !stored.record.is_due(&stored.record.settings, now()) {
             return Ok(());
@@ -113,7 +113,11 @@ impl Attempt {
         Ok(())
     }
 
-    async fn take_over(&self, Imported { chain, key }: Imported, mut stored: Stored) -> Result<(), Failure> {
+    async fn take_over(
+        &self,
+        Imported { chain, key }: Imported,
+        mut stored: Stored,
+    ) -> Result<(), OrderFailure> {
         let issued = Issued {
             chain,
             key,
@@ -139,7 +143,7 @@ impl Attempt {
     }
 
     /// Other settings, and an operator's wish to renew, end the wait.
-    async fn take_up_changes(&self, stored: &mut Stored) -> Result<(), Failure> {
+    async fn take_up_changes(&self, stored: &mut Stored) -> Result<(), OrderFailure> {
         let (record, settings) = (&mut stored.record, fingerprint(&self.acme));
         if record.settings != settings {
             let directories = self.acme.directories();
@@ -218,7 +222,7 @@ impl Attempt {
         current: Option<&Certified>,
         client: &mut Option<Client>,
         stored: &mut Stored,
-    ) -> Result<(String, String), Failure> {
+    ) -> Result<(String, String), OrderFailure> {
         let Directory::Url(url) = directory else {
             return internal::issue(self.certificates.secrets(), &self.acme.domains).await;
         };
@@ -237,7 +241,7 @@ impl Attempt {
         let ended = tokio::time::timeout(time, tries).await;
         // An order that hangs would otherwise be kept until it expires, which takes days.
         let kind = if stored.record.failures == 0 { FailureKind::Interrupted } else { FailureKind::Refused };
-        ended.map_err(|_| Failure::new(kind, late()))?
+        ended.map_err(|_| OrderFailure::new(kind, late()))?
     }
 
     async fn order(
@@ -245,7 +249,7 @@ impl Attempt {
         client: &Client,
         current: Option<&Certified>,
         stored: &mut Stored,
-    ) -> Result<(String, String), Failure> {
+    ) -> Result<(String, String), OrderFailure> {
         let secrets = self.certificates.secrets();
         let offers = client.offers().await?;
         let opened = self.accounts.open(secrets, client, &offers, &self.acme).await?;
@@ -274,8 +278,9 @@ impl Attempt {
         ended
     }
 
-    fn check(&self, chain: &str, key: &str, now: i64) -> Result<Certified, Failure> {
-        let unusable = |reason: &str| Failure::refused(format!("the CA's certificate is not used: {reason}"));
+    fn check(&self, chain: &str, key: &str, now: i64) -> Result<Certified, OrderFailure> {
+        let unusable =
+            |reason: &str| OrderFailure::refused(format!("the CA's certificate is not used: {reason}"));
         if chain.len() > 24 << 10 {
             return Err(unusable("its chain is too long"));
         }

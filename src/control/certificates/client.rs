@@ -20,7 +20,7 @@ use hyper_util::{
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{failure::Failure, record::now};
+use super::{failure::OrderFailure, record::now};
 use crate::config::{certificates::connector, document::Acme};
 
 /// How long a CA may take for one response.
@@ -64,24 +64,25 @@ struct LastResponse {
 
 impl Client {
     /// Reads `ca_file` anew, on another thread: its file system may not respond.
-    pub(super) async fn new(url: &str, acme: &Acme) -> Result<Self, Failure> {
+    pub(super) async fn new(url: &str, acme: &Acme) -> Result<Self, OrderFailure> {
         let (is_https, ca_file) = (!url.starts_with("http://"), acme.ca_file.clone());
         let connector = tokio::task::spawn_blocking(move || connector(is_https, ca_file.as_deref(), false));
-        let connector = connector.await.map_err(Failure::unreachable)?.map_err(Failure::unreachable)?;
+        let connector =
+            connector.await.map_err(OrderFailure::unreachable)?.map_err(OrderFailure::unreachable)?;
         let http = legacy::Client::builder(TokioExecutor::new()).build(connector);
         Ok(Self { url: url.to_owned(), http, last: Arc::default() })
     }
 
     /// The CA's directory.
-    pub(super) async fn offers(&self) -> Result<Offers, Failure> {
+    pub(super) async fn offers(&self) -> Result<Offers, OrderFailure> {
         self.get(&self.url).await
     }
 
-    pub(super) async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, Failure> {
-        let request = Request::get(url).body(BodyWrapper::default()).map_err(Failure::unreachable)?;
-        let response = self.send(request).await.map_err(Failure::unreachable)?;
+    pub(super) async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, OrderFailure> {
+        let request = Request::get(url).body(BodyWrapper::default()).map_err(OrderFailure::unreachable)?;
+        let response = self.send(request).await.map_err(OrderFailure::unreachable)?;
         if !response.status().is_success() {
-            return Err(Failure::unreachable(format!("the response status is {}", response.status())));
+            return Err(OrderFailure::unreachable(format!("the response status is {}", response.status())));
         }
         serde_json::from_slice(response.body()).map_err(|error| Error::Json(error).into())
     }

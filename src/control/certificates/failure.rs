@@ -26,7 +26,7 @@ const WORDS_MAX: usize = 600;
 
 /// Why an attempt failed.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct OrderFailure {
     pub(super) kind: FailureKind,
     pub(super) reason: String,
 }
@@ -53,9 +53,9 @@ pub(super) fn pause_after(count: u32) -> i64 {
     AFTER_REFUSAL[(count.saturating_sub(1) as usize).min(AFTER_REFUSAL.len() - 1)]
 }
 
-// === impl Failure ===
+// === impl OrderFailure ===
 
-impl Failure {
+impl OrderFailure {
     pub(super) fn new(kind: FailureKind, reason: impl Display) -> Self {
         let reason = reason.to_string();
         let reason = reason.chars().take(2 * WORDS_MAX).map(|c| if c.is_control() { ' ' } else { c });
@@ -133,7 +133,7 @@ impl Failure {
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for OrderFailure {
     fn from(error: Error) -> Self {
         let problem = match error {
             Error::Api(problem) => problem,
@@ -157,13 +157,13 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<SecretError> for Failure {
+impl From<SecretError> for OrderFailure {
     fn from(error: SecretError) -> Self {
         Self::new(FailureKind::NotSaved, error)
     }
 }
 
-impl From<rcgen::Error> for Failure {
+impl From<rcgen::Error> for OrderFailure {
     fn from(error: rcgen::Error) -> Self {
         Self::refused(format!("cannot make a key or a certificate: {error}"))
     }
@@ -198,7 +198,7 @@ mod tests {
         let mut record = Record::default();
         let attempt = |_| {
             let now = record.next_step;
-            Failure::new(kind, "no").note(&mut record, (&all[0], all), retry_after, now);
+            OrderFailure::new(kind, "no").note(&mut record, (&all[0], all), retry_after, now);
             now
         };
         (0..100).map(attempt).collect()
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn what_a_ca_says_is_one_line_of_bounded_length() {
         let detail = Some(format!("a\n\u{1b}[2J{}", "é".repeat(100_000)));
-        let failure = Failure::from(Error::Api(Problem {
+        let failure = OrderFailure::from(Error::Api(Problem {
             r#type: None,
             detail,
             status: None,

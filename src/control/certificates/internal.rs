@@ -9,7 +9,7 @@ use rcgen::{
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
 
-use super::failure::Failure;
+use super::failure::OrderFailure;
 use crate::control::secrets::{SecretError, Secrets};
 
 /// The name of its secret.
@@ -36,7 +36,7 @@ pub(super) fn root(secrets: &Secrets) -> Option<String> {
 }
 
 /// A certificate and its key, in PEM.
-pub(super) async fn issue(secrets: &Secrets, domains: &[String]) -> Result<(String, String), Failure> {
+pub(super) async fn issue(secrets: &Secrets, domains: &[String]) -> Result<(String, String), OrderFailure> {
     let authority = Authority::open(secrets).await?;
     let issuer = Issuer::new(root_params(&authority.name), KeyPair::from_pem(&authority.key)?);
     let key = KeyPair::generate()?;
@@ -73,7 +73,7 @@ impl Authority {
         serde_json::from_slice(&secrets.get(AUTHORITY)?.1).ok()
     }
 
-    async fn open(secrets: &Secrets) -> Result<Self, Failure> {
+    async fn open(secrets: &Secrets) -> Result<Self, OrderFailure> {
         if let Some(authority) = Self::read(secrets) {
             return Ok(authority);
         }

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::{
     client::Client,
     dns01::Dns01,
-    failure::{Failure, FailureKind, is_of_check},
+    failure::{FailureKind, OrderFailure, is_of_check},
     record::{Answer, Order, Stored},
     serving::Certificates,
 };
@@ -56,7 +56,7 @@ fn type_of(challenge: Challenge) -> ChallengeType {
 
 impl Ordering<'_> {
     /// The chain and its key, in PEM. The caller bounds the time.
-    pub(super) async fn finish(mut self) -> Result<(String, String), Failure> {
+    pub(super) async fn finish(mut self) -> Result<(String, String), OrderFailure> {
         let (url, key) = match &self.stored.record.order {
             Some(order) if !order.url.is_empty() => (order.url.clone(), order.key.clone()),
             Some(_) | None => self.place().await?,
@@ -84,7 +84,10 @@ impl Ordering<'_> {
                 }
                 OrderStatus::Valid => {
                     let chain = order.certificate().await?;
-                    return Ok((chain.ok_or_else(|| Failure::refused("the CA sent no certificate"))?, key));
+                    return Ok((
+                        chain.ok_or_else(|| OrderFailure::refused("the CA sent no certificate"))?,
+                        key,
+                    ));
                 }
                 OrderStatus::Invalid => return Err(self.why_invalid(order.url()).await),
             }
@@ -92,7 +95,7 @@ impl Ordering<'_> {
     }
 
     /// Returns the new order's address and key.
-    async fn place(&mut self) -> Result<(String, String), Failure> {
+    async fn place(&mut self) -> Result<(String, String), OrderFailure> {
         let key = KeyPair::generate()?.serialize_pem();
         let domains = self.acme.domains.clone();
         let identifiers: Vec<Identifier> = domains.iter().cloned().map(Identifier::Dns).collect();
@@ -112,7 +115,7 @@ impl Ordering<'_> {
                 // The CA may know it as another account's, or as replaced by an order that came to nothing; or it leaves
                 // the field out of its response.
                 Err(Error::Other(error)) if is_renewal && error.to_string().starts_with("replaces") => {}
-                Err(error) => match Failure::from(error) {
+                Err(error) => match OrderFailure::from(error) {
                     failure if is_renewal && failure.kind == FailureKind::Refused => {}
                     failure => return Err(failure),
                 },
@@ -127,7 +130,7 @@ impl Ordering<'_> {
     }
 
     /// Has all live nodes or DNS answer the challenges, then tells the CA of those that it does not check yet.
-    async fn validate(&mut self, order: &mut instant_acme::Order) -> Result<(), Failure> {
+    async fn validate(&mut self, order: &mut instant_acme::Order) -> Result<(), OrderFailure> {
         let answers = self.answers(order).await?;
         match &self.acme.dns {
             Some(solver) => self.answer_in_dns(solver, answers).await?,
@@ -147,9 +150,13 @@ impl Ordering<'_> {
                 if let Err(Error::Api(problem)) = &told
                     && is_of_check(problem)
                 {
-                    return Err(Failure::of_challenge(problem, chosen, &challenge.identifier().to_string()));
+                    return Err(OrderFailure::of_challenge(
+                        problem,
+                        chosen,
+                        &challenge.identifier().to_string(),
+                    ));
                 }
-                match told.map_err(Failure::from) {
+                match told.map_err(OrderFailure::from) {
                     // The leader before may have told it just now: the order will say.
                     Err(failure) if failure.kind != FailureKind::Refused => return Err(failure),
                     Ok(()) | Err(_) => {}
@@ -159,7 +166,7 @@ impl Ordering<'_> {
         Ok(())
     }
 
-    async fn answer_on_nodes(&mut self, answers: Vec<Answer>) -> Result<(), Failure> {
+    async fn answer_on_nodes(&mut self, answers: Vec<Answer>) -> Result<(), OrderFailure> {
         if let Some(order) = self.stored.record.order.as_mut().filter(|order| order.answers != answers) {
             order.answers = answers;
             self.stored.save().await?;
@@ -170,31 +177,35 @@ impl Ordering<'_> {
                 "the CA was not asked to check, because {} cannot answer its challenge: see `gogate cluster status`",
                 behind.join(", ")
             );
-            return Err(Failure::new(FailureKind::NoAnswer, reason));
+            return Err(OrderFailure::new(FailureKind::NoAnswer, reason));
         }
         Ok(())
     }
 
     /// The record has each answer before DNS has it and until the order ends, so that whoever leads then takes it out again.
-    async fn answer_in_dns(&mut self, solver: &DnsSolver, mut answers: Vec<Answer>) -> Result<(), Failure> {
+    async fn answer_in_dns(
+        &mut self,
+        solver: &DnsSolver,
+        mut answers: Vec<Answer>,
+    ) -> Result<(), OrderFailure> {
         let Some(order) = &mut self.stored.record.order else { return Ok(()) };
         answers.retain(|answer| !order.answers.contains(answer));
         let is_new = !answers.is_empty();
         order.answers.extend(answers);
         let records = order.txt_records();
         if records.len() > self.acme.domains.len() {
-            return Err(Failure::refused("the CA has changed its challenges"));
+            return Err(OrderFailure::refused("the CA has changed its challenges"));
         } else if is_new {
             self.stored.save().await?;
         }
         let presented = self.dns01.present(solver, &records).await;
-        presented.map_err(|reason| Failure::new(FailureKind::NoAnswer, reason))
+        presented.map_err(|reason| OrderFailure::new(FailureKind::NoAnswer, reason))
     }
 
     /// For each domain that is not proven yet.
-    async fn answers(&self, order: &mut instant_acme::Order) -> Result<Vec<Answer>, Failure> {
+    async fn answers(&self, order: &mut instant_acme::Order) -> Result<Vec<Answer>, OrderFailure> {
         if order.state().authorizations.len() > self.acme.domains.len() {
-            return Err(Failure::refused("the CA wants more domains proven than were ordered"));
+            return Err(OrderFailure::refused("the CA wants more domains proven than were ordered"));
         }
         let mut answers = Vec::new();
         let mut authorizations = order.authorizations();
@@ -210,7 +221,7 @@ impl Ordering<'_> {
             let is_token =
                 (1..=128).contains(&challenge.token.len()) && challenge.token.bytes().all(is_token);
             if !is_token || !self.acme.domains.contains(&domain) {
-                return Err(Failure::refused(
+                return Err(OrderFailure::refused(
                     "the CA's challenge is malformed, or for a domain that was not ordered",
                 ));
             }
@@ -222,21 +233,24 @@ impl Ordering<'_> {
     }
 
     /// The one that the CA checks already, or else the first that it offers.
-    fn choose(&self, offered: &[instant_acme::Challenge]) -> Result<Challenge, Failure> {
+    fn choose(&self, offered: &[instant_acme::Challenge]) -> Result<Challenge, OrderFailure> {
         let offer = |challenge: &Challenge| offered.iter().find(|one| one.r#type == type_of(*challenge));
         let usable = self.challenges.iter().filter_map(|challenge| Some((*challenge, offer(challenge)?)));
         let first = usable.min_by_key(|(_, offer)| offer.status == ChallengeStatus::Pending);
         first.map(|(challenge, _)| challenge).ok_or_else(|| {
             let names: Vec<&str> = self.challenges.iter().map(|challenge| challenge.name()).collect();
-            Failure::refused(format!("the CA does not offer {}: set another `challenge`", names.join(" or ")))
+            OrderFailure::refused(format!(
+                "the CA does not offer {}: set another `challenge`",
+                names.join(" or ")
+            ))
         })
     }
 
     /// From the order as it is now: the library keeps the authorizations that it has read.
-    async fn why_invalid(&self, url: &str) -> Failure {
+    async fn why_invalid(&self, url: &str) -> OrderFailure {
         let unexplained =
-            || Failure::refused("the CA has ended the order without a reason: it may have expired");
-        let mut order = match self.account.order(url.to_owned()).await.map_err(Failure::from) {
+            || OrderFailure::refused("the CA has ended the order without a reason: it may have expired");
+        let mut order = match self.account.order(url.to_owned()).await.map_err(OrderFailure::from) {
             Ok(order) => order,
             Err(failure) if failure.kind == FailureKind::BadNonce => return failure,
             Err(_) => return unexplained(),
@@ -246,7 +260,7 @@ impl Ordering<'_> {
             for offered in &authorization.challenges {
                 let own = self.challenges.iter().find(|challenge| offered.r#type == type_of(**challenge));
                 if let (Some(challenge), Some(problem)) = (own, &offered.error) {
-                    return Failure::of_challenge(
+                    return OrderFailure::of_challenge(
                         problem,
                         *challenge,
                         &authorization.identifier().to_string(),
@@ -254,7 +268,7 @@ impl Ordering<'_> {
                 }
             }
         }
-        let said = order.state().error.clone().map(|problem| Failure::from(Error::Api(problem)));
-        said.map_or_else(unexplained, |failure| Failure::refused(failure.reason))
+        let said = order.state().error.clone().map(|problem| OrderFailure::from(Error::Api(problem)));
+        said.map_or_else(unexplained, |failure| OrderFailure::refused(failure.reason))
     }
 }

@@ -24,7 +24,7 @@ use crate::{
         document::{Acme, Challenge},
     },
     control::secrets::{SecretError, Secrets},
-    proxy::{Answers, Proxy, RoutingTable},
+    proxy::{ChallengeResponses, Proxy, RoutingTable},
     telemetry::metrics,
 };
 
@@ -296,8 +296,8 @@ impl Certificates {
     }
 }
 
-fn answers<'a>(records: impl Iterator<Item = &'a Record>) -> Answers {
-    let mut answers = Answers::default();
+fn answers<'a>(records: impl Iterator<Item = &'a Record>) -> ChallengeResponses {
+    let mut answers = ChallengeResponses::default();
     for answer in records.filter_map(|record| record.order.as_ref()).flat_map(|order| &order.answers) {
         if answer.challenge == Challenge::Http01.name() {
             answers.add_http(&answer.token, &answer.key_authorization);

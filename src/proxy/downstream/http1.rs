@@ -49,7 +49,7 @@ use crate::{
 const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
 const LINGER_BUFFER: usize = 16 << 10;
 
-/// For how long a connection that rests stays open after the drain began.
+/// For how long an idle connection stays open after the drain began.
 const LAST_REQUEST: Duration = Duration::from_secs(1);
 
 /// What follows a request.

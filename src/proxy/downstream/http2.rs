@@ -81,7 +81,7 @@ enum Ended {
 
 /// The streams of a connection and what it is about to do.
 struct Streams<F> {
-    /// Boxed: there is always room for one more, which a connection that rests does not need.
+    /// Boxed: there is always room for one more, which an idle connection does not need.
     under_way: FuturesUnordered<Pin<Box<F>>>,
     /// Resets that no request that ended makes up for, and since when they are counted.
     resets: u32,

@@ -50,7 +50,7 @@ use crate::proxy::{
 const BACKLOG: i32 = 4096;
 /// Clients of a listener whose rate is remembered.
 const CLIENTS_MAX: usize = 32_768;
-/// How long accepting rests when the process has run out of descriptors.
+/// How long accepting pauses when the process has run out of descriptors.
 const OUT_OF_DESCRIPTORS_REST: Duration = Duration::from_millis(100);
 /// Clients that are told so each time, before the others get their turn.
 const REFUSED_AT_ONCE: usize = 256;
@@ -290,7 +290,7 @@ impl Accepted {
     }
 }
 
-/// Shakes hands, and then serves as without TLS, in a task of its own: a connection that rests has room for its protocol only.
+/// Shakes hands, and then serves as without TLS, in a task of its own: an idle connection has room for its protocol only.
 #[expect(clippy::too_many_arguments, reason = "what a connection is served with")]
 async fn serve_tls(
     server: Rc<Server>,

@@ -19,7 +19,7 @@ use crate::{
         exchange::{client::ClientTls, record},
         routing::{
             listener_tls::ListenerTls,
-            managed::{ACME_TLS, Answers},
+            managed::{ACME_TLS, ChallengeResponses},
         },
         worker::{Worker, error::ProxyError, io::Io, listener_state::ListenerState, tls::TlsStream},
     },
@@ -120,7 +120,7 @@ pub(crate) async fn accept(
 }
 
 /// The settings that answer the challenge tls-alpn-01, if that is what the client has come for. Nothing is read.
-async fn proof_for_ca(tcp: &TcpStream, answers: &Answers) -> Option<Arc<ServerConfig>> {
+async fn proof_for_ca(tcp: &TcpStream, answers: &ChallengeResponses) -> Option<Arc<ServerConfig>> {
     for _ in 0..HELLO_LOOKS {
         tcp.peek(&mut [0]).await.ok()?;
         let mut bytes = vec![0; HELLO_BYTES_MAX];

@@ -177,8 +177,8 @@ impl Explanation {
         let target = Target::of(&parts, host.as_ref())?;
         let routes = table.routes(LISTENER).ok_or(ProxyError::NoRoute)?;
         let found = target.clone().route(routing, routes);
-        let answers_preflights = |found: &Routed| routes.answers_preflights(found.place);
-        let preflight = preflight_method(&parts).filter(|_| found.as_ref().is_ok_and(answers_preflights));
+        let handles_preflights = |found: &Routed| routes.handles_preflights(found.place);
+        let preflight = preflight_method(&parts).filter(|_| found.as_ref().is_ok_and(handles_preflights));
         if let Ok(_) | Err(ProxyError::NoRoute | ProxyError::MethodNotAllowed(_)) = &found {
             let asked = target.asked(preflight.as_ref().unwrap_or(&parts.method));
             self.rejected = rejected(

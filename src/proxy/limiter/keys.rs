@@ -3,7 +3,7 @@
 //! Job: [`Table`] has what each key has spent, for the [`Limiter`](super::Limiter); [`Recent`] gathers what the other
 //! nodes have to be told. Invariants: no allocation for a key, and a look costs the same always; a number changes by
 //! compare-and-swap alone, so nothing that a worker adds is lost while its key stays; of keys that meet in one place
-//! the one whose number is least, which is idle longest, gives way.
+//! the one whose number is least, which is idle longest, is evicted.
 
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, RandomState},
@@ -16,7 +16,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 
-/// Keys that share a place in the table by their hash; the one idle longest gives way to a new one.
+/// Keys that share a place in the table by their hash; the one idle longest is evicted for a new one.
 const WAYS: usize = 16;
 /// Sets that come to memory together: about a page of the machine's.
 const SETS_PER_PAGE: usize = 16;

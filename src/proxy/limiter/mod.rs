@@ -9,7 +9,7 @@
 //! Invariants: over any window no key admits more than its burst and the credit that the window brings, however many
 //! workers spend, for every admission moves one number by compare-and-swap; a larger share of the burst brings nothing
 //! back that was beyond the smaller one; integers only, the interval rounded up; nothing here waits for the cluster.
-//! Keys live in a table of fixed size: no allocation for a key, and the longest idle one gives way first. Neighbours:
+//! Keys live in a table of fixed size: no allocation for a key, and the longest idle one is evicted first. Neighbours:
 //! `policy::rate_limit` chooses the key; `table` carries limiters over; `control::leases` gives shares by way of
 //! [`ClusterBudget`].
 

@@ -108,7 +108,7 @@ pub(crate) struct ResponsePolicies {
 
 impl RoutePolicies {
     /// Whether preflights are handled here, whatever methods the route takes.
-    pub(crate) fn answers_preflights(&self) -> bool {
+    pub(crate) fn handles_preflights(&self) -> bool {
         self.cors.is_some()
     }
 

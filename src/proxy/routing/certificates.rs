@@ -23,7 +23,7 @@ use crate::{
     },
     proxy::{
         policy::refresher::{Kept, Watched},
-        routing::managed::{Answers, Managed},
+        routing::managed::{ChallengeResponses, Managed},
     },
     telemetry::metrics,
 };
@@ -33,7 +33,7 @@ use crate::{
 pub(crate) struct Certificates {
     all: BTreeMap<String, (Certificate, Source)>,
     /// The same from one document to the next.
-    pub(crate) answers: Arc<ArcSwap<Answers>>,
+    pub(crate) answers: Arc<ArcSwap<ChallengeResponses>>,
     /// By host: the listener to which its requests in clear text are redirected.
     redirected: HashMap<String, String>,
     /// By host: the certificates that each of its listeners names.

@@ -39,7 +39,7 @@ impl ListenerRoutes {
         let compile = |route: &'a Route| route.is_on(listener).then(|| compiler.compile(route, inherited))?;
         let policies: Box<[_]> = routes.iter().map(compile).collect();
         let has_uncertain_preflights =
-            policies.iter().flatten().any(|policies| policies.answers_preflights())
+            policies.iter().flatten().any(|policies| policies.handles_preflights())
                 && routes.iter().any(|route| route.is_on(listener) && !route.matches.headers.is_empty());
         Self { index, policies, has_uncertain_preflights }
     }
@@ -50,8 +50,8 @@ impl ListenerRoutes {
     }
 
     /// Whether a route takes the preflights of its requests, whatever methods it is for.
-    pub(crate) fn answers_preflights(&self, place: usize) -> bool {
-        self.policies(place).is_some_and(|policies| policies.answers_preflights())
+    pub(crate) fn handles_preflights(&self, place: usize) -> bool {
+        self.policies(place).is_some_and(|policies| policies.handles_preflights())
     }
 
     fn allows(&self, place: usize, origin: &HeaderValue) -> bool {
@@ -65,7 +65,7 @@ impl ListenerRoutes {
             if self.has_uncertain_preflights { announced_by_preflight(asked.headers) } else { Vec::new() };
         let may_take = |place| self.allows(place, origin);
         let (place, _) = self.index.find_by_names(asked, Announced { names: &names, may_take: &may_take })?;
-        self.answers_preflights(place).then_some(place)
+        self.handles_preflights(place).then_some(place)
     }
 
     /// Whether the request that a preflight asks about would, without the fields that it names, take a route that does not
@@ -85,12 +85,12 @@ impl ListenerRoutes {
         if self.allows(place, origin) {
             return false;
         }
-        let may_take = |place| self.answers_preflights(place);
+        let may_take = |place| self.handles_preflights(place);
         let found = self
             .index
             .find_by_names(asked, Announced { names: &announced_before(asked.headers), may_take: &may_take });
         found.is_some_and(|(other, is_by_name)| {
-            self.answers_preflights(other) && (is_by_name || other != place)
+            self.handles_preflights(other) && (is_by_name || other != place)
         })
     }
 }

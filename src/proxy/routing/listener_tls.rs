@@ -17,7 +17,7 @@ use crate::{
         policy::refresher::{Kept, Watched},
         routing::{
             certificates::{Certificates, Shown},
-            managed::Answers,
+            managed::ChallengeResponses,
             tickets::{Opened, SharedKeys, Tickets},
         },
     },
@@ -31,7 +31,7 @@ pub(crate) struct ListenerTls {
     shown: Arc<Shown>,
     config: Arc<Watched<Arc<ServerConfig>>>,
     opened: Opened,
-    answers: Arc<ArcSwap<Answers>>,
+    answers: Arc<ArcSwap<ChallengeResponses>>,
 }
 
 // === impl ListenerTls ===
@@ -82,7 +82,7 @@ impl ListenerTls {
     }
 
     /// None: no CA is expected to check a domain by a handshake.
-    pub(crate) fn answers(&self) -> Option<Arc<Answers>> {
+    pub(crate) fn answers(&self) -> Option<Arc<ChallengeResponses>> {
         let answers = self.answers.load();
         answers.has_tls().then(|| Arc::clone(&answers))
     }

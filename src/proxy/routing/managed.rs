@@ -39,7 +39,7 @@ pub struct Managed {
 
 /// What a CA is told that checks a domain.
 #[derive(Debug, Default)]
-pub struct Answers {
+pub struct ChallengeResponses {
     /// Key authorizations by token.
     http: HashMap<String, Bytes>,
     /// By domain.
@@ -86,15 +86,15 @@ impl Managed {
     }
 }
 
-// === impl Answers ===
+// === impl ChallengeResponses ===
 
-impl Answers {
-    /// Answers the challenge http-01.
+impl ChallengeResponses {
+    /// Adds the response to the challenge http-01.
     pub fn add_http(&mut self, token: &str, key_authorization: &str) {
         self.http.insert(token.to_owned(), Bytes::copy_from_slice(key_authorization.as_bytes()));
     }
 
-    /// Answers the challenge tls-alpn-01.
+    /// Adds the response to the challenge tls-alpn-01.
     ///
     /// # Errors
     /// That no certificate can be made for it.

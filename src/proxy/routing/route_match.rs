@@ -3,7 +3,7 @@
 //! Precedence (docs/configuration.md): an exact host comes before a wildcard (the longest first), and that before no
 //! host; then an exact path, then the longest prefix, then regular expressions in order, then no path at all; then
 //! routes that ask for a method, then more conditions on header fields, then more on the query; then the document's
-//! order. A route whose method, fields or query do not fit gives way to the next one, of a less specific host too.
+//! order. A route whose method, fields or query do not fit is skipped for the next one, of a less specific host too.
 //! Invariant: the cost of a match depends on the length of what is matched, never on the number of routes (but for
 //! [`RouteIndex::find_by_names`], which tries those of one path in turn): hosts and
 //! each segment of a path are looked up by hash, a host's expressions are one automaton, and where one path has many
@@ -110,7 +110,7 @@ struct Expressions {
     /// By expression.
     candidates: Vec<Candidates>,
     first: Option<Regex>,
-    /// For when the first gives way; none where it cannot.
+    /// For when the first is skipped; none where it cannot.
     every: Option<Regex>,
 }
 

@@ -91,7 +91,7 @@ mod tests {
             now += seconds * 1_000;
             assert_eq!(outlier.ejected_until(now), None);
         }
-        // Two times 30 s of peace take two off three.
+        // Two quiet periods of 30 s take two off three.
         assert_eq!(outlier.eject(now + 60_000, &settings), Duration::from_secs(60));
         for _ in 0..20 {
             outlier.eject(now + 60_000, &settings);

@@ -317,8 +317,8 @@ impl Pool {
     /// Connections in use and idle ones.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let sessions = self.sessions.borrow();
-        let resting = sessions.iter().filter(|session| session.idle_since().is_some()).count();
-        let idle = self.idle.borrow().len() + resting;
+        let idle_sessions = sessions.iter().filter(|session| session.idle_since().is_some()).count();
+        let idle = self.idle.borrow().len() + idle_sessions;
         (self.open.get() - idle + self.streams.get(), idle)
     }
 

@@ -136,7 +136,7 @@ impl Gathering {
             gathered.sent += sent?;
             self.0.has_moved.set(true);
         }
-        // A connection that rests holds no buffer.
+        // An idle connection holds no buffer.
         *gathered = Gathered::default();
         Poll::Ready(Ok(()))
     }

@@ -196,7 +196,7 @@ impl TlsStream {
 
     fn understand(&self, cx: &mut Context<'_>, session: &mut Connection) -> io::Result<()> {
         let understood = session.process_new_packets();
-        // Answers of the session's own, also why it ends. The next write takes what does not leave now.
+        // Replies of the session's own, also why it ends. The next write takes what does not leave now.
         let _ = self.poll_flush(cx, session);
         understood.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         Ok(())

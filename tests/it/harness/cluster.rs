@@ -110,7 +110,7 @@ impl TestCluster {
         }
     }
 
-    /// Writes the file of one more node, which waits to be let in; returns its place.
+    /// Writes the file of one more node, which waits to be added; returns its place.
     pub fn prepare_waiting(&mut self, role: &str) -> usize {
         let place = self.nodes.len();
         let cluster = format!("{{ name: test, join: true, role: {role} }}");
