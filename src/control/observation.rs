@@ -25,7 +25,7 @@ use self::{
 };
 use crate::{
     proxy::Proxy,
-    telemetry::metrics::{Histogram, Traffic},
+    telemetry::{histogram::Histogram, traffic::Traffic},
 };
 
 /// The views that a node has.

@@ -81,8 +81,9 @@ use crate::{
     telemetry::{
         access_log,
         failures::FailedRequest,
-        metrics::{TASKS, Traffic, gauge},
+        metrics::{TASKS, gauge},
         traces,
+        traffic::Traffic,
     },
 };
 

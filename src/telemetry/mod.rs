@@ -5,10 +5,12 @@
 
 pub mod access_log;
 pub mod failures;
+pub mod histogram;
 mod log_format;
 pub mod log_writer;
 pub mod metrics;
 pub mod traces;
+pub mod traffic;
 
 use std::io::IsTerminal;
 

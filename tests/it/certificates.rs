@@ -8,8 +8,8 @@ use std::{
 };
 
 use crate::{
+    guarded::new_token,
     harness::{TestCluster, eventually, get, gogate, run},
-    security::new_token,
 };
 
 const WITHIN: Duration = Duration::from_secs(60);

@@ -8,8 +8,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
+    guarded::new_token,
     harness::{Response, TestCluster, call, eventually, get, gogate, run},
-    security::new_token,
 };
 
 const SOON: Duration = Duration::from_secs(120);

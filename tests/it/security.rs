@@ -1,11 +1,9 @@
-//! Who may do what at the admin API, what is shown of secrets, and what is told of both.
+//! Who may do what at the admin API, and what the audit log says of it.
 
 use std::{
     collections::BTreeSet,
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
-    path::PathBuf,
-    process::Stdio,
     time::Duration,
 };
 
@@ -17,9 +15,8 @@ use tonic::{Code, Request};
 use tonic_health::pb::health_check_response::ServingStatus;
 
 use crate::grpc;
-use crate::harness::{
-    Events, Program, Response, TestCluster, TestService, call, eventually, free_address, get, gogate, run,
-};
+use crate::guarded::{Guarded, ROLES, new_token};
+use crate::harness::{Events, TestService, call, eventually, get};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -82,133 +79,6 @@ const CALLS: &[(&str, &str, &str, &str, &str)] = &[
     // The last, for afterwards there is nobody to ask.
     ("POST", "/v1/node/drain", "/v1/node/drain", "", "admin"),
 ];
-
-/// From the least to the most.
-const ROLES: [&str; 5] = ["nobody", "read", "register", "write", "admin"];
-
-const SECRETS: &str = "\
-# what runs
-services: { api: {} }
-policies:
-  login: { jwt: { algorithms: [HS256], secret: \"jwt-hunter2-jwt-hunter2-jwt-hunter2\" } }   # for all
-  keys: { api_key: { keys: [{ name: a, sha256: 2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b }] } }
-  users: { basic_auth: { users: { ann: \"$2b$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW\" } } }
-  onward: { request_headers: { set: { Authorization: \"Basic b253YXJkLWh1bnRlcjI=\" } } }
-routes: [{ name: a, match: { path_prefix: /a }, service: api, policies: [login, onward] }]
-";
-
-/// What must not be shown of [`SECRETS`].
-const HIDDEN: [&str; 4] = ["jwt-hunter2", "2bb80d53", "CCCCCCCCCCCC", "b253YXJk"];
-
-/// One node whose admin API asks for tokens: one for each role, called like it, and `shop`, limited to `shop-*`.
-struct Guarded {
-    cluster: TestCluster,
-    tokens: Vec<(&'static str, String)>,
-}
-
-/// A token and its entry, by the command.
-pub fn new_token(file: &str, arguments: &[&str]) -> String {
-    let (code, token, said) = run(gogate().args(["token", "new", "--file", file]).args(arguments));
-    assert_eq!(code, Some(0), "{said}");
-    token.trim().to_owned()
-}
-
-// === impl Guarded ===
-
-impl Guarded {
-    fn start() -> Self {
-        Self::start_with(|content| content)
-    }
-
-    /// `change` is done to the node file.
-    fn start_with(change: impl Fn(String) -> String) -> Self {
-        let mut cluster = TestCluster::prepare(1);
-        let file = cluster.dir.path().join("tokens.yaml").display().to_string();
-        let mut tokens = vec![("nobody", String::new())];
-        for role in &ROLES[1..] {
-            let limit: &[&str] = if *role == "register" { &["--service", "*"] } else { &[] };
-            let arguments = [&["--name", role, "--role", role][..], limit].concat();
-            tokens.push((role, new_token(&file, &arguments)));
-        }
-        let shop = ["--name", "shop", "--role", "register", "--service", "shop-*"];
-        tokens.push(("shop", new_token(&file, &shop)));
-        let content = std::fs::read_to_string(cluster.file(0)).unwrap();
-        let listen = format!("listen: \"{}\"", cluster.admin(0));
-        let with_tokens = content.replace(&listen, &format!("{listen}, tokens_file: \"{file}\""));
-        assert_ne!(with_tokens, content);
-        // Whoever protects the admin API protects the peers' port.
-        let secret = cluster.dir.path().join("peer-secret");
-        std::fs::write(&secret, "peer-hunter2\n").unwrap();
-        let secret = format!("peer:    {{ secret_file: \"{}\",", secret.display());
-        let with_secret = with_tokens.replace("peer:    {", &secret);
-        assert_ne!(with_secret, with_tokens);
-        std::fs::write(cluster.file(0), change(with_secret)).unwrap();
-        cluster.start_node(0);
-        cluster.wait_until_ready();
-        Self { cluster, tokens }
-    }
-
-    fn admin(&self) -> SocketAddr {
-        self.cluster.admin(0)
-    }
-
-    fn token(&self, name: &str) -> &str {
-        &self.tokens.iter().find(|(own, _)| *own == name).unwrap().1
-    }
-
-    fn tokens_file(&self) -> PathBuf {
-        self.cluster.dir.path().join("tokens.yaml")
-    }
-
-    /// A call as somebody.
-    #[track_caller]
-    fn json(&self, name: &str, method: &str, path: &str, body: &str) -> (u16, Value) {
-        let bearer = format!("Bearer {}", self.token(name));
-        let headers = if name == "nobody" { vec![] } else { vec![("authorization", bearer.as_str())] };
-        let response = call(self.admin(), method, path, &headers, body).unwrap();
-        let is_json = response.header("content-type").is_some_and(|kind| kind.contains("json"));
-        (response.status, if is_json { response.json() } else { response.text().into() })
-    }
-
-    /// The status and what goes with it of a call with a token of any kind.
-    fn with(&self, token: &str) -> Response {
-        let bearer = format!("Bearer {token}");
-        call(self.admin(), "GET", "/v1/config/versions", &[("authorization", &bearer)], "").unwrap()
-    }
-
-    /// A new token that the node knows.
-    fn leaver(&self, role: &str) -> String {
-        let token =
-            new_token(&self.tokens_file().display().to_string(), &["--name", "leaver", "--role", role]);
-        eventually(WITHIN, "the new token is known", || match self.with(&token).status {
-            200 => Ok(()),
-            other => Err(other.to_string()),
-        });
-        token
-    }
-
-    /// Returns once the cluster has come to this format, as a new one does by itself.
-    fn wait_for_format(&self, wanted: u64) {
-        eventually(WITHIN, "the cluster writes the format", || {
-            let (_, status) = self.json("read", "GET", "/v1/cluster", "");
-            if status["format"].as_u64() >= Some(wanted) { Ok(()) } else { Err(status.to_string()) }
-        });
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.cluster.dir.path().join("n1.log")).unwrap()
-    }
-
-    /// Waits until a line of the log has all of `texts`.
-    #[track_caller]
-    fn logs(&self, texts: &[&str]) {
-        eventually(WITHIN, &format!("the log has {texts:?}"), || {
-            let log = self.log();
-            let found = log.lines().any(|line| texts.iter().all(|text| line.contains(text)));
-            if found { Ok(()) } else { Err(log) }
-        });
-    }
-}
 
 /// The status of a call whose response may have no end, and what of it came with the head.
 fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str) -> (u16, String) {
@@ -586,139 +456,6 @@ fn who_leaves_before_the_response_is_audited_too() {
 }
 
 #[test]
-fn secrets_are_shown_to_admins_who_ask() {
-    let node = Guarded::start();
-    let (code, response) = node.json("write", "PUT", "/v1/config", SECRETS);
-    assert_eq!(code, 200, "{response}");
-    for name in ["read", "write", "admin"] {
-        let (code, shown) = node.json(name, "GET", "/v1/config", "");
-        let shown = shown.as_str().unwrap();
-        assert_eq!(code, 200);
-        assert_eq!(HIDDEN.iter().find(|secret| shown.contains(**secret)), None, "{shown}");
-        assert!(shown.starts_with("# what runs\n") && shown.contains("secret: \"***\" } }   # for all"));
-        let (code, response) = node.json("write", "PUT", "/v1/config", shown);
-        assert_eq!(
-            (code, &response["version"], &response["changed"]),
-            (200, &1.into(), &false.into()),
-            "{response}"
-        );
-        let (_, diff) = node.json(name, "GET", "/v1/config/diff", "");
-        assert_eq!(HIDDEN.iter().find(|secret| diff.to_string().contains(**secret)), None, "{diff}");
-    }
-    for name in ["read", "write"] {
-        assert_eq!(node.json(name, "GET", "/v1/config?secrets=true", "").0, 403);
-    }
-    assert_eq!(node.json("admin", "GET", "/v1/config?secrets=true", "").1, SECRETS);
-    let patch = r#"{"policies":{"tidy":{"body_limit":"1MiB"}}}"#;
-    assert_eq!(node.json("write", "PATCH", "/v1/config", patch).0, 200, "secrets stay in a patched document");
-    let (_, whole) = node.json("admin", "GET", "/v1/config?secrets=true", "");
-    assert!(whole.to_string().contains("jwt-hunter2"), "{whole}");
-
-    let admin = format!("http://{}", node.admin());
-    let get = |name: &str, more: &[&str]| {
-        let token = node.token(name);
-        run(gogate().env("GOGATE_TOKEN", token).args(["--admin", &admin, "config", "get"]).args(more))
-    };
-    assert!(!get("admin", &[]).1.contains("jwt-hunter2"));
-    assert!(get("admin", &["--secrets"]).1.contains("jwt-hunter2"));
-    let (code, _, said) = get("write", &["--secrets"]);
-    assert!(code == Some(1) && said.contains("role admin"), "{said}");
-    let (code, _, said) = run(gogate().args(["--admin", &admin, "config", "get"]));
-    assert!(code == Some(1) && said.contains("--token"), "{said}");
-}
-
-/// Each value with `hunter2` is a secret.
-const INJECTED: &str = "\
-services: { api: { health_check: { path: /up?key=probe-hunter2 } } }
-policies:
-  ask: { forward_auth: { service: api, path: /ask?key=ask-hunter2 } }
-  keys: { jwt: { algorithms: [RS256], jwks_url: \"http://127.0.0.1:9/keys?key=url-hunter2\" } }
-  sign:
-    request_headers: { set: { X-Sign-Key: sign-hunter2, X-Zone: no-store } }
-    response_headers: { add: { X-Session-Token: session-hunter2 } }
-routes:
-  - { name: a, match: { headers: { x-gate-token: gate-hunter2 }, query: { key: query-hunter2 } }, service: api, policies: [sign] }
-";
-
-#[test]
-fn a_document_is_edited_by_who_may_not_see_what_it_injects_and_matches() {
-    let node = Guarded::start();
-    assert_eq!(node.json("write", "PUT", "/v1/config", INJECTED).0, 200);
-    let (_, shown) = node.json("read", "GET", "/v1/config", "");
-    let shown = shown.as_str().unwrap();
-    assert!(!shown.contains("hunter2") && shown.contains("X-Zone: no-store"), "{shown}");
-    assert_eq!(shown.matches("***").count(), 7, "{shown}");
-    let whole = || node.json("admin", "GET", "/v1/config?secrets=true", "").1;
-
-    let admin = format!("http://{}", node.admin());
-    let edit = |editor: &str| {
-        let edit = ["--admin", &admin, "config", "edit"];
-        run(gogate()
-            .env("GOGATE_TOKEN", node.token("write"))
-            .env_remove("VISUAL")
-            .env("EDITOR", editor)
-            .args(edit))
-    };
-    let (code, told, said) = edit("sed -i s/no-store/no-cache/");
-    assert!(code == Some(0) && told.contains("version 2 runs"), "{told}{said}");
-    let edited = INJECTED.replace("no-store", "no-cache");
-    assert_eq!(whole(), edited);
-
-    let moved = shown.replace("X-Sign-Key", "X-Other-Key");
-    let (code, response) = node.json("write", "PUT", "/v1/config", &moved);
-    assert_eq!((code, response["problems"].as_array().unwrap().len()), (422, 1), "{response}");
-    assert_eq!(
-        response["problems"][0]["path"], "policies.sign.request_headers.set.X-Other-Key",
-        "{response}"
-    );
-
-    let patch = |name: &str| {
-        format!(r#"{{"policies":{{"sign":{{"request_headers":{{"set":{{"{name}":"***"}}}}}}}}}}"#)
-    };
-    assert_eq!(node.json("write", "PATCH", "/v1/config", &patch("X-Sign-Key")).0, 200);
-    assert_eq!(whole().to_string().matches("hunter2").count(), 7, "{}", whole());
-    let (code, response) = node.json("write", "PATCH", "/v1/config", &patch("X-Other-Key"));
-    assert!(code == 422 && response.to_string().contains("set.X-Other-Key"), "{response}");
-}
-
-#[test]
-fn without_tokens_secrets_must_still_be_asked_for() {
-    let cluster = TestCluster::start(1);
-    cluster.apply(0, SECRETS);
-    let shown = |path: &str| call(cluster.admin(0), "GET", path, &[], "").unwrap();
-    assert!(!shown("/v1/config").text().contains("jwt-hunter2"));
-    assert_eq!(shown("/v1/config?secrets=true").text(), SECRETS);
-    assert_eq!(shown("/v1/config").header("etag"), Some("\"1\""));
-}
-
-#[test]
-fn the_log_has_no_secret_whatever_it_is_given() {
-    let node = Guarded::start_with(|content| format!("{content}log: {{ level: \"trace\" }}\n"));
-    assert_eq!(node.json("write", "PUT", "/v1/config", SECRETS).0, 200);
-    // A document that is wrong beside its secrets, and in them.
-    let wrong = SECRETS.replace("HS256", "RS256").replace("2bb80d53", "zz");
-    let (code, said) = node.json("write", "PUT", "/v1/config", &wrong);
-    assert_eq!(code, 422);
-    assert_eq!(HIDDEN.iter().find(|secret| said.to_string().contains(**secret)), None, "{said}");
-    let misplaced = "policies: { login: { jwt: jwt-hunter2 } }";
-    assert_eq!(node.json("write", "PUT", "/v1/config", misplaced).0, 422);
-    node.with("token-hunter2");
-    call(node.admin(), "GET", "/v1/config?token=query-hunter2", &[], "").unwrap();
-    call(node.admin(), "PUT", "/v1/config?token=query-hunter2", &[], "").unwrap();
-    let bearer = format!("Bearer {}", node.token("admin"));
-    call(node.admin(), "DELETE", "/v1/services/x", &[("authorization", &bearer)], "").unwrap();
-    node.logs(&["audit", "path=/v1/services/x"]);
-    let log = node.log();
-    let tokens = node.tokens.iter().skip(1).map(|(_, token)| token.as_str());
-    let file = std::fs::read_to_string(node.tokens_file()).unwrap();
-    let hashes = file.split('"').filter(|word| word.len() == 64);
-    let others = ["peer-hunter2", "token-hunter2", "query-hunter2"];
-    for secret in HIDDEN.into_iter().chain(others).chain(tokens).chain(hashes) {
-        assert!(!log.contains(secret), "`{secret}` is in the log:\n{log}");
-    }
-}
-
-#[test]
 fn files_that_never_end_hold_up_neither_calls_nor_the_node() {
     let node = Guarded::start();
     assert_eq!(node.json("write", "PUT", "/v1/config", "services: {}").0, 200);
@@ -735,56 +472,6 @@ fn files_that_never_end_hold_up_neither_calls_nor_the_node() {
 }
 
 #[test]
-fn an_address_beyond_loopback_needs_a_credential_unless_it_is_insisted() {
-    let folder = tempfile::tempdir().unwrap();
-    let anywhere = |port: u16| format!("0.0.0.0:{port}");
-    let (admin, peer) = (free_address(), free_address());
-    let set = [
-        format!("admin.listen={}", anywhere(admin.port())),
-        format!("peer.listen={peer}"),
-        format!("node.data_dir={}", folder.path().join("data").display()),
-        "drain.wait=0s".to_owned(),
-    ];
-    let arguments: Vec<&str> = set.iter().flat_map(|set| ["--set", set]).collect();
-    let (code, _, said) = run(gogate().arg("serve").args(&arguments));
-    assert_eq!(code, Some(1));
-    assert!(said.contains("`admin.tokens_file` is missing") && said.contains("--insecure"), "{said}");
-
-    let log = std::fs::File::create(folder.path().join("log")).unwrap();
-    let mut insisted = gogate();
-    insisted.args(["serve", "--insecure"]).args(&arguments).stdout(Stdio::null()).stderr(log);
-    let mut insisted = Program::start(&mut insisted);
-    eventually(WITHIN, "it serves", || match get(admin, "/v1/cluster") {
-        Ok(response) if response.status == 200 => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
-    let log = std::fs::read_to_string(folder.path().join("log")).unwrap();
-    assert!(log.contains("WARN") && log.contains("--insecure"), "{log}");
-    insisted.terminate();
-}
-
-/// The node file without its line of this section.
-fn without_section(content: &str, section: &str) -> String {
-    let start = format!("{section}:");
-    let lines = content.lines().filter(|line| !line.starts_with(&start));
-    lines.flat_map(|line| [line, "\n"]).collect()
-}
-
-#[test]
-fn nobody_joins_a_node_that_is_alone_unless_its_node_file_names_the_peers_port() {
-    let node = Guarded::start_with(|content| {
-        let (before, peer) = content.split_once("peer:").unwrap();
-        let (secret, after) = peer.split_once(", listen: \"").unwrap();
-        without_section(&format!("{before}peer:{secret}{}", after.split_once('"').unwrap().1), "cluster")
-    });
-    let (status, response) =
-        node.json("admin", "POST", "/v1/cluster/members", r#"{"address":"127.0.0.1:9"}"#);
-    assert_eq!(status, 409, "{response}");
-    let detail = response["detail"].as_str().unwrap();
-    assert!(detail.contains("`peer.listen`") && detail.contains("`peer.secret_file`"), "{detail}");
-}
-
-#[test]
 fn a_text_that_is_too_long_for_an_id_is_not_agreed_on() {
     let node = Guarded::start();
     let applied = || node.json("read", "GET", "/v1/cluster", "").1["applied"].as_u64().unwrap();
@@ -797,54 +484,6 @@ fn a_text_that_is_too_long_for_an_id_is_not_agreed_on() {
         assert_eq!(refused.status, 400, "{}", refused.text());
     }
     assert!(applied() < before + 100, "each would be kept for an hour, with its key");
-}
-
-#[test]
-fn the_hash_of_a_document_is_that_of_the_text_that_the_caller_may_see() {
-    let node = Guarded::start();
-    assert_eq!(node.json("admin", "PUT", "/v1/config", SECRETS).0, 200);
-    for (role, path) in
-        [("read", "/v1/config"), ("write", "/v1/config"), ("admin", "/v1/config?secrets=true")]
-    {
-        let (_, versions) = node.json(role, "GET", "/v1/config/versions", "");
-        assert_eq!(versions[0]["version"], 1, "{versions}");
-        let (_, text) = node.json(role, "GET", path, "");
-        assert_eq!(versions[0]["sha256"], gogate::config::sha256_hex(text.as_str().unwrap()), "{role}");
-    }
-}
-
-#[test]
-fn credentials_of_the_admin_api_need_one_between_peers() {
-    let cluster = TestCluster::prepare(1);
-    let file = cluster.dir.path().join("tokens.yaml").display().to_string();
-    new_token(&file, &["--name", "me", "--role", "admin"]);
-    let set = format!("admin.tokens_file={file}");
-    let (code, _, said) = run(gogate().args(["serve", "--set", &set, "--config"]).arg(cluster.file(0)));
-    assert_eq!(code, Some(1));
-    assert!(said.contains("peer.secret_file: missing") && said.contains("--insecure"), "{said}");
-}
-
-#[test]
-fn a_node_without_a_cluster_section_adds_others_at_the_port_that_it_names() {
-    let mut cluster = TestCluster::prepare(1);
-    let second = cluster.prepare_waiting("voter");
-    let edit = |node: usize, edit: &dyn Fn(&str) -> String| {
-        let content = std::fs::read_to_string(cluster.file(node)).unwrap();
-        std::fs::write(cluster.file(node), edit(&content)).unwrap();
-    };
-    edit(0, &|content| without_section(content, "cluster"));
-    // Without a section, the cluster is called like the node.
-    edit(second, &|content| content.replace("name: test", "name: n1"));
-    [0, second].into_iter().for_each(|node| cluster.start_node(node));
-    eventually(WITHIN, "the second node is a member", || {
-        match cluster.cli(Some(0), &["cluster", "add", cluster.peer(second)]) {
-            (Some(0), ..) => Ok(()),
-            (_, _, said) => Err(said),
-        }
-    });
-    cluster.stop(0);
-    cluster.start_node(0);
-    cluster.wait_until_ready();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

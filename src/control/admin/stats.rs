@@ -14,7 +14,7 @@ use super::{
     health::gathered,
     response::{self, Response},
 };
-use crate::telemetry::metrics::{Connections, RequestTotals, Traffic};
+use crate::telemetry::traffic::{Connections, RequestTotals, Traffic};
 
 /// `GET /stats`
 pub(super) async fn stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {

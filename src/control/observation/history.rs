@@ -7,7 +7,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{proxy::Activity, telemetry::metrics::Histogram};
+use crate::{proxy::Activity, telemetry::histogram::Histogram};
 
 /// Between two samples.
 pub const PERIOD: Duration = Duration::from_secs(5);

@@ -27,7 +27,7 @@ use crate::{
             Worker, activity::Activity, deadline::TICK, gone::Gone, listener_state::ListenerState, memory,
         },
     },
-    telemetry::{access_log, failures::FailedRequest, metrics::Traffic, traces},
+    telemetry::{access_log, failures::FailedRequest, traces, traffic::Traffic},
 };
 
 /// Commands that may wait for a worker; the control plane waits when there are more.

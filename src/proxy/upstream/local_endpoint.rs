@@ -15,7 +15,7 @@ use crate::{
         upstream::{breaker::Successes, endpoint::EndpointState, pool::Pool},
         worker::metrics::{EndpointMetrics, WorkerMetrics},
     },
-    telemetry::metrics::{RequestTotals, UpstreamConnections},
+    telemetry::traffic::{RequestTotals, UpstreamConnections},
 };
 
 /// What a new or recovered endpoint gets at least of its share (Envoy's default).

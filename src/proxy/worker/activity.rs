@@ -6,7 +6,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use super::refused::Refusals;
-use crate::telemetry::metrics::Histogram;
+use crate::telemetry::histogram::Histogram;
 
 /// What a worker has done, or all of them.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::telemetry::metrics::Traffic;
+use crate::telemetry::traffic::Traffic;
 
 const KEPT_FOR: Duration = Duration::from_secs(300);
 /// Beyond, those that are gone for longest are forgotten.

@@ -19,8 +19,10 @@ use super::{
     gone::{Gone, Subject},
     refused::RefusedKeys,
 };
-use crate::telemetry::metrics::{
-    Bytes, Histogram, OTHER, RequestLabels, RequestTotals, StreamDurations, Traffic,
+use crate::telemetry::{
+    histogram::{Histogram, StreamDurations},
+    metrics::OTHER,
+    traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
 };
 
 /// What can be decided about a request that spends a budget: the last one passes all the same.

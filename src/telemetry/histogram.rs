@@ -1,0 +1,162 @@
+//! Durations counted into fixed buckets, without allocation.
+
+use std::time::Duration;
+
+use prometheus::proto::{Bucket, Histogram as HistogramProto};
+use serde::{Deserialize, Serialize};
+
+/// Upper bounds of the duration histograms, in seconds.
+pub const DURATION_BUCKETS: [f64; 14] =
+    [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
+/// [`DURATION_BUCKETS`] in microseconds, for counting without floats.
+const DURATION_BUCKETS_US: [u64; 14] = [
+    500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
+    5_000_000, 10_000_000,
+];
+
+/// Upper bounds of [`StreamDurations`], in seconds.
+const STREAM_BUCKETS: [f64; 7] = [1.0, 10.0, 60.0, 600.0, 3600.0, 21_600.0, 86_400.0];
+
+/// Durations counted into [`DURATION_BUCKETS`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Histogram {
+    /// Per bucket, not cumulative; the last one is beyond every bound.
+    buckets: [u64; DURATION_BUCKETS.len() + 1],
+    sum_us: u64,
+}
+
+/// How long streams lasted.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StreamDurations {
+    /// As those of a [`Histogram`].
+    buckets: [u64; STREAM_BUCKETS.len() + 1],
+    sum_seconds: f64,
+}
+
+// === impl Histogram ===
+
+impl Histogram {
+    /// Counts one duration.
+    pub fn observe(&mut self, duration: Duration) {
+        let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let bucket = DURATION_BUCKETS_US.iter().position(|bound| us <= *bound);
+        self.buckets[bucket.unwrap_or(DURATION_BUCKETS.len())] += 1;
+        self.sum_us = self.sum_us.saturating_add(us);
+    }
+
+    /// How many durations were counted.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().sum()
+    }
+
+    /// The duration that this share of them did not exceed, in seconds, as Prometheus' `histogram_quantile` estimates
+    /// it: evenly within a bucket, and never beyond the last bound. None: nothing was counted.
+    #[must_use]
+    pub fn quantile(&self, share: f64) -> Option<f64> {
+        let wanted = share * self.count() as f64;
+        let (mut below, mut lower) = (0.0, 0.0);
+        for (bound, count) in DURATION_BUCKETS.into_iter().zip(self.buckets) {
+            let count = count as f64;
+            if count > 0.0 && below + count >= wanted {
+                return Some(lower + (bound - lower) * (wanted - below) / count);
+            }
+            (below, lower) = (below + count, bound);
+        }
+        (self.count() > 0).then_some(lower)
+    }
+
+    /// Adds what another one counted.
+    pub fn add(&mut self, other: &Histogram) {
+        for (sum, more) in self.buckets.iter_mut().zip(other.buckets) {
+            *sum += more;
+        }
+        self.sum_us = self.sum_us.saturating_add(other.sum_us);
+    }
+
+    /// What was counted since `before`.
+    #[must_use]
+    pub fn since(&self, before: &Histogram) -> Histogram {
+        let mut since = *self;
+        for (count, old) in since.buckets.iter_mut().zip(before.buckets) {
+            *count = count.saturating_sub(old);
+        }
+        since.sum_us = since.sum_us.saturating_sub(before.sum_us);
+        since
+    }
+
+    pub(super) fn proto(&self) -> HistogramProto {
+        histogram(&DURATION_BUCKETS, &self.buckets, self.sum_us as f64 / 1e6)
+    }
+}
+
+// === impl StreamDurations ===
+
+impl StreamDurations {
+    /// Counts one stream.
+    pub fn observe(&mut self, duration: Duration) {
+        let seconds = duration.as_secs_f64();
+        self.buckets[STREAM_BUCKETS.partition_point(|bound| *bound < seconds)] += 1;
+        self.sum_seconds += seconds;
+    }
+
+    pub(super) fn proto(&self) -> HistogramProto {
+        histogram(&STREAM_BUCKETS, &self.buckets, self.sum_seconds)
+    }
+
+    pub(super) fn add(&mut self, other: &Self) {
+        self.buckets.iter_mut().zip(other.buckets).for_each(|(sum, more)| *sum += more);
+        self.sum_seconds += other.sum_seconds;
+    }
+}
+
+/// `counts`: of each bucket alone, and of what is beyond the last.
+fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> HistogramProto {
+    let mut cumulative = 0;
+    let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
+        cumulative += count;
+        let mut bucket = Bucket::default();
+        bucket.set_upper_bound(*bound);
+        bucket.set_cumulative_count(cumulative);
+        bucket
+    });
+    let mut histogram = HistogramProto::default();
+    histogram.set_bucket(buckets.collect());
+    histogram.set_sample_count(counts.iter().sum());
+    histogram.set_sample_sum(sum);
+    histogram
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_on_a_bound_counts_below_it() {
+        let mut histogram = Histogram::default();
+        for us in [500, 501, 10_000_000, 10_000_001] {
+            histogram.observe(Duration::from_micros(us));
+        }
+        let proto = histogram.proto();
+        let cumulative: Vec<u64> = proto.get_bucket().iter().map(Bucket::cumulative_count).collect();
+        assert_eq!(cumulative, [1, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 3]);
+        assert_eq!(proto.get_sample_count(), 4);
+    }
+
+    #[test]
+    fn a_quantile_lies_within_its_bucket() {
+        let mut histogram = Histogram::default();
+        assert_eq!(histogram.quantile(0.5), None);
+        for ms in [3, 4, 7, 200] {
+            histogram.observe(Duration::from_millis(ms));
+        }
+        // Two of four are at most 5 ms, three at most 10 ms, all at most 250 ms.
+        for (share, seconds) in [(0.25, 0.00375), (0.5, 0.005), (0.75, 0.01), (1.0, 0.25)] {
+            let estimate = histogram.quantile(share).unwrap();
+            assert!((estimate - seconds).abs() < 1e-9, "{share}: {estimate}");
+        }
+        histogram.observe(Duration::from_secs(60));
+        assert_eq!(histogram.quantile(1.0), Some(10.0), "beyond the last bound nothing is known");
+    }
+}

@@ -1,0 +1,393 @@
+//! What the data plane counted, and how that becomes Prometheus families.
+//!
+//! Job: the data plane counts in plain integers per worker; [`Traffic`] is one worker's copy of them at a scrape,
+//! added up over the workers and rendered here. Neighbours: `proxy::worker` fills it, `metrics` has the names.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use prometheus::proto::{MetricFamily, MetricType};
+
+use super::{
+    histogram::{Histogram, StreamDurations},
+    log_writer,
+    metrics::{self, counter, counter_metric, family, gauge, histograms},
+};
+
+/// What the data plane counted, at one moment. Workers' copies are added up with [`Traffic::add`].
+#[derive(Debug, Clone, Default)]
+pub struct Traffic {
+    /// By listener.
+    pub connections: BTreeMap<Arc<str>, Connections>,
+    /// By route, service, method and status code.
+    pub requests: BTreeMap<RequestLabels, u64>,
+    /// By route and service.
+    pub durations: BTreeMap<(Arc<str>, Arc<str>), Histogram>,
+    /// By route and service.
+    pub streams: BTreeMap<(Arc<str>, Arc<str>), StreamDurations>,
+    /// Of all bodies.
+    pub bytes: Bytes,
+    /// By service: of the bodies that its routes carried.
+    pub services: BTreeMap<Arc<str>, Bytes>,
+    /// By service: connections in use and idle ones.
+    pub upstream_connections: BTreeMap<Arc<str>, UpstreamConnections>,
+    /// By service and endpoint; the first ones of the document.
+    pub endpoints: BTreeMap<(Arc<str>, Arc<str>), RequestTotals>,
+    /// By service and reason.
+    pub retries: BTreeMap<(Arc<str>, &'static str), u64>,
+    /// By budget and decision (`allowed`, `refused`, `tolerated`).
+    pub decisions: BTreeMap<(Arc<str>, &'static str), u64>,
+    /// By service and result.
+    pub mirrors: BTreeMap<(Arc<str>, &'static str), u64>,
+    /// gRPC calls by route, service and `grpc-status`.
+    pub grpc: BTreeMap<(Arc<str>, Arc<str>, u8), u64>,
+    /// TLS handshakes by listener, version and result.
+    pub handshakes: BTreeMap<(Arc<str>, &'static str, &'static str), u64>,
+    /// Those that the workers have now.
+    pub tasks: usize,
+    /// By reason.
+    pub rejections: BTreeMap<&'static str, u64>,
+    /// Lines of the access log that were not written; none where there is no access log. Of the process, not a
+    /// worker's.
+    pub access_log_dropped: Option<u64>,
+    /// Spans that no collector got; none without one.
+    pub spans_dropped: Option<u64>,
+}
+
+/// The labels of [`metrics::REQUESTS_TOTAL`]. A request that matched no route has empty `route` and `service`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestLabels {
+    /// The route's name.
+    pub route: Arc<str>,
+    /// The service's name.
+    pub service: Arc<str>,
+    /// A known method's name or `_OTHER`.
+    pub method: &'static str,
+    /// The status code.
+    pub code: u16,
+}
+
+/// Client connections of one listener.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Connections {
+    /// Accepted so far.
+    pub total: u64,
+    /// Open now.
+    pub active: u64,
+    /// Streams of HTTP/2 that are open on them.
+    pub streams: u64,
+    /// How often a request took the last stream of its connection.
+    pub filled: u64,
+    /// Bytes of streams, from clients.
+    pub stream_bytes_in: u64,
+    /// Bytes of streams, to clients.
+    pub stream_bytes_out: u64,
+}
+
+/// Bytes of bodies that went between clients and endpoints.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Bytes {
+    /// From clients.
+    pub request: u64,
+    /// To clients.
+    pub response: u64,
+}
+
+/// The requests of one endpoint, or of many.
+#[derive(Debug, Clone, Default)]
+pub struct RequestTotals {
+    /// By status code.
+    pub codes: BTreeMap<u16, u64>,
+    /// How long they took.
+    pub durations: Histogram,
+    /// Of their bodies.
+    pub bytes: Bytes,
+    /// To the endpoints, now.
+    pub connections: UpstreamConnections,
+}
+
+/// Connections to one service's endpoints.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct UpstreamConnections {
+    /// Carrying a request.
+    pub active: u64,
+    /// Waiting for one.
+    pub idle: u64,
+}
+
+// === impl Traffic ===
+
+impl Traffic {
+    /// Adds another worker's counts.
+    pub fn add(&mut self, other: &Traffic) {
+        for (listener, more) in &other.connections {
+            let sum = self.connections.entry(Arc::clone(listener)).or_default();
+            sum.total += more.total;
+            sum.active += more.active;
+            sum.streams += more.streams;
+            sum.filled += more.filled;
+            sum.stream_bytes_in += more.stream_bytes_in;
+            sum.stream_bytes_out += more.stream_bytes_out;
+        }
+        for (labels, more) in &other.requests {
+            *self.requests.entry(labels.clone()).or_default() += more;
+        }
+        for (labels, more) in &other.durations {
+            self.durations.entry(labels.clone()).or_default().add(more);
+        }
+        for (labels, more) in &other.streams {
+            self.streams.entry(labels.clone()).or_default().add(more);
+        }
+        self.bytes.add(other.bytes);
+        self.tasks += other.tasks;
+        for (service, more) in &other.services {
+            self.services.entry(Arc::clone(service)).or_default().add(*more);
+        }
+        for (service, more) in &other.upstream_connections {
+            self.upstream_connections.entry(Arc::clone(service)).or_default().add(*more);
+        }
+        for (names, more) in &other.endpoints {
+            self.endpoints.entry(names.clone()).or_default().add(more);
+        }
+        for (labels, more) in &other.retries {
+            *self.retries.entry(labels.clone()).or_default() += more;
+        }
+        for (labels, more) in &other.decisions {
+            *self.decisions.entry(labels.clone()).or_default() += more;
+        }
+        for (labels, more) in &other.mirrors {
+            *self.mirrors.entry(labels.clone()).or_default() += more;
+        }
+        for (labels, more) in &other.grpc {
+            *self.grpc.entry(labels.clone()).or_default() += more;
+        }
+        for (labels, more) in &other.handshakes {
+            *self.handshakes.entry(labels.clone()).or_default() += more;
+        }
+        for (reason, more) in &other.rejections {
+            *self.rejections.entry(reason).or_default() += more;
+        }
+    }
+
+    /// The counts as Prometheus families; families without a sample are left out.
+    #[must_use]
+    pub fn families(&self) -> Vec<MetricFamily> {
+        let code = |labels: &RequestLabels| labels.code.to_string();
+        let listeners = || self.connections.iter();
+        let services = || self.upstream_connections.iter();
+        let mut families = vec![
+            counter(
+                metrics::CONNECTIONS_TOTAL,
+                "client connections accepted",
+                listeners().map(|(name, count)| (vec![("listener", &**name)], count.total)),
+            ),
+            gauge(
+                metrics::CONNECTIONS_ACTIVE,
+                "client connections open",
+                listeners().map(|(name, count)| (vec![("listener", &**name)], count.active as f64)),
+            ),
+            gauge(
+                metrics::HTTP2_STREAMS_ACTIVE,
+                "HTTP/2 requests under way",
+                listeners().map(|(name, count)| (vec![("listener", &**name)], count.streams as f64)),
+            ),
+            counter(
+                metrics::HTTP2_STREAMS_FULL_TOTAL,
+                "HTTP/2 requests that took the last stream of their connection",
+                listeners().map(|(name, count)| (vec![("listener", &**name)], count.filled)),
+            ),
+            family(
+                metrics::REQUESTS_TOTAL,
+                "requests",
+                MetricType::COUNTER,
+                self.requests.iter().map(|(labels, count)| {
+                    let pairs = [
+                        ("route", &*labels.route),
+                        ("service", &*labels.service),
+                        ("method", labels.method),
+                        ("code", &*code(labels)),
+                    ];
+                    counter_metric(&pairs, *count)
+                }),
+            ),
+            histograms(
+                metrics::REQUEST_DURATION_SECONDS,
+                "from a request's head to the end of the response, or to the beginning of a stream",
+                self.durations.iter().map(|((route, service), histogram)| {
+                    ([("route", &**route), ("service", &**service)], histogram.proto())
+                }),
+            ),
+            histograms(
+                metrics::STREAM_DURATION_SECONDS,
+                "how long upgraded connections and streams of server-sent events lasted",
+                self.streams.iter().map(|((route, service), streams)| {
+                    ([("route", &**route), ("service", &**service)], streams.proto())
+                }),
+            ),
+            family(
+                metrics::ENDPOINT_REQUESTS_TOTAL,
+                "requests that an endpoint was sent",
+                MetricType::COUNTER,
+                self.endpoints.iter().flat_map(|((service, endpoint), traffic)| {
+                    traffic.codes.iter().map(|(code, count)| {
+                        let code = code.to_string();
+                        counter_metric(
+                            &[("service", service), ("endpoint", endpoint), ("code", &code)],
+                            *count,
+                        )
+                    })
+                }),
+            ),
+            histograms(
+                metrics::ENDPOINT_REQUEST_DURATION_SECONDS,
+                "from a request's head, or when it was sent again, to the end of the endpoint's response",
+                self.endpoints.iter().filter(|(_, traffic)| !traffic.codes.is_empty()).map(
+                    |((service, endpoint), traffic)| {
+                        ([("service", &**service), ("endpoint", &**endpoint)], traffic.durations.proto())
+                    },
+                ),
+            ),
+            counter(metrics::REQUEST_BYTES_TOTAL, "bytes of request bodies", [(vec![], self.bytes.request)]),
+            counter(
+                metrics::RESPONSE_BYTES_TOTAL,
+                "bytes of response bodies",
+                [(vec![], self.bytes.response)],
+            ),
+            counter(
+                metrics::STREAM_BYTES_TOTAL,
+                "bytes of TCP streams and upgraded connections",
+                // A listener without streams has none.
+                listeners()
+                    .flat_map(|(name, count)| {
+                        [("in", count.stream_bytes_in), ("out", count.stream_bytes_out)].map(
+                            |(direction, bytes)| {
+                                (vec![("listener", &**name), ("direction", direction)], bytes)
+                            },
+                        )
+                    })
+                    .filter(|(_, bytes)| *bytes > 0),
+            ),
+            gauge(
+                metrics::UPSTREAM_CONNECTIONS,
+                "connections to endpoints",
+                services().flat_map(|(service, count)| {
+                    [("active", count.active), ("idle", count.idle)]
+                        .map(|(state, count)| (vec![("service", &**service), ("state", state)], count as f64))
+                }),
+            ),
+            counter(
+                metrics::RETRIES_TOTAL,
+                "requests sent again",
+                self.retries.iter().map(|((service, reason), count)| {
+                    (vec![("service", &**service), ("reason", *reason)], *count)
+                }),
+            ),
+            counter(
+                metrics::RATE_LIMIT_DECISIONS_TOTAL,
+                "decisions about rate limits",
+                self.decisions.iter().map(|((budget, decision), count)| {
+                    (vec![("budget", &**budget), ("decision", *decision)], *count)
+                }),
+            ),
+            counter(
+                metrics::MIRRORS_TOTAL,
+                "copies of requests to another service",
+                self.mirrors.iter().map(|((service, result), count)| {
+                    (vec![("service", &**service), ("result", *result)], *count)
+                }),
+            ),
+            family(
+                metrics::GRPC_CALLS_TOTAL,
+                "gRPC calls",
+                MetricType::COUNTER,
+                self.grpc.iter().map(|((route, service, status), count)| {
+                    let status = status.to_string();
+                    counter_metric(
+                        &[("route", route), ("service", service), ("grpc_status", &status)],
+                        *count,
+                    )
+                }),
+            ),
+            counter(
+                metrics::TLS_HANDSHAKES_TOTAL,
+                "TLS handshakes of clients",
+                self.handshakes.iter().map(|((listener, version, result), count)| {
+                    (vec![("listener", &**listener), ("version", *version), ("result", *result)], *count)
+                }),
+            ),
+            counter(
+                metrics::REJECTIONS_TOTAL,
+                "requests refused or failed by the gateway",
+                self.rejections.iter().map(|(reason, count)| (vec![("reason", *reason)], *count)),
+            ),
+            counter(
+                metrics::ACCESS_LOG_DROPPED_TOTAL,
+                "lines of the access log that were not written",
+                self.access_log_dropped.map(|count| (vec![], count)),
+            ),
+            counter(
+                metrics::LOG_DROPPED_TOTAL,
+                "lines of the log that were dropped because nobody read it",
+                Some((vec![], log_writer::dropped())),
+            ),
+            counter(
+                metrics::SPANS_DROPPED_TOTAL,
+                "spans that no collector of traces got",
+                self.spans_dropped.map(|count| (vec![], count)),
+            ),
+        ];
+        families.retain(|family| !family.get_metric().is_empty());
+        families
+    }
+}
+
+// === impl RequestTotals, Bytes, UpstreamConnections ===
+
+impl RequestTotals {
+    fn add(&mut self, more: &RequestTotals) {
+        for (code, count) in &more.codes {
+            *self.codes.entry(*code).or_default() += count;
+        }
+        self.durations.add(&more.durations);
+        self.bytes.add(more.bytes);
+        self.connections.add(more.connections);
+    }
+}
+
+impl Bytes {
+    /// Adds more of them.
+    pub fn add(&mut self, more: Bytes) {
+        self.request += more.request;
+        self.response += more.response;
+    }
+}
+
+impl UpstreamConnections {
+    /// Adds more of them.
+    pub fn add(&mut self, more: UpstreamConnections) {
+        self.active += more.active;
+        self.idle += more.idle;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workers_add_up_under_the_same_labels() {
+        let mut one = Traffic::default();
+        one.rejections.insert("no_route", 2);
+        one.connections.insert("web".into(), Connections { total: 3, active: 1, ..Connections::default() });
+        let mut sum = one.clone();
+        sum.add(&one);
+        let families = sum.families();
+        let names: Vec<&str> = families.iter().map(MetricFamily::name).collect();
+        assert!(
+            names.contains(&metrics::REJECTIONS_TOTAL) && names.contains(&metrics::CONNECTIONS_ACTIVE),
+            "{names:?}"
+        );
+        let rejections = families.iter().find(|family| family.name() == metrics::REJECTIONS_TOTAL).unwrap();
+        assert_eq!(rejections.get_metric()[0].get_counter().get_value(), 4.0);
+        assert!(!names.contains(&metrics::REQUESTS_TOTAL), "a family without samples is left out");
+    }
+}

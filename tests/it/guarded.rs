@@ -1,0 +1,122 @@
+//! A node whose admin API requires tokens, for the tests of roles, secrets and ports.
+
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+use serde_json::Value;
+
+use crate::harness::{Response, TestCluster, call, eventually, gogate, run};
+
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// From the least to the most.
+pub const ROLES: [&str; 5] = ["nobody", "read", "register", "write", "admin"];
+
+/// One node whose admin API asks for tokens: one for each role, called like it, and `shop`, limited to `shop-*`.
+pub struct Guarded {
+    pub cluster: TestCluster,
+    pub tokens: Vec<(&'static str, String)>,
+}
+
+/// A token and its entry, by the command.
+pub fn new_token(file: &str, arguments: &[&str]) -> String {
+    let (code, token, said) = run(gogate().args(["token", "new", "--file", file]).args(arguments));
+    assert_eq!(code, Some(0), "{said}");
+    token.trim().to_owned()
+}
+
+// === impl Guarded ===
+
+impl Guarded {
+    pub fn start() -> Self {
+        Self::start_with(|content| content)
+    }
+
+    /// `change` is done to the node file.
+    pub fn start_with(change: impl Fn(String) -> String) -> Self {
+        let mut cluster = TestCluster::prepare(1);
+        let file = cluster.dir.path().join("tokens.yaml").display().to_string();
+        let mut tokens = vec![("nobody", String::new())];
+        for role in &ROLES[1..] {
+            let limit: &[&str] = if *role == "register" { &["--service", "*"] } else { &[] };
+            let arguments = [&["--name", role, "--role", role][..], limit].concat();
+            tokens.push((role, new_token(&file, &arguments)));
+        }
+        let shop = ["--name", "shop", "--role", "register", "--service", "shop-*"];
+        tokens.push(("shop", new_token(&file, &shop)));
+        let content = std::fs::read_to_string(cluster.file(0)).unwrap();
+        let listen = format!("listen: \"{}\"", cluster.admin(0));
+        let with_tokens = content.replace(&listen, &format!("{listen}, tokens_file: \"{file}\""));
+        assert_ne!(with_tokens, content);
+        // Whoever protects the admin API protects the peers' port.
+        let secret = cluster.dir.path().join("peer-secret");
+        std::fs::write(&secret, "peer-hunter2\n").unwrap();
+        let secret = format!("peer:    {{ secret_file: \"{}\",", secret.display());
+        let with_secret = with_tokens.replace("peer:    {", &secret);
+        assert_ne!(with_secret, with_tokens);
+        std::fs::write(cluster.file(0), change(with_secret)).unwrap();
+        cluster.start_node(0);
+        cluster.wait_until_ready();
+        Self { cluster, tokens }
+    }
+
+    pub fn admin(&self) -> SocketAddr {
+        self.cluster.admin(0)
+    }
+
+    pub fn token(&self, name: &str) -> &str {
+        &self.tokens.iter().find(|(own, _)| *own == name).unwrap().1
+    }
+
+    pub fn tokens_file(&self) -> PathBuf {
+        self.cluster.dir.path().join("tokens.yaml")
+    }
+
+    /// A call as somebody.
+    #[track_caller]
+    pub fn json(&self, name: &str, method: &str, path: &str, body: &str) -> (u16, Value) {
+        let bearer = format!("Bearer {}", self.token(name));
+        let headers = if name == "nobody" { vec![] } else { vec![("authorization", bearer.as_str())] };
+        let response = call(self.admin(), method, path, &headers, body).unwrap();
+        let is_json = response.header("content-type").is_some_and(|kind| kind.contains("json"));
+        (response.status, if is_json { response.json() } else { response.text().into() })
+    }
+
+    /// The status and what goes with it of a call with a token of any kind.
+    pub fn with(&self, token: &str) -> Response {
+        let bearer = format!("Bearer {token}");
+        call(self.admin(), "GET", "/v1/config/versions", &[("authorization", &bearer)], "").unwrap()
+    }
+
+    /// A new token that the node knows.
+    pub fn leaver(&self, role: &str) -> String {
+        let token =
+            new_token(&self.tokens_file().display().to_string(), &["--name", "leaver", "--role", role]);
+        eventually(WITHIN, "the new token is known", || match self.with(&token).status {
+            200 => Ok(()),
+            other => Err(other.to_string()),
+        });
+        token
+    }
+
+    /// Returns once the cluster has come to this format, as a new one does by itself.
+    pub fn wait_for_format(&self, wanted: u64) {
+        eventually(WITHIN, "the cluster writes the format", || {
+            let (_, status) = self.json("read", "GET", "/v1/cluster", "");
+            if status["format"].as_u64() >= Some(wanted) { Ok(()) } else { Err(status.to_string()) }
+        });
+    }
+
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(self.cluster.dir.path().join("n1.log")).unwrap()
+    }
+
+    /// Waits until a line of the log has all of `texts`.
+    #[track_caller]
+    pub fn logs(&self, texts: &[&str]) {
+        eventually(WITHIN, &format!("the log has {texts:?}"), || {
+            let log = self.log();
+            let found = log.lines().any(|line| texts.iter().all(|text| line.contains(text)));
+            if found { Ok(()) } else { Err(log) }
+        });
+    }
+}

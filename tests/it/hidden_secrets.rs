@@ -1,0 +1,167 @@
+//! Who sees the secrets of a gateway document, and that the log has none.
+
+use crate::{
+    guarded::Guarded,
+    harness::{TestCluster, call, gogate, run},
+};
+
+const SECRETS: &str = "\
+# what runs
+services: { api: {} }
+policies:
+  login: { jwt: { algorithms: [HS256], secret: \"jwt-hunter2-jwt-hunter2-jwt-hunter2\" } }   # for all
+  keys: { api_key: { keys: [{ name: a, sha256: 2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b }] } }
+  users: { basic_auth: { users: { ann: \"$2b$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW\" } } }
+  onward: { request_headers: { set: { Authorization: \"Basic b253YXJkLWh1bnRlcjI=\" } } }
+routes: [{ name: a, match: { path_prefix: /a }, service: api, policies: [login, onward] }]
+";
+
+/// What must not be shown of [`SECRETS`].
+const HIDDEN: [&str; 4] = ["jwt-hunter2", "2bb80d53", "CCCCCCCCCCCC", "b253YXJk"];
+
+#[test]
+fn secrets_are_shown_to_admins_who_ask() {
+    let node = Guarded::start();
+    let (code, response) = node.json("write", "PUT", "/v1/config", SECRETS);
+    assert_eq!(code, 200, "{response}");
+    for name in ["read", "write", "admin"] {
+        let (code, shown) = node.json(name, "GET", "/v1/config", "");
+        let shown = shown.as_str().unwrap();
+        assert_eq!(code, 200);
+        assert_eq!(HIDDEN.iter().find(|secret| shown.contains(**secret)), None, "{shown}");
+        assert!(shown.starts_with("# what runs\n") && shown.contains("secret: \"***\" } }   # for all"));
+        let (code, response) = node.json("write", "PUT", "/v1/config", shown);
+        assert_eq!(
+            (code, &response["version"], &response["changed"]),
+            (200, &1.into(), &false.into()),
+            "{response}"
+        );
+        let (_, diff) = node.json(name, "GET", "/v1/config/diff", "");
+        assert_eq!(HIDDEN.iter().find(|secret| diff.to_string().contains(**secret)), None, "{diff}");
+    }
+    for name in ["read", "write"] {
+        assert_eq!(node.json(name, "GET", "/v1/config?secrets=true", "").0, 403);
+    }
+    assert_eq!(node.json("admin", "GET", "/v1/config?secrets=true", "").1, SECRETS);
+    let patch = r#"{"policies":{"tidy":{"body_limit":"1MiB"}}}"#;
+    assert_eq!(node.json("write", "PATCH", "/v1/config", patch).0, 200, "secrets stay in a patched document");
+    let (_, whole) = node.json("admin", "GET", "/v1/config?secrets=true", "");
+    assert!(whole.to_string().contains("jwt-hunter2"), "{whole}");
+
+    let admin = format!("http://{}", node.admin());
+    let get = |name: &str, more: &[&str]| {
+        let token = node.token(name);
+        run(gogate().env("GOGATE_TOKEN", token).args(["--admin", &admin, "config", "get"]).args(more))
+    };
+    assert!(!get("admin", &[]).1.contains("jwt-hunter2"));
+    assert!(get("admin", &["--secrets"]).1.contains("jwt-hunter2"));
+    let (code, _, said) = get("write", &["--secrets"]);
+    assert!(code == Some(1) && said.contains("role admin"), "{said}");
+    let (code, _, said) = run(gogate().args(["--admin", &admin, "config", "get"]));
+    assert!(code == Some(1) && said.contains("--token"), "{said}");
+}
+
+/// Each value with `hunter2` is a secret.
+const INJECTED: &str = "\
+services: { api: { health_check: { path: /up?key=probe-hunter2 } } }
+policies:
+  ask: { forward_auth: { service: api, path: /ask?key=ask-hunter2 } }
+  keys: { jwt: { algorithms: [RS256], jwks_url: \"http://127.0.0.1:9/keys?key=url-hunter2\" } }
+  sign:
+    request_headers: { set: { X-Sign-Key: sign-hunter2, X-Zone: no-store } }
+    response_headers: { add: { X-Session-Token: session-hunter2 } }
+routes:
+  - { name: a, match: { headers: { x-gate-token: gate-hunter2 }, query: { key: query-hunter2 } }, service: api, policies: [sign] }
+";
+
+#[test]
+fn a_document_is_edited_by_who_may_not_see_what_it_injects_and_matches() {
+    let node = Guarded::start();
+    assert_eq!(node.json("write", "PUT", "/v1/config", INJECTED).0, 200);
+    let (_, shown) = node.json("read", "GET", "/v1/config", "");
+    let shown = shown.as_str().unwrap();
+    assert!(!shown.contains("hunter2") && shown.contains("X-Zone: no-store"), "{shown}");
+    assert_eq!(shown.matches("***").count(), 7, "{shown}");
+    let whole = || node.json("admin", "GET", "/v1/config?secrets=true", "").1;
+
+    let admin = format!("http://{}", node.admin());
+    let edit = |editor: &str| {
+        let edit = ["--admin", &admin, "config", "edit"];
+        run(gogate()
+            .env("GOGATE_TOKEN", node.token("write"))
+            .env_remove("VISUAL")
+            .env("EDITOR", editor)
+            .args(edit))
+    };
+    let (code, told, said) = edit("sed -i s/no-store/no-cache/");
+    assert!(code == Some(0) && told.contains("version 2 runs"), "{told}{said}");
+    let edited = INJECTED.replace("no-store", "no-cache");
+    assert_eq!(whole(), edited);
+
+    let moved = shown.replace("X-Sign-Key", "X-Other-Key");
+    let (code, response) = node.json("write", "PUT", "/v1/config", &moved);
+    assert_eq!((code, response["problems"].as_array().unwrap().len()), (422, 1), "{response}");
+    assert_eq!(
+        response["problems"][0]["path"], "policies.sign.request_headers.set.X-Other-Key",
+        "{response}"
+    );
+
+    let patch = |name: &str| {
+        format!(r#"{{"policies":{{"sign":{{"request_headers":{{"set":{{"{name}":"***"}}}}}}}}}}"#)
+    };
+    assert_eq!(node.json("write", "PATCH", "/v1/config", &patch("X-Sign-Key")).0, 200);
+    assert_eq!(whole().to_string().matches("hunter2").count(), 7, "{}", whole());
+    let (code, response) = node.json("write", "PATCH", "/v1/config", &patch("X-Other-Key"));
+    assert!(code == 422 && response.to_string().contains("set.X-Other-Key"), "{response}");
+}
+
+#[test]
+fn without_tokens_secrets_must_still_be_asked_for() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, SECRETS);
+    let shown = |path: &str| call(cluster.admin(0), "GET", path, &[], "").unwrap();
+    assert!(!shown("/v1/config").text().contains("jwt-hunter2"));
+    assert_eq!(shown("/v1/config?secrets=true").text(), SECRETS);
+    assert_eq!(shown("/v1/config").header("etag"), Some("\"1\""));
+}
+
+#[test]
+fn the_log_has_no_secret_whatever_it_is_given() {
+    let node = Guarded::start_with(|content| format!("{content}log: {{ level: \"trace\" }}\n"));
+    assert_eq!(node.json("write", "PUT", "/v1/config", SECRETS).0, 200);
+    // A document that is wrong beside its secrets, and in them.
+    let wrong = SECRETS.replace("HS256", "RS256").replace("2bb80d53", "zz");
+    let (code, said) = node.json("write", "PUT", "/v1/config", &wrong);
+    assert_eq!(code, 422);
+    assert_eq!(HIDDEN.iter().find(|secret| said.to_string().contains(**secret)), None, "{said}");
+    let misplaced = "policies: { login: { jwt: jwt-hunter2 } }";
+    assert_eq!(node.json("write", "PUT", "/v1/config", misplaced).0, 422);
+    node.with("token-hunter2");
+    call(node.admin(), "GET", "/v1/config?token=query-hunter2", &[], "").unwrap();
+    call(node.admin(), "PUT", "/v1/config?token=query-hunter2", &[], "").unwrap();
+    let bearer = format!("Bearer {}", node.token("admin"));
+    call(node.admin(), "DELETE", "/v1/services/x", &[("authorization", &bearer)], "").unwrap();
+    node.logs(&["audit", "path=/v1/services/x"]);
+    let log = node.log();
+    let tokens = node.tokens.iter().skip(1).map(|(_, token)| token.as_str());
+    let file = std::fs::read_to_string(node.tokens_file()).unwrap();
+    let hashes = file.split('"').filter(|word| word.len() == 64);
+    let others = ["peer-hunter2", "token-hunter2", "query-hunter2"];
+    for secret in HIDDEN.into_iter().chain(others).chain(tokens).chain(hashes) {
+        assert!(!log.contains(secret), "`{secret}` is in the log:\n{log}");
+    }
+}
+
+#[test]
+fn the_hash_of_a_document_is_that_of_the_text_that_the_caller_may_see() {
+    let node = Guarded::start();
+    assert_eq!(node.json("admin", "PUT", "/v1/config", SECRETS).0, 200);
+    for (role, path) in
+        [("read", "/v1/config"), ("write", "/v1/config"), ("admin", "/v1/config?secrets=true")]
+    {
+        let (_, versions) = node.json(role, "GET", "/v1/config/versions", "");
+        assert_eq!(versions[0]["version"], 1, "{versions}");
+        let (_, text) = node.json(role, "GET", path, "");
+        assert_eq!(versions[0]["sha256"], gogate::config::sha256_hex(text.as_str().unwrap()), "{role}");
+    }
+}
