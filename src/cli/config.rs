@@ -368,7 +368,9 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
         .tempfile()
         .map_err(|error| failed("cannot create a temporary file", error))?;
     file.write_all(&reply.body).map_err(|error| failed("cannot write the temporary file", error))?;
-    let editor = ["VISUAL", "EDITOR"].into_iter().find_map(|name| environment.get(name));
+    let editor = ["VISUAL", "EDITOR"]
+        .into_iter()
+        .find_map(|name| environment.get(name).filter(|editor| !editor.is_empty()));
     let editor = editor.map_or("vi", String::as_str);
     let path = file.path().to_owned();
     // By a shell, as other programs do it: `EDITOR="code --wait"`.

@@ -89,7 +89,7 @@ fn a_document_is_edited_by_who_may_not_see_what_it_injects_and_matches() {
         let edit = ["--admin", &admin, "config", "edit"];
         run(gogate()
             .env("GOGATE_TOKEN", node.token("write"))
-            .env_remove("VISUAL")
+            .env("VISUAL", "")
             .env("EDITOR", editor)
             .args(edit))
     };
