@@ -11,38 +11,39 @@ use serde_json::{Value, json};
 
 use super::{
     CliError, Format,
-    client::{Call, Client},
+    client::{Call, Client, Error},
     output::{Table, cell, show},
 };
-use crate::config::{self, certificates::Certified};
+use crate::config::{self, certificates::Certified, pem};
 
 /// Levels of folders below the one that is named: Caddy's are `certificates/CA/HOST`.
 const DEPTH_MAX: usize = 3;
 
-/// A certificate with its key, both in PEM.
+/// In the names of the CAs of Let's Encrypt's staging environment, which no client trusts.
+const STAGING: &[u8] = b"(STAGING)";
+
 struct Found {
     /// For messages.
     place: String,
-    chain: String,
-    key: String,
+    /// A certificate and its key, both in PEM, or why they are not there.
+    pair: Result<(String, String), String>,
 }
 
 pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<(), CliError> {
     let found = if path.is_dir() {
-        in_folder(path, DEPTH_MAX)
+        // Names of folders count, and `.` has none.
+        in_folder(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), DEPTH_MAX)
     } else {
         read(path).and_then(|text| of_traefik(path, &text))
     };
     let mut imported = Vec::new();
-    for Found { place, chain, key } in found.map_err(CliError::Failed)? {
-        match Certified::new(&chain, &key) {
-            Ok(certified) if certified.seconds_left() <= 0 => eprintln!("{place}: left out: it has expired"),
-            Err((problem, _)) => eprintln!("{place}: left out: {problem}"),
-            Ok(_) => {
-                let call =
-                    Call::new(Method::POST, "/v1/certificates").json(&json!({ "cert": chain, "key": key }));
-                imported.push(client.call(&call.repeatable()).await?.json()?);
-            }
+    for Found { place, pair } in found.map_err(CliError::Failed)? {
+        match pair.and_then(|(chain, key)| call(&chain, &key)) {
+            Err(problem) => eprintln!("{place}: left out: {problem}"),
+            Ok(call) => match client.call(&call).await {
+                Err(Error::Refused { status: 422, detail, .. }) => eprintln!("{place}: left out: {detail}"),
+                reply => imported.push(reply?.json()?),
+            },
         }
     }
     if imported.is_empty() {
@@ -58,6 +59,18 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
         }
         table
     })
+}
+
+/// The call that hands a certificate over, or why it is of no use.
+fn call(chain: &str, key: &str) -> Result<Call, String> {
+    let certified = Certified::new(chain, key).map_err(|(problem, _)| problem)?;
+    let all = pem::certificates(chain).unwrap_or_default();
+    if certified.seconds_left() <= 0 {
+        return Err("it has expired".to_owned());
+    } else if all.iter().any(|one| memchr::memmem::find(one, STAGING).is_some()) {
+        return Err("it is of Let's Encrypt's staging environment, which clients do not trust".to_owned());
+    }
+    Ok(Call::new(Method::POST, "/v1/certificates").json(&json!({ "cert": chain, "key": key })).repeatable())
 }
 
 /// Traefik 1 has one list; later versions have one for each resolver, and other capitals.
@@ -76,7 +89,7 @@ fn of_traefik(path: &Path, text: &str) -> Result<Vec<Found>, String> {
         let name = domain
             .map_or_else(|| format!("certificate {number}"), |domain| domain.escape_debug().to_string());
         let place = format!("{}, {name}", path.display());
-        Found { place, chain: decoded(["certificate", "Certificate"]), key: decoded(["key", "Key"]) }
+        Found { place, pair: Ok((decoded(["certificate", "Certificate"]), decoded(["key", "Key"]))) }
     };
     Ok(all.zip(1..).map(found).collect())
 }
@@ -88,7 +101,12 @@ fn in_folder(folder: &Path, depth: usize) -> Result<Vec<Found>, String> {
         [["fullchain.pem".into(), "privkey.pem".into()], [format!("{name}.crt"), format!("{name}.key")]];
     let pairs = pairs.map(|names| names.map(|name| folder.join(name)));
     if let Some([chain, key]) = pairs.iter().find(|[chain, _]| chain.is_symlink() || chain.is_file()) {
-        return Ok(vec![Found { place: chain.display().to_string(), chain: read(chain)?, key: read(key)? }]);
+        // What a removed certificate has left must not keep the others out. One that may not be read is an error.
+        let pair = match [chain, key].into_iter().find(|file| matches!(file.try_exists(), Ok(false))) {
+            Some(missing) => Err(format!("{} is missing", missing.display())),
+            None => Ok((read(chain)?, read(key)?)),
+        };
+        return Ok(vec![Found { place: chain.display().to_string(), pair }]);
     }
     let entries = fs::read_dir(folder).map_err(|error| failed(folder, &error))?;
     let mut folders: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();

@@ -4,11 +4,11 @@
 //! `gateway.file`. Invariant: the certificate stays in the data folder, so that a restart orders none.
 
 use std::{
-    fs::DirBuilder,
+    fs::{DirBuilder, File},
     io::ErrorKind,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
     os::unix::fs::DirBuilderExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use clap::Args;
@@ -51,7 +51,12 @@ pub(super) struct Proxy {
 // === impl Proxy ===
 
 impl Proxy {
-    pub(super) fn run(self, environment: Environment) -> Result<(), CliError> {
+    pub(super) fn run(mut self, environment: Environment) -> Result<(), CliError> {
+        for domain in &mut self.from {
+            *domain = domain.trim_start_matches("https://").trim_end_matches('/').to_ascii_lowercase();
+        }
+        self.from.sort();
+        self.from.dedup();
         let document = self.document()?;
         let mut config = serve::load(None, environment, &self.set, false)?;
         for (flag, address) in [("--http", self.http), ("--https", self.https)] {
@@ -67,10 +72,8 @@ impl Proxy {
             })?;
         }
         let file = config.data_dir.join("proxy.yaml");
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.data_dir);
-        made.and_then(|()| output::replace(&file, document.as_bytes())).map_err(|error| {
-            let remedy = "choose another folder with --set node.data_dir=FOLDER";
-            CliError::Failed(format!("cannot write {}: {error}; {remedy}", file.display()))
+        let _lock = write_alone(&config.data_dir, &file, &document).map_err(|problem| {
+            CliError::Failed(format!("{problem}; choose another folder with --set node.data_dir=FOLDER"))
         })?;
         let port = if self.https.port() == 443 { String::new() } else { format!(":{}", self.https.port()) };
         for domain in &self.from {
@@ -106,9 +109,9 @@ impl Proxy {
             (true, false) => service["tls"] = json!({}),
             (false, _) => {}
         }
-        let route = |(number, domain): (usize, &String)| {
-            let host = domain.trim_start_matches("https://").trim_end_matches('/');
-            json!({ "name": format!("from-{number}"), "match": { "host": host }, "service": "to" })
+        let route = |(number, host): (usize, &String)| {
+            let name = format!("from-{number}");
+            json!({ "name": name, "match": { "host": host }, "service": "to" })
         };
         let text = output::yaml(&json!({
             "listeners": {
@@ -134,11 +137,23 @@ impl Proxy {
         })?;
         if document.certificates.len() < self.from.len() {
             return Err(CliError::Usage(
-                "--from: certificates are for names, not addresses: try localhost".into(),
+                "--from: certificates are ordered for names, not for addresses or wildcards: try localhost"
+                    .into(),
             ));
         }
         Ok(text)
     }
+}
+
+/// Writes the document, unless another `gogate proxy` runs in the folder, which would take it for its own. The folder is this
+/// one's for as long as the returned file is open.
+fn write_alone(folder: &Path, file: &Path, document: &str) -> Result<File, String> {
+    let failed = |error| format!("cannot write {}: {error}", file.display());
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
+    let lock = File::create(folder.join("proxy.lock")).map_err(failed)?;
+    lock.try_lock().map_err(|_| format!("another `gogate proxy` uses {}", folder.display()))?;
+    output::replace(file, document.as_bytes()).map_err(failed)?;
+    Ok(lock)
 }
 
 fn is_internal(certificate: &Certificate) -> bool {

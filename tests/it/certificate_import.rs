@@ -126,6 +126,23 @@ fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_befor
 }
 
 #[test]
+fn one_that_is_of_no_use_is_left_out_and_keeps_no_other_out() {
+    let (cluster, folder) = (start("secret", ""), tempfile::tempdir().unwrap());
+    let (folder, ca) = (folder.path(), Authority::new(folder.path(), "ca"));
+    let (gone, large, good) =
+        ("/no/such/file".to_owned(), ca.issue("l", "l.test", false), ca.issue("g", "g.test", false));
+    fs::write(&large.0, fs::read_to_string(&large.0).unwrap().repeat(50)).unwrap();
+    let staging = Authority::new(folder, "(STAGING) Issuer").issue("s", "s.test", false);
+    for (name, (cert, key)) in [("a", (gone.clone(), gone)), ("b", large), ("c", staging), ("d", good)] {
+        place(&folder.join("live").join(name), [("fullchain.pem", &cert), ("privkey.pem", &key)]);
+    }
+    let (code, out, error) = cluster.cli(None, &["certificate", "import", text(&folder.join("live"))]);
+    assert!(code == Some(0) && out.contains("g.test") && !out.contains("s.test"), "{out}{error}");
+    let causes = ["is missing", "more than 16 KiB", "staging"];
+    assert!(causes.iter().all(|cause| error.contains(cause)), "{error}");
+}
+
+#[test]
 fn a_key_is_nowhere_in_clear_text_and_a_restore_needs_the_secret_or_is_told_to_do_without() {
     let (old, folder) = (start("old", "log: { level: debug }\n"), tempfile::tempdir().unwrap());
     let (cert_file, key_file) = Authority::new(folder.path(), "ca").issue("shop", "shop.example.com", false);

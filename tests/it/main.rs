@@ -53,6 +53,7 @@ mod open_ports;
 mod openapi;
 mod policies;
 mod protocols;
+mod proxy_command;
 mod proxy_http;
 mod proxy_lifecycle;
 mod proxy_protocol;

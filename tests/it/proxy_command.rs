@@ -1,0 +1,29 @@
+//! `gogate proxy` with a certificate of gogate's own CA. With another CA: `acme`.
+
+use std::{fs, process::Stdio, time::Duration};
+
+use crate::harness::{Program, eventually, free_address, get, gogate, run};
+
+#[test]
+fn a_second_one_in_the_same_folder_leaves_the_document_of_the_first_as_it_is() {
+    let folder = tempfile::tempdir().unwrap();
+    let (admin, to) = (free_address(), free_address().to_string());
+    let proxy = |from: &[&str]| {
+        let mut command = gogate();
+        command.args(["proxy", "--to", &to]).args(from.iter().flat_map(|domain| ["--from", domain]));
+        command.args(["--http", &free_address().to_string(), "--https", &free_address().to_string()]);
+        command.args(["--set", &format!("admin.listen={admin}"), "--set", "node.workers=1"]);
+        command.args(["--set", &format!("node.data_dir={}", folder.path().display())]);
+        command
+    };
+    // Both name one domain.
+    let _first = Program::start(proxy(&["localhost", "https://LOCALHOST/"]).stderr(Stdio::null()));
+    eventually(Duration::from_secs(60), "the first one runs", || {
+        get(admin, "/readyz").map_err(|error| error.to_string())
+    });
+    let document = || fs::read_to_string(folder.path().join("proxy.yaml")).unwrap();
+    let before = document();
+    let (code, _, said) = run(&mut proxy(&["other.localhost"]));
+    assert!(code == Some(1) && said.contains("another `gogate proxy` uses"), "{said}");
+    assert_eq!(document(), before);
+}
