@@ -7,7 +7,7 @@
 //! conditions at once, all requests that it could concern are refused, with the line of the original beside them.
 
 use super::{
-    document::{Json, Note, json},
+    document::{Json, Note, Policy, json},
     paths::{Common, Path},
 };
 use crate::config::reach;
@@ -15,19 +15,11 @@ use crate::config::reach;
 /// Cases of one list; more are not written.
 const CASES_MAX: usize = 2000;
 
-#[derive(Debug, Clone, PartialEq, Default)]
-pub(super) enum Host {
-    #[default]
-    Any,
-    Exact(String),
-    /// Every name below this one.
-    Below(String),
-}
-
 /// What a route can ask of a request; all of it must hold.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Match {
-    pub(super) host: Host,
+    /// Empty: any. `*.example.com`: every name below this one.
+    pub(super) host: String,
     pub(super) path: Path,
     /// Empty: any.
     pub(super) methods: Vec<String>,
@@ -52,15 +44,13 @@ pub(super) enum Condition {
     Unknown(Note),
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Outcome {
-    /// The route's name, if the original has one.
-    pub(super) name: String,
-    /// `service`, `redirect` or `respond`, and what else the route says.
+    /// `service`, `redirect` or `respond`, and `name` if the original has one.
     pub(super) action: Json,
-    /// Each with a name for it.
-    pub(super) policies: Vec<(String, Json)>,
-    pub(super) notes: Vec<Note>,
+    pub(super) policies: Vec<Policy>,
+    /// Why it is closed.
+    pub(super) note: Option<Note>,
 }
 
 pub(super) type Cases = Vec<Case>;
@@ -78,6 +68,7 @@ pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases 
         Condition::Not(inner) => choose(inner, other, then),
         Condition::All(all) => all.iter().rev().fold(then, |then, one| choose(one, then, other.clone())),
         Condition::Any(any) => any.iter().rev().fold(other, |other, one| choose(one, then.clone(), other)),
+        Condition::Client(networks, _) if networks.is_empty() => other,
         Condition::Client(networks, note) => {
             let is_refused = |cases: &[Case]| cases.iter().all(|case| case.then.refuses());
             let (key, cases) = match (is_refused(&then), is_refused(&other)) {
@@ -85,13 +76,12 @@ pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases 
                 (true, _) => ("ip_deny", other),
                 _ => return choose(&Condition::Unknown(note.clone()), then, other),
             };
-            behind(&("clients".to_owned(), json!({ key: networks })), note, cases)
+            behind(&("clients".to_owned(), json!({ key: networks })), cases)
         }
         Condition::Unknown(note) => {
             let same = then.iter().zip(&other).take_while(|(one, other)| one == other).count();
-            let is_same = same == other.len() && same == then.len();
-            let closed = (!is_same).then(|| Outcome::closed(note.clone())).map(always);
-            other.into_iter().take(same).chain(closed.into_iter().flatten()).collect()
+            let rest = if then == other { Vec::new() } else { closed(note.clone()) };
+            other.into_iter().take(same).chain(rest).collect()
         }
     }
 }
@@ -126,15 +116,17 @@ fn by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
     }
     cases.extend(apart.into_iter().chain(other).filter(|case| !matches.covers(&case.when)));
     if cases.len() > CASES_MAX {
-        cases = always(Outcome::closed(Note::new("conditions", "all", "they have too many combinations")));
+        cases = closed(Note::new("conditions", "all", "they have too many combinations"));
     }
     cases
 }
 
 /// The same cases, each with a policy in front of its own.
-pub(super) fn behind(policy: &(String, Json), note: &Note, cases: Cases) -> Cases {
-    let add = |then: Outcome| if then.refuses() { then } else { then.behind(policy, note) };
-    cases.into_iter().map(|case| Case { then: add(case.then), ..case }).collect()
+pub(super) fn behind(policy: &Policy, mut cases: Cases) -> Cases {
+    for case in cases.iter_mut().filter(|case| !case.then.refuses() && !case.then.policies.contains(policy)) {
+        case.then.policies.insert(0, policy.clone());
+    }
+    cases
 }
 
 pub(super) fn closed(note: Note) -> Cases {
@@ -175,12 +167,9 @@ impl Condition {
 
     /// `example.com` or `*.example.com`; what is no name is never requested.
     pub(super) fn host(name: &str) -> Self {
-        let name = name.to_ascii_lowercase();
-        if reach(&format!("{}:1", name.trim_start_matches("*."))).is_err() {
-            return Self::constant(false);
-        }
-        let host = name.strip_prefix("*.").map(|suffix| Host::Below(suffix.to_owned()));
-        Self::Is(Match { host: host.unwrap_or(Host::Exact(name)), ..Match::default() })
+        let is_name = reach(&format!("{}:1", name.strip_prefix("*.").unwrap_or(name))).is_ok();
+        let matches = Match { host: name.to_ascii_lowercase(), ..Match::default() };
+        if is_name { Self::Is(matches) } else { Self::constant(false) }
     }
 
     pub(super) fn any(texts: &[String], one: impl Fn(&str) -> Self) -> Self {
@@ -200,12 +189,12 @@ impl Condition {
 
 impl Outcome {
     pub(super) fn new(action: Json) -> Self {
-        Self { name: String::new(), action, policies: Vec::new(), notes: Vec::new() }
+        Self { action, ..Self::default() }
     }
 
     /// Refuses every request, because of a line that somebody has to translate.
     pub(super) fn closed(note: Note) -> Self {
-        Self { notes: vec![note], ..Self::status(503) }
+        Self { note: Some(note), ..Self::status(503) }
     }
 
     pub(super) fn status(status: u16) -> Self {
@@ -214,21 +203,6 @@ impl Outcome {
 
     pub(super) fn redirect(to: &str, status: u16) -> Self {
         Self::new(json!({ "redirect": { "to": to, "status": status } }))
-    }
-
-    /// With a policy in front of its own; closed, if a route cannot have both.
-    pub(super) fn behind(mut self, policy: &(String, Json), note: &Note) -> Self {
-        // A route has one of every other kind.
-        const MANY: &str = "ip_allow ip_deny max_in_flight rate_limit request_headers response_headers";
-        let keys = |policy: &Json| policy.as_object().cloned().unwrap_or_default().into_iter();
-        let has = |key: &str| self.policies.iter().any(|(_, own)| own.get(key).is_some());
-        if self.policies.contains(policy) || policy.1 == json!({}) {
-            return self;
-        } else if keys(&policy.1).any(|(key, _)| !MANY.contains(&key) && has(&key)) {
-            return Self::closed(note.clone());
-        }
-        self.policies.insert(0, policy.clone());
-        self
     }
 
     /// Whether it lets nobody in.
@@ -244,9 +218,10 @@ impl Match {
             (one, other) => one.iter().filter(|method| other.contains(method)).cloned().collect(),
         };
         let has_methods = !methods.is_empty() || self.methods.is_empty() && other.methods.is_empty();
-        let (host, path) = match (self.host.common(&other.host), self.path.common(&other.path)) {
-            (Some(host), Common::Both(path)) if has_methods => (host, path),
-            (Some(_), Common::Unknown) if has_methods => return Common::Unknown,
+        let host = if is_within(&self.host, &other.host) { &self.host } else { &other.host };
+        let path = match (has_methods && is_within(host, &self.host)).then(|| self.path.common(&other.path)) {
+            Some(Common::Both(path)) => path,
+            Some(Common::Unknown) => return Common::Unknown,
             _ => return Common::Nothing,
         };
         let mut fields = self.fields.clone();
@@ -261,7 +236,7 @@ impl Match {
             }
         }
         fields.sort();
-        Common::Both(Self { host, path, methods, fields })
+        Common::Both(Self { host: host.clone(), path, methods, fields })
     }
 
     /// Whether it takes all requests of the other one.
@@ -275,19 +250,7 @@ impl Match {
     }
 }
 
-impl Host {
-    /// None: no name fits both.
-    pub(super) fn common(&self, other: &Self) -> Option<Self> {
-        if self.is_within(other) { Some(self.clone()) } else { other.is_within(self).then(|| other.clone()) }
-    }
-
-    pub(super) fn is_within(&self, other: &Self) -> bool {
-        match (self, other) {
-            (_, Self::Any) => true,
-            (Self::Exact(name) | Self::Below(name), Self::Below(suffix)) if self != other => {
-                name.strip_suffix(suffix.as_str()).is_some_and(|rest| rest.ends_with('.'))
-            }
-            _ => self == other,
-        }
-    }
+/// Whether all names of a host are names of the other one.
+pub(super) fn is_within(host: &str, other: &str) -> bool {
+    other.is_empty() || host == other || other.strip_prefix('*').is_some_and(|end| host.ends_with(end))
 }

@@ -1,11 +1,10 @@
 //! Routes that change the path, and what becomes of conditions on it.
 
 use super::{
-    cases::{Case, Cases, Match, Outcome, always},
+    cases::{Case, Cases, Match, Outcome, closed},
     document::{Json, Note, json},
     paths::Path,
 };
-use crate::config::path_regex;
 
 /// `strip_prefix`, `add_prefix` or `replace_path`, and its value.
 pub(super) type Change = (&'static str, Json);
@@ -18,24 +17,18 @@ pub(super) fn replace_path(regex: &str, with: &str) -> Change {
 pub(super) fn moved(cases: Cases, change: &Change, note: &Note) -> Cases {
     let mut result = Vec::new();
     let prefix = change.1.as_str().filter(|_| change.0 == "strip_prefix").map(str::to_ascii_lowercase);
-    for mut case in cases {
-        let path = match (&prefix, &case.when.path) {
+    for Case { when, then } in cases {
+        let path = match (&prefix, &when.path) {
             (_, Path::Any) => Some(Path::Any),
             (Some(prefix), Path::Exact(path)) => Some(Path::Exact(format!("{prefix}{path}"))),
             (Some(prefix), Path::Folder(path)) => Some(Path::Folder(format!("{prefix}{path}"))),
             (Some(prefix), Path::Prefix(path)) => Some(Path::Prefix(format!("{prefix}{path}"))),
             _ => None,
         };
-        let Some((path, then)) = path.zip(changed(case.then.clone(), change)) else {
-            result.extend(always(Outcome::closed(note.clone())));
-            break;
+        let Some((path, then)) = path.zip(changed(then, change)) else {
+            return [result, closed(note.clone())].concat();
         };
-        case.when.path = path;
-        let is_last = case.when == Match::default();
-        result.push(Case { then, ..case });
-        if is_last {
-            break;
-        }
+        result.push(Case { when: Match { path, ..when }, then });
     }
     result
 }
@@ -55,9 +48,6 @@ pub(super) fn changed(mut outcome: Outcome, change: &Change) -> Option<Outcome> 
         ("add_prefix", [None, Some(own), None]) => format!("{}{}", own.as_str()?, value.as_str()?).into(),
         _ => return None,
     };
-    if let Some(regex) = policy["replace_path"]["regex"].as_str() {
-        path_regex::check(regex).ok()?;
-    }
     outcome.policies.insert(0, ("path".to_owned(), policy));
     Some(outcome)
 }

@@ -2,9 +2,12 @@
 //!
 //! Invariant: whatever a file contained, the text is valid YAML, and no comment ends before its line does.
 
-use std::fmt::Write;
+use std::{collections::BTreeSet, fmt::Write};
 
 pub(super) use serde_json::{Value as Json, json};
+
+use super::values::is_in;
+use crate::config::{Problem, check};
 
 /// Columns up to which a value stands on one line.
 const WIDTH: usize = 110;
@@ -13,6 +16,8 @@ const SHOWN_MAX: usize = 160;
 /// Keys that come first; the others follow by name.
 const FIRST: &str = "name listeners address match host path path_prefix path_regex service split redirect respond \
                      to status regex cert_file domains endpoints rate per burst";
+/// Headers that gogate manages itself.
+pub(super) const MANAGED: &str = "connection content-length expect keep-alive te transfer-encoding upgrade";
 
 /// A line of the original that somebody has to translate by hand.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,22 +27,27 @@ pub(super) struct Note {
     pub(super) text: String,
 }
 
-/// Names and values; what is null counts as missing.
+/// Names and values; what is null, or an empty list, counts as missing.
 pub(super) type Section = Vec<(String, Json)>;
+
+/// A name for it, and its value.
+pub(super) type Policy = (String, Json);
 
 #[derive(Debug, Default)]
 pub(super) struct Document {
     /// What to know before anything else.
-    pub(super) first: Vec<String>,
+    pub(super) first: BTreeSet<&'static str>,
     pub(super) by_hand: Vec<Note>,
     pub(super) listeners: Section,
     pub(super) certificates: Section,
     pub(super) services: Section,
-    /// With what is said of each.
-    pub(super) routes: Vec<(Vec<Note>, Json)>,
+    /// Each with the reason, if it is closed.
+    pub(super) routes: Vec<(Option<Note>, Json)>,
     pub(super) policies: Section,
     pub(super) budgets: Section,
     pub(super) trusted_proxies: Vec<String>,
+    /// Why clients may not have the addresses that they had: routes that ask for them are closed.
+    pub(super) other_clients: Option<Note>,
     pub(super) body_bytes: Option<String>,
 }
 
@@ -73,6 +83,12 @@ pub(super) fn unique<'a>(hint: &str, taken: impl Iterator<Item = &'a str>) -> St
     names.find(|name| !taken.contains(&name.as_str())).unwrap_or_default()
 }
 
+/// The first thing that `gogate check` says against sections of a document.
+pub(super) fn problem(mut sections: Json) -> Option<Problem> {
+    sections["listeners"] = json!({ "web": { "address": "0.0.0.0:80" } });
+    check::document(&inline(&sections)).err()?.into_iter().next()
+}
+
 impl Edit {
     /// Of equal names, the last counts.
     pub(super) fn set(&mut self, name: &str, value: &str) {
@@ -88,23 +104,24 @@ impl Edit {
     }
 
     /// `request_headers` or `response_headers`, with a name for the policy; none: nothing changes.
-    pub(super) fn policy(mut self, key: &str) -> Option<(String, Json)> {
+    pub(super) fn policy(mut self, key: &str) -> Option<Policy> {
         self.remove.sort_by_key(|name| name.to_ascii_lowercase());
         self.remove.dedup_by(|one, other| one.eq_ignore_ascii_case(other));
-        let map = |list: Vec<(String, String)>| {
-            let map = serde_json::Map::from_iter(list.into_iter().map(|(name, value)| (name, value.into())));
-            (!map.is_empty()).then_some(map)
-        };
-        let remove = (!self.remove.is_empty()).then_some(self.remove);
-        let edit = json!({ "remove": remove, "set": map(self.set), "add": map(self.add) });
+        self.remove.retain(|name| !is_in(MANAGED, name));
+        let mut edit = json!({ "remove": self.remove });
+        for (key, headers) in [("set", self.set), ("add", self.add)] {
+            for (name, value) in headers.into_iter().filter(|(name, _)| !is_in(MANAGED, name)) {
+                edit[key][name] = value.into();
+            }
+        }
         (!fields(&edit).is_empty()).then(|| (key.replace('_', "-"), json!({ key: edit })))
     }
 }
 
-/// What is not null, in order.
-fn fields(value: &Json) -> Vec<(&String, &Json)> {
-    let all = value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let mut all: Vec<_> = all.collect();
+/// What is not missing, in order.
+pub(super) fn fields(value: &Json) -> Vec<(&String, &Json)> {
+    let mut all: Vec<_> = value.as_object().into_iter().flatten().collect();
+    all.retain(|(_, value)| !value.is_null() && !value.as_array().is_some_and(Vec::is_empty));
     all.sort_by_key(|(key, _)| FIRST.split(' ').position(|first| first == *key).unwrap_or(usize::MAX));
     all
 }
@@ -179,10 +196,11 @@ impl Note {
 }
 
 impl Document {
-    pub(super) fn say_first(&mut self, text: &str) {
-        if !self.first.iter().any(|known| known == text) {
-            self.first.push(text.to_owned());
-        }
+    /// Trusts the proxies in these networks; none: gogate cannot know clients as the original does.
+    pub(super) fn trust(&mut self, networks: Option<Vec<String>>, note: Note) {
+        self.other_clients = networks.is_none().then_some(note);
+        self.by_hand.extend(self.other_clients.clone());
+        self.trusted_proxies = networks.unwrap_or_default();
     }
 
     pub(super) fn by_hand(&mut self, note: Note) {
@@ -193,21 +211,17 @@ impl Document {
 
     pub(super) fn text(&self, names: &str) -> String {
         let mut text = format!("# A gateway document, made of {} by `gogate import`.\n", one_line(names));
-        for line in &self.first {
-            let _ = writeln!(text, "# {}", one_line(line));
-        }
-        if self.routes.iter().any(|(notes, _)| !notes.is_empty()) {
+        text.extend(self.first.iter().flat_map(|line| ["# ", line, "\n"]));
+        if self.routes.iter().any(|(note, _)| note.is_some()) {
             text.push_str("# Routes with a comment `by hand` respond with 503 until you translate it.\n");
         }
         self.by_hand.iter().for_each(|note| note.write(&mut text, 0));
         section(&mut text, "listeners", &self.listeners);
         section(&mut text, "certificates", &self.certificates);
         section(&mut text, "services", &self.services);
-        if !self.routes.is_empty() {
-            text.push_str("\nroutes:\n");
-        }
-        for (notes, route) in &self.routes {
-            notes.iter().for_each(|note| note.write(&mut text, 2));
+        text.extend((!self.routes.is_empty()).then_some("\nroutes:\n"));
+        for (note, route) in &self.routes {
+            note.iter().for_each(|note| note.write(&mut text, 2));
             text.push_str("  -");
             write(route, &mut text, 3, 4);
             text.push('\n');

@@ -18,8 +18,6 @@ mod traefik;
 mod values;
 mod variables;
 
-use self::document::{Document, added, json, named};
-
 /// A file of the original.
 #[derive(Debug, Clone)]
 pub struct Source {
@@ -48,9 +46,6 @@ pub enum Format {
 /// Why a route to files is closed.
 const FILES: &str = "gogate serves no files: write the `service` of a file server";
 
-const CERTIFICATES: &str = "Certificates: the user `gogate` must be able to read their files on each node, and cannot read \
-    /etc/letsencrypt. To have gogate renew them instead, see docs/https.md.";
-
 /// The gateway document for files of another program.
 ///
 /// # Errors
@@ -69,11 +64,4 @@ pub fn translate(format: Format, sources: &[Source], files: &Reader<'_>) -> Resu
         return Err(format!("{names}: nothing in it says what to serve{lines}"));
     }
     Ok(document.text(&names))
-}
-
-/// The name of a certificate. Without files, which the other program had by itself, they are for the operator to name.
-fn certificate(document: &mut Document, hint: &str, files: Option<(&str, &str)>) -> String {
-    document.say_first(CERTIFICATES);
-    let Some((cert, key)) = files else { return added(&mut document.certificates, hint, json!({})) };
-    named(&mut document.certificates, hint, json!({ "cert_file": cert, "key_file": key }))
 }

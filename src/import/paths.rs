@@ -57,7 +57,7 @@ impl Path {
             Self::Exact(own) => own == path,
             Self::Folder(folder) => is_in(folder),
             Self::Prefix(prefix) => path.starts_with(prefix.as_str()),
-            Self::Regex(regex) => follow(regex, path).1,
+            Self::Regex(regex) => path.starts_with(&path_regex::start(regex)) && follow(regex, path).1,
         }
     }
 

@@ -4,31 +4,31 @@
 //! order would select wrongly becomes a `path_regex`, as these are tried in the order of the document. So does
 //! what `path` and `path_prefix` cannot say: a prefix that ends within a segment, and Caddy's paths, which ignore case.
 
+use std::net::SocketAddr;
+
 use super::{
-    cases::{Case, Cases, Condition, Host, Match, Outcome, always, choose},
-    document::{Document, Json, added, json, named, unique},
+    cases::{Case, Cases, Condition, Match, Outcome, always, choose, is_within},
+    document::{Document, Json, Note, Section, added, fields, json, named, problem, unique},
     paths::Path,
 };
 use crate::config::document::is_literal_path;
+
+pub(super) type Listeners = Vec<(SocketAddr, Listener)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Listener {
     /// None: it is named after its port.
     pub(super) name: Option<String>,
-    /// `IP:PORT`
-    pub(super) address: String,
-    pub(super) certificates: Vec<String>,
+    pub(super) is_tls: bool,
+    certificates: Vec<String>,
     /// How the certificates of its other hosts are ordered.
-    pub(super) acme: Option<Json>,
-    pub(super) proxy_protocol: bool,
+    acme: Option<Json>,
+    pub(super) proxy_protocol: Option<bool>,
     /// What is for whom; the highest rank is asked first, and of equal ones the first in the list.
     pub(super) sites: Vec<(Rank, Condition, Cases)>,
 }
 
-pub(super) type Rank = (usize, usize, usize);
-
-/// The routes of one host, and its listeners.
-type Group = (Host, Cases, Vec<String>);
+pub(super) type Rank = (usize, usize);
 
 /// The key and the value of a path; none: the route has no path.
 type Written = Option<(&'static str, String)>;
@@ -36,113 +36,103 @@ type Written = Option<(&'static str, String)>;
 /// Of a challenge by a DNS provider.
 pub(super) const BY_DNS: &str = "write `dns` beside `challenge: dns-01`";
 
+const CERTIFICATES: &str = "Certificates: the user `gogate` must be able to read their files on each node, and cannot read \
+    /etc/letsencrypt. To have gogate renew them instead, see docs/https.md.";
 const TAKE_OVER: &str =
     "To keep the certificates that you have, run `gogate certificate import` before you apply this.";
 
 impl Listener {
-    pub(super) fn has_tls(&self) -> bool {
-        !self.certificates.is_empty() || self.acme.is_some()
-    }
-
-    pub(super) fn show(&mut self, certificate: String) {
-        if !self.certificates.contains(&certificate) {
-            self.certificates.push(certificate);
-        }
+    /// Adds a certificate. Without files, which the other program had by itself, they are for the operator to name.
+    pub(super) fn show(&mut self, document: &mut Document, hint: &str, files: Option<(&str, &str)>) {
+        document.first.insert(CERTIFICATES);
+        let name = match files {
+            Some((cert, key)) => {
+                named(&mut document.certificates, hint, json!({ "cert_file": cert, "key_file": key }))
+            }
+            None => added(&mut document.certificates, hint, json!({})),
+        };
+        self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
     }
 
     /// Has a certificate ordered: by the listener, if it is for one host and no other way was the first.
-    pub(super) fn order(&mut self, document: &mut Document, domains: &[String], acme: &Json) {
+    pub(super) fn order(&mut self, document: &mut Document, domains: &[String], mut acme: Json) {
         let Some(first) = domains.first() else { return };
-        if acme["directory"] != "internal" {
-            document.say_first(TAKE_OVER);
+        document.first.extend((acme["directory"] != "internal").then_some(TAKE_OVER));
+        // CAs issue certificates without an address, too.
+        let own = json!({ "own": { "acme": { "domains": ["example.com"], "email": acme["email"] } } });
+        if let Some(refused) = problem(json!({ "certificates": own })) {
+            document.by_hand(Note::new("acme", "email", &refused.problem));
+            acme["email"] = Json::Null;
         }
-        if domains.len() == 1
-            && !first.starts_with('*')
-            && self.acme.get_or_insert_with(|| acme.clone()) == acme
-        {
-            return;
+        let is_one = domains.len() == 1 && !first.starts_with('*');
+        if !is_one || *self.acme.get_or_insert_with(|| acme.clone()) != acme {
+            acme["domains"] = json!(domains);
+            let value = json!({ "acme": acme });
+            let name = named(&mut document.certificates, &first.replace('*', "wildcard"), value);
+            self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
         }
-        let mut acme = acme.clone();
-        acme["domains"] = json!(domains);
-        self.show(named(
-            &mut document.certificates,
-            &first.replace('*', "wildcard"),
-            json!({ "acme": acme }),
-        ));
     }
+
+    /// Its name in the document.
+    fn declare(&mut self, document: &mut Document, address: SocketAddr) -> String {
+        if self.is_tls && self.certificates.is_empty() && self.acme.is_none() {
+            self.show(document, "default", None);
+        }
+        let (kind, port) = if self.is_tls { ("secure", 443) } else { ("web", 80) };
+        let usual = format!("{kind}-{}", address.port());
+        let usual = if address.port() == port { kind } else { &usual };
+        let tls = self.is_tls.then(|| json!({ "certificates": self.certificates, "acme": self.acme }));
+        let value = json!({ "address": address, "tls": tls, "proxy_protocol": self.proxy_protocol });
+        added(&mut document.listeners, self.name.as_deref().unwrap_or(usual), value)
+    }
+}
+
+/// The listener at an address, or a new one; [::] takes IPv4 as well.
+pub(super) fn listener_at(listeners: &mut Listeners, address: SocketAddr) -> &mut Listener {
+    let key = |at: SocketAddr| (at.port(), Some(at.ip()).filter(|ip| !ip.is_unspecified()));
+    let place = listeners.iter().position(|(own, _)| key(*own) == key(address)).unwrap_or(listeners.len());
+    listeners.extend((place == listeners.len()).then(|| (address, Listener::default())));
+    let (own, listener) = &mut listeners[place];
+    *own = address.max(*own);
+    listener
 }
 
 /// Declares listeners, and writes their routes.
-pub(super) fn listen(document: &mut Document, listeners: Vec<Listener>, ignore_case: bool) {
+pub(super) fn listen(document: &mut Document, listeners: Listeners, ignore_case: bool) {
+    let count = listeners.len();
     // Hosts with a certificate of a listener's are served in clear text only by routes that name the listener.
-    let names_all = listeners.len() > 1 && listeners.iter().any(|listener| listener.acme.is_some());
-    let mut lists = Vec::new();
-    for mut listener in listeners {
-        let is_tls = listener.has_tls();
-        let usual = match (is_tls, listener.address.rsplit(':').next().unwrap_or_default()) {
-            (false, "80") => "web".to_owned(),
-            (true, "443") => "secure".to_owned(),
-            (_, port) => format!("{}-{port}", if is_tls { "secure" } else { "web" }),
-        };
-        let certificates = Some(&listener.certificates).filter(|names| !names.is_empty());
-        let tls = is_tls.then(|| json!({ "certificates": certificates, "acme": listener.acme }));
-        let proxy_protocol = listener.proxy_protocol.then_some(true);
-        let value = json!({ "address": listener.address, "tls": tls, "proxy_protocol": proxy_protocol });
-        let name = added(&mut document.listeners, listener.name.as_deref().unwrap_or(&usual), value);
-        listener.sites.reverse();
-        listener.sites.sort_by_key(|(rank, ..)| *rank);
-        let none = always(Outcome::status(404));
-        let sites = listener.sites.into_iter();
-        lists.push((name, sites.fold(none, |other, (_, condition, cases)| choose(&condition, cases, other))));
-    }
-    write(document, lists, names_all, ignore_case);
-}
-
-/// The listener whose address is meant, or a new one.
-pub(super) fn listener_at(listeners: &mut Vec<Listener>, is_it: impl Fn(&String) -> bool) -> &mut Listener {
-    let place = listeners.iter().position(|known| is_it(&known.address)).unwrap_or(listeners.len());
-    if place == listeners.len() {
-        listeners.push(Listener::default());
-    }
-    &mut listeners[place]
-}
-
-/// Writes the cases of each listener, which is named.
-fn write(document: &mut Document, lists: Vec<(String, Cases)>, names_all: bool, ignore_case: bool) {
-    let count = lists.len();
-    let mut groups: Vec<Group> = Vec::new();
-    for (listener, cases) in lists {
-        for (host, cases) in by_host(&cases) {
-            match groups.iter_mut().find(|(other, others, _)| *other == host && *others == cases) {
-                Some((.., listeners)) => listeners.push(listener.clone()),
-                None => groups.push((host, cases, vec![listener.clone()])),
+    let names_all = count > 1 && listeners.iter().any(|(_, listener)| listener.acme.is_some());
+    // The routes of each host, with the listeners that have them.
+    let mut groups: Vec<((String, Cases), Vec<String>)> = Vec::new();
+    for (address, mut listener) in listeners {
+        let name = listener.declare(document, address);
+        listener.sites.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
+        let (sites, none) = (listener.sites.into_iter().rev(), always(Outcome::status(404)));
+        for list in by_host(&sites.fold(none, |other, (_, when, cases)| choose(&when, cases, other))) {
+            match groups.iter_mut().find(|(known, _)| *known == list) {
+                Some((_, listeners)) => listeners.push(name.clone()),
+                None => groups.push((list, vec![name.clone()])),
             }
         }
     }
-    for (host, cases, listeners) in groups {
-        let host = match host {
-            Host::Any => None,
-            Host::Exact(name) => Some(name),
-            Host::Below(suffix) => Some(format!("*.{suffix}")),
-        };
-        let paths = paths(&cases, ignore_case);
+    for ((_, cases), listeners) in groups {
         let listeners = json!((names_all || listeners.len() < count).then_some(listeners));
-        for (case, path) in cases.into_iter().zip(paths) {
-            route(document, &listeners, host.as_deref(), path, case);
+        for (path, case) in paths(&cases, ignore_case).into_iter().zip(cases) {
+            route(document, &listeners, path, case);
         }
     }
 }
 
 /// What each host needs, so that nothing is left to less specific ones that is not theirs.
-fn by_host(cases: &[Case]) -> Vec<(Host, Cases)> {
-    let mut lists: Vec<(Host, Cases)> = Vec::new();
+fn by_host(cases: &[Case]) -> Vec<(String, Cases)> {
+    let mut lists: Vec<(String, Cases)> = Vec::new();
     for host in cases.iter().map(|case| &case.when.host) {
         if lists.iter().any(|(known, _)| known == host) {
             continue;
         }
         let last = cases.iter().rposition(|case| case.when.host == *host).unwrap_or_default();
         let mut own: Cases = Vec::new();
-        for case in cases[..=last].iter().filter(|case| host.is_within(&case.when.host)) {
+        for case in cases[..=last].iter().filter(|case| is_within(host, &case.when.host)) {
             let when = Match { host: host.clone(), ..case.when.clone() };
             if !own.iter().any(|earlier| earlier.when.covers(&when)) {
                 own.push(Case { when, then: case.then.clone() });
@@ -159,9 +149,9 @@ fn by_host(cases: &[Case]) -> Vec<(Host, Cases)> {
     }
     // gogate responds with 404 itself where nobody else takes the request.
     let is_404 = |case: &Case| case.when.path == Path::Any && case.then == Outcome::status(404);
-    let is_spare = |lists: &[(Host, Cases)], (host, cases): &(Host, Cases)| {
+    let is_spare = |lists: &[(String, Cases)], (host, cases): &(String, Cases)| {
         let mut others = lists.iter().filter(|(other, cases)| other != host && !cases.is_empty());
-        cases.last().is_some_and(is_404) && !others.any(|(other, _)| host.is_within(other))
+        cases.last().is_some_and(is_404) && !others.any(|(other, _)| is_within(host, other))
     };
     while let Some(place) = lists.iter().position(|list| is_spare(&lists, list)) {
         lists[place].1.pop();
@@ -225,31 +215,42 @@ fn precedes(first: (&Match, &Written), second: (&Match, &Written)) -> bool {
     class(first.1) > class(second.1) || first.1 == second.1 && conditions(first.0) >= conditions(second.0)
 }
 
-fn route(document: &mut Document, listeners: &Json, host: Option<&str>, path: Written, case: Case) {
-    let Case { when, then } = case;
+fn route(document: &mut Document, listeners: &Json, path: Written, Case { when, then }: Case) {
     let label = path.as_ref().map_or("", |(_, text)| text).replace("(?i)", "").replace("(?:/.*)?", "");
-    let usual = format!("{} {}", host.unwrap_or_default(), label.replace('\\', ""));
-    let hint = if then.name.is_empty() { usual } else { then.name };
-    let name = unique(&hint, document.routes.iter().filter_map(|(_, route)| route["name"].as_str()));
-    let mut matches = json!({ "host": host, "methods": (!when.methods.is_empty()).then_some(when.methods) });
-    if let Some((key, text)) = path {
-        matches[key] = text.into();
+    let usual = format!("{} {}", when.host, label.replace('\\', ""));
+    let hint = then.action["name"].as_str().unwrap_or(&usual);
+    let name = unique(hint, document.routes.iter().filter_map(|(_, route)| route["name"].as_str()));
+    let mut matches =
+        json!({ "host": (!when.host.is_empty()).then_some(when.host), "methods": when.methods });
+    path.into_iter().for_each(|(key, text)| matches[key] = text.into());
+    when.fields.into_iter().for_each(|(kind, name, value)| matches[kind][name] = value.into());
+    let then = refusal(document, &name, &then).map_or(then, Outcome::closed);
+    let mut route = with_policies(then.action, then.policies, &mut document.policies);
+    (route["name"], route["listeners"]) = (name.into(), listeners.clone());
+    route["match"] = json!((!fields(&matches).is_empty()).then_some(&matches));
+    document.routes.push((then.note, route));
+}
+
+/// A route that names its policies, which are declared.
+fn with_policies(mut route: Json, policies: Section, declared: &mut Section) -> Json {
+    let mut names: Vec<String> = Vec::new();
+    for name in policies.into_iter().map(|(hint, policy)| named(declared, &hint, policy)) {
+        names.extend((!names.contains(&name)).then_some(name));
     }
-    for (kind, name, value) in when.fields {
-        matches[kind][name] = value.into();
-    }
-    let mut policies: Vec<String> = Vec::new();
-    for (hint, policy) in then.policies {
-        let name = named(&mut document.policies, &hint, policy);
-        if !policies.contains(&name) {
-            policies.push(name);
-        }
-    }
-    let is_some = matches.as_object().is_some_and(|matches| matches.values().any(|value| !value.is_null()));
-    let mut route: Json = then.action;
+    route["policies"] = names.into();
+    route
+}
+
+/// Why gogate cannot do with requests what the original does. `gogate check` judges that, in a document of its own.
+fn refusal(document: &Document, name: &str, then: &Outcome) -> Option<Note> {
+    let text = json!([then.action, then.policies]).to_string();
+    let has = |word: &str| text.contains(&format!("\"{word}\""));
+    let used = |all: &Section| Json::from_iter(all.iter().filter(|(name, _)| has(name)).cloned());
+    let mut policies = Section::new();
+    let mut route = with_policies(then.action.clone(), then.policies.clone(), &mut policies);
     route["name"] = name.into();
-    route["listeners"] = listeners.clone();
-    route["match"] = if is_some { matches } else { Json::Null };
-    route["policies"] = json!((!policies.is_empty()).then_some(policies));
-    document.routes.push((then.notes, route));
+    let mut own = json!({ "routes": [route], "policies": Json::from_iter(policies) });
+    (own["services"], own["budgets"]) = (used(&document.services), used(&document.budgets));
+    let refused = problem(own).map(|it| Note::new(&format!("route {name}"), &it.path, &it.problem));
+    refused.or_else(|| document.other_clients.clone().filter(|_| has("ip_allow") || has("ip_deny")))
 }

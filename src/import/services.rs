@@ -1,7 +1,7 @@
 //! Services, and what asks one of them about each request.
 
 use super::{
-    document::{Document, Json, json, named},
+    document::{Document, Json, json, named, problem},
     values::{address, url},
 };
 
@@ -9,8 +9,7 @@ use super::{
 pub(super) fn service(to: &mut Document, hint: &str, urls: &[&str], mut service: Json) -> Option<String> {
     let scheme = url(urls.first()?).0;
     let mut endpoints: Vec<String> = Vec::new();
-    for text in urls.iter().filter(|_| service["endpoints"].is_null()) {
-        let (own, host, path) = url(text);
+    for (own, host, path) in urls.iter().filter(|_| service["endpoints"].is_null()).map(|text| url(text)) {
         let host = if host.starts_with(':') { format!("localhost{host}") } else { host.to_owned() };
         let is_plain = own == scheme && matches!(path, "" | "/");
         let address = address(&host, if own == "https" { 443 } else { 80 }).filter(|_| is_plain)?;
@@ -26,21 +25,15 @@ pub(super) fn service(to: &mut Document, hint: &str, urls: &[&str], mut service:
         "h2c" => service["protocol"] = scheme.into(),
         _ => return None,
     }
-    Some(named(&mut to.services, hint, service))
+    problem(json!({ "services": { "own": service } }))
+        .is_none()
+        .then(|| named(&mut to.services, hint, service))
 }
 
-/// `forward_auth` by a service at a URL, with the headers that it is told, and that it tells the next one.
-pub(super) fn forward_auth(
-    to: &mut Document,
-    text: &str,
-    told: &[String],
-    passed: &[String],
-) -> Option<Json> {
+/// `forward_auth` by a service at a URL, with what else is known of it.
+pub(super) fn forward_auth(to: &mut Document, text: &str, mut fields: Json) -> Option<Json> {
     let (scheme, host, path) = url(text);
-    let service = service(to, host, &[&format!("{scheme}://{host}")], json!({}))?;
-    let list = |headers: &[String]| (!headers.is_empty()).then(|| headers.to_vec());
-    let path = if path.is_empty() { "/" } else { path };
-    let mut fields = json!({ "service": service, "path": path, "request_headers": list(told) });
-    fields["response_headers"] = list(passed).into();
+    fields["service"] = service(to, host, &[&format!("{scheme}://{host}")], json!({}))?.into();
+    fields["path"] = if path.is_empty() { "/" } else { path }.into();
     Some(json!({ "forward_auth": fields }))
 }

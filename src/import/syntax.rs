@@ -3,7 +3,7 @@
 //! Caddy ends a directive with its line where nginx has `;`: here, its lines have one, too. Invariants: no input panics,
 //! recurses without bound, reads files without end or grows out of proportion.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::collections::BTreeMap;
 
 use super::{Reader, Source, cases::Outcome, document::Note, variables::Variables};
 
@@ -17,9 +17,8 @@ pub(super) struct Directive {
     pub(super) name: String,
     pub(super) arguments: Vec<String>,
     pub(super) block: Option<Vec<Self>>,
-    /// The name of the file, unless it is the only one.
-    pub(super) file: Option<Rc<str>>,
-    pub(super) line: usize,
+    /// `line 3`, with the file in front if there are several.
+    pub(super) place: String,
 }
 
 type Parsed = Result<Vec<Directive>, String>;
@@ -42,19 +41,11 @@ struct Parser<'a> {
 /// The directives of files; an error says where and why not.
 pub(super) fn parse(sources: &[Source], is_caddy: bool, files: &Reader<'_>) -> Parsed {
     let mut parser = Parser { files, is_caddy, snippets: BTreeMap::new(), depth: 0, bytes: 0 };
-    let mut all = Vec::new();
-    for source in sources {
-        all.extend(parser.file(source, sources.len() == 1)?);
-    }
-    Ok(all)
+    let all = sources.iter().map(|source| parser.file(source, sources.len() == 1));
+    Ok(all.collect::<Result<Vec<_>, _>>()?.concat())
 }
 
 impl Directive {
-    pub(super) fn place(&self) -> String {
-        let file = self.file.as_ref().map(|file| format!("{file} ")).unwrap_or_default();
-        format!("{file}line {}", self.line)
-    }
-
     /// The directive as it is written, and what is in its block.
     pub(super) fn text(&self) -> String {
         let arguments = self.arguments.iter().map(|word| if word.is_empty() { " \"\"" } else { word });
@@ -64,7 +55,7 @@ impl Directive {
     }
 
     pub(super) fn note(&self, hint: &str) -> Note {
-        Note::new(&self.place(), &self.text(), hint)
+        Note::new(&self.place, &self.text(), hint)
     }
 
     /// What it concerns is refused until then.
@@ -115,13 +106,14 @@ impl Parser<'_> {
         let text = source.text.trim_start_matches('\u{feff}');
         let filled = self.is_caddy.then(|| Variables::beside(&source.name, self.files).fill_caddy(text));
         let words = words(filled.as_deref().unwrap_or(text), self.is_caddy).map_err(error)?;
-        let (mut rest, file) = (words.as_slice(), (!is_only).then(|| source.name.as_str().into()));
-        let directives = self.block(&mut rest, source, file.as_ref(), 0)?;
+        let file = if is_only { String::new() } else { format!("{} ", source.name) };
+        let mut rest = words.as_slice();
+        let directives = self.block(&mut rest, source, &file, 0)?;
         rest.first().map_or(Ok(directives), |end| Err(error((end.line, "`}` without a `{`".to_owned()))))
     }
 
     /// Directives up to a `}`, which is left in `rest`.
-    fn block(&mut self, rest: &mut &[Word], source: &Source, file: Option<&Rc<str>>, depth: usize) -> Parsed {
+    fn block(&mut self, rest: &mut &[Word], source: &Source, file: &str, depth: usize) -> Parsed {
         let mut directives = Vec::new();
         while let Some(first) = rest.first().filter(|word| !(word.is_sign && word.text == "}")) {
             let fail = |problem: &str| Err(format!("{}:{}: {problem}", source.name, first.line));
@@ -129,8 +121,8 @@ impl Parser<'_> {
             let mut words = rest[..count].iter().map(|word| word.text.clone());
             let name = words.next().unwrap_or_default();
             let end = rest.get(count).map_or("", |end| &end.text);
-            let (arguments, line) = (words.collect(), first.line);
-            let mut directive = Directive { name, arguments, block: None, file: file.cloned(), line };
+            let (arguments, place) = (words.collect(), format!("{file}line {}", first.line));
+            let mut directive = Directive { name, arguments, block: None, place };
             // Caddy's global options have no name.
             if count == 0 && !(self.is_caddy && depth == 0 && end == "{") {
                 return fail("expected a directive");
@@ -178,12 +170,9 @@ impl Parser<'_> {
             }
             Ok(found) => {
                 self.depth += 1;
-                let mut directives = Vec::new();
-                for source in found {
-                    directives.extend(self.file(&source, false)?);
-                }
+                let all = found.iter().map(|source| self.file(source, false)).collect::<Result<Vec<_>, _>>();
                 self.depth -= 1;
-                Ok(directives)
+                Ok(all?.concat())
             }
         }
     }

@@ -1,5 +1,9 @@
 //! Values of other programs → gogate's: addresses, times, sizes, regular expressions, variables.
 
+use std::net::SocketAddr;
+
+use serde_json::{Value as Json, json};
+
 use crate::config::{
     self, masked_network,
     path_regex::{self, is_grouped},
@@ -10,6 +14,16 @@ pub(super) fn address(text: &str, port: u16) -> Option<String> {
     let is_port = |port: &str| port.parse::<u16>().is_ok();
     let has_port = text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && is_port(port));
     config::reach(&if has_port { text.to_owned() } else { format!("{text}:{port}") }).ok()
+}
+
+/// Where a program listens: `80`, `:80`, `*:80`, `IP`, `IP:PORT`; none: gogate cannot.
+pub(super) fn listen(text: &str) -> Option<SocketAddr> {
+    let (host, port) = match text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None => text.parse::<u16>().map_or((text, 80), |port| ("*", port)),
+    };
+    let host = if matches!(host, "" | "*") { "0.0.0.0" } else { host };
+    format!("{}:{port}", host.replace("localhost", "127.0.0.1")).parse().ok()
 }
 
 /// The scheme, `HOST[:PORT]` and path of a URL; without a scheme, it is `http`. The path may be empty.
@@ -69,8 +83,10 @@ pub(super) fn is_in(list: &str, name: &str) -> bool {
         .any(|known| known.trim_end_matches('_').eq_ignore_ascii_case(name) || begins(known))
 }
 
-pub(super) fn is_header_value(text: &str) -> bool {
-    text.bytes().all(|b| b == b' ' || b == b'\t' || b.is_ascii_graphic())
+/// The policy `basic_auth` without its users. Browsers at most show the realm, so it loses what gogate refuses in one.
+pub(super) fn login(realm: &str) -> Json {
+    let realm = realm.replace(|c: char| !matches!(c, ' '..='~') || matches!(c, '"' | '\\'), "");
+    json!({ "basic_auth": { "realm": realm, "forward_credential": true } })
 }
 
 /// An expression that is searched for in a path, as one that matches the whole path; none: gogate cannot read it.
@@ -150,15 +166,4 @@ pub(super) fn hosts(regex: &str) -> Option<Vec<String>> {
     }
     let names = path_regex::texts(if is_below { rest } else { inner })?;
     Some(names.iter().map(|name| format!("{}{name}", if is_below { "*." } else { "" })).collect())
-}
-
-/// Whether a redirect can lead there: to a URL, or to a path of the same host.
-pub(super) fn is_place(to: &str) -> bool {
-    let starts = ["http://", "https://", "{scheme}://", "/", "{path}", "{uri}"];
-    let host = to.split_once("://").map(|(_, host)| host);
-    let is_host = |host: &str| host.starts_with("{host}") || !matches!(host.get(..1), None | Some("/" | "{"));
-    starts.iter().any(|start| to.starts_with(start))
-        && !["//", "/{"].iter().any(|start| to.starts_with(start))
-        && host.is_none_or(is_host)
-        && to.chars().all(|c| c.is_ascii_graphic() && !"\"<>\\^`|".contains(c))
 }

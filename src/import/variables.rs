@@ -17,13 +17,9 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    /// Those of the `.env` beside a file.
+    /// Those of the `.env` beside a file, as compose reads it: a comment begins after a space, and text in single quotes stays as it is.
     pub(super) fn beside(file: &str, files: &Reader<'_>) -> Self {
-        Self::new(files(file, ".env").unwrap_or_default().first().map_or("", |file| &file.text))
-    }
-
-    /// Reads `.env` as compose does: a comment begins after a space, and text in single quotes stays as it is.
-    fn new(text: &str) -> Self {
+        let text = files(file, ".env").unwrap_or_default().pop().map(|file| file.text).unwrap_or_default();
         let mut variables = Self::default();
         let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim().starts_with('#'));
         for (name, value) in lines.filter_map(|line| line.split_once('=')) {
@@ -66,9 +62,9 @@ impl Variables {
         let mut filled = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let value = part.split_once('}').and_then(|(inner, after)| {
-                let (name, default) =
-                    inner.split_once(':').map_or((inner, None), |(name, text)| (name, Some(text)));
-                Some(format!("{}{after}", self.known.get(name).map(String::as_str).or(default)?))
+                let (name, default) = inner.split_once(':').unzip();
+                let known = self.known.get(name.unwrap_or(inner)).map(String::as_str);
+                Some(format!("{}{after}", known.or(default)?))
             });
             filled += &value.unwrap_or_else(|| format!("{{${part}"));
         }

@@ -117,6 +117,52 @@ fn what_is_not_understood_closes_its_route() {
 }
 
 #[test]
+fn what_gogate_would_refuse_closes_its_route_and_no_other() {
+    let closed = ["# by hand: ", "respond: { status: 503 }", "service: "];
+    for inner in [
+        "location /a { return 301 other; }",
+        "location /a { proxy_pass http://a; add_header 'A B' c; }",
+        "location /a { proxy_pass http://a; proxy_read_timeout 99h; }",
+    ] {
+        check(Format::Nginx, &nginx(inner), &closed);
+    }
+    for inner in ["redir /a {other}", "header /a é b", "rewrite /a /b^c", "uri /a* strip_prefix a"] {
+        check(Format::Caddy, &caddy(inner), &[]);
+    }
+    let logins = "middlewares: { a: { basicAuth: { usersFile: /a } }, b: { basicAuth: { usersFile: /b } } }, \
+        routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a, b] }, q: { rule: 'Host(`b`)', service: s } }";
+    check(Format::Traefik, &traefik(logins), &closed);
+}
+
+#[test]
+fn what_gogate_would_refuse_and_keeps_nobody_out_is_left_out() {
+    check(Format::Caddy, "server\ntls @m \\ $", &["`@m` is not an email address", "acme: {}"]);
+    check(Format::Caddy, &caddy("request_header Connection close"), &["!by hand", "service: a-1"]);
+    let login = "auth_basic 'Shop — \"staff\"'; auth_basic_user_file /a;";
+    check(Format::Nginx, &nginx(login), &["realm: \"Shop  staff\"", "!by hand", "service: "]);
+    let inner = "location /a { proxy_pass http://a; if ($request_uri ~ js$) { add_header A b; } }";
+    check(Format::Nginx, &nginx(inner), &["# by hand: ", "!status: 503"]);
+}
+
+#[test]
+fn the_usual_ways_to_take_a_prefix_off_need_no_work() {
+    for regex in ["^/a/(.*)$", "^/a(/.*)$", "^/a/?(.*)$"] {
+        let inner = format!("location /a/ {{ rewrite {regex} /$1 break; proxy_pass http://a; }}");
+        check(Format::Nginx, &nginx(&inner), &["!by hand", "replace_path"]);
+    }
+}
+
+#[test]
+fn a_file_of_traefik_may_name_itself() {
+    let rest = "middlewares: { a: { addPrefix: { prefix: /a } } }, \
+        routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a] } }";
+    let own = source("f", &format!("providers: {{ file: {{ filename: f }} }}\n{}", traefik(rest)));
+    let document =
+        translate(Format::Traefik, std::slice::from_ref(&own), &|_, _| Ok(vec![own.clone()])).unwrap();
+    assert!(document.contains("add_prefix: /a }"), "{document}");
+}
+
+#[test]
 fn what_only_tunes_needs_no_comment() {
     for harmless in [
         "proxy_buffering off; access_log off; ssl_ciphers HIGH; sendfile on;",

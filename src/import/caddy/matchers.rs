@@ -22,15 +22,8 @@ pub(super) struct Step<'a> {
     pub(super) path: Option<&'a str>,
 }
 
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Site {
-    pub(super) knows_clients: bool,
-    /// Whether Caddy sorts directives there.
-    pub(super) is_sorted: bool,
-}
-
 /// `blocks`: where matchers are defined.
-pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]], site: Site) -> Step<'a> {
+pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]]) -> Step<'a> {
     let arguments = directive.arguments.as_slice();
     let first = directive.argument(0);
     let rest = arguments.get(1..).unwrap_or_default();
@@ -44,7 +37,7 @@ pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]], sit
         }
         Some("@") => {
             let definition = blocks.iter().rev().copied().flatten().find(|other| other.name == first);
-            let condition = definition.map(|one| set(&one.arguments, one, site));
+            let condition = definition.map(|one| set(&one.arguments, one));
             let paths = definition.map(|one| match one.arguments.as_slice() {
                 [kind, path] if kind == "path" => vec![path],
                 _ => one.all("path").flat_map(|line| &line.arguments).filter(|_| !one.has("not")).collect(),
@@ -58,9 +51,9 @@ pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]], sit
 }
 
 /// A set of matchers: one in a line, or several in a block, which must all hold.
-fn set(words: &[String], definition: &Directive, site: Site) -> Condition {
+fn set(words: &[String], definition: &Directive) -> Condition {
     if let Some((name, arguments)) = words.split_first() {
-        return one(name, arguments, definition, site);
+        return one(name, arguments, definition);
     }
     // Equal ones are alternatives; of headers, those with the same name.
     let mut groups: Vec<(String, Vec<Condition>)> = Vec::new();
@@ -74,7 +67,7 @@ fn set(words: &[String], definition: &Directive, site: Site) -> Condition {
             "not" | "expression" => place.to_string(),
             name => name.to_owned(),
         };
-        let condition = one(&line.name, &line.arguments, line, site);
+        let condition = one(&line.name, &line.arguments, line);
         match groups.iter_mut().find(|(known, _)| *known == key) {
             Some((_, group)) => group.push(condition),
             None => groups.push((key, vec![condition])),
@@ -83,10 +76,10 @@ fn set(words: &[String], definition: &Directive, site: Site) -> Condition {
     Condition::all(groups.into_iter().map(|(_, group)| Condition::Any(group)).collect())
 }
 
-fn one(name: &str, arguments: &[String], line: &Directive, site: Site) -> Condition {
+fn one(name: &str, arguments: &[String], line: &Directive) -> Condition {
     let unknown = || Condition::Unknown(line.note(""));
     match (name, arguments) {
-        ("not", _) => set(arguments, line, site).not(),
+        ("not", _) => set(arguments, line).not(),
         ("vars", [placeholder, values @ ..]) if header(placeholder).is_some() => {
             Condition::any(values, |value| {
                 Condition::field("headers", header(placeholder).unwrap_or_default(), value)
@@ -107,10 +100,9 @@ fn one(name: &str, arguments: &[String], line: &Directive, site: Site) -> Condit
         {
             Condition::any(values, |value| Condition::field("headers", name, value))
         }
-        ("remote_ip" | "client_ip", ranges) if site.knows_clients => match networks(ranges) {
-            Some(networks) => Condition::Client(networks, line.note("see `ip_allow`")),
-            None => unknown(),
-        },
+        ("remote_ip" | "client_ip", ranges) => {
+            networks(ranges).map_or_else(unknown, |all| Condition::Client(all, line.note("see `ip_allow`")))
+        }
         _ => unknown(),
     }
 }

@@ -10,13 +10,11 @@ mod tls;
 
 use std::net::{IpAddr, SocketAddr};
 
-use self::matchers::Site;
 use super::{
     Reader, Source,
     cases::{Cases, Condition, Outcome, always, closed},
-    certificate,
     document::{Document, Note},
-    routes::{self, Listener, Rank},
+    routes::{self, Rank, listener_at},
     syntax::{Directive, parse},
     values::is_in,
     variables::NO_VALUE,
@@ -24,11 +22,8 @@ use super::{
 
 struct Caddy<'a> {
     document: Document,
-    /// An option that changes what Caddy runs first.
-    order: Option<&'a Directive>,
     /// Blocks of global options.
     options: Vec<&'a Directive>,
-    knows_clients: bool,
     steps: usize,
 }
 
@@ -49,9 +44,8 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document,
         all[first].block = Some(all.split_off(first + 1));
     }
     let (options, sites): (Vec<_>, Vec<_>) = all.iter().partition(|site| site.name.is_empty());
-    let document = Document::default();
-    let mut caddy = Caddy { document, order: None, options, knows_clients: true, steps: 0 };
-    caddy.read_options();
+    let mut caddy = Caddy { document: Document::default(), options, steps: 0 };
+    caddy.trusted_proxies();
     caddy.sites(&sites);
     Ok(caddy.document)
 }
@@ -61,18 +55,11 @@ impl<'a> Caddy<'a> {
         self.options.clone().into_iter().flat_map(move |options| options.all(name))
     }
 
-    fn read_options(&mut self) {
-        // Of plugins' directives, whose sites are closed anyway, the order is not important.
-        self.order = self.options("order").find(|option| is_in(steps::ORDER, option.argument(0)));
+    fn trusted_proxies(&mut self) {
         for proxies in self.options("servers").flat_map(|servers| servers.all("trusted_proxies")) {
             let ranges = proxies.arguments.split_first().filter(|(kind, _)| *kind == "static");
-            match ranges.and_then(|(_, ranges)| matchers::networks(ranges)) {
-                Some(networks) => self.document.trusted_proxies = networks,
-                None => {
-                    self.knows_clients = false;
-                    self.document.by_hand(proxies.note("list its networks in `trusted_proxies`"));
-                }
-            }
+            let networks = ranges.and_then(|(_, ranges)| matchers::networks(ranges));
+            self.document.trust(networks, proxies.note("list its networks in `trusted_proxies`"));
         }
     }
 
@@ -83,13 +70,13 @@ impl<'a> Caddy<'a> {
         let (http, https): (u16, u16) = (port("http_port", 80), port("https_port", 443));
         let mut automatic = self.options("auto_https");
         let is_off = automatic.any(|option| is_in("off disable_redirects", option.argument(0)));
-        let mut listeners: Vec<Listener> = Vec::new();
+        let mut listeners = Vec::new();
         for site in sites {
             let words = std::iter::once(&site.name).chain(&site.arguments).flat_map(|word| word.split(','));
             for text in words.filter(|text| !text.is_empty()) {
                 let named = text.replace("{$", "").replace('}', "");
                 if named != text {
-                    self.document.by_hand(Note::new(&site.place(), text, NO_VALUE));
+                    self.document.by_hand(Note::new(&site.place, text, NO_VALUE));
                 }
                 let address = Address::new(&named, http, https, site);
                 let Some((address, ip)) = address.zip(self.ip(site)) else {
@@ -100,20 +87,20 @@ impl<'a> Caddy<'a> {
                 let files = site.all("tls").find(|tls| tls.arguments.len() == 2);
                 let files = files.map(|tls| (tls.argument(0), tls.argument(1)));
                 let listener = listener_at(&mut listeners, SocketAddr::new(ip, address.port));
+                listener.is_tls |= address.tls;
                 let is_automatic = address.tls && files.is_none();
                 if is_automatic && let Some(acme) = self.acme(site, address.host) {
-                    listener.order(&mut self.document, &[address.host.to_owned()], &acme);
+                    listener.order(&mut self.document, &[address.host.to_owned()], acme);
                 } else if address.tls {
-                    listener.show(certificate(&mut self.document, address.host, files));
+                    listener.show(&mut self.document, address.host, files);
                 }
                 let condition = address.condition(site);
                 listener.sites.push((address.rank(), condition.clone(), cases));
                 // Caddy redirects to HTTPS what arrives at port 80, unless a site is there.
                 if !is_off && address.port == https && !address.host.is_empty() {
                     let redirect = always(Outcome::redirect("https://{host}{uri}", 308));
-                    let (one, two, _) = address.rank();
                     let plain = listener_at(&mut listeners, SocketAddr::new(ip, http));
-                    plain.sites.push(((one, two, 0), condition, redirect));
+                    plain.sites.push(((address.rank().0, 0), condition, redirect));
                 }
             }
         }
@@ -121,12 +108,13 @@ impl<'a> Caddy<'a> {
     }
 
     fn site(&mut self, site: &'a Directive) -> Cases {
-        let known = Site { knows_clients: self.knows_clients, is_sorted: true };
+        // Of plugins' directives, whose sites are closed anyway, the order is not important.
+        let order = self.options("order").find(|option| is_in(steps::ORDER, option.argument(0)));
         let own = site.all("tls").find_map(|tls| tls.all("client_auth").next());
-        match own.or(self.order) {
+        match own.or(order) {
             Some(option) => closed(option.note("")),
             // Caddy responds like this where nothing else does.
-            None => self.run(&[site.children()], known, always(Outcome::status(200))),
+            None => self.run(&[site.children()], true, always(Outcome::status(200))),
         }
     }
 
@@ -136,13 +124,6 @@ impl<'a> Caddy<'a> {
         let ip = bind.map_or("0.0.0.0", |bind| bind.argument(0)).trim_matches(['[', ']']);
         ip.parse().ok().filter(|_| bind.is_none_or(|bind| bind.arguments.len() == 1))
     }
-}
-
-fn listener_at(listeners: &mut Vec<Listener>, address: SocketAddr) -> &mut Listener {
-    let address = address.to_string();
-    let listener = routes::listener_at(listeners, |known| *known == address);
-    listener.address = address;
-    listener
 }
 
 impl<'a> Address<'a> {
@@ -176,6 +157,6 @@ impl<'a> Address<'a> {
     /// The most specific host and path are asked first.
     fn rank(&self) -> Rank {
         let is_name = !self.host.is_empty() && !self.host.starts_with('*');
-        (is_name.into(), self.host.len(), 1 + self.path.len())
+        (if is_name { usize::MAX } else { self.host.len() }, 1 + self.path.len())
     }
 }

@@ -81,7 +81,8 @@ impl Caddy<'_> {
         let copied: Vec<String> = lines.flat_map(|line| &line.arguments).chain(inner).cloned().collect();
         let is_known = |option: &Directive| is_in("uri copy_headers trusted_proxies", &option.name);
         let path = directive.all("uri").next().map_or("/", |uri| uri.argument(0));
-        let is_known = directive.children().iter().all(is_known) && !copied.concat().contains('>');
-        forward_auth(&mut self.document, &format!("{upstream}{path}"), &[], &copied).filter(|_| is_known)
+        let fields =
+            directive.children().iter().all(is_known).then(|| json!({ "response_headers": copied }))?;
+        forward_auth(&mut self.document, &format!("{upstream}{path}"), fields)
     }
 }

@@ -5,7 +5,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::{
     Caddy,
-    matchers::{Site, Step, step},
+    matchers::{Step, step},
 };
 use crate::import::{
     cases::{Cases, Condition, Outcome, always, behind, choose, closed},
@@ -13,7 +13,7 @@ use crate::import::{
     document::{Edit, Json, json},
     paths::Path,
     syntax::Directive,
-    values::{is_header_value, is_in, is_place, size},
+    values::{is_in, login, size},
 };
 
 /// The order in which Caddy runs directives; others, such as those of plugins, come before.
@@ -24,7 +24,6 @@ pub(super) const ORDER: &str = "header copy_response_headers request_body redir 
 const TUNING: &str = "bind fs log log_ map push root skip_log timeouts tls tracing vars";
 /// Cases that are made for one file; nested conditions double them.
 const STEPS_MAX: usize = 20_000;
-const ONCE: &str = "a route has one policy of each kind";
 
 /// `handle_path` is sorted as `handle`.
 fn name<'a>(step: &Step<'a>) -> &'a str {
@@ -32,17 +31,16 @@ fn name<'a>(step: &Step<'a>) -> &'a str {
 }
 
 impl<'a> Caddy<'a> {
-    /// The cases of a block, with those that come after it.
-    pub(super) fn run(&mut self, blocks: &[&'a [Directive]], site: Site, mut cases: Cases) -> Cases {
+    /// The cases of a block, with those that come after it; `is_sorted`: Caddy has its own order there.
+    pub(super) fn run(&mut self, blocks: &[&'a [Directive]], is_sorted: bool, mut cases: Cases) -> Cases {
         let own = blocks.last().copied().unwrap_or_default();
         let is_step = |one: &&Directive| !one.name.starts_with('@') && !is_in(TUNING, &one.name);
-        let steps = own.iter().filter(is_step).map(|one| step(one, blocks, site));
-        let mut steps: Vec<Step<'_>> = steps.collect();
+        let mut steps: Vec<_> = own.iter().filter(is_step).map(|one| step(one, blocks)).collect();
         self.steps += 1 + steps.len();
         if let Some(first) = own.first().filter(|_| self.steps > STEPS_MAX) {
             return closed(first.note("there are too many conditions"));
         }
-        if site.is_sorted {
+        if is_sorted {
             let place = |step: &Step<'_>| ORDER.split_whitespace().position(|known| known == name(step));
             steps.sort_by_key(|step| (place(step), !step.is_some));
             // The longest path comes first, but does not overtake a matcher of another kind.
@@ -59,7 +57,7 @@ impl<'a> Caddy<'a> {
             let begin = if is_other(last) { steps.len() - 1 } else { others };
             let after = cases.clone();
             for step in steps.split_off(begin).iter().rev() {
-                let inside = self.step(step, blocks, site, after.clone());
+                let inside = self.step(step, blocks, after.clone());
                 cases = choose(&step.condition, inside, cases);
             }
         }
@@ -67,25 +65,21 @@ impl<'a> Caddy<'a> {
     }
 
     /// What happens to the requests of a directive; `after`: unless it responds.
-    fn step(&mut self, step: &Step<'a>, blocks: &[&'a [Directive]], site: Site, after: Cases) -> Cases {
+    fn step(&mut self, step: &Step<'a>, blocks: &[&'a [Directive]], after: Cases) -> Cases {
         let (directive, arguments) = (step.directive, step.arguments);
         let value = arguments.first().map_or("", String::as_str);
         let changing = directive.note("a later condition or change is on the new path");
         let policy = match directive.name.as_str() {
             "handle" | "route" | "handle_path" => {
                 let blocks: Vec<_> = blocks.iter().copied().chain([directive.children()]).collect();
-                let cases = self.run(&blocks, Site { is_sorted: directive.name != "route", ..site }, after);
+                let cases = self.run(&blocks, directive.name != "route", after);
                 let prefix = step.path.filter(|_| directive.name == "handle_path");
                 let strip = prefix.map(|path| ("strip_prefix", path.trim_end_matches(['*', '/']).into()));
                 return if let Some(strip) = strip { moved(cases, &strip, &changing) } else { cases };
             }
             "reverse_proxy" => return always(self.reverse_proxy(directive, arguments)),
             "respond" => return always(respond(directive, arguments)),
-            "redir" => {
-                let to = redirect(value, arguments.get(1).map_or("302", String::as_str));
-                let hint = "`redirect.to` has {scheme}, {host}, {path}, {query} and {uri}";
-                return always(to.unwrap_or_else(|| directive.closed(hint)));
-            }
+            "redir" => return always(redirect(value, arguments.get(1).map_or("", String::as_str))),
             "abort" | "error" => {
                 let code = arguments.iter().find_map(|code| code.parse().ok());
                 return always(Outcome::status(code.filter(|code| (400..600).contains(code)).unwrap_or(403)));
@@ -103,7 +97,7 @@ impl<'a> Caddy<'a> {
                 None => None,
             },
             "header" | "request_header" => return self.headers(step, after),
-            "basic_auth" | "basicauth" => passwords(directive, arguments),
+            "basic_auth" | "basicauth" => Some(passwords(directive, arguments)),
             "forward_auth" => self.forward_auth(directive, value),
             "encode" => Some(json!({ "compress": {} })),
             "request_body" => {
@@ -117,7 +111,7 @@ impl<'a> Caddy<'a> {
             _ => None,
         };
         match policy {
-            Some(policy) => behind(&(directive.name.replace('_', "-"), policy), &directive.note(ONCE), after),
+            Some(policy) => behind(&(directive.name.replace('_', "-"), policy), after),
             None => closed(directive.note("")),
         }
     }
@@ -140,10 +134,8 @@ impl<'a> Caddy<'a> {
                 edit.remove.extend(is_request.then(|| name.to_owned()));
             }
         }
-        match edit.policy(if is_request { "request_headers" } else { "response_headers" }) {
-            Some(policy) => behind(&policy, &step.directive.note(ONCE), after),
-            None => after,
-        }
+        let policy = edit.policy(if is_request { "request_headers" } else { "response_headers" });
+        policy.iter().fold(after, |after, policy| behind(policy, after))
     }
 }
 
@@ -151,7 +143,7 @@ impl<'a> Caddy<'a> {
 pub(super) fn change_header(edit: &mut Edit, line: &[String]) -> bool {
     let (name, value) = (&line[0], line.get(1).map_or("", String::as_str));
     let bare = name.trim_start_matches(['+', '-', '>']);
-    if line.len() > 2 || value.contains('{') || !is_header_value(value) || name.contains(['*', '?']) {
+    if line.len() > 2 || value.contains('{') || value.contains('\n') || name.contains(['*', '?']) {
         return false;
     } else if name.starts_with('-') || line.len() == 1 {
         edit.remove.push(bare.to_owned());
@@ -172,15 +164,8 @@ pub(super) fn rewritten(to: &str) -> Option<Change> {
     is_plain.then(|| add.unwrap_or_else(|| replace_path("^.*$", to)))
 }
 
-fn redirect(to: &str, status: &str) -> Option<Outcome> {
-    let status = match status {
-        "permanent" => 301,
-        "temporary" | "html" => 302,
-        code => code.parse().ok().filter(|code| matches!(code, 301..=303 | 307 | 308))?,
-    };
-    let names = ["{scheme}", "{host}", "{path}", "{query}", "{uri}"];
-    let rest = names.iter().fold(to.to_owned(), |text, name| text.replace(name, ""));
-    (!rest.contains('{') && is_place(to)).then(|| Outcome::redirect(to, status))
+fn redirect(to: &str, status: &str) -> Outcome {
+    Outcome::redirect(to, if status == "permanent" { 301 } else { status.parse().unwrap_or(302) })
 }
 
 /// `respond [BODY] [STATUS]`, with the body in the block or in the line.
@@ -201,19 +186,13 @@ fn respond(directive: &Directive, arguments: &[String]) -> Outcome {
     Outcome::new(json!({ "respond": { "status": code.unwrap_or(200), "body": body } }))
 }
 
-/// None: nobody could log in.
-fn passwords(directive: &Directive, arguments: &[String]) -> Option<Json> {
-    let is_hash = |text: &str| text.starts_with("$2") || text.starts_with("$argon2");
-    let hash = |user: &Directive| {
-        // Older versions had it in base64.
-        let decoded =
+fn passwords(directive: &Directive, arguments: &[String]) -> Json {
+    let mut policy = login(arguments.get(1).map_or("restricted", String::as_str));
+    for user in directive.children() {
+        // Older versions had it in base64, which has no `$`.
+        let hash =
             BASE64_STANDARD.decode(user.argument(0)).ok().and_then(|text| String::from_utf8(text).ok());
-        decoded.into_iter().chain([user.argument(0).to_owned()]).find(|text| is_hash(text))
-    };
-    let users = directive.children().iter().map(|user| Some((user.name.clone(), hash(user)?.into())));
-    let users: serde_json::Map<String, Json> = users.collect::<Option<_>>()?;
-    let realm = arguments.get(1).map_or("restricted", String::as_str);
-    let is_some = !users.is_empty();
-    let login = json!({ "users": users, "realm": realm, "forward_credential": true });
-    is_some.then(|| json!({ "basic_auth": login }))
+        policy["basic_auth"]["users"][&user.name] = hash.as_deref().unwrap_or(user.argument(0)).into();
+    }
+    policy
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::Caddy;
 use crate::import::{
-    document::{Json, json},
+    document::{Json, Note, json},
     routes::BY_DNS,
     syntax::Directive,
     values::is_in,
@@ -42,9 +42,8 @@ impl<'a> Caddy<'a> {
             "challenge": dns.map(|_| "dns-01"),
         });
         if let Some(dns) = dns {
-            // Its other arguments are credentials.
-            self.document
-                .by_hand(Directive { arguments: Vec::new(), block: None, ..dns.clone() }.note(BY_DNS));
+            // Its arguments are credentials.
+            self.document.by_hand(Note::new(&dns.place, &dns.name, BY_DNS));
         }
         Some(acme)
     }

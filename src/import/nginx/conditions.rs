@@ -12,7 +12,9 @@ use crate::import::{
 /// The paths in which an expression is found; none: gogate cannot read it.
 pub(super) fn matched(regex: &str, ignore_case: bool) -> Option<Path> {
     let whole = whole_path(regex, ignore_case)?;
-    let start = ["(.*).*", "(.*)", ".*"].iter().find_map(|end| whole.strip_suffix(end));
+    // `/a(/.*)` takes what `/a/.*` does, and `/a/?(.*)` what `/a.*` does.
+    let same = whole.replace("(/.*)", "/.*").replace("/?(.*)", ".*");
+    let start = ["(.*).*", "(.*)", ".*.*", ".*"].iter().find_map(|end| same.strip_suffix(end));
     Some(match path_regex::texts(start.unwrap_or(&whole)).as_deref() {
         Some([text]) if start.is_some() => Path::prefix(text),
         Some([text]) => Path::Exact(text.clone()),

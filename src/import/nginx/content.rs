@@ -5,21 +5,21 @@ use crate::config::masked_network;
 use crate::import::{
     cases::Outcome,
     changes::{Change, changed, replace_path},
-    document::{Edit, Json, added, json},
+    document::{Edit, Json, MANAGED, Policy, json, unique},
     services::service,
     syntax::Directive,
-    values::{address, duration, escaped, is_header_value, is_in, size, url},
+    values::{address, duration, escaped, is_in, login, size, url},
 };
 
-/// Headers that gogate manages itself, and those that it sends to services.
-const MANAGED: &str = "connection content-length expect keep-alive te transfer-encoding upgrade";
+/// Headers that gogate sends to services.
 const GIVEN: &str = "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip \
                      x-request-id";
 /// Variables whose values these have.
 const USUAL: &str = "$host $http_host $host:$server_port $remote_addr $proxy_add_x_forwarded_for $scheme $server_port \
                      $request_id $http_x_forwarded_for $http_x_forwarded_proto $http_x_real_ip $http_x_forwarded_host";
 
-type Policies = Vec<(String, Json)>;
+/// What a request must pass, or the response to all of them.
+type Access = Result<Vec<Policy>, Box<Outcome>>;
 
 impl<'a> Nginx<'a> {
     pub(super) fn pass(&mut self, location: &Directive, scope: &Scope<'a>, pass: &Directive) -> Outcome {
@@ -56,8 +56,7 @@ impl<'a> Nginx<'a> {
 
     /// The name of the service; none: gogate cannot connect to it.
     fn service(&mut self, scope: &Scope<'a>, scheme: &str, authority: &str) -> Option<String> {
-        let upstream = self.upstreams.get(authority).copied();
-        let mut value = upstream.map_or(Some(json!({})), endpoints)?;
+        let mut value = self.find("upstream", authority).map_or(Some(json!({})), endpoints)?;
         if scheme == "https" {
             let verify = scope.text("proxy_ssl_verify") == Some("on");
             let server_name = scope.text("proxy_ssl_name").and_then(|name| scope.constant(name));
@@ -70,22 +69,17 @@ impl<'a> Nginx<'a> {
         service(&mut self.document, authority, &[&format!("{scheme}://{authority}")], value)
     }
 
-    /// What a request must pass before it is sent on, or the response to all of them.
-    pub(super) fn access(&mut self, scope: &Scope<'a>) -> Result<Policies, Box<Outcome>> {
+    pub(super) fn access(&mut self, scope: &Scope<'a>) -> Access {
         let closed = |directive: &Directive, hint: &str| Err(Box::new(directive.closed(hint)));
         let mut policies = addresses(scope)?;
-        let is_unclear = !self.knows_clients && !policies.is_empty();
-        if let Some(from) = scope.one("set_real_ip_from").filter(|_| is_unclear) {
-            return closed(from, "the client's address is known only with `trusted_proxies`");
-        }
         if let Some(basic) = scope.one("auth_basic").filter(|basic| basic.argument(0) != "off") {
-            let realm = basic.argument(0);
-            let Some(file) = scope.text("auth_basic_user_file").filter(|_| is_header_value(realm)) else {
-                return closed(basic, "`basic_auth` has a file and a realm");
+            let Some(file) = scope.text("auth_basic_user_file") else {
+                return closed(basic, "it has no file");
             };
-            let login = json!({ "users_file": file, "realm": realm, "forward_credential": true });
-            policies.push(("login".to_owned(), json!({ "basic_auth": login })));
-            self.document.say_first("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
+            let mut policy = login(basic.argument(0));
+            policy["basic_auth"]["users_file"] = file.into();
+            policies.push(("login".to_owned(), policy));
+            self.document.first.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
         }
         for limit in scope.all("limit_req") {
             let Some(budget) = self.budget(limit) else { return closed(limit, "see `budgets`") };
@@ -103,28 +97,26 @@ impl<'a> Nginx<'a> {
     /// The budget of a zone, which all that names it shares, with the smallest `burst`.
     fn budget(&mut self, limit: &Directive) -> Option<String> {
         let name = limit.option("zone")?;
-        if !self.budgets.contains_key(name) {
-            let zone = self.zones.get(name)?;
-            let key = match zone.argument(0) {
-                "$binary_remote_addr" | "$remote_addr" => "client_ip".to_owned(),
-                "$server_name" | "$host" | "$http_host" => "global".to_owned(),
-                header => format!("header:{}", header.strip_prefix("$http_")?.replace('_', "-")),
-            };
-            let (rate, per) = zone.option("rate")?.split_once("r/")?;
-            let (rate, per) = (rate.parse::<u64>().ok()?, format!("1{per}"));
-            let budget = json!({ "rate": rate, "per": per, "key": key });
-            let budget = added(&mut self.document.budgets, name, budget);
-            self.budgets.insert(name.to_owned(), budget);
+        let start = format!("{name}:");
+        let mut zones = self.http.iter().filter(|zone| zone.name == "limit_req_zone");
+        let zone = zones.find(|zone| zone.option("zone").is_some_and(|own| own.starts_with(&start)))?;
+        let key = match zone.argument(0) {
+            "$binary_remote_addr" | "$remote_addr" => "client_ip".to_owned(),
+            "$server_name" | "$host" | "$http_host" => "global".to_owned(),
+            header => format!("header:{}", header.strip_prefix("$http_")?.replace('_', "-")),
+        };
+        let (rate, per) = zone.option("rate")?.split_once("r/")?;
+        let (name, rate) = (unique(name, std::iter::empty()), rate.parse::<u64>().ok()?);
+        let burst = u64::from(limit.option("burst").unwrap_or("0").parse::<u32>().ok()?) + 1;
+        let new = json!({ "rate": rate, "per": format!("1{per}"), "burst": burst, "key": key });
+        match self.document.budgets.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, budget)) => budget["burst"] = burst.min(budget["burst"].as_u64()?).into(),
+            None => self.document.budgets.push((name.clone(), new)),
         }
-        let name = self.budgets.get(name)?;
-        let (_, budget) = self.document.budgets.iter_mut().find(|(known, _)| known == name)?;
-        let burst = limit.option("burst").and_then(|burst| burst.parse::<u64>().ok()).unwrap_or_default();
-        let known = budget["burst"].as_u64().unwrap_or(u64::MAX);
-        budget["burst"] = burst.saturating_add(1).min(known).into();
-        Some(name.clone())
+        Some(name)
     }
 
-    fn request_headers(&mut self, scope: &Scope<'a>, authority: &str) -> Option<(String, Json)> {
+    fn request_headers(&mut self, scope: &Scope<'a>, authority: &str) -> Option<Policy> {
         let mut edit = Edit::default();
         let headers = scope.all("proxy_set_header");
         for header in &headers {
@@ -136,8 +128,8 @@ impl<'a> Nginx<'a> {
             }
             match scope.constant(value) {
                 Some(value) if value.is_empty() => edit.remove.push(name.to_owned()),
-                Some(value) if is_header_value(&value) => edit.set(name, &value),
-                _ => {
+                Some(value) => edit.set(name, &value),
+                None => {
                     self.document.by_hand(header.note("services do not get it, from clients neither"));
                     edit.remove.extend((!is_given).then(|| name.to_owned()));
                 }
@@ -147,17 +139,17 @@ impl<'a> Nginx<'a> {
         let host = authority.split(':').next().unwrap_or(authority);
         let is_domain = host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
         let has_host = headers.iter().any(|header| header.argument(0).eq_ignore_ascii_case("host"));
-        if !has_host && is_domain && !self.upstreams.contains_key(authority) {
+        if !has_host && is_domain && self.find("upstream", authority).is_none() {
             edit.set("Host", authority);
         }
         edit.policy("request_headers")
     }
 
-    pub(super) fn response_headers(&mut self, scope: &Scope<'a>) -> Option<(String, Json)> {
+    pub(super) fn response_headers(&mut self, scope: &Scope<'a>) -> Option<Policy> {
         let mut edit = Edit::default();
         let is_type = |header: &&Directive| header.argument(0).eq_ignore_ascii_case("content-type");
         for header in scope.all("add_header").into_iter().filter(|header| !is_type(header)) {
-            let value = scope.constant(header.argument(1)).filter(|value| is_header_value(value));
+            let value = scope.constant(header.argument(1)).filter(|value| !value.contains('\n'));
             if !value.is_some_and(|value| value.is_empty() || edit.add(header.argument(0), &value)) {
                 self.document.by_hand(header.note("`response_headers` has each name once, and no variables"));
             }
@@ -169,26 +161,23 @@ impl<'a> Nginx<'a> {
 }
 
 /// `allow` and `deny`, of which the first that fits counts.
-fn addresses(scope: &Scope<'_>) -> Result<Policies, Box<Outcome>> {
+fn addresses(scope: &Scope<'_>) -> Access {
     let is_rule = |rule: &&Directive| matches!(rule.name.as_str(), "allow" | "deny");
     let block = scope.blocks.iter().rev().find(|block| block.iter().any(|rule| is_rule(&rule)));
+    let clients = |policy| vec![("clients".to_owned(), policy)];
     let (mut allowed, mut denied) = (Vec::new(), Vec::new());
     for rule in block.copied().unwrap_or_default().iter().filter(is_rule) {
         match (rule.name.as_str(), rule.argument(0), masked_network(rule.argument(0))) {
             ("allow", "all", _) => break,
             (_, "all", _) if allowed.is_empty() => return Err(Box::new(Outcome::status(403))),
-            (_, "all", _) => {
-                let denied = (!denied.is_empty()).then_some(denied);
-                return Ok(vec![("clients".to_owned(), json!({ "ip_allow": allowed, "ip_deny": denied }))]);
-            }
+            (_, "all", _) => return Ok(clients(json!({ "ip_allow": allowed, "ip_deny": denied }))),
             ("allow", _, Some(network)) => allowed.push(network),
             // gogate refuses first.
             (_, _, Some(network)) if allowed.is_empty() => denied.push(network),
             _ => return Err(Box::new(rule.closed("`ip_deny` comes before `ip_allow`"))),
         }
     }
-    let policy = (!denied.is_empty()).then(|| ("clients".to_owned(), json!({ "ip_deny": denied })));
-    Ok(policy.into_iter().collect())
+    Ok(if denied.is_empty() { Vec::new() } else { clients(json!({ "ip_deny": denied })) })
 }
 
 /// An `upstream`; none: a server of it cannot be reached.

@@ -15,15 +15,15 @@ const HARMLESS: &str = "\
     proxy_connect_timeout proxy_force_ranges proxy_headers_hash_ proxy_http_version proxy_ignore_client_abort \
     proxy_limit_rate proxy_max_temp_file_size proxy_next_upstream_ proxy_no_cache proxy_request_buffering proxy_send_ \
     proxy_socket_keepalive proxy_store_ proxy_temp_ quic_ recursive_error_pages request_pool_size reset_timedout_connection \
-    resolver resolver_timeout rewrite_log scgi_ send_lowat send_timeout sendfile server_name_in_redirect server_names_hash_ \
+    resolver resolver_timeout rewrite_log scgi_ send_lowat send_timeout sendfile_ server_name_in_redirect server_names_hash_ \
     server_tokens slice subrequest_output_buffer_size tcp_nodelay tcp_nopush types types_hash_ underscores_in_headers uwsgi_ \
-    variables_hash_ vhost_traffic_status_zone zstd_ alias autoindex_ index root";
+    variables_hash_ vhost_traffic_status_zone zstd_ alias autoindex_ index root gunzip_ proxy_intercept_errors proxy_pass_header";
 
 /// They change responses, and let nobody in or out.
 pub(super) const BY_HAND: &str = "\
     add_after_body add_before_body add_trailer error_page health_check limit_rate limit_rate_after mirror \
     mirror_request_body more_clear_headers more_set_headers proxy_bind proxy_cookie_ proxy_ignore_headers \
-    proxy_intercept_errors proxy_pass_header proxy_redirect ssi_ sub_filter_";
+    proxy_redirect ssi_ sub_filter_";
 
 /// They stand beside `http`, and do not concern it.
 pub(super) const PROCESS: &str = "daemon debug_points env events load_module lock_file master_process pcre_jit pid rtmp \

@@ -91,7 +91,7 @@ impl<'a> Nginx<'a> {
 
     /// The directives that are carried out one after the other, and what comes after them.
     fn run(&mut self, mut steps: Vec<&'a Directive>, scope: &Scope<'a>, then: &Then<'a, '_>) -> Cases {
-        steps.retain(|step| is_in("set return rewrite if break", &step.name));
+        steps.retain(|step| matches!(step.name.as_str(), "set" | "return" | "rewrite" | "if" | "break"));
         let Some((step, rest)) = steps.split_first() else { return then(self, scope) };
         self.steps += 1;
         if self.steps > STEPS_MAX || steps.len() > BLOCK_MAX {
@@ -115,11 +115,18 @@ impl<'a> Nginx<'a> {
                 choose(&Condition::path(path), inside, self.run(rest.to_vec(), scope, then))
             }
             "if" => {
+                let mut condition = conditions::condition(step, scope);
+                // Headers of responses keep nobody out.
+                let has_headers = step.children().iter().all(|one| is_in("add_header expires", &one.name));
+                if has_headers && let Condition::Unknown(note) = condition {
+                    self.document.by_hand(note);
+                    condition = Condition::constant(false);
+                }
                 let inner = step.children().iter().chain(rest.iter().copied()).collect();
                 // In a server, it is no place of its own.
                 let own = if scope.outer > 1 { scope.inside(step.children()) } else { scope.clone() };
                 let inside = self.run(inner, &own, then);
-                choose(&conditions::condition(step, scope), inside, self.run(rest.to_vec(), scope, then))
+                choose(&condition, inside, self.run(rest.to_vec(), scope, then))
             }
             _ => then(self, scope),
         }
@@ -130,8 +137,8 @@ impl<'a> Nginx<'a> {
         let mut found = None;
         substitute(text, &mut |name| {
             let is_set = scope.variables.iter().any(|(known, _)| known == name);
-            let map = self.maps.get(name).filter(|_| !is_set);
-            found = found.take().or_else(|| map.map(|map| (name.to_owned(), *map)));
+            let map = self.find("map", &format!("${name}")).filter(|_| !is_set);
+            found = found.take().or_else(|| map.map(|map| (name.to_owned(), map)));
             Some(String::new())
         });
         let (name, map) = found?;
@@ -221,11 +228,10 @@ impl<'a> Nginx<'a> {
             // It stands in the server.
             let server = Scope { blocks: scope.blocks[..2].to_vec(), ..scope.clone() };
             let cases = self.location(named, &server, &Tried::new());
-            let note = location.note("a route has one policy of each kind");
-            return policies.iter().rev().fold(cases, |cases, policy| behind(policy, &note, cases));
+            return policies.iter().rev().fold(cases, |cases, policy| behind(policy, cases));
         }
         let text = format!("{} {}", location.name, location.arguments.join(" "));
-        closed(Note::new(&location.place(), text.trim(), FILES))
+        closed(Note::new(&location.place, text.trim(), FILES))
     }
 }
 

@@ -1,9 +1,6 @@
 //! Which directives apply in a block: its own, or else those of the nearest block around it; and variables.
 
-use crate::import::{
-    syntax::Directive,
-    values::{is_place, substitute},
-};
+use crate::import::{syntax::Directive, values::substitute};
 
 const VALUE_MAX: usize = 10_000;
 
@@ -77,6 +74,6 @@ impl<'a> Scope<'a> {
             name => self.value(name),
         });
         // The path begins with a slash already.
-        to.map(|to| to.replace("/{uri}", "{uri}").replace("/{path}", "{path}")).filter(|to| is_place(to))
+        to.map(|to| to.replace("/{uri}", "{uri}").replace("/{path}", "{path}"))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Each service becomes a [`Container`]; [`translate`] takes them with Traefik's own settings, wherever both come from.
 
-use super::tree::{Content, Tree};
+use super::tree::Tree;
 use crate::import::{
     Reader, Source,
     document::{Document, Note},
@@ -106,11 +106,11 @@ fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> 
 
 /// `KEY=VALUE` in a list, or a mapping.
 fn pairs(labels: &Tree, variables: &Variables) -> Vec<Label> {
-    let items = labels.list().iter().map(|item| {
-        let (key, value) = item.text().split_once('=').unwrap_or((item.text(), ""));
+    let items = labels.list.iter().map(|item| {
+        let (key, value) = item.text.split_once('=').unwrap_or((&item.text, ""));
         (&item.place, key, value)
     });
-    let fields = labels.fields().iter().map(|(key, value)| (&value.place, key.as_str(), value.text()));
+    let fields = labels.fields.iter().map(|(key, value)| (&value.place, key.as_str(), value.text.as_str()));
     let fill = |text: &str| variables.fill(text.trim());
     items.chain(fields).map(|(place, key, value)| (place.clone(), fill(key), fill(value))).collect()
 }
@@ -118,7 +118,7 @@ fn pairs(labels: &Tree, variables: &Variables) -> Vec<Label> {
 /// `--entrypoints.web.address=:80` of Traefik's own service.
 fn flags(service: &Tree, variables: &Variables, settings: &mut Tree) {
     let words = service.text_at("command").into_iter().flat_map(str::split_whitespace);
-    for flag in service.list_at("command").iter().map(Tree::text).chain(words) {
+    for flag in service.list_at("command").iter().map(|word| word.text.as_str()).chain(words) {
         let (key, value) = flag.split_once('=').unwrap_or((flag, "true"));
         if let Some(key) = key.strip_prefix("--") {
             let value = Tree::text_of(&service.place, variables.fill(value));
@@ -140,7 +140,7 @@ fn complete(container: &Container, usual_rule: Option<&str>, own: &mut Tree) {
         let usual = format!("{}://{}:{port}", known("scheme").unwrap_or("http"), container.host);
         let mut server = Tree::empty(&container.place);
         server.insert(&["url"], text(known("url").unwrap_or(&usual)));
-        let servers = Tree { place: container.place.clone(), value: Content::List(vec![server]) };
+        let servers = Tree { list: vec![server], ..Tree::empty(&container.place) };
         own.insert(&["http", "services", name, "loadBalancer", "servers"], servers);
     }
     for (router_name, router) in own.fields_at("http.routers").to_vec() {
@@ -158,6 +158,6 @@ fn complete(container: &Container, usual_rule: Option<&str>, own: &mut Tree) {
 /// The port inside the container: of `expose`, or else of `ports`.
 fn first_port(service: &Tree) -> Option<String> {
     let first = service.list_at("expose").first().or(service.list_at("ports").first())?;
-    let port = first.text_at("target").unwrap_or(first.text()).rsplit(':').next()?;
+    let port = first.text_at("target").unwrap_or(&first.text).rsplit(':').next()?;
     Some(port.split(['/', '-']).next()?.to_owned())
 }

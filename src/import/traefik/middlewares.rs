@@ -1,32 +1,30 @@
 //! Traefik's middlewares, from the last one back: each turns the cases of those after it into its own.
 
-use super::{
-    Traefik, qualified,
-    rule::{User, named_hosts},
-    tree::Tree,
-};
-use crate::config::password::PasswordHash;
+use super::{Traefik, qualified, rule, to_scheme, tree::Tree};
 use crate::import::{
-    cases::{Cases, Condition, Host, Match, Outcome, always, behind, choose, closed},
+    cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed},
     changes::{moved, replace_path},
     document::{Edit, Json, Note, added, json},
     paths::Path,
     services::forward_auth,
-    values::{duration, escaped, is_place, networks, whole_path},
+    values::{duration, escaped, login, networks, whole_path},
 };
 
 /// Middlewares that chains lead to.
 const CHAIN_MAX: usize = 64;
+
+/// The router that uses a middleware, and whether it has TLS.
+type User<'a> = (&'a Tree, bool);
 
 impl Traefik<'_> {
     pub(super) fn middlewares(&mut self, names: &[String], user: User<'_>, service: Cases) -> Cases {
         let mut waiting: Vec<String> = names.iter().rev().cloned().collect();
         let mut found: Vec<(String, &str, &Tree)> = Vec::new();
         while let Some(full) = waiting.pop() {
-            let fields = self.find("http.middlewares", &full).map(Tree::fields).unwrap_or_default();
+            let fields = self.find("http.middlewares", &full).map_or(&[][..], |tree| &tree.fields);
             if fields.is_empty() || found.len() > CHAIN_MAX {
                 let hint = "it is in another file, or empty";
-                return closed(Note::new(user.place, &format!("middleware {full}"), hint));
+                return closed(Note::new(&user.0.place, &format!("middleware {full}"), hint));
             }
             for (kind, options) in fields {
                 if kind.eq_ignore_ascii_case("chain") {
@@ -63,15 +61,9 @@ impl Traefik<'_> {
         }
         let status = if options.is_true("permanent") { 301 } else { 302 };
         let policy = match kind.as_str() {
-            "redirectscheme" => {
-                let scheme = options.text_at("scheme").unwrap_or("https");
-                let port = options.text_at("port").filter(|port| !matches!(*port, "80" | "443"));
-                let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-                let to = format!("{scheme}://{{host}}{port}{{uri}}");
-                // What has the scheme already is for the service.
-                let is_there = (scheme == "https") == user.is_tls;
-                return if is_there { cases } else { always(Outcome::redirect(&to, status)) };
-            }
+            // What has the scheme already is for the service.
+            "redirectscheme" if (text("scheme") != "http") == user.1 => return cases,
+            "redirectscheme" => return to_scheme(options, text("port"), status),
             "chain" => return cases,
             "redirectregex" => return redirect_regex(options, status, user, &note("use `redirect`"), cases),
             "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
@@ -80,16 +72,16 @@ impl Traefik<'_> {
             }
             "headers" if options.get("allowedHosts").is_none() => {
                 cases = choose(&preflight(options), always(Outcome::status(200)), cases);
-                headers(options)
+                Some(headers(options))
             }
-            "basicauth" => basic_auth(options),
+            "basicauth" => Some(basic_auth(options)),
             "forwardauth" if options.get("authResponseHeadersRegex").is_none() => {
-                let told = options.items_at("authRequestHeaders");
-                let passed = options.items_at("authResponseHeaders");
-                forward_auth(&mut self.document, text("address"), &told, &passed)
+                let mut fields = json!({ "request_headers": options.items_at("authRequestHeaders") });
+                fields["response_headers"] = options.items_at("authResponseHeaders").into();
+                forward_auth(&mut self.document, text("address"), fields)
             }
             "ratelimit" => self.rate_limit(name, options),
-            "ipwhitelist" | "ipallowlist" if self.knows_clients && options.get("ipStrategy").is_none() => {
+            "ipwhitelist" | "ipallowlist" if options.get("ipStrategy").is_none() => {
                 let ranges = networks(&options.items_at("sourceRange")).filter(|ranges| !ranges.is_empty());
                 ranges.map(|ranges| json!({ "ip_allow": ranges }))
             }
@@ -101,8 +93,9 @@ impl Traefik<'_> {
             _ => None,
         };
         match policy {
-            Some(policy) => behind(&(name.to_owned(), policy), &note("a route has one of each kind"), cases),
-            None => closed(note(if kind == "basicauth" { "make its hashes anew: htpasswd -nB" } else { "" })),
+            Some(policy) if policy == json!({}) => cases,
+            Some(policy) => behind(&(name.to_owned(), policy), cases),
+            None => closed(note("")),
         }
     }
 
@@ -142,15 +135,15 @@ fn redirect_regex(options: &Tree, status: u16, user: User<'_>, note: &Note, case
     let (before, path) = text.split_at(slash.map_or(text.len(), |slash| start + slash));
     let build = |text: &str| regex::RegexBuilder::new(text).size_limit(1 << 18).build().ok();
     let origin = build(&format!("^(?:{})$", before.trim_start_matches('^').trim_end_matches('$')));
-    let hosts = named_hosts(user.condition);
+    let hosts = rule::named_hosts(&rule::condition(user.0));
     let is_clear = !hosts.is_empty() && !hosts.iter().any(|host| host.starts_with('*'));
     let both = build(text).zip(origin).filter(|_| is_clear);
     let Some((whole, origin)) = both else { return closed(note.clone()) };
     let takes_all = matches!(path.trim_end_matches('$'), "" | "/" | "/(.*)" | "/.*" | "/?(.*)");
     hosts.iter().fold(cases, |cases, host| {
-        let here = format!("{}://{host}", if user.is_tls { "https" } else { "http" });
+        let here = format!("{}://{host}", if user.1 { "https" } else { "http" });
         let url = format!("{here}{REST}");
-        let mut when = Match { host: Host::Exact(host.clone()), ..Match::default() };
+        let mut when = Match { host: host.clone(), ..Match::default() };
         let changed = whole.replace_all(&url, with);
         if takes_all && changed == url || !takes_all && !origin.is_match(&here) {
             return cases;
@@ -166,20 +159,20 @@ fn redirect_regex(options: &Tree, status: u16, user: User<'_>, note: &Note, case
             when.path = regex.map_or(Path::Any, Path::Regex);
             to
         };
-        let to = to.filter(|to| is_place(to)).map(|to| Outcome::redirect(&to, status));
-        choose(&Condition::Is(when), to.map_or_else(|| closed(note.clone()), always), cases)
+        let redirect = to.map_or_else(|| Outcome::closed(note.clone()), |to| Outcome::redirect(&to, status));
+        choose(&Condition::Is(when), always(redirect), cases)
     })
 }
 
 /// With any setting for CORS, Traefik responds to preflight requests itself. With origins, so does the policy `cors`.
 fn preflight(options: &Tree) -> Condition {
-    let has_cors = options.fields().iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
+    let has_cors = options.fields.iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
     let applies = Condition::constant(has_cors && options.get("accessControlAllowOriginList").is_none());
     let header = Condition::field("headers", "Access-Control-Request-Method", "*");
     Condition::All(vec![applies, Condition::methods(["OPTIONS"]), header])
 }
 
-fn headers(options: &Tree) -> Option<Json> {
+fn headers(options: &Tree) -> Json {
     let (mut request, mut response) = (Edit::default(), Edit::default());
     if let Some(seconds) = options.text_at("stsSeconds").filter(|seconds| *seconds != "0") {
         let domains = if options.is_true("stsIncludeSubdomains") { "; includeSubDomains" } else { "" };
@@ -201,18 +194,17 @@ fn headers(options: &Tree) -> Option<Json> {
     }
     for (key, edit) in [("customRequestHeaders", &mut request), ("customResponseHeaders", &mut response)] {
         for (name, value) in options.fields_at(key) {
-            match value.text() {
+            match value.text.as_str() {
                 "" => edit.remove.push(name.clone()),
                 text => edit.set(name, text),
             }
         }
     }
     let mut policy = json!({});
-    let edits = [request.policy("request_headers"), response.policy("response_headers")];
-    for (_, edit) in edits.into_iter().flatten() {
-        policy.as_object_mut()?.extend(edit.as_object()?.clone());
+    for (key, edit) in [("request_headers", request), ("response_headers", response)] {
+        edit.policy(key).into_iter().for_each(|(_, mut own)| policy[key] = own[key].take());
     }
-    let list = |key: &str| Some(options.items_at(key)).filter(|items| !items.is_empty() && *items != ["*"]);
+    let list = |key: &str| Some(options.items_at(key)).filter(|items| *items != ["*"]);
     let origins = options.items_at("accessControlAllowOriginList");
     if !origins.is_empty() {
         policy["cors"] = json!({
@@ -223,20 +215,18 @@ fn headers(options: &Tree) -> Option<Json> {
             "credentials": options.is_true("accessControlAllowCredentials"),
         });
     }
-    Some(policy)
+    policy
 }
 
-/// None: nobody could log in.
-fn basic_auth(options: &Tree) -> Option<Json> {
-    let file = options.text_at("usersFile");
-    let mut users = serde_json::Map::new();
-    for user in options.items_at("users") {
+fn basic_auth(options: &Tree) -> Json {
+    let mut policy = login(options.text_at("realm").unwrap_or("traefik"));
+    let (login, file) = (&mut policy["basic_auth"], options.text_at("usersFile"));
+    let users = options.items_at("users");
+    for (name, hash) in users.iter().filter_map(|user| user.split_once(':')).filter(|_| file.is_none()) {
         // Compose needs `$$` for one `$`.
-        let (name, hash) = user.split_once(':').map(|(name, hash)| (name, hash.replace("$$", "$")))?;
-        users.insert(name.to_owned(), PasswordHash::new(&hash).is_ok().then_some(hash)?.into());
+        login["users"][name] = hash.replace("$$", "$").into();
     }
-    let users = (!users.is_empty()).then_some(users).filter(|_| file.is_none());
-    let (realm, user) = (options.text_at("realm").unwrap_or("traefik"), options.text_at("headerField"));
-    let login = json!({ "users": users, "users_file": file, "realm": realm, "forward_user": user, "forward_credential": !options.is_true("removeHeader") });
-    (file.is_some() || users.is_some()).then(|| json!({ "basic_auth": login }))
+    (login["users_file"], login["forward_user"]) = (file.into(), options.text_at("headerField").into());
+    login["forward_credential"] = (!options.is_true("removeHeader")).into();
+    policy
 }

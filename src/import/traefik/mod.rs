@@ -9,20 +9,21 @@ mod rule;
 mod tls;
 mod tree;
 
-use self::{rule::User, tree::Tree};
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use self::tree::Tree;
 use super::{
     Reader, Source,
     cases::{Cases, Condition, Outcome, always, closed},
     document::{Document, Edit, Json, Note, json},
     routes::{self, Listener},
     services::service,
-    values::{is_in, networks, url},
+    values::{is_in, listen, networks, url},
 };
 
 struct Traefik<'a> {
     document: Document,
     root: &'a Tree,
-    knows_clients: bool,
 }
 
 /// Translates files, and those that `providers.file` names; an error says where and why not.
@@ -35,8 +36,10 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document,
         let one = tree.text_at("providers.file.filename").map(str::to_owned);
         for pattern in all.into_iter().flatten().chain(one) {
             let fail = |problem| format!("{}: {pattern}: {problem}", source.name);
-            for found in files(&source.name, &pattern).map_err(fail)? {
-                root.merge(Tree::parse(&found, false)?);
+            let found = files(&source.name, &pattern).map_err(fail)?;
+            // One file may have both parts, and name itself.
+            for other in found.iter().filter(|other| other.text != source.text) {
+                root.merge(Tree::parse(other, false)?);
             }
         }
         root.merge(tree);
@@ -49,7 +52,7 @@ fn translate(root: &mut Tree) -> Document {
     if root.get("entryPoints").is_none() {
         usual_points(root, &mut document);
     }
-    let mut traefik = Traefik { document, root, knows_clients: true };
+    let mut traefik = Traefik { document, root };
     traefik.trusted_proxies();
     let points = root.fields_at("entryPoints").iter();
     let listeners = points.filter_map(|(name, point)| traefik.listener(name, point)).collect();
@@ -63,7 +66,7 @@ fn translate(root: &mut Tree) -> Document {
 }
 
 fn has_tls(router: &Tree) -> bool {
-    router.get("tls").is_some_and(|tls| !tls.text().eq_ignore_ascii_case("false"))
+    router.get("tls").is_some_and(|tls| !tls.text.eq_ignore_ascii_case("false"))
 }
 
 /// Whether a router is for an entry point; without names, it is for all.
@@ -90,6 +93,14 @@ fn usual_points(root: &mut Tree, document: &mut Document) {
     }
 }
 
+/// The redirect to the same place by another scheme, at the port with which `address` ends.
+fn to_scheme(options: &Tree, address: &str, status: u16) -> Cases {
+    let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
+    let port = port.filter(|port| ![80, 443].contains(port)).map(|port| format!(":{port}"));
+    let scheme = options.text_at("scheme").unwrap_or("https");
+    always(Outcome::redirect(&format!("{scheme}://{{host}}{}{{uri}}", port.unwrap_or_default()), status))
+}
+
 /// A name as the tree has it: `NAME` of files, `NAME@docker` of labels. Without a provider, it has that of its user.
 fn qualified(name: &str, user: &str) -> String {
     let provider = user.find('@').filter(|_| !name.contains('@')).map_or("", |at| &user[at..]);
@@ -107,80 +118,69 @@ impl<'a> Traefik<'a> {
         let ranges = |point: &Tree| keys.iter().flat_map(|key| point.items_at(key)).collect::<Vec<_>>();
         let points = self.root.fields_at("entryPoints").iter();
         let lists: Vec<Option<Vec<String>>> = points.map(|(_, point)| networks(&ranges(point))).collect();
-        self.knows_clients = lists.iter().all(|list| list.is_some() && *list == lists[0]);
-        self.document.trusted_proxies = lists.into_iter().flatten().flatten().collect();
-        self.document.trusted_proxies.sort();
-        self.document.trusted_proxies.dedup();
+        let note = Note::new(&self.root.place, "trustedIPs", "gogate has one list for all listeners");
+        let differ = lists.iter().any(|list| list.is_none() || *list != lists[0]);
+        self.document.other_clients = differ.then_some(note);
+        let all: BTreeSet<String> = lists.into_iter().flatten().flatten().collect();
+        self.document.trusted_proxies = all.into_iter().collect();
     }
 
     /// An entry point with its routers; none: it serves no HTTP.
-    fn listener(&mut self, name: &str, point: &Tree) -> Option<Listener> {
+    fn listener(&mut self, name: &str, point: &Tree) -> Option<(SocketAddr, Listener)> {
         let address = point.text_at("address").filter(|address| !address.ends_with("/udp"))?;
-        let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
-        let address = format!("{host}{}", address.trim_end_matches("/tcp"));
+        let Some(address) = listen(address.trim_end_matches("/tcp")) else {
+            self.document.by_hand(Note::new(&point.place, address, "gogate listens at IP:PORT"));
+            return None;
+        };
         let routers = self.root.fields_at("http.routers").iter().filter(|(_, router)| is_at(router, name));
-        let all_tls = point.get("http.tls").is_some();
+        let all_tls = point.get("http").is_some_and(has_tls);
         let mut own = routers.clone().filter(|(_, router)| !router.items_at("entryPoints").is_empty());
-        let is_tls = all_tls || address.ends_with(":443") || own.any(|(_, router)| has_tls(router));
-        let mut sites = Vec::new();
+        let is_tls = all_tls || address.port() == 443 || own.any(|(_, router)| has_tls(router));
+        let mut listener = Listener::default();
         let routers = routers.filter(|(_, router)| (has_tls(router) || all_tls) == is_tls);
         for (name, router) in routers.clone() {
-            let condition = rule::condition(router);
-            let user = User { condition: &condition, is_tls, place: &router.place };
-            let cases = self.router(name, router, user, point);
             let own = router.text_at("priority").and_then(|text| text.parse().ok()).filter(|own| *own > 0);
             let priority = own.unwrap_or_else(|| router.text_at("rule").map_or(0, str::len));
-            sites.push(((priority, 0, 0), condition, cases));
+            let cases = self.router(name, router, is_tls, point);
+            listener.sites.push(((priority, 0), rule::condition(router), cases));
         }
-        let redirection = point.get("http.redirections.entryPoint").map(|to| always(self.redirection(to)));
-        sites.extend(redirection.map(|cases| ((usize::MAX, 0, 0), Condition::constant(true), cases)));
-        if sites.is_empty() {
-            return None;
+        if let Some(redirection) = point.get("http.redirections.entryPoint") {
+            let to = redirection.text_at("to").unwrap_or("websecure");
+            let target = self.find("entryPoints", to).and_then(|point| point.text_at("address"));
+            let status = if redirection.is_false("permanent") { 302 } else { 301 };
+            let cases = to_scheme(redirection, target.unwrap_or(to), status);
+            listener.sites.push(((usize::MAX, 0), Condition::constant(true), cases));
         }
-        let (name, proxy_protocol) = (Some(name.to_owned()), point.get("proxyProtocol").is_some());
-        let mut listener = Listener { name, address, proxy_protocol, sites, ..Listener::default() };
-        if is_tls {
+        (listener.name, listener.is_tls) = (Some(name.to_owned()), is_tls);
+        listener.proxy_protocol = point.get("proxyProtocol").map(|_| true);
+        if is_tls && !listener.sites.is_empty() {
             self.certificates(&mut listener, point, &routers.map(|(_, router)| router).collect::<Vec<_>>());
         }
-        Some(listener)
+        (!listener.sites.is_empty()).then_some((address, listener))
     }
 
-    fn redirection(&self, redirection: &Tree) -> Outcome {
-        let to = redirection.text_at("to").unwrap_or("websecure");
-        let target = self.root.get("entryPoints").and_then(|points| points.child(to)?.text_at("address"));
-        let port = target.unwrap_or(to).rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
-        let port = port.filter(|port| ![80, 443].contains(port)).map(|port| format!(":{port}"));
-        let scheme = redirection.text_at("scheme").unwrap_or("https");
-        let status = if redirection.is_false("permanent") { 302 } else { 301 };
-        Outcome::redirect(&format!("{scheme}://{{host}}{}{{uri}}", port.unwrap_or_default()), status)
-    }
-
-    fn router(&mut self, name: &str, router: &'a Tree, user: User<'_>, point: &Tree) -> Cases {
+    fn router(&mut self, name: &str, router: &'a Tree, is_tls: bool, point: &Tree) -> Cases {
         // What a router says of TLS replaces what its entry point says.
         let own = if has_tls(router) { (router, "tls.options") } else { (point, "http.tls.options") };
         let own = own.0.text_at(own.1).filter(|own| *own != "default");
-        let options = self.find("tls.options", own.unwrap_or("default")).filter(|_| user.is_tls);
+        let options = self.find("tls.options", own.unwrap_or("default")).filter(|_| is_tls);
         if let Some(auth) = options.and_then(|options| options.get("clientAuth")) {
             return closed(Note::new(&auth.place, "clientAuth", "write `tls.client_auth` in the listener"));
         } else if let (Some(own), None) = (own, options) {
-            return closed(Note::new(
-                &router.place,
-                own,
-                "TLS options in another file may have `clientAuth`",
-            ));
+            return closed(Note::new(&router.place, own, "it is in another file, and may have `clientAuth`"));
         }
         let names = [point.items_at("http.middlewares"), router.items_at("middlewares")].concat();
         let names: Vec<String> = names.iter().map(|one| qualified(one, name)).collect();
         let service = router.text_at("service").unwrap_or_default();
         if service.ends_with("@internal") {
-            self.document.say_first("Traefik's own pages get 404: gogate has its console at `admin.listen`.");
+            self.document.first.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
             return always(Outcome::status(404));
         }
         let hint = "it is in another file, or not http://HOST:PORT";
         let note = Note::new(&router.place, &format!("service {service} of router {name}"), hint);
         let outcome = self.service(&qualified(service, name)).unwrap_or_else(|| Outcome::closed(note));
-        let mut cases = self.middlewares(&names, user, always(outcome));
-        cases.iter_mut().for_each(|case| case.then.name = name.replace("@docker", ""));
+        let mut cases = self.middlewares(&names, (router, is_tls), always(outcome));
+        cases.iter_mut().for_each(|case| case.then.action["name"] = name.replace("@docker", "").into());
         cases
     }
 

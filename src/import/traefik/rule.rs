@@ -2,21 +2,13 @@
 
 use super::tree::Tree;
 use crate::import::{
-    cases::{Condition, Host},
+    cases::Condition,
     document::Note,
     paths::Path,
     values::{self, hosts, networks, whole_path},
 };
 
 const DEPTH_MAX: usize = 32;
-
-/// The router that uses a middleware.
-#[derive(Clone, Copy)]
-pub(super) struct User<'a> {
-    pub(super) condition: &'a Condition,
-    pub(super) is_tls: bool,
-    pub(super) place: &'a str,
-}
 
 struct Reader<'a> {
     rest: &'a str,
@@ -36,13 +28,9 @@ pub(super) fn condition(router: &Tree) -> Condition {
 /// The hosts that a condition names.
 pub(super) fn named_hosts(condition: &Condition) -> Vec<String> {
     match condition {
-        Condition::Is(matches) => match &matches.host {
-            Host::Exact(name) => vec![name.clone()],
-            Host::Below(suffix) => vec![format!("*.{suffix}")],
-            Host::Any => Vec::new(),
-        },
+        Condition::Is(matches) if !matches.host.is_empty() => vec![matches.host.clone()],
         Condition::All(all) | Condition::Any(all) => all.iter().flat_map(named_hosts).collect(),
-        Condition::Not(_) | Condition::Client(..) | Condition::Unknown(_) => Vec::new(),
+        Condition::Is(_) | Condition::Not(_) | Condition::Client(..) | Condition::Unknown(_) => Vec::new(),
     }
 }
 
@@ -53,22 +41,18 @@ impl Reader<'_> {
         rest.is_some()
     }
 
-    /// `a || b`
+    /// `a && b || c`
     fn any(&mut self) -> Option<Condition> {
-        let mut any = vec![self.all()?];
-        while self.take("||") {
-            any.push(self.all()?);
-        }
-        Some(Condition::Any(any))
-    }
-
-    /// `a && b`
-    fn all(&mut self) -> Option<Condition> {
-        let mut all = vec![self.one()?];
-        while self.take("&&") {
+        let (mut any, mut all) = (Vec::new(), vec![self.one()?]);
+        loop {
+            if !self.take("&&") {
+                any.push(Condition::all(std::mem::take(&mut all)));
+                if !self.take("||") {
+                    return Some(Condition::Any(any));
+                }
+            }
             all.push(self.one()?);
         }
-        Some(Condition::all(all))
     }
 
     fn one(&mut self) -> Option<Condition> {

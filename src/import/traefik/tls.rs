@@ -1,30 +1,24 @@
 //! Traefik's certificates: files, and `certResolver` → `acme`.
 
-use super::{Traefik, has_tls, tree::Tree};
+use super::{Traefik, has_tls, rule, tree::Tree};
 use crate::import::{
-    certificate,
     document::{Note, json},
     routes::{BY_DNS, Listener},
 };
 
-impl<'a> Traefik<'a> {
+impl Traefik<'_> {
     /// Gives a listener the certificates of the files, and those that resolvers order for its routers.
     pub(super) fn certificates(&mut self, listener: &mut Listener, point: &Tree, routers: &[&Tree]) {
         let listed = self.root.list_at("tls.certificates").iter();
         let all = self.root.get("tls.stores.default.defaultCertificate").into_iter().chain(listed);
-        let files = all.filter_map(|one| one.text_at("certFile").zip(one.text_at("keyFile")));
-        let hint = |file: &'a str| file.rsplit('/').next().unwrap_or_default().split('.').next();
-        let with =
-            |own: (&'a str, _)| certificate(&mut self.document, hint(own.0).unwrap_or_default(), Some(own));
-        listener.certificates = files.map(with).collect();
-        listener.certificates.dedup();
+        for files in all.filter_map(|one| one.text_at("certFile").zip(one.text_at("keyFile"))) {
+            let hint = files.0.rsplit('/').next().and_then(|name| name.split('.').next());
+            listener.show(&mut self.document, hint.unwrap_or_default(), Some(files));
+        }
         for router in routers {
             // What a router says of TLS replaces what its entry point says.
             let tls = if has_tls(router) { router.get("tls") } else { point.get("http.tls") };
             tls.into_iter().for_each(|tls| self.resolve(listener, router, tls));
-        }
-        if !listener.has_tls() {
-            listener.certificates.push(certificate(&mut self.document, "default", None));
         }
     }
 
@@ -47,24 +41,14 @@ impl<'a> Traefik<'a> {
             self.document.by_hand(Note::new(&self.root.place, &format!("certResolver {name}"), hint));
         }
         // Labels number them: `domains[0]`.
-        let numbered =
-            tls.fields().iter().filter(|(key, _)| key.to_ascii_lowercase().starts_with("domains["));
+        let numbered = tls.fields.iter().filter(|(key, _)| key.to_ascii_lowercase().starts_with("domains["));
         let listed = tls.list_at("domains").iter().chain(numbered.map(|(_, one)| one));
-        let named: Vec<_> = listed.map(|one| [one.items_at("main"), one.items_at("sans")].concat()).collect();
-        for domains in &named {
-            listener.order(&mut self.document, domains, &acme);
-        }
+        let mut named: Vec<_> =
+            listed.map(|one| [one.items_at("main"), one.items_at("sans")].concat()).collect();
         if named.is_empty() {
-            for host in hosts(router.text_at("rule").unwrap_or_default()) {
-                listener.order(&mut self.document, &[host], &acme);
-            }
+            let hosts = rule::named_hosts(&rule::condition(router)).into_iter();
+            named.extend(hosts.filter(|host| !host.starts_with('*')).map(|host| vec![host]));
         }
+        named.iter().for_each(|domains| listener.order(&mut self.document, domains, acme.clone()));
     }
-}
-
-/// Those of each `Host` in a rule, which Traefik orders certificates for.
-fn hosts(rule: &str) -> Vec<String> {
-    let lists = rule.split("Host(").skip(1).filter_map(|rest| rest.split(')').next());
-    let hosts = lists.flat_map(|list| list.split(',')).map(|host| host.trim().trim_matches(['`', '"']));
-    hosts.map(str::to_ascii_lowercase).collect()
 }

@@ -2,27 +2,23 @@
 
 use crate::{config::yaml, import::Source};
 
-#[derive(Debug, Clone)]
+/// A text, a list or a mapping. Labels may make it several: `tls=true` beside `tls.certresolver=x`.
+#[derive(Debug, Clone, Default)]
 pub(super) struct Tree {
     pub(super) place: String,
-    pub(super) value: Content,
-}
-
-#[derive(Debug, Clone)]
-pub(super) enum Content {
-    Text(String),
-    List(Vec<Tree>),
+    pub(super) text: String,
+    pub(super) list: Vec<Tree>,
     /// Keys are compared without regard to case, as labels have them.
-    Map(Vec<(String, Tree)>),
+    pub(super) fields: Vec<(String, Tree)>,
 }
 
 impl Tree {
-    pub(super) fn text_of(place: &str, text: impl Into<String>) -> Self {
-        Self { place: place.to_owned(), value: Content::Text(text.into()) }
+    pub(super) fn text_of(place: &str, text: impl AsRef<str>) -> Self {
+        Self { place: place.to_owned(), text: text.as_ref().trim().to_owned(), ..Self::default() }
     }
 
     pub(super) fn empty(place: &str) -> Self {
-        Self { place: place.to_owned(), value: Content::Map(Vec::new()) }
+        Self::text_of(place, "")
     }
 
     pub(super) fn parse(source: &Source, is_only: bool) -> Result<Self, String> {
@@ -32,29 +28,23 @@ impl Tree {
     }
 
     fn of(file: &str, node: &yaml::Node) -> Self {
-        let value = match &node.value {
-            yaml::Value::Scalar { text, style } => {
-                let is_null = *style == yaml::Style::Plain && matches!(text.as_str(), "null" | "~");
-                Content::Text(if is_null { String::new() } else { text.clone() })
-            }
-            yaml::Value::List(items) => Content::List(items.iter().map(|one| Self::of(file, one)).collect()),
+        let mut tree = Self::empty(&format!("{file}line {}", node.place.line));
+        let of = |node| Self::of(file, node);
+        match &node.value {
+            yaml::Value::Scalar { text, style: yaml::Style::Plain } if text == "null" || text == "~" => {}
+            yaml::Value::Scalar { text, .. } => text.trim().clone_into(&mut tree.text),
+            yaml::Value::List(items) => tree.list = items.iter().map(of).collect(),
             yaml::Value::Map(pairs) => {
-                let of = |node| Self::of(file, node);
-                let fields = pairs.iter().map(|(key, value)| (of(key).text().to_owned(), of(value)));
-                // What a mapping does not say itself comes from another one, which compose files name by `<<`.
-                let (merges, mut fields): (Vec<_>, Vec<_>) = fields.partition(|(key, _)| key == "<<");
-                for (_, tree) in merges {
-                    let trees = if let Content::List(items) = tree.value { items } else { vec![tree] };
-                    for (key, value) in trees.iter().flat_map(Self::fields) {
-                        if !fields.iter().any(|(known, _)| known == key) {
-                            fields.push((key.clone(), value.clone()));
-                        }
-                    }
-                }
-                Content::Map(fields)
+                tree.fields = pairs.iter().map(|(key, value)| (of(key).text, of(value))).collect()
             }
-        };
-        Self { place: format!("{file}line {}", node.place.line), value }
+        }
+        // What a mapping does not say itself comes from others, which compose files name by `<<`.
+        let merged: Vec<_> = tree.fields.extract_if(.., |(key, _)| key == "<<").collect();
+        let others = merged.iter().flat_map(|(_, other)| other.list.iter().chain([other]));
+        for field in others.flat_map(|other| &other.fields) {
+            tree.fields.extend(tree.child(&field.0).is_none().then(|| field.clone()));
+        }
+        tree
     }
 
     /// A value, through several mappings: `a.b.c`.
@@ -64,24 +54,16 @@ impl Tree {
 
     /// The value of a key, which may have dots.
     pub(super) fn child(&self, key: &str) -> Option<&Self> {
-        self.fields().iter().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, value)| value)
-    }
-
-    pub(super) fn fields(&self) -> &[(String, Self)] {
-        if let Content::Map(fields) = &self.value { fields } else { &[] }
+        self.fields.iter().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, value)| value)
     }
 
     pub(super) fn fields_at(&self, path: &str) -> &[(String, Self)] {
-        self.get(path).map(Self::fields).unwrap_or_default()
-    }
-
-    pub(super) fn text(&self) -> &str {
-        if let Content::Text(text) = &self.value { text.trim() } else { "" }
+        self.get(path).map_or(&[], |tree| &tree.fields)
     }
 
     /// The text at a path; none if it is empty.
     pub(super) fn text_at(&self, path: &str) -> Option<&str> {
-        self.get(path).map(Self::text).filter(|text| !text.is_empty())
+        self.get(path).map(|tree| tree.text.as_str()).filter(|text| !text.is_empty())
     }
 
     pub(super) fn number_at(&self, path: &str) -> Option<u64> {
@@ -96,48 +78,35 @@ impl Tree {
         self.text_at(path).is_some() && !self.is_true(path)
     }
 
-    pub(super) fn list(&self) -> &[Self] {
-        if let Content::List(items) = &self.value { items } else { &[] }
-    }
-
-    /// The values of a list; labels number them: `domains[0]`.
     pub(super) fn list_at(&self, path: &str) -> &[Self] {
-        self.get(path).map(Self::list).unwrap_or_default()
+        self.get(path).map_or(&[], |tree| &tree.list)
     }
 
     /// The items of a list, or of a text that is divided by commas.
     pub(super) fn items_at(&self, path: &str) -> Vec<String> {
         let texts = self.text_at(path).into_iter().flat_map(|text| text.split(','));
-        let items = self.list_at(path).iter().map(Self::text).chain(texts).map(str::trim);
+        let items = self.list_at(path).iter().map(|tree| tree.text.as_str()).chain(texts).map(str::trim);
         items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
     }
 
     /// Puts a value at a path, as labels and flags do.
     pub(super) fn insert(&mut self, path: &[&str], value: Self) {
-        let Some((first, rest)) = path.split_first() else {
-            // `tls=true` beside `tls.certresolver=x`
-            if self.fields().is_empty() {
-                *self = value;
-            }
-            return;
+        let within = |value: Self, key: &&str| Self {
+            place: value.place.clone(),
+            fields: vec![((*key).to_owned(), value)],
+            ..Self::default()
         };
-        let mut own = Self::empty(&value.place);
-        own.insert(rest, value);
-        self.merge(Self { place: own.place.clone(), value: Content::Map(vec![((*first).to_owned(), own)]) });
+        self.merge(path.iter().rev().fold(value, within));
     }
 
     pub(super) fn merge(&mut self, other: Self) {
-        match (&mut self.value, other.value) {
-            (Content::Map(fields), Content::Map(others)) => {
-                for (key, value) in others {
-                    match fields.iter_mut().find(|(known, _)| known.eq_ignore_ascii_case(&key)) {
-                        Some((_, known)) => known.merge(value),
-                        None => fields.push((key, value)),
-                    }
-                }
+        self.text = other.text;
+        self.list.extend(other.list);
+        for (key, value) in other.fields {
+            match self.fields.iter_mut().find(|(known, _)| known.eq_ignore_ascii_case(&key)) {
+                Some((_, known)) => known.merge(value),
+                None => self.fields.push((key, value)),
             }
-            (Content::List(items), Content::List(others)) => items.extend(others),
-            (value, other) => *value = other,
         }
     }
 }
