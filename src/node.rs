@@ -27,6 +27,9 @@
 //! | drain | SIGTERM, `POST /v1/node/drain` | the leadership to another node, the proxy's end | aborted after the drain |
 //! | quorum | a linearizable read now and then | `caught_up`, log lines | aborted after the drain |
 //! | admin | its listener | calls of all of the above | stopped after the drain; open calls get 2 s |
+//! | consul | `admin.consul_listen` | as admin | as admin |
+//! | checks (and a task for each) | on the leader: the HTTP, TCP and gRPC checks of instances | probes, changes of their status | aborted after the drain |
+//! | dns | `dns.listen` | the addresses of instances | aborted after the drain |
 //! | succession | the first publication, a state that is caught up | the process before this one ends | aborted after the drain |
 //! | ready | the first publication | a message to systemd | aborted after the drain |
 //! | signals | SIGTERM, SIGINT, SIGHUP | drain, stop at once, reload, or a new process that takes over | with the process |
@@ -67,7 +70,7 @@ use self::{
     admin_api::AdminApi,
     control_plane::ControlPlane,
     credentials::Credentials,
-    listeners::{listen, listen_for_peers, own_address, reached_at, write_admin_url},
+    listeners::{listen, listen_for_dns, listen_for_peers, own_address, reached_at, write_admin_url},
     parts::Parts,
     signals::Signals,
 };
@@ -273,14 +276,25 @@ impl Node {
         let admin_listener = listen("admin.listen", config.admin_listen, &sockets)?;
         let admin = admin_listener.local_addr()?;
         let listener = listen_for_peers(&config, &sockets)?;
-        let own = [Some(&admin_listener), listener.as_ref()].into_iter().flatten();
-        let own = own.map(TcpListener::try_clone).collect::<io::Result<_>>()?;
+        let consul =
+            config.consul_listen.map(|at| listen("admin.consul_listen", at, &sockets)).transpose()?;
+        let dns = config.dns_listen.map(|at| listen("dns.listen", at, &sockets)).transpose()?;
+        let own =
+            [Some(&admin_listener), listener.as_ref(), consul.as_ref(), dns.as_ref()].into_iter().flatten();
+        let own: Vec<_> = own.map(TcpListener::try_clone).collect::<io::Result<_>>()?;
+        let dns = dns.map(listen_for_dns).transpose()?;
         let serves_peers = listener.is_some();
         let peer = serves_peers.then(|| tracing::field::display(config.peer_listen));
         info!(node = %config.name, %admin, peer, build = BUILD, "starting");
 
         // Served from here on: a node that waits for its peers is alive, and not ready.
-        let api = AdminApi::start(predecessor.is_some(), admin_listener, access, admin_tls, &mut control)?;
+        let api = AdminApi::start(
+            predecessor.is_some(),
+            (admin_listener, consul),
+            &access,
+            admin_tls.as_ref(),
+            &mut control,
+        )?;
         let start = api.start.clone();
         let published = Arc::new(Published::default());
         if predecessor.is_none() {
@@ -311,8 +325,12 @@ impl Node {
             drain_wait: config.drain_wait,
             drain_deadline: config.drain_deadline,
             shares_ports: config.shares_ports,
-            allows_loopback: config.admin_listen.ip().to_canonical().is_loopback(),
-            own_ports: vec![config.admin_listen.port(), config.peer_listen.port()],
+            allows_loopback: config.is_admin_on_loopback(),
+            own_ports: [config.admin_listen, config.peer_listen]
+                .iter()
+                .chain(&config.consul_listen)
+                .map(SocketAddr::port)
+                .collect(),
             access_log,
             traces,
         });
@@ -331,6 +349,7 @@ impl Node {
             drain: drain.clone(),
             keys,
             serves_peers,
+            dns,
             hangup: signals.hangup.clone(),
         };
         plane.start(predecessor, files, api, &mut control)?;

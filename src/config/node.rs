@@ -24,6 +24,8 @@ pub struct NodeConfig {
     pub workers: usize,
     /// Where the admin API listens.
     pub admin_listen: SocketAddr,
+    /// Where its calls of Consul's are served as well.
+    pub consul_listen: Option<SocketAddr>,
     /// Who may call it; none: whoever reaches it (loopback only, unless `insecure`).
     pub admin_tokens_file: Option<PathBuf>,
     /// Names by which it may be called beside this node's own, and whose pages may call it.
@@ -58,6 +60,8 @@ pub struct NodeConfig {
     pub gateway_watch: bool,
     /// DNS servers for the names of endpoints; none: those that the system uses.
     pub dns_servers: Vec<SocketAddr>,
+    /// Where it answers for `NAME.service.consul`.
+    pub dns_listen: Option<SocketAddr>,
     /// The programs that it may run for dns-01.
     pub dns_commands: Vec<PathBuf>,
     /// How long to go on accepting after becoming unready.
@@ -91,11 +95,16 @@ impl NodeConfig {
         self.peer_secret_file.is_some() || self.peer_tls.is_some()
     }
 
+    /// Whether only this machine reaches the admin API.
+    #[must_use]
+    pub fn is_admin_on_loopback(&self) -> bool {
+        self.consul_listen.iter().chain([&self.admin_listen]).all(|own| own.ip().to_canonical().is_loopback())
+    }
+
     /// Whether tokens are sent to this node over a network that anybody may listen to.
     #[must_use]
     pub fn has_tokens_in_the_clear(&self) -> bool {
-        let is_loopback = self.admin_listen.ip().to_canonical().is_loopback();
-        self.admin_tokens_file.is_some() && self.admin_tls.is_none() && !is_loopback
+        self.admin_tokens_file.is_some() && self.admin_tls.is_none() && !self.is_admin_on_loopback()
     }
 
     /// What this node warns of when it starts.

@@ -126,10 +126,14 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
     let name = node.name.unwrap_or_else(|| host.clone());
     let asks_who_calls =
         admin.tokens_file.is_some() || admin.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
-    if !insecure && !is_loopback(admin.listen) && !asks_who_calls {
-        let problem = format!("{} is not loopback, and `admin.tokens_file` is missing", admin.listen);
+    for (key, address) in [("listen", Some(admin.listen)), ("consul_listen", admin.consul_listen)] {
+        let Some(address) = address.filter(|address| !insecure && !is_loopback(*address) && !asks_who_calls)
+        else {
+            continue;
+        };
+        let problem = format!("{address} is not loopback, and `admin.tokens_file` is missing");
         let suggestion = "add admin.tokens_file (`gogate token new` makes its entries) or admin.tls with client_ca, or pass --insecure";
-        at("admin", "listen", problem, suggestion);
+        at("admin", key, problem, suggestion);
     }
     if !insecure && peer.secret_file.is_none() && peer.tls.is_none() {
         let suggestion =
@@ -169,6 +173,7 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
         host,
         workers: if node.workers == 0 { cores() } else { node.workers },
         admin_listen: admin.listen,
+        consul_listen: admin.consul_listen,
         admin_tokens_file: admin.tokens_file,
         admin_hosts: admin.hosts,
         admin_tls: admin.tls,
@@ -189,6 +194,7 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
         gateway_file: gateway.file,
         exposed: gateway.expose,
         dns_servers: dns.servers,
+        dns_listen: dns.listen,
         dns_commands: acme.dns_commands,
         drain_wait: drain.wait,
         drain_deadline: drain.deadline,

@@ -18,6 +18,7 @@ mod cluster;
 mod config;
 pub mod connection;
 mod console;
+mod consul;
 pub mod context;
 mod disabled;
 mod dry_run;
@@ -74,7 +75,11 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
         head.headers.insert(header::HOST, host);
     }
     console::lead_browser(&mut head);
-    let is_grpc = head.version == Version::HTTP_2 && grpc::is_grpc(&head);
+    let is_consul = consul::has(head.uri.path());
+    if is_consul {
+        consul::move_token(&mut head);
+    }
+    let is_grpc = !is_consul && head.version == Version::HTTP_2 && grpc::is_grpc(&head);
     let mut received = ReceivedCall::new(access, origin, head);
     let is_alive = received.head.uri.path() == "/livez";
     let context = if is_alive { start.context.get() } else { start.context().await };
@@ -84,6 +89,7 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
         let (outcome, response) = match respond(start, context, &mut received, body, is_grpc).await {
             Ok(response) => (response.status(), response),
             Err(error) if is_grpc => (error.status(), grpc::refusal(&error)),
+            Err(error) if is_consul => (error.status(), consul::refusal(&error)),
             Err(error) => (error.status(), error.response(context.cluster.status().leader)),
         };
         let method = received.call.map_or(metrics::OTHER, |call| call.method);
@@ -153,7 +159,8 @@ async fn respond(
 /// Which call it is and who makes it, if there is such a call and they may. Nothing but its head says so.
 fn permit(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), ApiError> {
     let ReceivedCall { access, origin, head, .. } = received;
-    let call = calls::find(&head.method, head.uri.path())?;
+    let find = if consul::has(head.uri.path()) { consul::find } else { calls::find };
+    let call = find(&head.method, head.uri.path())?;
     received.call = Some(call);
     // The console's files hold no data, and behind a proxy their page seems to come from another host.
     if !call.path.starts_with(console::FOLDER) {

@@ -87,10 +87,22 @@ impl Heartbeats {
     /// # Errors
     /// When it certainly was not told until `deadline`, or nobody knows.
     pub async fn renew(&self, instance: &Instance, deadline: Instant) -> Result<Renewal, ProposeError> {
+        self.renew_id(instance.id.clone(), instance.epoch, deadline).await
+    }
+
+    /// The same for what has this id in heartbeats: an instance, or a check of one.
+    ///
+    /// # Errors
+    /// As [`Self::renew`].
+    pub async fn renew_id(
+        &self,
+        id: Arc<str>,
+        epoch: u64,
+        deadline: Instant,
+    ) -> Result<Renewal, ProposeError> {
         let not_done = |reason: &str| ProposeError::NotDone { reason: reason.to_owned() };
         let (reply, replied) = oneshot::channel();
         let arrived = Instant::now();
-        let (id, epoch) = (instance.id.clone(), instance.epoch);
         let give_up = deadline - GIVE_UP_BEFORE.min((deadline - arrived) / 4);
         let heartbeat = Waiting { id, epoch, arrived, give_up, was_told: false, reply };
         self.queue.try_send(heartbeat).map_err(|error| match error {

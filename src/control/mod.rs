@@ -23,6 +23,7 @@ pub mod admin;
 pub mod backup;
 pub mod certificates;
 pub mod compile;
+pub mod consul;
 pub mod credentials;
 pub mod discovery;
 mod dns;

@@ -476,6 +476,7 @@ impl Pending {
             ChangeKind::Registered(_)
             | ChangeKind::Deregistered(_)
             | ChangeKind::Updated { .. }
+            | ChangeKind::Checked(_)
             | ChangeKind::Expired(_) => return,
         };
         let mut work = self.work.lock().expect("nothing panics under this lock");

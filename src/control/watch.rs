@@ -424,6 +424,16 @@ impl Watcher {
         self.cursor.is_some()
     }
 
+    /// As [`Self::resume`], and it is also told what only readers of checks can see.
+    pub fn resume_with_checks(&mut self, index: u64) -> bool {
+        self.resume(index);
+        self.cursor = self.cursor.map(|mut cursor| {
+            cursor.reads_checks = true;
+            cursor
+        });
+        self.cursor.is_some()
+    }
+
     /// The state of its filter at one index, not older than when this was called, and what it is told next are
     /// the changes after it. `render` reads the state and makes the bytes; watchers of the same filter that ask
     /// at the same time for the same `form` share them. None: there was no room for it until `deadline`.

@@ -15,6 +15,7 @@ use crate::{
     control::{
         admin::{context::Context, part_versions::PartVersions, redacted::Redacted, views::Views},
         certificates::{Certificates, leader::Leader},
+        consul,
         credentials::{self, Watched},
         discovery,
         drain::Drain,
@@ -48,6 +49,8 @@ pub(super) struct ControlPlane {
     pub(super) keys: Arc<KeyFiles>,
     /// Whether other nodes can reach this one.
     pub(super) serves_peers: bool,
+    /// Where it answers for `NAME.service.consul`.
+    pub(super) dns: Option<consul::dns::Sockets>,
     /// Notified on SIGHUP.
     pub(super) hangup: Arc<Notify>,
 }
@@ -63,7 +66,7 @@ impl ControlPlane {
         api: AdminApi,
         parts: &mut Parts,
     ) -> io::Result<()> {
-        let Self { config, cluster_name, cluster, proxy, published, drain, keys, serves_peers, hangup } =
+        let Self { config, cluster_name, cluster, proxy, published, drain, keys, serves_peers, dns, hangup } =
             self;
         let (caught_up, has_caught_up) = watch::channel(false);
         parts.start("quorum", watch_quorum(cluster.clone(), caught_up));
@@ -115,6 +118,11 @@ impl ControlPlane {
         parts.start("keys", leases::share_keys(cluster.clone(), proxy.clone()));
         let (heartbeats, forwarder) = heartbeats::channel();
         parts.start("heartbeats", forwarder.run(cluster.clone()));
+        parts
+            .start("checks", consul::probes::run(cluster.clone(), proxy.clone(), config.dns_servers.clone()));
+        if let Some(sockets) = dns {
+            parts.start("dns", consul::dns::serve(sockets, cluster.clone(), cluster_name.clone()));
+        }
         if !credentials.is_empty() {
             parts.start("credentials", credentials::keep(credentials, signal(SignalKind::hangup())?));
         }

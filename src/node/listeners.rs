@@ -14,7 +14,7 @@ use tokio::{
 use tracing::warn;
 
 use super::error::NodeError;
-use crate::{config::node::NodeConfig, takeover::Sockets};
+use crate::{config::node::NodeConfig, control::consul::dns, takeover::Sockets};
 
 /// For the name of a peer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,6 +61,12 @@ pub(super) fn listen_for_peers(
         }
     }
     listen("peer.listen", config.peer_listen, sockets).map(Some)
+}
+
+/// The sockets of `dns.listen`. That for datagrams is never taken over: the process before this one has closed it.
+pub(super) fn listen_for_dns(tcp: TcpListener) -> Result<dns::Sockets, NodeError> {
+    let address = tcp.local_addr()?;
+    dns::Sockets::beside(tcp).map_err(|error| NodeError::Listen { key: "dns.listen", address, error })
 }
 
 /// Where others reach what listens at `listen`: on all addresses, it is where they reach this node's peer port.

@@ -87,7 +87,6 @@ use crate::{
     },
 };
 
-pub(crate) use self::limiter::client_rates::ClientRates;
 pub use self::{
     exchange::explain::Explanation,
     framing::Framing,
@@ -105,6 +104,7 @@ pub use self::{
     },
     worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
 };
+pub(crate) use self::{limiter::client_rates::ClientRates, upstream::health::http2::ask_grpc};
 
 /// How long a scrape waits for a worker.
 const GATHER_WAIT: Duration = Duration::from_secs(2);

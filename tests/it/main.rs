@@ -22,6 +22,7 @@ mod client;
 mod cluster_view;
 mod config_apply;
 mod console;
+mod consul;
 mod containers;
 mod deployments;
 mod discovery;

@@ -32,7 +32,10 @@ use crate::{
     error::{NO_LEADER, ProposeError},
     metrics::Durations,
     raft::{Link, Replica, Roles, SubmitError},
-    state::{Command, Grant, Instance, Outcome, Registration, RestoreStep, Seal, State},
+    state::{
+        Check, CheckChange, Command, Grant, Instance, NewCheck, Outcome, Registrar, Registration,
+        RestoreStep, Seal, State, checks_bytes,
+    },
     storage::codec::{self, Batch},
 };
 
@@ -225,7 +228,9 @@ fn weight(command: &Command) -> usize {
                 Seal::Request { public, .. } => public.len(),
                 Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
             },
+            Command::Check(change) => check_weight(change),
             Command::Restore { step, .. } => match step {
+                RestoreStep::Checks(all) => all.iter().map(|(id, checks)| checks_weight(id, checks)).sum(),
                 RestoreStep::Sealed { values, .. } => {
                     values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
                 }
@@ -239,6 +244,33 @@ fn weight(command: &Command) -> usize {
 fn registration_weight(registration: &Registration) -> usize {
     let Registration { id, name, address, metadata, tags, .. } = registration;
     id.len() + name.len() + address.len() + labels_weight(metadata, tags)
+}
+
+/// What a check takes in the log beside its texts.
+const CHECK_FIXED: usize = 128;
+
+fn check_weight(change: &CheckChange) -> usize {
+    let of_check = |check: &NewCheck| CHECK_FIXED + check.definition.text_bytes();
+    let of_registrar = |registrar: &Option<Registrar>| registrar.as_ref().map_or(0, |own| own.name.len());
+    match change {
+        CheckChange::Register { registration, registrar, checks, .. } => {
+            registration_weight(registration)
+                + of_registrar(registrar)
+                + checks.iter().map(of_check).sum::<usize>()
+        }
+        CheckChange::Add { id, registrar, check } => id.len() + of_registrar(registrar) + of_check(check),
+        CheckChange::Remove { id, check } => id.len() + check.len(),
+        CheckChange::Report { id, check, output, .. } => id.len() + check.len() + output.len(),
+        CheckChange::Maintain { id, note } => id.len() + note.as_deref().map_or(0, str::len),
+        CheckChange::Deregister { id } => id.len(),
+    }
+}
+
+/// About how many bytes the checks of an instance take in the log.
+pub(crate) fn checks_weight(id: &str, checks: &[Check]) -> usize {
+    id.len()
+        + checks_bytes(checks)
+        + checks.iter().map(|check| CHECK_FIXED + check.output.len()).sum::<usize>()
 }
 
 /// About how many bytes an instance takes in the log.

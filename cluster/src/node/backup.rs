@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    consensus::batch::instance_weight,
+    consensus::batch::{checks_weight, instance_weight},
     error::{ManageError, ProposeError},
     node::Node,
-    state::{Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, Version},
+    state::{Checks, Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, Version},
     storage::codec,
 };
 
@@ -25,6 +25,8 @@ const MAGIC: &[u8; 8] = b"gogatebk";
 const VERSION: u8 = 1;
 /// Only of a backup that has secrets, which follow all else: older builds read the others.
 const VERSION_SEALED: u8 = 2;
+/// Only of a backup that has checks, which follow the secrets, if there are any.
+const VERSION_CHECKS: u8 = 3;
 const HEADER_BYTES: usize = 8 + 1 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
@@ -60,6 +62,9 @@ pub struct Backup {
     /// The secrets, if there are any. To be restored, they must be encrypted with the key of that cluster.
     #[serde(skip)]
     pub sealed: Option<SealedBackup>,
+    /// The checks of the instances that have any, by their ids.
+    #[serde(skip)]
+    pub checks: Vec<(Arc<str>, Checks)>,
 }
 
 // === impl Backup ===
@@ -77,6 +82,7 @@ impl Backup {
             instances: state.registry().iter().cloned().collect(),
             versions: state.documents().iter().cloned().collect(),
             sealed: state.sealed().backup(),
+            checks: state.registry().all_checks().map(|(id, checks)| (id.clone(), checks.clone())).collect(),
         })
     }
 
@@ -84,6 +90,9 @@ impl Backup {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (version, body) = match &self.sealed {
+            sealed if !self.checks.is_empty() => {
+                (VERSION_CHECKS, codec::encode(&(self, sealed, &self.checks)))
+            }
             None => (VERSION, codec::encode(self)),
             Some(sealed) => (VERSION_SEALED, codec::encode(&(self, sealed))),
         };
@@ -109,8 +118,8 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if !matches!(version, VERSION | VERSION_SEALED) {
-            return Err(format!("its version is {version}, this build reads up to {VERSION_SEALED}"));
+        if !matches!(version, VERSION | VERSION_SEALED | VERSION_CHECKS) {
+            return Err(format!("its version is {version}, this build reads up to {VERSION_CHECKS}"));
         }
         let len = header.get_u64_le();
         if len != body.len() as u64 {
@@ -124,6 +133,9 @@ impl Backup {
         }
         let decoded = match version {
             VERSION => codec::decode("a backup", body),
+            VERSION_CHECKS => {
+                codec::decode("a backup", body).map(|(rest, sealed, checks)| Self { sealed, checks, ..rest })
+            }
             _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
         };
         decoded.map_err(|error| error.to_string())
@@ -146,6 +158,16 @@ impl Backup {
         }
         if !part.is_empty() {
             steps.push(RestoreStep::Instances(part));
+        }
+        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut checks = self.checks.into_iter().peekable();
+        while let Some((id, own)) = checks.next() {
+            bytes += checks_weight(&id, &own);
+            part.push((id, own));
+            if bytes >= PART_BYTES || checks.peek().is_none() {
+                steps.push(RestoreStep::Checks(std::mem::take(&mut part)));
+                bytes = 0;
+            }
         }
         for version in self.versions {
             for content in pieces(&version.content) {
@@ -258,6 +280,7 @@ mod tests {
             instances: Vec::new(),
             versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(PART_BYTES))],
             sealed: None,
+            checks: Vec::new(),
         }
     }
 

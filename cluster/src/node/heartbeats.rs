@@ -251,10 +251,7 @@ async fn take<K: Future<Output = Result<(), ()>>>(
         return Err(unknown(begun));
     }
     taken.unknown = node.replica.read(|state| {
-        let lives = |heartbeat: &Heartbeat| {
-            state.registry().get(&heartbeat.id).is_some_and(|instance| instance.epoch == heartbeat.epoch)
-        };
-        let gone = heartbeats.iter().enumerate().filter(|(_, heartbeat)| !lives(heartbeat));
+        let gone = heartbeats.iter().enumerate().filter(|(_, heartbeat)| !state.registry().takes(heartbeat));
         gone.map(|(place, _)| place).collect()
     });
     Ok(taken)

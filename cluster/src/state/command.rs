@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     budget::Grant,
+    check::{CheckStatus, Checks, NewCheck},
     held::HoldReason,
     types::{Instance, NodeId, Version},
 };
@@ -141,6 +142,8 @@ pub enum Command {
     },
     /// Changes a secret, which is encrypted, or the wraps of its key.
     Seal(Seal),
+    /// Changes an instance with checks, as Consul's clients do.
+    Check(CheckChange),
     /// As `Deregister`, and counted: what a build to come may add.
     #[cfg(feature = "next-format")]
     DeregisterCounted {
@@ -166,6 +169,30 @@ pub enum Seal {
     Request { key: u64, node: NodeId, public: Bytes },
     /// The key, wrapped for the public key of a node's request.
     Grant { key: u64, node: NodeId, public: Bytes, wrap: Bytes },
+}
+
+/// What [`Command::Check`] changes. `id` is that of an instance, which may have expired and be remembered for its checks;
+/// `check` is one of those, and `registrar` is as in [`Command::RegisterLimited`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields mean the same in all")]
+pub enum CheckChange {
+    /// Registers an instance, whose TTL is what its checks say. `keeps_others`: those that it has stay beside these.
+    Register {
+        registration: Registration,
+        registrar: Option<Registrar>,
+        checks: Vec<NewCheck>,
+        keeps_others: bool,
+    },
+    /// Adds a check, or replaces the one of the same id.
+    Add { id: Arc<str>, registrar: Option<Registrar>, check: NewCheck },
+    /// Removes a check.
+    Remove { id: Arc<str>, check: Arc<str> },
+    /// Says the status of a check. `epoch`: only if this registration is alive.
+    Report { id: Arc<str>, epoch: Option<u64>, check: Arc<str>, status: CheckStatus, output: String },
+    /// Disables the instance for as long as it is there, with a reason for people; none: enables it.
+    Maintain { id: Arc<str>, note: Option<Arc<str>> },
+    /// Removes the instance.
+    Deregister { id: Arc<str> },
 }
 
 /// One part of a backup.
@@ -196,6 +223,8 @@ pub enum RestoreStep {
         /// Names and values.
         values: Vec<(Arc<str>, Bytes)>,
     },
+    /// The checks of some instances, by their ids.
+    Checks(Vec<(Arc<str>, Checks)>),
 }
 
 /// An instance was heard from.
@@ -335,6 +364,8 @@ pub enum Outcome {
         /// Of the change.
         revision: u64,
     },
+    /// The instance and its checks are as it was asked for.
+    Checked,
 }
 
 /// Why a [`Command`] changed nothing.
@@ -457,4 +488,22 @@ pub enum Refusal {
         "there is no room for the secret: the cluster keeps 20000 of up to 64 KiB each, and 32 MiB in all; use fewer certificates"
     )]
     SealedFull,
+    /// The instance has no such check.
+    #[error("Unknown check ID \"{check}\": register its service again")]
+    UnknownCheck {
+        /// What was requested.
+        check: Arc<str>,
+    },
+    /// A report could not say which of two checks it is of.
+    #[error("another instance has a TTL check with the id `{check}`: leave `CheckID` out, or make it unique")]
+    CheckTaken {
+        /// Which id.
+        check: Arc<str>,
+    },
+    /// The instance would have more checks than it may have.
+    #[error("an instance has at most {max} checks: remove some, or add `?replace-existing-checks`")]
+    TooManyChecks {
+        /// How many it may have.
+        max: u64,
+    },
 }

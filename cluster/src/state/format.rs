@@ -12,7 +12,7 @@
 //! | 3 | [`Command::RaiseFormat`]: the cluster's format itself; a restored document does not come into force under a number that was refused |
 //! | 4 | [`Command::Lease`], and the leases of budgets in the state |
 //! | 5 | [`Command::RegisterLimited`], and who registered what in the state |
-//! | 6 | of the release to come: all that it adds shares this number; [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`], and who is held back in the state; the contents that the document has had; the chain over all entries, and its lineage; which instances near the nodes were there before; [`Command::Seal`], and the secrets in the state |
+//! | 6 | of the release to come: all that it adds shares this number; [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`], and who is held back in the state; the contents that the document has had; the chain over all entries, and its lineage; which instances near the nodes were there before; [`Command::Seal`], and the secrets in the state; [`Command::Check`], and the checks in the state |
 //! | 7 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use super::command::{Command, RestoreStep};
@@ -47,6 +47,7 @@ impl Command {
             Self::Lease(_) => 4,
             Self::RegisterLimited { .. } => 5,
             Self::DeregisterEpoch { .. } | Self::HoldBack { .. } | Self::Release { .. } => 6,
+            Self::Check(_) | Self::Restore { step: RestoreStep::Checks(_), .. } => 6,
             Self::Seal(_) | Self::Restore { step: RestoreStep::Sealed { .. }, .. } => SEALED_SINCE,
             #[cfg(feature = "next-format")]
             Self::DeregisterCounted { .. } => 7,

@@ -2,7 +2,7 @@
 //!
 //! Whatever holds an instance back is a [`HoldReason`] here, so that one place says whether it serves. Invariants: a reason
 //! ends by itself or by whoever gave it, and no other ends with it; it belongs to the id, through new registrations, but for
-//! [`HoldReason::AddressTaken`]; of the ids that nobody has, [`ABSENT_MAX`] are remembered. Neighbours: `registry` keeps what shows of it in each instance.
+//! [`HoldReason::AddressTaken`] and [`HoldReason::CheckFailed`], and one with a note ends with its instance; of the ids that nobody has, [`ABSENT_MAX`] are remembered. Neighbours: `registry` keeps what shows of it in each instance.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,6 +19,8 @@ pub enum HoldReason {
     /// Another service has registered its address since it was last heard from: containers hand addresses on. A heartbeat
     /// says that both are there.
     AddressTaken,
+    /// One of its checks is critical.
+    CheckFailed,
 }
 
 /// That an instance is held back, as readers see it.
@@ -31,11 +33,13 @@ pub struct Hold {
 }
 
 /// Since when a reason holds, and until when.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Span {
     /// On the log clock.
     since_ms: u64,
     end: Option<End>,
+    /// Why, for people: of an instance that has disabled itself as Consul's clients do.
+    note: Option<Arc<str>>,
 }
 
 /// When a reason ends by itself.
@@ -66,6 +70,7 @@ impl HoldReason {
         match self {
             Self::Disabled => "disabled",
             Self::AddressTaken => "address taken",
+            Self::CheckFailed => "check failed",
         }
     }
 }
@@ -86,7 +91,18 @@ impl Held {
     /// Gives a reason, or another end to one that is there.
     pub(super) fn add(&mut self, id: Arc<str>, reason: HoldReason, since_ms: u64, end: Option<End>) {
         self.next_end_ms = self.next_end_ms.into_iter().chain(end.map(|end| end.end_ms)).min();
-        self.reasons.entry(id).or_default().insert(reason, Span { since_ms, end });
+        self.reasons.entry(id).or_default().insert(reason, Span { since_ms, end, note: None });
+    }
+
+    /// Disables an instance for as long as it is there.
+    pub(super) fn add_noted(&mut self, id: Arc<str>, since_ms: u64, note: Arc<str>) {
+        let span = Span { since_ms, end: None, note: Some(note) };
+        self.reasons.entry(id).or_default().insert(HoldReason::Disabled, span);
+    }
+
+    /// What [`Self::add_noted`] was told.
+    pub(super) fn note(&self, id: &str) -> Option<Arc<str>> {
+        self.reasons.get(id)?.get(&HoldReason::Disabled)?.note.clone()
     }
 
     /// Takes a reason back; false: it was not there.
@@ -111,6 +127,7 @@ impl Held {
         let ids: Vec<_> = self.ids().cloned().collect();
         for id in ids {
             self.remove(&id, HoldReason::AddressTaken);
+            self.remove(&id, HoldReason::CheckFailed);
         }
         self
     }
@@ -139,6 +156,9 @@ impl Held {
 
     /// No instance has this id any more; the last one was of this epoch.
     pub(super) fn note_absent(&mut self, id: &Arc<str>, epoch: u64) {
+        if self.note(id).is_some() {
+            self.remove(id, HoldReason::Disabled);
+        }
         if !self.reasons.contains_key(id) {
             return;
         }

@@ -7,6 +7,8 @@
 
 mod budget;
 mod chain;
+mod check;
+mod checking;
 mod clock;
 mod command;
 mod config;
@@ -28,9 +30,15 @@ use std::{collections::BTreeSet, sync::Arc};
 
 pub use budget::{Budgets, Grant, Holding, LEASE, LEASED, WHOLE, floor, places};
 pub(crate) use chain::{digest, first_bytes};
+pub(crate) use check::checks_bytes;
+pub use check::{
+    CHECKS_MAX, Check, CheckDefinition, CheckKind, CheckStatus, Checks, NewCheck, Probe, ProbeProtocol,
+    ProbeTls,
+};
 pub use clock::{ELAPSED_MS_MAX, LogClock, TICK_PERIOD};
 pub use command::{
-    Command, Heartbeat, NewDocument, NewNode, Outcome, Refusal, Registrar, Registration, RestoreStep, Seal,
+    CheckChange, Command, Heartbeat, NewDocument, NewNode, Outcome, Refusal, Registrar, Registration,
+    RestoreStep, Seal,
 };
 pub use config::{Documents, Fate, HISTORY};
 pub(crate) use contents::Contents;
@@ -39,7 +47,7 @@ pub(crate) use held::Held;
 pub use held::{Hold, HoldReason};
 pub(crate) use lineage::Lineage;
 pub use members::Members;
-pub use registry::{EXPIRY_GRACE_MS, Registry, SPREAD_MIN, SPREAD_TICKS};
+pub use registry::{EXPIRY_GRACE_MS, Listed, Registry, SPREAD_MIN, SPREAD_TICKS};
 pub use sealed::{KeyHolder, Sealed, SealedBackup, SealedValue};
 use serde::{Deserialize, Serialize};
 pub use types::{Instance, NodeId, Version};
@@ -50,8 +58,8 @@ use self::{
     format::Format,
     held::End,
     once::{KeptOutcomes, completed, slimmed},
-    registry::{INSTANCES_MAX, Kept, RegisteredBy, Replaced},
-    restore::{RestoreProgress, Restores},
+    registry::{INSTANCES_MAX, Kept, KeptChecks, RegisteredBy, Replaced},
+    restore::{GatheredChecks, RestoreProgress, Restores},
     uploads::Uploads,
 };
 
@@ -153,6 +161,8 @@ pub enum ChangeKind {
     Deregistered(Arc<Instance>),
     /// An instance was not heard from in time.
     Expired(Arc<Instance>),
+    /// What only readers of checks can see changed of an instance, which may have expired: see [`Listed`].
+    Checked(Arc<Instance>),
     /// The document's current version.
     Document(u64),
     /// A version waits for the nodes to say whether they can run it.
@@ -198,6 +208,10 @@ impl State {
                 for instance in expired {
                     self.change(ChangeKind::Expired(instance), changes);
                 }
+                if may_expire {
+                    let effects = self.registry.end_checks(now_ms);
+                    self.show(effects, changes);
+                }
                 for (was, now) in self.registry.end_holds(now_ms) {
                     self.change(ChangeKind::Updated { was, now }, changes);
                 }
@@ -210,9 +224,9 @@ impl State {
                 self.budgets.expire(now_ms, |node| self.members.is_retired(node));
                 Outcome::Ticked
             }
-            Command::Register(registration) => self.register(registration, None, now_ms, changes),
+            Command::Register(registration) => self.register(registration, None, None, now_ms, changes),
             Command::RegisterLimited { registration, registrar } => {
-                self.register(registration, Some(registrar), now_ms, changes)
+                self.register(registration, None, Some(registrar), now_ms, changes)
             }
             Command::Deregister { id } => self.deregister(id, changes),
             Command::DeregisterEpoch { id, epoch } => {
@@ -302,6 +316,7 @@ impl State {
                 Ok(revision) => Outcome::Sealed { revision },
                 Err(refusal) => Outcome::Refused(refusal),
             },
+            Command::Check(change) => self.check(change, now_ms, changes),
             #[cfg(feature = "next-format")]
             Command::DeregisterCounted { id } => {
                 self.counted += 1;
@@ -330,11 +345,15 @@ impl State {
     fn register(
         &mut self,
         registration: Registration,
+        checks: Option<Checks>,
         registrar: Option<Registrar>,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> Outcome {
-        let (was, now) = match self.registry.register(registration, registrar, self.index + 1, now_ms) {
+        let lapsed =
+            self.registry.lapsed(&registration.id).filter(|was| was.name != registration.name).cloned();
+        let (was, now) = match self.registry.register(registration, checks, registrar, self.index + 1, now_ms)
+        {
             Ok(registered) => registered,
             Err(refusal) => return Outcome::Refused(refusal),
         };
@@ -354,6 +373,9 @@ impl State {
             Some(was) => ChangeKind::Updated { was, now: now.clone() },
         };
         self.change(kind, changes);
+        if let Some(lapsed) = lapsed {
+            self.change(ChangeKind::Checked(lapsed), changes);
+        }
         for (was, now) in held {
             self.change(ChangeKind::Updated { was, now }, changes);
         }
@@ -452,6 +474,7 @@ impl State {
                     self.index = self.index.saturating_add(INDEXES_LEFT);
                 }
                 self.registry.replace(gathered.instances, now_ms);
+                self.registry.restore_checks(gathered.checks, now_ms);
                 // Before format 3 a number that had been refused could come again.
                 let given = match self.format() {
                     ..3 => self.documents.current_version(),
@@ -602,6 +625,13 @@ impl State {
         Self { sealed, ..self }
     }
 
+    /// With what follows that.
+    pub(crate) fn with_checks(mut self, (kept, gathered): (KeptChecks, GatheredChecks)) -> Self {
+        self.registry.set_kept_checks(kept);
+        self.restores.set_checks(gathered);
+        self
+    }
+
     /// With what follows those from format 7 on.
     #[cfg(feature = "next-format")]
     pub(crate) fn with_counted(self, counted: u64) -> Self {
@@ -691,6 +721,10 @@ impl Frozen {
 
     pub(crate) fn sealed(&self) -> &Sealed {
         &self.sealed
+    }
+
+    pub(crate) fn checks(&self) -> (KeptChecks, &[(Arc<str>, Checks)]) {
+        (self.registry.checks(), self.restores.checks())
     }
 
     #[cfg(feature = "next-format")]

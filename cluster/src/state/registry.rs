@@ -5,6 +5,8 @@
 //! tick ([`SPREAD_TICKS`]); `totals` is what the lives say that have a registrar. Neighbours: `State::apply` calls,
 //! `clock` says what time it is.
 
+mod checks;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -13,7 +15,11 @@ use std::{
 
 use serde::{Deserialize, Serialize, Serializer};
 
+pub(crate) use self::checks::KeptChecks;
+pub use self::checks::Listed;
+pub(super) use self::checks::{Effect, Planned};
 use super::{
+    check::{Checks, checks_bytes},
     command::{Heartbeat, Refusal, Registrar, Registration},
     held::{End, Held, HoldReason},
     types::Instance,
@@ -40,7 +46,7 @@ pub const INSTANCES_MAX: usize = 1_000_000;
 #[serde(from = "Kept")]
 pub struct Registry {
     instances: BTreeMap<Arc<str>, Life>,
-    services: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
+    services: Ids,
     deadlines: BTreeSet<(u64, Arc<str>)>,
     /// The addresses of those that live by heartbeats, and who has them.
     addresses: BTreeSet<(Arc<str>, Arc<str>)>,
@@ -50,7 +56,17 @@ pub struct Registry {
     totals: BTreeMap<Arc<str>, Total>,
     /// Who gets no new requests: each instance shows it. Written behind the rest of the state.
     held: Held,
+    /// Those with checks that have expired. Written behind the rest of the state, as all checks are.
+    lapsed: BTreeMap<Arc<str>, Life>,
+    lapsed_services: Ids,
+    /// Who has a check, by its id.
+    check_ids: Ids,
+    /// When time alone next changes a check of an instance.
+    checks_due: BTreeSet<(u64, Arc<str>)>,
 }
+
+/// Ids of instances by something that they share.
+type Ids = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
 
 /// An instance as it was, and as it is.
 pub(super) type Replaced = (Arc<Instance>, Arc<Instance>);
@@ -68,6 +84,8 @@ struct Total {
 pub(super) struct Kept {
     lives: Vec<Life>,
     spread: BTreeMap<Arc<str>, usize>,
+    #[serde(skip)]
+    lapsed: Vec<Life>,
 }
 
 /// The same, to be written.
@@ -86,6 +104,9 @@ struct Life {
     /// None: by somebody without bounds. Written from format 5 on, behind the rest of the state.
     #[serde(skip)]
     registered_by: Option<RegisteredBy>,
+    /// Written from format 6 on, behind the rest of the state.
+    #[serde(skip)]
+    checks: Option<Checks>,
 }
 
 /// Which [`Registrar`] an instance is from.
@@ -100,6 +121,15 @@ fn is_near(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host == "localhost"
         || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_loopback())
+}
+
+fn remove_from(ids: &mut Ids, key: &str, id: &str) {
+    if let Some(shared) = ids.get_mut(key) {
+        shared.remove(id);
+        if shared.is_empty() {
+            ids.remove(key);
+        }
+    }
 }
 
 // === impl Registry ===
@@ -151,7 +181,7 @@ impl Registry {
     /// Those that get new requests, and of each whether nodes check where its address leads before they connect to it.
     pub fn endpoints_of(&self, name: &str) -> impl Iterator<Item = (&Arc<Instance>, bool)> {
         self.lives_of(name)
-            .filter(|life| life.instance.held.is_none())
+            .filter(|life| life.instance.held.is_none() && life.instance.has_port())
             .map(|life| (&life.instance, life.is_checked()))
     }
 
@@ -179,7 +209,8 @@ impl Registry {
 
     /// What is written of it: half the work of a clone, and a third of its memory.
     pub(super) fn kept(&self) -> Kept {
-        Kept { lives: self.instances.values().cloned().collect(), spread: self.spread.clone() }
+        let [lives, lapsed] = [&self.instances, &self.lapsed].map(|all| all.values().cloned().collect());
+        Kept { lives, spread: self.spread.clone(), lapsed }
     }
 
     pub(super) fn deadline_ms(&self, id: &str) -> Option<u64> {
@@ -190,43 +221,52 @@ impl Registry {
     pub(super) fn register(
         &mut self,
         registration: Registration,
+        checks: Option<Checks>,
         registrar: Option<Registrar>,
         index: u64,
         now_ms: u64,
     ) -> Result<(Option<Arc<Instance>>, Arc<Instance>), Refusal> {
-        if self.len() >= INSTANCES_MAX && self.get(&registration.id).is_none() {
+        if self.len() + self.lapsed.len() >= INSTANCES_MAX && self.alive_or_lapsed(&registration.id).is_none()
+        {
             return Err(Refusal::RegistryFull { max: INSTANCES_MAX as u64 });
         }
         if let Some(registrar) = &registrar {
-            self.check_total(&registration, registrar)?;
+            self.check_total(&registration, checks.as_deref().map_or(0, checks_bytes), registrar)?;
         }
         let registered_by = registrar.map(|by| RegisteredBy { name: by.name, is_checked: by.is_checked });
         let was = self.take(&registration.id);
+        self.take_lapsed(&registration.id);
+        self.hold_if_critical(&registration.id, checks.as_ref(), now_ms);
         let held = self.held.of(&registration.id);
         let Registration { id, name, address, ttl_ms, weight, metadata, tags } = registration;
         let instance =
             Arc::new(Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch: index, held });
         let deadline_ms = (ttl_ms > 0).then(|| now_ms.saturating_add(ttl_ms));
-        self.insert(Life { instance: instance.clone(), deadline_ms, registered_by });
+        self.insert(Life { instance: instance.clone(), deadline_ms, registered_by, checks });
         Ok((was, instance))
     }
 
     /// Refuses what would give a registrar more than it may have. What is there may be renewed and made smaller,
     /// whatever the bounds are now, unless it is another registrar's: two could pass instances on to each other
     /// without end.
-    fn check_total(&self, registration: &Registration, registrar: &Registrar) -> Result<(), Refusal> {
+    fn check_total(
+        &self,
+        registration: &Registration,
+        checks_bytes: usize,
+        registrar: &Registrar,
+    ) -> Result<(), Refusal> {
         let Registration { id, name, address, metadata, tags, .. } = registration;
-        let bytes = text_bytes(id, name, address, metadata, tags);
+        let bytes = text_bytes(id, name, address, metadata, tags) + checks_bytes as u64;
         let mut total = self.totals.get(&registrar.name).copied().unwrap_or_default();
         let mut replaced_bytes = None;
-        if let Some(life) = self.instances.get(id) {
+        if let Some(life) = self.alive_or_lapsed(id) {
             match &life.registered_by {
                 Some(by) if by.name == registrar.name => {
-                    total.remove(&life.instance);
-                    replaced_bytes = Some(life.instance.text_bytes());
+                    total.remove(life);
+                    replaced_bytes = Some(life.text_bytes());
                 }
                 Some(_) => {}
-                None => replaced_bytes = Some(life.instance.text_bytes()),
+                None => replaced_bytes = Some(life.text_bytes()),
             }
         }
         let registrar_name = || registrar.name.clone();
@@ -255,11 +295,11 @@ impl Registry {
                 .get_mut(&instance.id)
                 .filter(|life| life.instance.address == instance.address);
             let registered_by = same.and_then(|life| life.registered_by.take());
-            self.insert(Life { instance, deadline_ms, registered_by });
+            self.insert(Life { instance, deadline_ms, registered_by, checks: None });
         }
         let held = std::mem::take(&mut before.held);
         self.set_held(held.without_registrations());
-        for (id, life) in before.instances {
+        for (id, life) in before.instances.into_iter().chain(before.lapsed) {
             if !self.instances.contains_key(&id) {
                 self.held.note_absent(&id, life.instance.epoch);
             }
@@ -275,7 +315,7 @@ impl Registry {
         now_ms: u64,
     ) -> Vec<Replaced> {
         let Instance { name, address, .. } = instance;
-        if was.is_some_and(|was| (&was.name, &was.address) == (name, address)) {
+        if !instance.has_port() || was.is_some_and(|was| (&was.name, &was.address) == (name, address)) {
             return Vec::new();
         }
         let address: Arc<str> = address.as_str().into();
@@ -346,7 +386,7 @@ impl Registry {
     pub(super) fn set_registered_by(&mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) {
         for (id, by) in registered_by {
             let Some(life) = self.instances.get_mut(&id) else { continue };
-            self.totals.entry(by.name.clone()).or_default().add(&life.instance);
+            self.totals.entry(by.name.clone()).or_default().add(life);
             life.registered_by = Some(by);
         }
     }
@@ -359,9 +399,7 @@ impl Registry {
             self.addresses.insert(life.instance.place());
         }
         self.services.entry(name.clone()).or_default().insert(id.clone());
-        if let Some(by) = &life.registered_by {
-            self.totals.entry(by.name.clone()).or_default().add(&life.instance);
-        }
+        self.count(&life);
         self.held.note_present(id);
         self.instances.insert(id.clone(), life);
     }
@@ -374,33 +412,26 @@ impl Registry {
 
     /// Takes an instance out whose id is used again, or is gone.
     fn take(&mut self, id: &str) -> Option<Arc<Instance>> {
-        let Life { instance, deadline_ms, registered_by } = self.instances.remove(id)?;
+        let life = self.instances.remove(id)?;
+        self.uncount(&life);
+        let Life { instance, deadline_ms, .. } = life;
         if let Some(deadline_ms) = deadline_ms {
             self.deadlines.remove(&(deadline_ms, instance.id.clone()));
             self.addresses.remove(&instance.place());
         }
         self.held.remove(id, HoldReason::AddressTaken);
-        if let Some(ids) = self.services.get_mut(&instance.name) {
-            ids.remove(id);
-            if ids.is_empty() {
-                self.services.remove(&instance.name);
-            }
-        }
-        if let Some(by) = registered_by
-            && let Some(total) = self.totals.get_mut(&by.name)
-        {
-            total.remove(&instance);
-            if total.instances == 0 {
-                self.totals.remove(&by.name);
-            }
-        }
+        self.held.remove(id, HoldReason::CheckFailed);
+        remove_from(&mut self.services, &instance.name, id);
         Some(instance)
     }
 
     /// Gives the life that was heard from its whole TTL, counted from when it was heard. Never shortens one. Returns the
     /// instance if it is held back no longer, since another service has only its address.
     pub(super) fn renew(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Option<Replaced> {
-        let life = self.instances.get_mut(&heartbeat.id)?;
+        let Some(life) = self.instances.get_mut(&heartbeat.id) else {
+            self.renew_check(heartbeat, now_ms);
+            return None;
+        };
         let deadline_ms = life.deadline_ms?;
         if life.instance.epoch != heartbeat.epoch {
             return None;
@@ -445,7 +476,7 @@ impl Registry {
                 Some(left) => *left -= 1,
                 None => {}
             }
-            expired.extend(self.remove(&instance.id));
+            expired.extend(self.lapse(&instance.id, now_ms));
         }
         expired
     }
@@ -500,16 +531,22 @@ impl Life {
     fn is_checked(&self) -> bool {
         self.registered_by.as_ref().is_some_and(|by| by.is_checked)
     }
+
+    fn text_bytes(&self) -> u64 {
+        let Instance { id, name, address, metadata, tags, .. } = &*self.instance;
+        text_bytes(id, name, address, metadata, tags) + checks_bytes(self.checks()) as u64
+    }
 }
 
 impl Instance {
+    /// Consul's clients may register one that listens nowhere, such as a worker.
+    fn has_port(&self) -> bool {
+        !self.address.ends_with(":0")
+    }
+
     /// Its address, and who has it.
     fn place(&self) -> (Arc<str>, Arc<str>) {
         (self.address.as_str().into(), self.id.clone())
-    }
-
-    fn text_bytes(&self) -> u64 {
-        text_bytes(&self.id, &self.name, &self.address, &self.metadata, &self.tags)
     }
 }
 
@@ -528,14 +565,14 @@ fn text_bytes(
 }
 
 impl Total {
-    fn add(&mut self, instance: &Instance) {
+    fn add(&mut self, life: &Life) {
         self.instances += 1;
-        self.bytes += instance.text_bytes();
+        self.bytes += life.text_bytes();
     }
 
-    fn remove(&mut self, instance: &Instance) {
+    fn remove(&mut self, life: &Life) {
         self.instances -= 1;
-        self.bytes -= instance.text_bytes();
+        self.bytes -= life.text_bytes();
     }
 }
 
@@ -587,15 +624,17 @@ mod tests {
     #[test]
     fn a_full_registry_refuses_what_is_new_and_replaces_what_is_there() {
         let mut registry = Registry::default();
-        let Ok((_, instance)) = registry.register(registration(0), None, 1, 0) else { panic!("it is empty") };
-        let life = Life { instance, deadline_ms: None, registered_by: None };
+        let Ok((_, instance)) = registry.register(registration(0), None, None, 1, 0) else {
+            panic!("it is empty")
+        };
+        let life = Life { instance, deadline_ms: None, registered_by: None, checks: None };
         // The other indexes play no part in the bound, and would take seconds to fill.
         registry.instances.extend((1..INSTANCES_MAX).map(|n| (Arc::from(format!("i{n}")), life.clone())));
         let refused = Refusal::RegistryFull { max: INSTANCES_MAX as u64 };
-        assert_eq!(registry.register(registration(INSTANCES_MAX), None, 2, 0), Err(refused));
-        assert!(registry.register(registration(0), None, 2, 0).is_ok());
+        assert_eq!(registry.register(registration(INSTANCES_MAX), None, None, 2, 0), Err(refused));
+        assert!(registry.register(registration(0), None, None, 2, 0).is_ok());
         assert!(registry.remove("i0").is_some());
-        assert!(registry.register(registration(INSTANCES_MAX), None, 3, 0).is_ok());
+        assert!(registry.register(registration(INSTANCES_MAX), None, None, 3, 0).is_ok());
     }
 
     #[test]
@@ -605,11 +644,12 @@ mod tests {
         };
         let large = |number, bytes| Registration { tags: vec!["x".repeat(bytes)], ..registration(number) };
         let mut registry = Registry::default();
-        registry.register(registration(0), None, 1, 0).unwrap();
+        registry.register(registration(0), None, None, 1, 0).unwrap();
         for number in 1..3 {
-            registry.register(registration(number), by("shop", 2, 100), 2, 0).unwrap();
+            registry.register(registration(number), None, by("shop", 2, 100), 2, 0).unwrap();
         }
-        let mut try_to = |registration, registrar| registry.register(registration, registrar, 3, 0).map(drop);
+        let mut try_to =
+            |registration, registrar| registry.register(registration, None, registrar, 3, 0).map(drop);
         let too_many = Err(Refusal::TooManyInstances { registrar: "shop".into(), max: 2 });
         assert_eq!(try_to(registration(3), by("shop", 2, 100)), too_many);
         assert_eq!(try_to(registration(3), by("other", 2, 100)), Ok(()));
@@ -632,7 +672,7 @@ mod tests {
         let mut registry = Registry::default();
         for number in 0..100 {
             let mortal = Registration { ttl_ms: 1000, ..registration(number) };
-            registry.register(mortal, None, number as u64 + 1, 0).unwrap();
+            registry.register(mortal, None, None, number as u64 + 1, 0).unwrap();
         }
         // Of a service that lives, few die at once.
         let now_ms = 1000 + EXPIRY_GRACE_MS;
@@ -664,7 +704,7 @@ mod tests {
                 let now_ms = 1000 * (tick + 1);
                 for _ in 0..if tick == 0 { first } else { more } {
                     let due_now = Registration { ttl_ms: 1, ..registration(number) };
-                    registry.register(due_now, None, tick + 1, now_ms - 1 - EXPIRY_GRACE_MS).unwrap();
+                    registry.register(due_now, None, None, tick + 1, now_ms - 1 - EXPIRY_GRACE_MS).unwrap();
                     number += 1;
                 }
                 registry.expire(now_ms, FORMAT);
@@ -680,11 +720,11 @@ mod tests {
         let mut registry = Registry::default();
         for number in 0..100 {
             let ttl_ms = if number < 50 { 1000 } else { 0 };
-            registry.register(Registration { ttl_ms, ..registration(number) }, None, 1, 0).unwrap();
+            registry.register(Registration { ttl_ms, ..registration(number) }, None, None, 1, 0).unwrap();
         }
         for number in 200..200 + SPREAD_MIN {
             let small = Registration { name: "small".into(), ttl_ms: 1000, ..registration(number) };
-            registry.register(small, None, 1, 0).unwrap();
+            registry.register(small, None, None, 1, 0).unwrap();
         }
         assert_eq!(registry.expire(1000 + EXPIRY_GRACE_MS, FORMAT).len(), 50 + SPREAD_MIN);
     }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    check::Checks,
     command::RestoreStep,
     registry::INSTANCES_MAX,
     types::{Instance, Version},
@@ -38,7 +39,13 @@ pub(super) struct Gathered {
     pub(super) force: bool,
     pub(super) instances: Vec<Arc<Instance>>,
     pub(super) versions: Vec<Arc<Version>>,
+    /// Written from format 6 on, behind the rest of the state.
+    #[serde(skip)]
+    pub(super) checks: GatheredChecks,
 }
+
+/// The checks of instances, by their ids.
+pub(crate) type GatheredChecks = Vec<(Arc<str>, Checks)>;
 
 /// What a step of a restore asks of the rest of the state.
 pub(super) enum RestoreProgress {
@@ -78,6 +85,7 @@ impl Restores {
                     force,
                     instances: Vec::new(),
                     versions: Vec::new(),
+                    checks: Vec::new(),
                 });
             }
             return if known { RestoreProgress::Gathered } else { RestoreProgress::Begun };
@@ -104,6 +112,11 @@ impl Restores {
                 }
                 gathered.instances.extend(instances.into_iter().map(Arc::new));
             }
+            RestoreStep::Checks(checks) => {
+                // They follow their instances.
+                let room = gathered.instances.len().saturating_sub(gathered.checks.len());
+                gathered.checks.extend(checks.into_iter().take(room));
+            }
             RestoreStep::Document(version) => gathered.add(version),
             RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
             RestoreStep::Finish { instances, versions, index } => {
@@ -120,6 +133,16 @@ impl Restores {
 
     pub(super) fn finished(&mut self, restore: u64, index: u64) {
         self.done = Some((restore, index));
+    }
+
+    pub(super) fn checks(&self) -> &[(Arc<str>, Checks)] {
+        self.gathered.as_ref().map_or(&[], |gathered| &gathered.checks)
+    }
+
+    pub(super) fn set_checks(&mut self, checks: GatheredChecks) {
+        if let Some(gathered) = &mut self.gathered {
+            gathered.checks = checks;
+        }
     }
 
     pub(super) fn is_under_way(&self) -> bool {

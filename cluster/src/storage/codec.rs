@@ -179,6 +179,11 @@ const SECTIONS: &[Section] = &[
         write: |state, bytes| extended(bytes, state.sealed()),
         read: |state, bytes| with(state, bytes, State::with_sealed),
     },
+    Section {
+        since: 6,
+        write: |state, bytes| extended(bytes, &state.checks()),
+        read: |state, bytes| with(state, bytes, State::with_checks),
+    },
     #[cfg(feature = "next-format")]
     Section {
         since: 7,

@@ -65,6 +65,8 @@ section! {
     pub(in crate::config) struct Admin: Default {
         /// Where the admin API listens.
         listen: SocketAddr = open(LISTEN).or("127.0.0.1:7070"),
+        /// Another address for Consul's HTTP API, such as 127.0.0.1:8500.
+        consul_listen: Option<SocketAddr> = open(LISTEN),
         /// Who may call it.
         tokens_file: Option<PathBuf> = open(FILE),
         /// Host names by which it may be called, beside this node's own.
@@ -161,6 +163,8 @@ section! {
     pub(in crate::config) struct Dns: Default {
         /// DNS servers, in place of those that the system uses.
         servers: Vec<SocketAddr> = open(list("addresses", by(dns_server, text_schema))).or_empty(),
+        /// Where the node answers for `NAME.service.consul`, such as 127.0.0.1:8600.
+        listen: Option<SocketAddr> = open(LISTEN),
     }
 }
 

@@ -417,6 +417,11 @@ impl Caller {
         self.who.as_ref().map(|who| who.name.as_str())
     }
 
+    /// Where it calls from.
+    pub(super) fn address(&self) -> IpAddr {
+        self.address
+    }
+
     /// For a call that goes on.
     pub(super) fn validity(&self) -> &Validity {
         &self.validity

@@ -44,6 +44,8 @@ pub struct Call {
     pub(super) responses: &'static [Success],
     /// The statuses of errors, beside those that follow from the rest of the row.
     pub(super) errors: &'static [u16],
+    /// Whether it is sent again and again, and mostly changes nothing.
+    is_heartbeat: bool,
 }
 
 /// A response that is no error, as the OpenAPI document has it.
@@ -135,6 +137,7 @@ impl Call {
             body: None,
             responses: &[],
             errors: &[],
+            is_heartbeat: false,
         }
     }
 
@@ -162,6 +165,10 @@ impl Call {
         Self { errors, ..self }
     }
 
+    pub(super) const fn heartbeat(self) -> Self {
+        Self { is_heartbeat: true, ..self }
+    }
+
     pub(super) const fn grpc(self, rpc: Rpc) -> Self {
         Self { grpc: Some(rpc), ..self }
     }
@@ -184,7 +191,7 @@ impl Call {
 
     /// Whether it is worth a line in the audit log: it changes something, or hands everything out.
     pub(super) fn is_audited(&self) -> bool {
-        let is_change = self.method != "GET" && !self.path.ends_with("/heartbeat");
+        let is_change = self.method != "GET" && !self.is_heartbeat;
         is_change || self.path == "/v1/cluster/backup"
     }
 

@@ -141,6 +141,7 @@ pub static CALLS: &[Call] = &[
         .fails(&[404, 409, 422, 504])
         .grpc(rpc::<v1::DeregisterRequest, v1::DeregisterReply>("Registry/Deregister")),
     put("/v1/services/{id}/heartbeat", Some(Register), |call| Box::pin(services::heartbeat(call)))
+        .heartbeat()
         .named("services", "sendHeartbeat", "Renew an instance")
         .described(
             "Send three for each TTL. After 404 register it again. 409, with an `epoch` only: another \

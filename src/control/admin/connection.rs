@@ -39,6 +39,7 @@ use tracing::{debug, warn};
 
 use super::{
     auth::{Access, Origin},
+    consul,
     context::Starting,
     error::ApiError,
     handle, response,
@@ -104,12 +105,23 @@ struct Connection {
     slot: Arc<Slot>,
     /// Why what arrived over HTTP/1.1 can be read in two ways.
     ambiguous: OnceLock<&'static str>,
+    serves: Serves,
+}
+
+/// Which calls a listener takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Serves {
+    /// Those of gogate, and those of Consul.
+    All,
+    /// Those of Consul.
+    Consul,
 }
 
 /// Serves until `stop` turns true, then lets open calls finish for a short while. Before there is a context
 /// every call but the probes is refused.
 pub async fn serve(
     listener: TcpListener,
+    serves: Serves,
     access: Arc<Access>,
     tls: Option<Arc<ArcSwap<ServerConfig>>>,
     context: Starting,
@@ -146,7 +158,8 @@ pub async fn serve(
                 let socket = socket2::SockRef::from(&stream);
                 let _ = socket.set_send_buffer_size(SEND_BUFFER);
                 let _ = socket.set_tcp_user_timeout(Some(USER_TIMEOUT));
-                let connection = Connection::new(access.clone(), context.clone(), peer);
+                let connection =
+                    Connection { serves, ..Connection::new(access.clone(), context.clone(), peer) };
                 let tls = tls.as_ref().map(|tls| TlsAcceptor::from(tls.load_full()));
                 connections.make_room_below(connections_max(&context)).await;
                 connections.serve(connection, stream, tls, stop.clone());
@@ -196,7 +209,14 @@ async fn is_http2(stream: &TcpStream, slot: &Slot) -> io::Result<bool> {
 impl Connection {
     fn new(access: Arc<Access>, start: Starting, peer: SocketAddr) -> Self {
         let origin = Origin { address: peer, names: Arc::default() };
-        Self { access, start, origin, slot: Arc::new(Slot::new()), ambiguous: OnceLock::new() }
+        Self {
+            access,
+            start,
+            origin,
+            slot: Arc::new(Slot::new()),
+            ambiguous: OnceLock::new(),
+            serves: Serves::All,
+        }
     }
 
     async fn serve_tls(mut self, stream: TcpStream, tls: TlsAcceptor, stop: Receiver<bool>) {
@@ -292,6 +312,9 @@ impl Connection {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
                 response
             }
+            None if self.serves == Serves::Consul && !consul::has(request.uri().path()) => consul::refusal(
+                &ApiError::NotFound("this port has Consul's calls only: use `admin.listen`".into()),
+            ),
             None => handle(&self.start, &self.access, &self.origin, request).await,
         };
         // Over HTTP/1.1 hyper leaves the body away by itself.

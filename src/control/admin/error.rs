@@ -311,6 +311,8 @@ impl From<Refusal> for ApiError {
             Refusal::Replaced { .. } => Self::Refused(detail),
             Refusal::Staging { .. } => Self::Conflict { detail, nodes: BTreeMap::new() },
             Refusal::TooManyInstances { .. } | Refusal::TooManyBytes { .. } => Self::NotAllowed { detail },
+            Refusal::UnknownCheck { .. } => Self::NotFound(detail),
+            Refusal::CheckTaken { .. } | Refusal::TooManyChecks { .. } => Self::Malformed(detail),
             Refusal::KeyReused => Self::Invalid(vec![Problem::general(detail, None)]),
             // None of these is proposed through this API.
             Refusal::NotEmpty { .. }

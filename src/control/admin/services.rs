@@ -66,9 +66,9 @@ const EPOCHS_SINCE: u8 = 6;
 
 /// What has an id that a limited caller asks for.
 pub(super) struct Owned {
-    instance: Arc<Instance>,
+    pub(super) instance: Arc<Instance>,
     /// As [`Registrar::is_checked`](gogate_cluster::state::Registrar::is_checked) said.
-    is_checked: bool,
+    pub(super) is_checked: bool,
 }
 
 #[derive(Serialize)]
@@ -112,7 +112,7 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
 /// The command that registers an instance for this caller. One with few rights could have the gateway's own requests reach
 /// what trusts them for where they come from: it may only renew what leads there, `was` being what has the id, or register
 /// again what it had before such was checked.
-fn register_as(
+pub(super) fn register_as(
     context: &Context,
     caller: &Caller,
     registration: Registration,
@@ -402,7 +402,7 @@ fn registration(body: &[u8], once: Option<&Once>) -> Result<Registration, ApiErr
 }
 
 /// Whether each node would take the address for its own machine.
-fn is_unspecified(address: &str) -> bool {
+pub(super) fn is_unspecified(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 

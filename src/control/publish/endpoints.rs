@@ -52,6 +52,7 @@ impl Changed {
                 self.touch(&now.name);
             }
             ChangeKind::Reset => self.all = true,
+            ChangeKind::Checked(_) => {}
             ChangeKind::Document(_) | ChangeKind::Staged(_) | ChangeKind::Refused(_) => {}
         }
     }

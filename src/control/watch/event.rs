@@ -66,6 +66,8 @@ enum Audience {
     ServiceOnly,
     /// Those who watch everything only.
     Everything,
+    /// As `Service`, but only those who read checks.
+    Checks,
 }
 
 // === impl Form ===
@@ -126,6 +128,12 @@ impl Event {
                     event(EventKind::Registered(now.clone()), Audience::ServiceOnly),
                 ]
             }
+            ChangeKind::Checked(instance) => {
+                vec![event(
+                    EventKind::Updated { was: instance.clone(), now: instance.clone() },
+                    Audience::Checks,
+                )]
+            }
             ChangeKind::Document(version) => vec![event(EventKind::Config(*version), Audience::Everything)],
             // A version that does not run yet, or never will, changes nothing for those who watch.
             ChangeKind::Staged(_) | ChangeKind::Refused(_) | ChangeKind::Reset => Vec::new(),
@@ -145,8 +153,9 @@ impl Event {
     }
 
     /// Whether a watcher of `service`, or of everything, is told of it.
-    pub(super) fn is_for(&self, service: Option<&str>) -> bool {
+    pub(super) fn is_for(&self, service: Option<&str>, reads_checks: bool) -> bool {
         match (service, self.audience) {
+            (_, Audience::Checks) if !reads_checks => false,
             (None, audience) => audience != Audience::ServiceOnly,
             (Some(_), Audience::Everything) => false,
             (Some(service), _) => self.instance().is_some_and(|instance| *instance.name == *service),

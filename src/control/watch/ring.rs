@@ -42,6 +42,8 @@ pub(super) struct Cursor {
     position: u64,
     /// Events up to this index are known to the watcher, wherever they stand.
     pub(super) after: u64,
+    /// Whether the watcher is also told what only readers of checks can see.
+    pub(super) reads_checks: bool,
 }
 
 /// What a watcher finds.
@@ -98,7 +100,7 @@ impl Ring {
 
     /// The last events of everything, the newest first.
     pub(super) fn latest(&self, count: usize) -> Vec<Arc<Event>> {
-        self.events.iter().rev().filter(|event| event.is_for(None)).take(count).cloned().collect()
+        self.events.iter().rev().filter(|event| event.is_for(None, false)).take(count).cloned().collect()
     }
 
     /// Where a watcher goes on that knows everything up to `index`; none: that is too old.
@@ -107,7 +109,7 @@ impl Ring {
             return None;
         }
         let known = self.events.partition_point(|event| event.index <= index);
-        Some(Cursor { position: self.first + known as u64, after: index })
+        Some(Cursor { position: self.first + known as u64, after: index, reads_checks: false })
     }
 
     /// What stands at `cursor` for a watcher of `service`, or of everything; moves the cursor behind it.
@@ -125,7 +127,7 @@ impl Ring {
                 break;
             }
             cursor.position += 1;
-            if event.index > cursor.after && event.is_for(service) {
+            if event.index > cursor.after && event.is_for(service, cursor.reads_checks) {
                 cursor.after = event.index;
                 bytes += event.size();
                 found.push(event.clone());

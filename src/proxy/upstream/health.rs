@@ -7,7 +7,7 @@
 //! keeps its task, its counts and its schedule; one that is gone, or no longer checked, has no task. An endpoint that
 //! has not been heard of may have requests. Neighbours: `endpoint` keeps the verdict, workers read it.
 
-mod http2;
+pub(crate) mod http2;
 
 use std::{collections::HashMap, io, mem, sync::Arc, time::Duration};
 

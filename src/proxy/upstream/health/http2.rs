@@ -30,7 +30,7 @@ pub(super) async fn get(
 }
 
 /// Whether `grpc.health.v1.Health/Check` says that a service is served; none: that the server as a whole is well.
-pub(super) async fn ask_grpc(
+pub(crate) async fn ask_grpc(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     scheme: &str,
     authority: &str,

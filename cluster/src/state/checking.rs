@@ -1,0 +1,136 @@
+//! What [`Command::Check`](super::Command::Check) does to the state.
+//!
+//! Invariant: what changes the TTL of an instance, or revives it, registers it anew. Neighbours: `registry::checks` keeps
+//! the checks.
+
+use std::sync::Arc;
+
+use super::{
+    Change, ChangeKind, State,
+    check::CheckStatus,
+    command::{CheckChange, Heartbeat, Outcome, Refusal, Registrar, Registration},
+    registry::{Effect, Listed, Planned},
+    types::Instance,
+};
+
+fn registration_of(instance: &Instance) -> Registration {
+    let Instance { id, name, address, ttl_ms, weight, metadata, tags, .. } = instance.clone();
+    Registration { id, name, address, ttl_ms, weight, metadata, tags }
+}
+
+impl State {
+    pub(super) fn check(&mut self, change: CheckChange, now_ms: u64, changes: &mut Vec<Change>) -> Outcome {
+        match self.try_check(change, now_ms, changes) {
+            Ok(()) => Outcome::Checked,
+            Err(refusal) => Outcome::Refused(refusal),
+        }
+    }
+
+    fn try_check(
+        &mut self,
+        change: CheckChange,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), Refusal> {
+        match change {
+            CheckChange::Register { registration, registrar, checks, keeps_others } => {
+                let planned = self.registry.plan(registration, checks, keeps_others, now_ms)?;
+                self.register_planned(planned, registrar, now_ms, changes)
+            }
+            CheckChange::Add { id, registrar, check } => {
+                let Listed { instance, is_checked, .. } = self.listed(&id)?;
+                let registrar = registrar.map(|registrar| Registrar { is_checked, ..registrar });
+                let registrar = registrar.or_else(|| self.registry.same_registrar(&id));
+                let planned = self.registry.plan(registration_of(&instance), vec![check], true, now_ms)?;
+                self.register_planned(planned, registrar, now_ms, changes)
+            }
+            CheckChange::Remove { id, check } => {
+                let listed = self.listed(&id)?;
+                listed.check(&check).ok_or_else(|| Refusal::UnknownCheck { check: check.clone() })?;
+                let others =
+                    listed.checks().iter().filter(|own| own.definition.id != check).cloned().collect();
+                let planned = Planned::new(registration_of(&listed.instance), others);
+                self.register_planned(planned, self.registry.same_registrar(&id), now_ms, changes)
+            }
+            CheckChange::Report { id, epoch, check, status, output } => {
+                if let Some(epoch) = epoch {
+                    self.registry.registration(&id, epoch)?;
+                }
+                self.report(&self.listed(&id)?, &check, (status, &output), now_ms, changes)
+            }
+            CheckChange::Maintain { id, note } => {
+                self.listed(&id)?;
+                let effect = self.registry.maintain(&id, note, now_ms);
+                self.show(effect, changes);
+                Ok(())
+            }
+            CheckChange::Deregister { id } => {
+                let effect = self.registry.remove_listed(&id).ok_or(Refusal::UnknownInstance { id })?;
+                self.show([effect], changes);
+                Ok(())
+            }
+        }
+    }
+
+    /// A report of a check with a TTL is a heartbeat, too.
+    fn report(
+        &mut self,
+        listed: &Listed,
+        check: &Arc<str>,
+        (status, output): (CheckStatus, &str),
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), Refusal> {
+        let Instance { id, epoch, .. } = &*listed.instance;
+        let mut checks = listed.checks().to_vec();
+        let own = checks.iter_mut().find(|own| own.definition.id == *check);
+        let own = own.ok_or_else(|| Refusal::UnknownCheck { check: check.clone() })?;
+        let has_changed = own.set(status, output, now_ms);
+        let heartbeat = own.definition.ttl_ms().map(|_| own.heartbeat_id(id));
+        if listed.is_lapsed && heartbeat.is_some() && status != CheckStatus::Critical {
+            own.deadline_ms = own.definition.ttl_ms().map(|ttl_ms| now_ms.saturating_add(ttl_ms));
+            let planned = Planned::new(registration_of(&listed.instance), checks);
+            return self.register_planned(planned, self.registry.same_registrar(id), now_ms, changes);
+        }
+        if has_changed {
+            let effect = self.registry.change_checks(id, checks.into(), now_ms);
+            self.show(effect, changes);
+        }
+        if let Some(id) = heartbeat {
+            let renewed = self.registry.renew(&Heartbeat { id, epoch: *epoch, age_ms: 0 }, now_ms);
+            self.show(renewed.map(Effect::Replaced), changes);
+        }
+        Ok(())
+    }
+
+    fn listed(&self, id: &Arc<str>) -> Result<Listed, Refusal> {
+        self.registry.listed(id).ok_or_else(|| Refusal::UnknownInstance { id: id.clone() })
+    }
+
+    fn register_planned(
+        &mut self,
+        planned: Planned,
+        registrar: Option<Registrar>,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), Refusal> {
+        match self.register(planned.registration, planned.checks, registrar, now_ms, changes) {
+            Outcome::Refused(refusal) => Err(refusal),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn show(&mut self, effects: impl IntoIterator<Item = Effect>, changes: &mut Vec<Change>) {
+        for effect in effects {
+            let kind = match effect {
+                Effect::Replaced((was, now)) => ChangeKind::Updated { was, now },
+                Effect::Checked(instance) => ChangeKind::Checked(instance),
+                Effect::Removed(instance) => ChangeKind::Deregistered(instance),
+            };
+            self.change(kind, changes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,189 @@
+//! What checks do to their instances, and what time does to checks.
+
+use std::collections::BTreeMap;
+
+use CheckStatus::{Critical, Passing, Warning};
+
+use super::super::{
+    ChangeKind, CheckChange, CheckDefinition, CheckKind, CheckStatus, Command, Heartbeat, HoldReason,
+    Instance, NewCheck, Outcome, Refusal, Registrar, Registration, RestoreStep, State,
+};
+use crate::storage::codec;
+
+fn new_state() -> State {
+    let mut state = State::default();
+    state.apply(Command::RaiseFormat { to: 6 }, 0, &mut Vec::new());
+    state
+}
+
+fn ttl(id: &str, ttl_ms: u64, deregister_after_ms: Option<u64>) -> NewCheck {
+    let (name, notes, kind) = (String::new(), String::new(), CheckKind::Ttl(ttl_ms));
+    NewCheck {
+        definition: CheckDefinition { id: id.into(), name, notes, kind, deregister_after_ms }.into(),
+        status: None,
+    }
+}
+
+fn register_by(id: &str, registrar: Option<Registrar>, checks: Vec<NewCheck>) -> Command {
+    let (address, metadata, tags) = ("127.0.0.1:80".into(), BTreeMap::new(), Vec::new());
+    let registration =
+        Registration { id: id.into(), name: "api".into(), address, ttl_ms: 0, weight: 1, metadata, tags };
+    Command::Check(CheckChange::Register { registration, registrar, checks, keeps_others: true })
+}
+
+fn register(checks: Vec<NewCheck>) -> Command {
+    register_by("a", None, checks)
+}
+
+fn report(check: &str, status: CheckStatus) -> Command {
+    Command::Check(CheckChange::Report {
+        id: "a".into(),
+        epoch: None,
+        check: check.into(),
+        status,
+        output: String::new(),
+    })
+}
+
+fn tick(heartbeats: Vec<Heartbeat>) -> Command {
+    Command::Tick { elapsed_ms: 1000, heartbeats }
+}
+
+/// The changes that a command makes, by name. After each, a snapshot must give the same state.
+#[track_caller]
+fn apply(state: &mut State, command: Command) -> Vec<&'static str> {
+    let mut changes = Vec::new();
+    let outcome = state.apply(command, 0, &mut changes);
+    assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    assert_eq!(codec::decode_state(&codec::encode_state(&state.freeze())).as_ref(), Ok(&*state));
+    let name = |kind: &ChangeKind| match kind {
+        ChangeKind::Registered(_) => "registered",
+        ChangeKind::Updated { now, .. } if now.held.is_some() => "held",
+        ChangeKind::Updated { .. } => "serves",
+        ChangeKind::Deregistered(_) => "deregistered",
+        ChangeKind::Expired(_) => "expired",
+        ChangeKind::Checked(_) => "checked",
+        _ => "other",
+    };
+    changes.iter().map(|change| name(&change.kind)).collect()
+}
+
+fn wait(state: &mut State, seconds: usize) -> Vec<&'static str> {
+    (0..seconds).flat_map(|_| apply(state, tick(Vec::new()))).collect()
+}
+
+/// What readers of checks see of `a`, and whether it gets requests.
+fn seen(state: &State) -> (Option<CheckStatus>, bool) {
+    let registry = state.registry();
+    (registry.listed("a").map(|listed| listed.status()), registry.endpoints_of("api").count() > 0)
+}
+
+#[test]
+fn a_check_begins_critical_lapses_with_its_ttl_and_is_revived_by_a_pass() {
+    let mut state = new_state();
+    assert_eq!(apply(&mut state, register(vec![ttl("c", 2000, None)])), ["registered"]);
+    assert_eq!(seen(&state), (Some(Critical), false));
+    assert_eq!(apply(&mut state, report("c", Passing)), ["serves"]);
+    assert_eq!(apply(&mut state, report("c", Passing)), [""; 0]);
+    assert_eq!(apply(&mut state, report("c", Warning)), ["checked"]);
+    assert_eq!(apply(&mut state, register(vec![ttl("c", 2000, None)])), ["serves"]);
+    assert_eq!(seen(&state), (Some(Warning), true), "a new registration keeps the status");
+    assert_eq!((wait(&mut state, 2), wait(&mut state, 100)), (vec![], vec!["expired"]));
+    assert_eq!((seen(&state), state.registry().len()), ((Some(Critical), false), 0));
+    assert_eq!(apply(&mut state, report("c", Critical)), [""; 0]);
+    assert_eq!(apply(&mut state, report("c", Passing)), ["registered"]);
+    assert_eq!((seen(&state), state.expires_in_ms("a")), ((Some(Passing), true), Some(2000)));
+}
+
+#[test]
+fn what_is_critical_for_too_long_goes_and_leaves_nothing() {
+    let mut state = new_state();
+    apply(&mut state, register(vec![ttl("c", 5000, Some(1000))]));
+    assert_eq!(wait(&mut state, 4), [""; 0], "a new check has its TTL to be heard from");
+    apply(&mut state, report("c", Critical));
+    assert_eq!(wait(&mut state, 3), ["deregistered"]);
+    apply(&mut state, register(vec![ttl("c", 1000, Some(3000))]));
+    apply(&mut state, report("c", Passing));
+    assert_eq!((wait(&mut state, 5), wait(&mut state, 1)), (vec!["expired"], vec!["checked"]));
+    assert_eq!(state.registry(), new_state().registry());
+}
+
+#[test]
+fn each_check_has_its_own_ttl() {
+    let mut state = new_state();
+    apply(&mut state, register(vec![ttl("first", 60_000, None), ttl("second", 2000, None)]));
+    apply(&mut state, report("first", Passing));
+    assert_eq!(apply(&mut state, report("second", Passing)), ["serves"]);
+    let listed = state.registry().listed("a").unwrap();
+    let id = listed.check("second").unwrap().heartbeat_id(&listed.instance.id);
+    let heartbeat = Heartbeat { id, epoch: listed.instance.epoch, age_ms: 0 };
+    assert!(state.registry().takes(&heartbeat));
+    for _ in 0..5 {
+        assert_eq!(apply(&mut state, tick(vec![heartbeat.clone()])), [""; 0]);
+    }
+    assert_eq!((wait(&mut state, 2), wait(&mut state, 1)), (vec![], vec!["held"]));
+    let remove = Command::Check(CheckChange::Remove { id: "a".into(), check: "second".into() });
+    assert_eq!(apply(&mut state, remove), ["serves"]);
+}
+
+#[test]
+fn what_has_lapsed_counts_for_its_registrar_and_keeps_the_id_of_its_check() {
+    let mut state = new_state();
+    let by = || Some(Registrar { name: "shop".into(), instances_max: 1, bytes_max: 100, is_checked: true });
+    apply(&mut state, register_by("a", by(), vec![ttl("c", 1000, None)]));
+    assert_eq!(wait(&mut state, 2), ["expired"]);
+    for (command, refusal) in [
+        (register_by("b", by(), vec![]), Refusal::TooManyInstances { registrar: "shop".into(), max: 1 }),
+        (
+            register_by("a", by(), vec![ttl(&"c".repeat(99), 1, None)]),
+            Refusal::TooManyBytes { registrar: "shop".into(), max: 100 },
+        ),
+        (register_by("b", None, vec![ttl("c", 1, None)]), Refusal::CheckTaken { check: "c".into() }),
+        (
+            register((0..8).map(|id| ttl(&id.to_string(), 1, None)).collect()),
+            Refusal::TooManyChecks { max: 8 },
+        ),
+    ] {
+        assert_eq!(state.apply(command, 0, &mut Vec::new()), Outcome::Refused(refusal));
+    }
+    apply(&mut state, report("c", Passing));
+    assert!(state.registry().is_checked("a"), "it is revived as it was registered");
+}
+
+#[test]
+fn maintenance_ends_with_its_instance_and_what_an_operator_disabled_does_not() {
+    let mut state = new_state();
+    let maintain = || Command::Check(CheckChange::Maintain { id: "a".into(), note: Some("why".into()) });
+    let disable = Command::HoldBack { id: "a".into(), reason: HoldReason::Disabled, for_ms: None, at_ms: 0 };
+    apply(&mut state, register(vec![]));
+    for (holds, afterwards) in [(vec![maintain()], Passing), (vec![disable, maintain()], Critical)] {
+        for command in holds.into_iter().chain([register(vec![])]) {
+            apply(&mut state, command);
+        }
+        assert_eq!(seen(&state), (Some(Critical), false));
+        apply(&mut state, Command::Check(CheckChange::Deregister { id: "a".into() }));
+        apply(&mut state, register(vec![]));
+        assert_eq!(seen(&state).0, Some(afterwards));
+    }
+}
+
+#[test]
+fn a_restored_instance_has_its_checks() {
+    let (mut old, mut state) = (new_state(), new_state());
+    apply(&mut old, register(vec![ttl("c", 2000, None)]));
+    let instances =
+        old.registry().iter().map(|instance| Instance { held: None, ..(**instance).clone() }).collect();
+    let checks = old.registry().all_checks().map(|(id, checks)| (id.clone(), checks.clone())).collect();
+    let finish = RestoreStep::Finish { instances: 1, versions: 0, index: 9 };
+    let steps = [
+        RestoreStep::Begin { force: false },
+        RestoreStep::Instances(instances),
+        RestoreStep::Checks(checks),
+        finish,
+    ];
+    for (part, step) in (0..).zip(steps) {
+        apply(&mut state, Command::Restore { restore: 1, part, step });
+    }
+    assert_eq!(seen(&state), (Some(Critical), false));
+    assert_eq!(apply(&mut state, report("c", Passing)), ["serves"]);
+}

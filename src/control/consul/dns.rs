@@ -1,0 +1,321 @@
+//! DNS for `NAME.service.consul`, over UDP and TCP: the instances that are not critical, in a new order each time.
+//!
+//! It answers from what this node knows, also without a quorum, with a TTL of 0. Invariants: it asks no other server, and refuses
+//! names outside `consul`; a response over UDP has at most [`UDP_BYTES_MAX`] bytes; connections are bounded in number and time.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
+
+use gogate_cluster::{
+    Cluster,
+    state::{CheckStatus, Instance, Registry},
+};
+use rand::seq::SliceRandom;
+use simple_dns::{
+    CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
+    rdata::{CNAME, OPT, RData, SOA, SRV},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream, UdpSocket},
+    task::JoinSet,
+};
+
+use super::{DATACENTER, host_and_port, is_datacenter};
+
+/// Bytes of a datagram that no network has to split (RFC 9715), and of one for a client without EDNS.
+const UDP_BYTES_MAX: u16 = 1232;
+const UDP_BYTES_PLAIN: u16 = 512;
+
+/// Instances in one response; of more, others each time.
+const INSTANCES_MAX: usize = 500;
+
+/// Connections at one time; one more is closed.
+const CONNECTIONS_MAX: usize = 64;
+
+/// For one query over TCP and its response.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// After a socket has failed, most often for want of descriptors.
+const FAILURE_PAUSE: Duration = Duration::from_millis(50);
+
+/// Where queries arrive.
+pub struct Sockets {
+    tcp: TcpListener,
+    udp: UdpSocket,
+}
+
+#[derive(Clone)]
+struct Zone {
+    cluster: Cluster,
+    cluster_name: Arc<str>,
+}
+
+/// What a name stands for.
+#[derive(Debug, PartialEq)]
+enum Meaning {
+    /// `[TAG.]NAME`, which cannot be told apart without the names of the services.
+    Service(String),
+    /// `_NAME._TAG` (RFC 2782); `_tcp` is no tag.
+    Tagged(String, Option<String>),
+    /// What an SRV record calls an IP address.
+    Address(IpAddr),
+    /// It only has names below it.
+    Parent,
+    Nothing,
+    /// It is not in `consul`.
+    Foreign,
+}
+
+/// A host, with the port and the weight of its instance.
+type Target = (String, u16, u16);
+
+/// Answers queries for ever.
+pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
+    let zone = Zone { cluster, cluster_name: cluster_name.into() };
+    let (mut connections, mut query) = (JoinSet::new(), [0; UDP_BYTES_MAX as usize]);
+    loop {
+        tokio::select! {
+            Ok((length, from)) = sockets.udp.recv_from(&mut query) => {
+                if let Some(response) = zone.respond(&query[..length], true) {
+                    // A datagram may get lost.
+                    let _ = sockets.udp.send_to(&response, from).await;
+                }
+                tokio::task::yield_now().await;
+            }
+            accepted = sockets.tcp.accept() => {
+                while connections.try_join_next().is_some() {}
+                match accepted {
+                    Ok((stream, _)) if connections.len() < CONNECTIONS_MAX => {
+                        connections.spawn(zone.clone().serve(stream));
+                    }
+                    Ok(_) => {}
+                    Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
+                }
+            }
+        }
+    }
+}
+
+fn meaning(name: &str, cluster_name: &str) -> Meaning {
+    let name = name.to_ascii_lowercase();
+    let labels: Vec<&str> = name.split('.').collect();
+    let labels = match &labels[..] {
+        [rest @ .., kind, datacenter, "consul"]
+            if matches!(*kind, "service" | "addr") && is_datacenter(datacenter, cluster_name) =>
+        {
+            &labels[..=rest.len()]
+        }
+        [rest @ .., "consul"] => rest,
+        _ => return Meaning::Foreign,
+    };
+    match labels {
+        [] | ["service" | "addr"] => Meaning::Parent,
+        [datacenter] if is_datacenter(datacenter, cluster_name) => Meaning::Parent,
+        [hex, "addr"] => match (hex.len(), u32::from_str_radix(hex, 16), u128::from_str_radix(hex, 16)) {
+            (8, Ok(bits), _) => Meaning::Address(Ipv4Addr::from_bits(bits).into()),
+            (32, _, Ok(bits)) => Meaning::Address(Ipv6Addr::from_bits(bits).into()),
+            _ => Meaning::Nothing,
+        },
+        [name, tag, "service"] | [name, tag] if name.starts_with('_') && tag.starts_with('_') => {
+            Meaning::Tagged(name[1..].to_owned(), (*tag != "_tcp").then(|| tag[1..].to_owned()))
+        }
+        [rest @ .., "service"] => Meaning::Service(rest.join(".")),
+        _ => Meaning::Nothing,
+    }
+}
+
+/// The instances of a service, whose name may have capitals, that have the tag and are not critical.
+fn healthy(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<Arc<Instance>> {
+    let in_any_case =
+        || registry.services().map(|(own, _)| &**own).find(|own| own.eq_ignore_ascii_case(name));
+    let name = if registry.of_service(name).next().is_some() { name } else { in_any_case().unwrap_or(name) };
+    let has_tag =
+        |own: &Arc<Instance>| tag.is_none_or(|tag| own.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
+    let healthy = registry.listed_of(name).filter(|listed| listed.status() != CheckStatus::Critical);
+    healthy.map(|listed| listed.instance).filter(has_tag).collect()
+}
+
+fn record<'a>(name: &Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
+    ResourceRecord::new(name.clone(), CLASS::IN, 0, data)
+}
+
+fn address_data(address: IpAddr) -> RData<'static> {
+    match address {
+        IpAddr::V4(address) => RData::A(address.into()),
+        IpAddr::V6(address) => RData::AAAA(address.into()),
+    }
+}
+
+fn owned_name(name: &str) -> Name<'static> {
+    Name::new_unchecked(name).into_owned()
+}
+
+/// Each answer to a question, and the additional record that goes with it.
+fn answers<'a>(
+    name: &Name<'a>,
+    kind: QTYPE,
+    targets: &[Target],
+) -> Vec<(ResourceRecord<'a>, Option<ResourceRecord<'a>>)> {
+    if kind == QTYPE::TYPE(TYPE::SRV) {
+        let server = |(host, port, weight): &Target| {
+            let address = host.parse::<IpAddr>().ok();
+            let target = owned_name(&match address {
+                Some(IpAddr::V4(address)) => format!("{:08x}.addr.{DATACENTER}.consul", address.to_bits()),
+                Some(IpAddr::V6(address)) => format!("{:032x}.addr.{DATACENTER}.consul", address.to_bits()),
+                None => host.clone(),
+            });
+            let additional = address.map(|address| record(&target, address_data(address)));
+            (record(name, RData::SRV(SRV { priority: 1, weight: *weight, port: *port, target })), additional)
+        };
+        return targets.iter().map(server).collect();
+    }
+    let mut addresses: Vec<IpAddr> = targets.iter().filter_map(|(host, ..)| host.parse().ok()).collect();
+    if addresses.is_empty() {
+        // A name has one alias, and then nothing else (RFC 1034, section 3.6.2).
+        let alias = targets.first().map(|(host, ..)| RData::CNAME(CNAME(owned_name(host))));
+        return alias.map(|alias| (record(name, alias), None)).into_iter().collect();
+    }
+    let mut seen = BTreeSet::new();
+    let is_asked =
+        |address: &IpAddr| kind == QTYPE::ANY || kind == QTYPE::TYPE(address_data(*address).type_code());
+    addresses.retain(|address| is_asked(address) && seen.insert(*address));
+    addresses.into_iter().map(|address| (record(name, address_data(address)), None)).collect()
+}
+
+/// Says for how long it holds that there is nothing: not at all (RFC 2308).
+fn start_of_authority() -> ResourceRecord<'static> {
+    let (mname, rname) = (owned_name("ns.consul"), owned_name("hostmaster.consul"));
+    let data = SOA { mname, rname, serial: 1, refresh: 3600, retry: 600, expire: 86_400, minimum: 0 };
+    record(&owned_name("consul"), RData::SOA(data))
+}
+
+// === impl Sockets ===
+
+impl Sockets {
+    /// Listens for datagrams where `tcp` listens.
+    ///
+    /// # Errors
+    /// When that port is taken.
+    pub fn beside(tcp: std::net::TcpListener) -> io::Result<Self> {
+        let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
+        udp.set_nonblocking(true)?;
+        Ok(Self { tcp: TcpListener::from_std(tcp)?, udp: UdpSocket::from_std(udp)? })
+    }
+}
+
+// === impl Zone ===
+
+impl Zone {
+    /// Serves a connection until it ends or is silent.
+    async fn serve(self, mut stream: TcpStream) {
+        while let Ok(Some(())) = tokio::time::timeout(QUERY_TIMEOUT, self.exchange(&mut stream)).await {}
+    }
+
+    async fn exchange(&self, stream: &mut TcpStream) -> Option<()> {
+        let length = stream.read_u16().await.ok().filter(|length| *length <= UDP_BYTES_MAX)?;
+        let mut query = vec![0; length.into()];
+        stream.read_exact(&mut query).await.ok()?;
+        let response = self.respond(&query, false)?;
+        let length = u16::try_from(response.len()).ok()?.to_be_bytes();
+        stream.write_all(&[&length[..], &response].concat()).await.ok()
+    }
+
+    /// None: it is no query, and gets no response.
+    fn respond(&self, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+        let query = Packet::parse(query).ok().filter(|query| !query.has_flags(PacketFlag::RESPONSE))?;
+        let mut response = Packet::new_reply(query.id());
+        *response.opcode_mut() = query.opcode();
+        if query.has_flags(PacketFlag::RECURSION_DESIRED) {
+            response.set_flags(PacketFlag::RECURSION_DESIRED);
+        }
+        *response.opt_mut() =
+            query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
+        let [question] = &query.questions[..] else {
+            *response.rcode_mut() = RCODE::FormatError;
+            return response.build_bytes_vec().ok();
+        };
+        response.questions.push(question.clone());
+        let found = match query.opcode() {
+            OPCODE::StandardQuery => self.targets(&question.qname.to_string()),
+            _ => Err(RCODE::NotImplemented),
+        };
+        *response.rcode_mut() = found.as_ref().err().copied().unwrap_or(RCODE::NoError);
+        let mut answers = answers(&question.qname, question.qtype, found.as_deref().unwrap_or_default());
+        if matches!(response.rcode(), RCODE::NoError | RCODE::NameError) {
+            response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+            response.name_servers.extend(answers.is_empty().then(start_of_authority));
+        }
+        let takes = query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX);
+        let bytes_max = usize::from(if is_udp { takes } else { u16::MAX });
+        loop {
+            response.answers = answers.iter().map(|(answer, _)| answer.clone()).collect();
+            response.additional_records = answers.iter().filter_map(|(_, more)| more.clone()).collect();
+            let bytes = response.build_bytes_vec_compressed().ok()?;
+            if bytes.len() <= bytes_max || answers.is_empty() {
+                return Some(bytes);
+            }
+            answers.truncate(answers.len() * bytes_max / bytes.len());
+            if is_udp {
+                response.set_flags(PacketFlag::TRUNCATION);
+            }
+        }
+    }
+
+    /// Where a name leads.
+    fn targets(&self, name: &str) -> Result<Vec<Target>, RCODE> {
+        let find =
+            |name: &str, tag: Option<&str>| self.cluster.read(|state| healthy(state.registry(), name, tag));
+        let mut instances = match meaning(name, &self.cluster_name) {
+            Meaning::Foreign => return Err(RCODE::Refused),
+            // What it knows gets older for ever: a resolver goes on to its next server.
+            _ if self.cluster.is_removed() => return Err(RCODE::ServerFailure),
+            Meaning::Nothing => return Err(RCODE::NameError),
+            Meaning::Parent => return Ok(Vec::new()),
+            Meaning::Address(address) => return Ok(vec![(address.to_string(), 0, 0)]),
+            Meaning::Tagged(name, tag) => find(&name, tag.as_deref()),
+            Meaning::Service(whole) => match (find(&whole, None), whole.rsplit_once('.')) {
+                (none, Some((tag, name))) if none.is_empty() => find(name, Some(tag)),
+                (found, _) => found,
+            },
+        };
+        let (some, _) = instances.partial_shuffle(&mut rand::rng(), INSTANCES_MAX);
+        let target = |instance: &Arc<Instance>| {
+            let (host, port) = host_and_port(&instance.address);
+            (host.to_owned(), port, u16::try_from(instance.weight).unwrap_or(u16::MAX))
+        };
+        if some.is_empty() { Err(RCODE::NameError) } else { Ok(some.iter().map(target).collect()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_mean_what_they_mean_to_consul() {
+        let service = |name: &str| Meaning::Service(name.to_owned());
+        for (name, expected) in [
+            ("API.Service.Consul", service("api")),
+            ("v2.api.service.dc1.consul", service("v2.api")),
+            ("api.service.prod.consul", service("api")),
+            ("service.service.consul", service("service")),
+            ("api.service.dc2.consul", Meaning::Nothing),
+            ("_api._tcp.service.consul", Meaning::Tagged("api".into(), None)),
+            ("_api._v2.consul", Meaning::Tagged("api".into(), Some("v2".into()))),
+            ("7f000001.addr.dc1.consul", Meaning::Address(Ipv4Addr::LOCALHOST.into())),
+            ("7f01.addr.consul", Meaning::Nothing),
+            ("service.dc1.consul", Meaning::Parent),
+            ("consul", Meaning::Parent),
+            ("api.service.consul.example", Meaning::Foreign),
+            ("", Meaning::Foreign),
+        ] {
+            assert_eq!(meaning(name, "prod"), expected, "{name}");
+        }
+    }
+}
