@@ -266,6 +266,15 @@ fn a_router_may_stand_at_another_container_than_its_service() {
 }
 
 #[test]
+fn a_router_that_names_none_of_two_services_gets_404() {
+    let compose = "services:
+  a:
+    labels: ['traefik.http.routers.r.rule=Host(`a.b`)', traefik.http.services.s.loadbalancer.server.port=81,
+             traefik.http.services.t.loadbalancer.server.port=82]";
+    check(Format::Compose, compose, &["has several services", "!service: "]);
+}
+
+#[test]
 fn a_guard_that_stands_elsewhere_closes_routes_too() {
     check(Format::Nginx, &format!("auth_request /check; {}", nginx("")), &["auth_request", "!service:"]);
     check(Format::Nginx, &format!("user a; events {{}} http {{ {} }}", nginx("")), &["!by hand"]);

@@ -144,7 +144,9 @@ fn complete(container: &Container, usual_rule: Option<&str>, own: &mut Tree) {
         own.insert(&["http", "services", name, "loadBalancer", "servers"], servers);
     }
     for (router_name, router) in own.fields_at("http.routers").to_vec() {
-        let service = router.text_at("service").unwrap_or(&services[0]);
+        // Traefik does not choose among several.
+        let service =
+            router.text_at("service").unwrap_or(if services.len() == 1 { &services[0] } else { "@none" });
         own.insert(&["http", "routers", &router_name, "service"], text(service));
         let usual = usual_rule.zip(container.name.as_deref()).filter(|_| router.text_at("rule").is_none());
         if let Some((rule, name)) = usual {

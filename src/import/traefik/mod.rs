@@ -175,6 +175,10 @@ impl<'a> Traefik<'a> {
         if service.ends_with("@internal") {
             self.document.first.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
             return always(Outcome::status(404));
+        } else if service == "@none" {
+            let hint = "its container has several services: Traefik responds with 404, too";
+            self.document.by_hand(Note::new(&router.place, &format!("router {name}"), hint));
+            return always(Outcome::status(404));
         }
         let hint = "it is in another file, or not http://HOST:PORT";
         let note = Note::new(&router.place, &format!("service {service} of router {name}"), hint);
