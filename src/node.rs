@@ -14,6 +14,9 @@
 //! | certificates | the cluster's secrets | what listeners show, and answer to CAs | aborted after the drain |
 //! | orders (and a task for each) | on the leader: certificates that are due | orders with CAs, the cluster's secrets | aborted after the drain |
 //! | discovery | names of endpoints | their addresses, as DNS has them | aborted after the drain |
+//! | containers | with `discovery.docker`: the engine's events | instances, labels among the cluster's secrets | aborted after the drain |
+//! | labels | on the leader: those labels, the document | its part `docker` | aborted after the drain |
+//! | orphans | on the leader: which engines the nodes report | the end of the other engines' instances | aborted after the drain |
 //! | heartbeats | heartbeats that callers of the admin API wait for | the leader's inbox, its responses | aborted after the drain |
 //! | leases | what requests spend of cluster-wide budgets | this node's share of them, in the proxy's limiters | aborted after the drain |
 //! | keys | what clients spend of budgets that each has for itself | the same at the nodes that count them for all | aborted after the drain |

@@ -157,7 +157,8 @@ impl Config {
                         table.row([name.clone(), state, version, error, file_error]);
                     }
                     table
-                })
+                })?;
+                show_containers(output, &value)
             }
             Self::Rollback { version: None, part } => {
                 log(client, output, part.as_deref(), false).await?;
@@ -173,6 +174,24 @@ impl Config {
             }
         }
     }
+}
+
+/// A second table of `config status`; other formats have it in the first.
+fn show_containers(output: Format, status: &Value) -> Result<(), CliError> {
+    let Some(notices) = status["containers"].as_array().filter(|_| matches!(output, Format::Table)) else {
+        return Ok(());
+    };
+    print("\n")?;
+    show(output, status, || {
+        let mut table = Table::new(&["CONTAINER", "PROBLEM"]);
+        for notice in notices {
+            let container = notice["container"].as_str().filter(|name| !name.is_empty());
+            let container =
+                container.map_or_else(|| format!("all, at {}", cell(&notice["node"])), str::to_owned);
+            table.row([container, cell(&notice["problem"])]);
+        }
+        table
+    })
 }
 
 async fn log(client: &Client, output: Format, part: Option<&str>, stale: bool) -> Result<(), CliError> {

@@ -7,6 +7,7 @@
 
 pub mod certificates;
 pub mod check;
+pub mod docker;
 pub mod document;
 pub mod jose;
 pub mod named_file;

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 
 use http::Uri;
 
-use super::{Problem, permissions};
+use super::{Problem, docker::DockerConfig, permissions};
 
 /// One process's own settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +62,8 @@ pub struct NodeConfig {
     pub dns_servers: Vec<SocketAddr>,
     /// Where it answers for `NAME.service.consul`.
     pub dns_listen: Option<SocketAddr>,
+    /// The Docker engine whose containers it reports.
+    pub docker: Option<DockerConfig>,
     /// The programs that it may run for dns-01.
     pub dns_commands: Vec<PathBuf>,
     /// How long to go on accepting after becoming unready.

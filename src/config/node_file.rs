@@ -113,8 +113,21 @@ fn not_a_node_file(root: &Node) -> Option<Problem> {
 /// Fills in what depends on the machine and judges what depends on two sections.
 fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
     let top = Field { node: root, path: String::new(), report };
-    let NodeFile { node, admin, peer, secrets, cluster, bind, gateway, dns, acme, drain, log, telemetry } =
-        NodeFile::of(&top)?;
+    let NodeFile {
+        node,
+        admin,
+        peer,
+        secrets,
+        cluster,
+        bind,
+        gateway,
+        dns,
+        discovery,
+        acme,
+        drain,
+        log,
+        telemetry,
+    } = NodeFile::of(&top)?;
     let at = |section: &str, key: &str, problem: String, suggestion: &str| {
         let section_field = top.child(section);
         let field = section_field.as_ref().and_then(|field| field.child(key)).or(section_field);
@@ -195,6 +208,7 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
         exposed: gateway.expose,
         dns_servers: dns.servers,
         dns_listen: dns.listen,
+        docker: discovery.docker,
         dns_commands: acme.dns_commands,
         drain_wait: drain.wait,
         drain_deadline: drain.deadline,

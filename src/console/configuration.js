@@ -247,12 +247,18 @@ function nodes({ nodes }) {
       [node.error, node.file_error && `its gateway file is refused: ${node.file_error}`].filter(Boolean).map((text) => h('small', {}, text)))));
 }
 
+function containers({ containers = [] }) {
+  return containers.length > 0 && h('ul', { class: 'nodes', 'aria-label': 'Problems of containers' }, containers.map(({ container, node, problem }) =>
+    h('li', {}, state(container ? `Container ${container}` : `Node ${node}`, 'warn'), h('small', {}, problem))));
+}
+
 function view({ status }, context) {
   const { version } = newest ?? draft.base;
   const mayWrite = context.mayWrite();
   return [
     h('p', { class: 'lead', id: 'version' }, version ? `Version ${version}. ` : 'There is no configuration yet. ', h('a', { href: '#/history' }, 'What changed, when and by whom')),
     nodes(status),
+    containers(status),
     !mayWrite && notice('', `You cannot edit: your role is ${context.caller().role}. Changes require a token of the role write or admin.`),
     editor({ label: 'Gateway document', oninput: mayWrite && ((text) => edit({ text }, context)) }),
     h('div', { role: 'status', id: 'verdict', tabindex: '-1' },

@@ -39,7 +39,7 @@ function load() {
 
 /** Each as `{level, text, page}`, the worst first. */
 function concerns({ cluster, stats, backends, certificates, status }) {
-  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofMissing(cluster, stats, backends), ...ofServices(backends), ...ofTraffic(stats), ...ofCertificates(certificates)];
+  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofContainers(status), ...ofMissing(cluster, stats, backends), ...ofServices(backends), ...ofTraffic(stats), ...ofCertificates(certificates)];
   return found.sort((one, other) => (one.level === 'bad' ? 0 : 1) - (other.level === 'bad' ? 0 : 1));
 }
 
@@ -61,6 +61,13 @@ function ofStatus(status) {
     error && { level: 'bad', text: `Node ${name} cannot run the current configuration: ${error}`, page: 'configuration' },
     refused && { level: 'warn', text: `The gateway file of node ${name} is refused: ${refused}`, page: 'configuration' },
   ].filter(Boolean));
+}
+
+function ofContainers({ containers = [] }) {
+  if (!containers.length) return [];
+  const [{ container, node, problem }] = containers;
+  const more = containers.length > 1 ? `; and ${containers.length - 1} more` : '';
+  return [{ level: 'warn', text: `${container ? `Container ${container}` : `Node ${node}`}: ${problem}${more}`, page: 'configuration' }];
 }
 
 /** What a node has not said may be anything. */

@@ -19,6 +19,7 @@ mod config;
 pub mod connection;
 mod console;
 mod consul;
+mod containers;
 pub mod context;
 mod disabled;
 mod dry_run;

@@ -27,6 +27,7 @@ pub mod consul;
 pub mod credentials;
 pub mod discovery;
 mod dns;
+pub mod docker;
 pub mod drain;
 pub mod heartbeats;
 pub mod leases;

@@ -23,6 +23,7 @@ use self::{
     endpoints::{AllEndpoints, Selection},
     history::{History, rate},
 };
+use super::docker::status::{self as docker, Status as DockerStatus};
 use crate::{
     proxy::Proxy,
     telemetry::{histogram::Histogram, traffic::Traffic},
@@ -109,6 +110,7 @@ pub struct BudgetRefusals {
 #[derive(Debug)]
 pub struct Observer {
     proxy: Arc<Proxy>,
+    docker: Arc<DockerStatus>,
     /// What was counted lately, the oldest first.
     counted: std::sync::Mutex<VecDeque<(Instant, Arc<Counted>)>>,
     history: std::sync::Mutex<History>,
@@ -162,9 +164,10 @@ impl<T> Fresh<T> {
 impl Observer {
     /// Sees what this proxy does, and tells all nodes that ask. On the runtime of whoever calls this: the cluster's own
     /// thread has no time for it.
-    pub fn start(proxy: Arc<Proxy>, cluster: &Cluster) -> Arc<Self> {
+    pub fn start(proxy: Arc<Proxy>, docker: Arc<DockerStatus>, cluster: &Cluster) -> Arc<Self> {
         let observer = Arc::new(Self {
             proxy,
+            docker,
             counted: std::sync::Mutex::default(),
             history: std::sync::Mutex::default(),
             traffic: Fresh::default(),
@@ -199,6 +202,8 @@ impl Observer {
             HISTORY => {
                 return Some(json(&self.history.lock().unwrap_or_else(PoisonError::into_inner).samples));
             }
+            docker::NOTICES => return Some(json(&self.docker.notices())),
+            docker::DUTIES => return Some(json(&self.docker.duties())),
             BACKENDS => {
                 return self.see_endpoints(|all| json(&all.select(&Selection::default()).endpoints)).await;
             }

@@ -18,6 +18,7 @@ use crate::{
         consul,
         credentials::{self, Watched},
         discovery,
+        docker::{self, reporter::Reporter, writer::Writer},
         drain::Drain,
         heartbeats,
         leases::{self, FirstLeases, LeaseKeeper},
@@ -106,7 +107,8 @@ impl ControlPlane {
         let changes = cluster.changes();
         let watches = Arc::new(Watches::new(cluster.read(State::index)));
         parts.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
-        parts.start("history", Observer::start(proxy.clone(), &cluster).keep_history());
+        let containers = start_docker(&config, &cluster, &secrets, parts);
+        parts.start("history", Observer::start(proxy.clone(), containers, &cluster).keep_history());
         parts.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
         let (owners, questions) = mpsc::channel(leases::OWNER_QUEUE);
@@ -166,6 +168,23 @@ impl ControlPlane {
         api.open(context, watches, parts);
         Ok(())
     }
+}
+
+/// Any node may come to lead, and so to make routes of the labels that others report.
+fn start_docker(
+    config: &NodeConfig,
+    cluster: &Cluster,
+    secrets: &Secrets,
+    parts: &mut Parts,
+) -> Arc<docker::status::Status> {
+    let status = Arc::new(docker::status::Status::new(config.gateway_file.is_some()));
+    if let Some(reporter) = Reporter::new(config, cluster.clone(), secrets.clone(), status.clone()) {
+        parts.start("containers", reporter.run());
+    }
+    let writer = Writer { cluster: cluster.clone(), secrets: secrets.clone(), status: status.clone() };
+    parts.start("labels", writer.run());
+    parts.start("orphans", docker::orphans::run(cluster.clone(), secrets.clone()));
+    status
 }
 
 /// Notifies the watchers at this node of every change, as long as it receives them.

@@ -28,6 +28,7 @@ mod deployments;
 mod discovery;
 mod disk;
 mod dns01;
+mod docker;
 mod document_parts;
 mod explain;
 mod grpc;

@@ -29,6 +29,12 @@ const RULES: &[Rule] = &[
         why: "nothing below the control plane may know it",
     },
     Rule {
+        text: "import::",
+        under: "src/control",
+        except: &["src/control/docker/translation.rs"],
+        why: "labels are untrusted: one file decides what the translation gets to see",
+    },
+    Rule {
         text: "crate::node",
         under: "src",
         except: &["src/cli", "src/cli.rs"],

@@ -178,6 +178,12 @@ impl Registry {
         self.lives_of(name).map(|life| &life.instance)
     }
 
+    /// Those whose id begins with this text, ordered by id.
+    pub fn beginning_with<'a>(&'a self, start: &'a str) -> impl Iterator<Item = &'a Arc<Instance>> {
+        let from = self.instances.range(Arc::<str>::from(start)..);
+        from.take_while(move |(id, _)| id.starts_with(start)).map(|(_, life)| &life.instance)
+    }
+
     /// Those that get new requests, and of each whether nodes check where its address leads before they connect to it.
     pub fn endpoints_of(&self, name: &str) -> impl Iterator<Item = (&Arc<Instance>, bool)> {
         self.lives_of(name)

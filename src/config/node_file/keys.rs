@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::super::{
     address,
+    docker::DockerConfig,
     field::{Field, Section},
     given::{self, Collector, Setting},
     key::{Inside, Key},
@@ -37,6 +38,8 @@ section! {
         gateway: Gateway = open(judged(gateway)).or_empty(),
         /// How names are looked up.
         dns: Dns = open(inner()).or_empty(),
+        /// Where services are found.
+        discovery: Discovery = open(inner()).or_empty(),
         /// What the node may do to get certificates.
         acme: Acme = open(inner()).or_empty(),
         /// How the node stops.
@@ -165,6 +168,14 @@ section! {
         servers: Vec<SocketAddr> = open(list("addresses", by(dns_server, text_schema))).or_empty(),
         /// Where the node answers for `NAME.service.consul`, such as 127.0.0.1:8600.
         listen: Option<SocketAddr> = open(LISTEN),
+    }
+}
+
+section! {
+    /// `discovery`
+    pub(in crate::config) struct Discovery: Default {
+        /// Serves the containers of a Docker engine by their labels.
+        docker: Option<DockerConfig> = open(inner()),
     }
 }
 

@@ -21,6 +21,7 @@ use super::{
     auth::Caller,
     body::{parse, read_body},
     call::Request,
+    containers,
     context::Context,
     dry_run::{self, Applied},
     error::ApiError,
@@ -61,6 +62,8 @@ struct VersionJson {
 struct StatusJson {
     version: u64,
     nodes: BTreeMap<String, NodeJson>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    containers: Vec<containers::NoticeJson>,
 }
 
 #[derive(Serialize)]
@@ -346,18 +349,21 @@ pub(super) async fn status(Request { context, query, .. }: Request<'_>) -> Resul
         }
         wait => wait.is_some(),
     };
-    let nodes = if in_force {
-        settled(context, version, deadline).await
-    } else {
-        look(context, version, left(deadline)).await
+    let nodes = async {
+        if in_force {
+            settled(context, version, deadline).await
+        } else {
+            look(context, version, left(deadline)).await
+        }
     };
+    let (nodes, containers) = tokio::join!(nodes, containers::notices(context, deadline));
     if wait.is_some() && nodes.iter().any(|node| node.running.is_open()) {
         let detail = format!("not every node runs version {version} yet");
         return Err(ApiError::NotYet { detail, version, nodes: in_words(nodes) });
     }
     let nodes = nodes.into_iter().map(|node| (node.name, node.running.json(node.file_error))).collect();
     let version = context.cluster.read(|state| state.documents().current_version());
-    Ok(json(StatusCode::OK, &StatusJson { version, nodes }))
+    Ok(json(StatusCode::OK, &StatusJson { version, nodes, containers }))
 }
 
 /// Waits until what was staged is activated and every live node runs it, or until it is refused because one cannot (P7).

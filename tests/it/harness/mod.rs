@@ -5,6 +5,7 @@
 
 mod client;
 mod cluster;
+pub mod engine;
 mod events;
 pub mod openapi;
 mod service;

@@ -1,0 +1,62 @@
+//! `discovery.docker` of the node file.
+
+use std::{fmt, path::PathBuf};
+
+use super::{
+    address,
+    field::Field,
+    kind::{BOOLEAN, NAME, accept, by, text_schema},
+    problem::shown,
+    table::{open, section},
+};
+
+section! {
+    /// The engine whose containers a node reports.
+    pub struct DockerConfig {
+        /// `unix://PATH`, or `tcp://HOST:PORT` of a socket proxy.
+        endpoint: DockerEndpoint = open(by(endpoint, text_schema)).or("unix:///var/run/docker.sock"),
+        /// Serves containers without the label `traefik.enable`, too.
+        exposed_by_default: bool = open(BOOLEAN).or("true"),
+        /// The network in which containers are reached, unless a label names another one.
+        network: Option<String> = open(NAME),
+        /// The rule of routers without one, as Traefik's `defaultRule`.
+        default_rule: String = open(by(rule, text_schema)).or("Host(`{{ normalize .Name }}`)"),
+    }
+}
+
+/// Where an engine listens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DockerEndpoint {
+    /// A socket of this machine.
+    Unix(PathBuf),
+    /// `host:port`, without TLS.
+    Tcp(String),
+}
+
+impl fmt::Display for DockerEndpoint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unix(file) => write!(formatter, "unix://{}", file.display()),
+            Self::Tcp(address) => write!(formatter, "tcp://{address}"),
+        }
+    }
+}
+
+fn endpoint(field: &Field<'_>) -> Option<DockerEndpoint> {
+    let text = field.scalar_as("an endpoint such as unix:///var/run/docker.sock")?;
+    match text.split_once("://") {
+        Some(("unix", file)) if !file.is_empty() => Some(DockerEndpoint::Unix(file.into())),
+        Some(("tcp" | "http", at)) => {
+            accept(field, address::reach(at.trim_end_matches('/'))).map(DockerEndpoint::Tcp)
+        }
+        _ => {
+            let suggestion = "write unix:///var/run/docker.sock, or tcp://HOST:PORT";
+            field.problem(format!("`{}` is not an endpoint of Docker", shown(text)), Some(suggestion.into()));
+            None
+        }
+    }
+}
+
+fn rule(field: &Field<'_>) -> Option<String> {
+    field.scalar_as("a rule of Traefik").map(str::to_owned)
+}

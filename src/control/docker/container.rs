@@ -1,0 +1,153 @@
+//! A container, as the engine describes it (`GET /containers/ID/json`).
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use serde_json::Value;
+
+/// What Docker waits between the signal to stop and SIGKILL, unless the container says otherwise.
+const STOP_TIMEOUT: u64 = 10;
+
+/// Numbers of Linux for the signals that images stop with.
+const SIGNALS: [(&str, &str); 8] = [
+    ("HUP", "1"),
+    ("INT", "2"),
+    ("QUIT", "3"),
+    ("KILL", "9"),
+    ("USR1", "10"),
+    ("USR2", "12"),
+    ("TERM", "15"),
+    ("WINCH", "28"),
+];
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Container {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) is_running: bool,
+    /// Neither paused, nor starting or unhealthy by its health check.
+    pub(super) is_healthy: bool,
+    /// A node of gogate, of this cluster or another one.
+    pub(super) is_gateway: bool,
+    /// `host`, `container:ID`, or the name of a network.
+    pub(super) network_mode: String,
+    pub(super) networks: BTreeMap<String, Network>,
+    /// Its TCP ports, and where each is published.
+    pub(super) ports: BTreeMap<u16, Vec<(IpAddr, u16)>>,
+    pub(super) stop_timeout: Duration,
+    stop_signal: String,
+}
+
+/// A container's place in a network.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Network {
+    pub(super) address: IpAddr,
+    pub(super) gateway: Option<IpAddr>,
+    prefix: u32,
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn signal_number(signal: &str) -> &str {
+    let name = signal.trim_start_matches("SIG");
+    SIGNALS.iter().find(|(known, _)| *known == name).map_or(name, |(_, number)| number)
+}
+
+// === impl Container ===
+
+impl Container {
+    pub(super) fn of(id: &str, json: &Value) -> Self {
+        let (config, state, settings) = (&json["Config"], &json["State"], &json["NetworkSettings"]);
+        let labels = fields(&config["Labels"]).map(|(key, value)| (key.clone(), text(value).to_owned()));
+        let networks = fields(&settings["Networks"]);
+        let networks = networks.filter_map(|(name, network)| Some((name.clone(), Network::of(network)?)));
+        let binding = |binding: &Value| {
+            let host = text(&binding["HostIp"]).parse().unwrap_or(IpAddr::from([0, 0, 0, 0]));
+            Some((host, text(&binding["HostPort"]).parse().ok()?))
+        };
+        let ports = fields(&config["ExposedPorts"]).chain(fields(&settings["Ports"]));
+        let ports = ports.filter_map(|(port, bindings)| {
+            Some((port.strip_suffix("/tcp")?.parse().ok()?, items(bindings).filter_map(binding).collect()))
+        });
+        let is_running = state["Running"].as_bool().unwrap_or(state["Status"] == "running");
+        let stop_timeout = config["StopTimeout"].as_u64().unwrap_or(STOP_TIMEOUT);
+        Self {
+            id: id.to_owned(),
+            name: text(&json["Name"]).trim_start_matches('/').to_owned(),
+            labels: labels.collect(),
+            is_running: is_running && state["Restarting"] != true,
+            is_healthy: state["Paused"] != true
+                && !matches!(text(&state["Health"]["Status"]), "starting" | "unhealthy"),
+            is_gateway: is_gateway(json),
+            network_mode: text(&json["HostConfig"]["NetworkMode"]).to_owned(),
+            networks: networks.collect(),
+            ports: ports.collect(),
+            stop_timeout: Duration::from_secs(stop_timeout.min(3600)),
+            stop_signal: config["StopSignal"].as_str().unwrap_or("SIGTERM").to_owned(),
+        }
+    }
+
+    pub(super) fn label(&self, key: &str) -> Option<&str> {
+        self.labels.get(key).map(String::as_str)
+    }
+
+    /// Whether a signal tells it to stop; others make it reload or reopen files.
+    pub(super) fn stops_at(&self, signal: &str) -> bool {
+        ["", "9", "15", signal_number(&self.stop_signal)].contains(&signal_number(signal))
+    }
+
+    /// Whether it can connect to the machine's loopback addresses by itself.
+    pub(super) fn shares_loopback(&self) -> bool {
+        self.network_mode == "host" || self.networks.values().any(|network| network.address.is_loopback())
+    }
+}
+
+/// `gogate sample` is a service like any other.
+fn is_gateway(json: &Value) -> bool {
+    let config = &json["Config"];
+    let command = [&json["Path"]].into_iter().chain(items(&json["Args"]));
+    let command = command.chain(items(&config["Entrypoint"])).chain(items(&config["Cmd"]));
+    let words: Vec<&str> = command.filter_map(Value::as_str).collect();
+    let is_ours = |path: &str| {
+        let name = path.split('@').next().unwrap_or(path).rsplit('/').next();
+        name.and_then(|name| name.split(':').next()) == Some("gogate")
+    };
+    let runs_ours = is_ours(text(&config["Image"])) || words.first().is_some_and(|program| is_ours(program));
+    runs_ours && !words.contains(&"sample")
+}
+
+// === impl Network ===
+
+impl Network {
+    fn of(json: &Value) -> Option<Self> {
+        let with = |[address, gateway, prefix]: [&str; 3]| {
+            Some(Self {
+                address: text(&json[address]).parse().ok()?,
+                gateway: text(&json[gateway]).parse().ok(),
+                prefix: json[prefix].as_u64().and_then(|bits| bits.try_into().ok()).unwrap_or(0),
+            })
+        };
+        with(["IPAddress", "Gateway", "IPPrefixLen"])
+            .or_else(|| with(["GlobalIPv6Address", "IPv6Gateway", "GlobalIPv6PrefixLen"]))
+    }
+
+    /// Whether another address is in it.
+    pub(super) fn has(&self, other: IpAddr) -> bool {
+        let same_bits = match (self.address, other) {
+            (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
+            (IpAddr::V6(own), IpAddr::V6(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
+            _ => 0,
+        };
+        self.prefix > 0 && same_bits >= self.prefix
+    }
+}

@@ -1,0 +1,208 @@
+//! The client of a Docker engine.
+//!
+//! Invariants: it only reads, and needs no more than `/containers` and `/events`, which socket proxies allow; every response is
+//! bounded in time and size, but for the stream of events.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, UnixStream},
+    sync::mpsc,
+    task::JoinSet,
+    time::timeout,
+};
+
+use super::{container::Container, names::short_hash};
+use crate::config::docker::DockerEndpoint;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes of a response: the list of 10,000 containers with many labels.
+const BODY_MAX: usize = 64 << 20;
+/// Bytes of an event, which repeats the labels.
+const EVENT_MAX: usize = 8 << 20;
+/// Events that wait. While there are more, the engine keeps them, and what it drops is found by the next list.
+const EVENTS_MAX: usize = 4096;
+/// `{"type":["container","network"]}`
+const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
+
+#[derive(Debug)]
+pub(super) struct Engine(pub(super) DockerEndpoint);
+
+#[derive(Debug)]
+pub(super) struct Event {
+    pub(super) container: String,
+    pub(super) kind: EventKind,
+}
+
+#[derive(Debug)]
+pub(super) enum EventKind {
+    Started,
+    Signalled(String),
+    Ended,
+    /// Its health, name or networks.
+    Changed,
+}
+
+/// The events from the moment of subscription; an error is the last one.
+#[derive(Debug)]
+pub(super) struct Events {
+    pub(super) queue: mpsc::Receiver<Result<Event, String>>,
+    _tasks: JoinSet<()>,
+}
+
+// === impl Engine ===
+
+impl Engine {
+    /// What all nodes that ask this engine call it. Machines that were copied have one id, so the name counts, too. Where a
+    /// socket proxy keeps both to itself, it is called after the node.
+    pub(super) async fn identity(&self, node: &str) -> Result<String, String> {
+        match self.json::<Value>("/info").await? {
+            Ok(info) if info["ID"].is_string() => Ok(short_hash(&format!("{} {}", info["ID"], info["Name"]))),
+            Err(status) if status.is_server_error() => Err(format!("GET /info: {status}")),
+            Ok(_) | Err(_) => Ok(short_hash(node)),
+        }
+    }
+
+    /// The ids of those that run.
+    pub(super) async fn list(&self) -> Result<Vec<String>, String> {
+        #[derive(Deserialize)]
+        struct Listed {
+            #[serde(rename = "Id")]
+            id: String,
+        }
+        let listed = self.json::<Vec<Listed>>("/containers/json").await?;
+        let listed = listed.map_err(|status| format!("GET /containers/json: {status}"))?;
+        Ok(listed.into_iter().map(|listed| listed.id).collect())
+    }
+
+    /// None: there is no such container.
+    pub(super) async fn inspect(&self, id: &str) -> Result<Option<Container>, String> {
+        let Some(mut container) = self.describe(id).await? else { return Ok(None) };
+        if let Some(other) = container.network_mode.strip_prefix("container:")
+            && let Some(other) = self.describe(other).await?
+        {
+            container.network_mode = other.network_mode;
+            container.networks = other.networks;
+            container.ports.extend(other.ports);
+        }
+        Ok(Some(container))
+    }
+
+    async fn describe(&self, id: &str) -> Result<Option<Container>, String> {
+        if crate::config::check_name(id).is_err() {
+            return Ok(None);
+        }
+        match self.json::<Value>(&format!("/containers/{id}/json")).await? {
+            Ok(json) => Ok(Some(Container::of(id, &json))),
+            Err(StatusCode::NOT_FOUND) => Ok(None),
+            Err(status) => Err(format!("GET /containers/ID/json: {status}")),
+        }
+    }
+
+    pub(super) async fn events(&self) -> Result<Events, String> {
+        let mut tasks = JoinSet::new();
+        let response = timeout(TIMEOUT, self.get(EVENTS, &mut tasks)).await;
+        let response = response.map_err(|_| "GET /events: no response in time".to_owned())??;
+        if response.status() != StatusCode::OK {
+            return Err(format!("GET /events: {}", response.status()));
+        }
+        let (sender, queue) = mpsc::channel(EVENTS_MAX);
+        tasks.spawn(async move {
+            let end = forward(response.into_body(), &sender).await;
+            let _ = sender.send(Err(end)).await;
+        });
+        Ok(Events { queue, _tasks: tasks })
+    }
+
+    /// The inner error is a status other than 200.
+    async fn json<T: DeserializeOwned>(&self, path: &str) -> Result<Result<T, StatusCode>, String> {
+        let mut tasks = JoinSet::new();
+        let read = async {
+            let response = self.get(path, &mut tasks).await?;
+            if response.status() != StatusCode::OK {
+                return Ok(Err(response.status()));
+            }
+            let body = Limited::new(response.into_body(), BODY_MAX).collect().await;
+            let body = body.map_err(|error| error.to_string())?.to_bytes();
+            serde_json::from_slice(&body).map(Ok).map_err(|_| format!("GET {path}: this is not Docker's API"))
+        };
+        timeout(TIMEOUT, read).await.map_err(|_| format!("GET {path}: no response in time"))?
+    }
+
+    /// The connection ends with `tasks`.
+    async fn get(&self, path: &str, tasks: &mut JoinSet<()>) -> Result<Response<Incoming>, String> {
+        let failed = |error: std::io::Error| error.to_string();
+        match &self.0 {
+            DockerEndpoint::Unix(file) => {
+                send(UnixStream::connect(file).await.map_err(failed)?, "docker", path, tasks).await
+            }
+            DockerEndpoint::Tcp(address) => {
+                send(TcpStream::connect(address.as_str()).await.map_err(failed)?, address, path, tasks).await
+            }
+        }
+    }
+}
+
+async fn send(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    host: &str,
+    path: &str,
+    tasks: &mut JoinSet<()>,
+) -> Result<Response<Incoming>, String> {
+    let request = Request::get(path).header(header::HOST, host).body(Empty::<Bytes>::new());
+    let request = request.map_err(|error| error.to_string())?;
+    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = connected.map_err(|error| error.to_string())?;
+    tasks.spawn(async move { drop(connection.await) });
+    sender.send_request(request).await.map_err(|error| error.to_string())
+}
+
+/// Passes on each line of the body; returns why there are no more.
+async fn forward(mut body: Incoming, sender: &mpsc::Sender<Result<Event, String>>) -> String {
+    let mut line = Vec::new();
+    while let Some(Ok(frame)) = body.frame().await {
+        let Ok(data) = frame.into_data() else { continue };
+        for piece in data.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(piece);
+            if line.len() > EVENT_MAX {
+                return "an event is too long".to_owned();
+            } else if line.ends_with(b"\n") {
+                let event = serde_json::from_slice(&line).ok().and_then(|json| Event::of(&json));
+                line.clear();
+                if let Some(event) = event {
+                    let _ = sender.send(Ok(event)).await;
+                }
+            }
+        }
+    }
+    "the stream of events has ended".to_owned()
+}
+
+// === impl Event ===
+
+impl Event {
+    /// None: it changes nothing for requests.
+    fn of(json: &Value) -> Option<Self> {
+        let (action, actor) = (json["Action"].as_str()?, &json["Actor"]);
+        let attribute = |name: &str| actor["Attributes"][name].as_str();
+        if json["Type"] == "network" {
+            return Some(Self { container: attribute("container")?.to_owned(), kind: EventKind::Changed });
+        }
+        let kind = match action.split(':').next()? {
+            "start" | "restart" => EventKind::Started,
+            "kill" => EventKind::Signalled(attribute("signal").unwrap_or_default().to_owned()),
+            "die" | "stop" | "destroy" => EventKind::Ended,
+            "health_status" | "pause" | "unpause" | "rename" => EventKind::Changed,
+            _ => return None,
+        };
+        Some(Self { container: actor["ID"].as_str().or(json["id"].as_str())?.to_owned(), kind })
+    }
+}

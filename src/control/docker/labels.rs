@@ -1,0 +1,419 @@
+//! The labels of one container → its routers, middlewares and services, completed as Traefik completes them.
+//!
+//! Invariants: [`Labels`] has nothing that differs between replicas, such as addresses; what is not understood closes what it
+//! belongs to, and all routers where that cannot be told. Neighbour: `known` lists the options.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use http::Uri;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    container::Container,
+    known::{self, Treatment},
+    names::{self, plain},
+};
+use crate::config::{docker::DockerConfig, reach};
+
+/// Notices of one container; who has more sees the next ones after mending these.
+const NOTICES_MAX: usize = 16;
+
+/// Options and their values.
+pub(super) type Options = BTreeMap<String, String>;
+
+/// What a container says about routes. Records have it: a new field needs a default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Labels {
+    /// The project and the service of compose.
+    pub(super) compose: Option<(String, String)>,
+    pub(super) routers: BTreeMap<String, Router>,
+    pub(super) middlewares: BTreeMap<String, Middleware>,
+    pub(super) services: BTreeMap<String, Service>,
+    /// Routers for TCP.
+    pub(super) streams: BTreeMap<String, Router>,
+    pub(super) notices: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Router {
+    pub(super) rule: String,
+    pub(super) entry_points: Vec<String>,
+    pub(super) middlewares: Vec<String>,
+    /// Empty: it names none, and the container has several.
+    pub(super) service: String,
+    /// 0: the length of the rule.
+    pub(super) priority: i64,
+    pub(super) tls: Tls,
+    pub(super) is_closed: bool,
+}
+
+/// Which listeners a router is for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Tls {
+    /// It has no label `tls`.
+    #[default]
+    Unsaid,
+    Only,
+    /// As a route of the document without `listeners`.
+    Either,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Middleware {
+    pub(super) kinds: BTreeMap<String, Options>,
+    pub(super) is_closed: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Service {
+    pub(super) options: Options,
+    pub(super) is_closed: bool,
+}
+
+/// All that labels say of a container.
+#[derive(Debug, Default)]
+pub(super) struct Reading {
+    pub(super) labels: Labels,
+    /// The services of the registry that it belongs to, and the port that a label names.
+    pub(super) ports: BTreeMap<String, Option<u16>>,
+    /// The services that its `forwardAuth` asks, and their addresses.
+    pub(super) logins: BTreeMap<String, String>,
+    pub(super) network: Option<String>,
+}
+
+#[derive(Default)]
+struct Reader {
+    reading: Reading,
+    /// The services for TCP.
+    tcp_ports: BTreeMap<String, Option<u16>>,
+    /// `gogate.*`
+    short: Options,
+    closes_http: bool,
+    closes_tcp: bool,
+    has_udp: bool,
+}
+
+/// None: the container is not for the gateway.
+pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<Reading> {
+    let mut reader = Reader::default();
+    let (mut is_enabled, mut has_labels) = (None, false);
+    for (key, value) in &container.labels {
+        let (lower, value) = (key.to_ascii_lowercase(), value.trim());
+        match lower.split_once('.') {
+            Some(("traefik" | "gogate", "enable")) => {
+                is_enabled = Some(is_enabled.unwrap_or(true) && is_true(value));
+            }
+            Some(("traefik", rest)) => reader.traefik(key, rest, value),
+            Some(("gogate", rest)) => reader.gogate(key, rest, value),
+            _ => continue,
+        }
+        has_labels = true;
+    }
+    let is_enabled = is_enabled.unwrap_or(config.exposed_by_default || !reader.short.is_empty());
+    let can_serve = !container.is_gateway && !container.ports.is_empty();
+    (is_enabled && (has_labels || can_serve)).then(|| reader.complete(container, config))
+}
+
+fn is_true(value: &str) -> bool {
+    matches!(value.to_ascii_lowercase().as_str(), "true" | "t" | "1")
+}
+
+pub(super) fn list(value: &str) -> Vec<String> {
+    value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+}
+
+fn port(value: &str) -> Option<u16> {
+    value.parse().ok().filter(|port| *port > 0)
+}
+
+/// Traefik's `normalize`.
+fn normalized(name: &str) -> String {
+    let words = name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("-")
+}
+
+/// Fills in the template of the default rule; none: it has more than names and labels.
+fn default_rule(template: &str, container: &Container, name: &str) -> Option<String> {
+    let (mut rule, mut rest) = (String::new(), template);
+    while let Some((before, after)) = rest.split_once("{{") {
+        let (expression, after) = after.split_once("}}")?;
+        let words = expression.split([' ', '|', '(', ')']).filter(|word| !word.is_empty());
+        let (normalize, words): (Vec<&str>, Vec<&str>) = words.partition(|word| *word == "normalize");
+        let value = match words[..] {
+            [".Name"] => name,
+            [".ContainerName"] => container.name.as_str(),
+            ["index", ".Labels", key] => container.label(key.trim_matches('"')).unwrap_or_default(),
+            _ => return None,
+        };
+        rule.push_str(before);
+        rule.push_str(&if normalize.is_empty() { value.to_owned() } else { normalized(value) });
+        rest = after;
+    }
+    Some(rule + rest)
+}
+
+// === impl Reader ===
+
+impl Reader {
+    fn say(&mut self, text: String) {
+        let notices = &mut self.reading.labels.notices;
+        if notices.len() < NOTICES_MAX {
+            notices.insert(text);
+        }
+    }
+
+    /// Says what becomes of a label; true: it closes what it belongs to.
+    fn closes(&mut self, key: &str, treatment: Treatment, what: &str) -> bool {
+        match treatment {
+            Treatment::Translated => {}
+            Treatment::LeftOut => self.say(format!("label `{key}` is left out")),
+            Treatment::Unknown => self.say(format!("label `{key}` is not understood, and closes {what}")),
+        }
+        treatment == Treatment::Unknown
+    }
+
+    /// `rest`: what follows `traefik.`, in lower case.
+    fn traefik(&mut self, key: &str, rest: &str, value: &str) {
+        match rest.splitn(4, '.').collect::<Vec<_>>()[..] {
+            ["docker", "network"] => self.reading.network = Some(value.to_owned()),
+            ["http", "routers", name, option] => {
+                let router = self.reading.labels.routers.entry(plain(name)).or_default();
+                let treatment = router.set(option, value);
+                router.is_closed |= treatment == Treatment::Unknown;
+                self.closes(key, treatment, "its router");
+            }
+            ["http", "middlewares", name, option] => self.middleware(key, &plain(name), option, value),
+            ["http", "services", name, option] => self.service(key, &plain(name), option, value),
+            ["tcp", "routers", name, option] => {
+                let router = self.reading.labels.streams.entry(plain(name)).or_default();
+                let is_known = option == "tls.passthrough"
+                    || option != "middlewares" && router.set(option, value) != Treatment::Unknown;
+                self.closes_tcp |= !is_known && self.closes(key, Treatment::Unknown, "the routers for TCP");
+            }
+            ["tcp", "services", name, "loadbalancer.server.port"] if port(value).is_some() => {
+                self.tcp_ports.insert(plain(name), port(value));
+            }
+            ["tcp", ..] => self.closes_tcp |= self.closes(key, Treatment::Unknown, "the routers for TCP"),
+            ["http", ..] => self.closes_http |= self.closes(key, Treatment::Unknown, "all routers"),
+            ["udp", ..] => {
+                self.has_udp = true;
+                self.say("labels `traefik.udp.*` are left out: gogate has no UDP".to_owned());
+            }
+            // Traefik passes over them, too: most are for its version 1.
+            _ => drop(self.closes(key, Treatment::LeftOut, "")),
+        }
+    }
+
+    fn gogate(&mut self, key: &str, option: &str, value: &str) {
+        let is_quotable = !value.is_empty() && !value.contains('`');
+        let is_understood = match option {
+            "network" => {
+                self.reading.network = Some(value.to_owned());
+                return;
+            }
+            "host" => is_quotable,
+            "path" => is_quotable && value.starts_with('/'),
+            "port" => port(value).is_some(),
+            "policies" => true,
+            _ => false,
+        };
+        if is_understood {
+            self.short.insert(option.to_owned(), value.to_owned());
+        } else {
+            self.closes_http |= self.closes(key, Treatment::Unknown, "all routers");
+        }
+    }
+
+    fn middleware(&mut self, key: &str, name: &str, option: &str, value: &str) {
+        let (kind, option) = option.split_once('.').unwrap_or((option, ""));
+        let mut treatment = known::of_middleware(kind, option);
+        let mut value = value.to_owned();
+        if (kind, option) == ("forwardauth", "address") {
+            match self.login(&value) {
+                Some(address) => value = address,
+                None => treatment = Treatment::Unknown,
+            }
+        }
+        let is_closed = self.closes(key, treatment, "the routers with its middleware");
+        let middleware = self.reading.labels.middlewares.entry(name.to_owned()).or_default();
+        middleware.is_closed |= is_closed;
+        let options = middleware.kinds.entry(kind.to_owned()).or_default();
+        if treatment == Treatment::Translated && !option.is_empty() {
+            // The name of a header stays as it is written.
+            let option = match option.split_once('.').filter(|_| kind == "headers") {
+                Some((start, header)) => format!("{start}.{}", &key[key.len() - header.len()..]),
+                None => option.to_owned(),
+            };
+            options.insert(option, value);
+        }
+    }
+
+    /// The URL with the name of a service for its host. The address becomes an instance, so that nodes check where it leads.
+    fn login(&mut self, url: &str) -> Option<String> {
+        let url: Uri = url.parse().ok()?;
+        let scheme = url.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))?;
+        let port = url.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 });
+        let address = reach(&format!("{}:{port}", url.host()?)).ok()?;
+        let service = names::login_service(&format!("{scheme}://{address}"));
+        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let url = format!("{scheme}://{service}:1{}{query}", url.path());
+        self.reading.logins.insert(service, address);
+        Some(url)
+    }
+
+    fn service(&mut self, key: &str, name: &str, option: &str, value: &str) {
+        let option = option.strip_prefix("loadbalancer.").unwrap_or_default();
+        let treatment = match option {
+            "server.port" if port(value).is_none() => Treatment::Unknown,
+            "server.scheme" if !matches!(value, "http" | "https" | "h2c") => Treatment::Unknown,
+            "passhostheader" if !is_true(value) => Treatment::LeftOut,
+            _ => known::of_service(option),
+        };
+        let is_closed = self.closes(key, treatment, "the routers with its service");
+        let service = self.reading.labels.services.entry(name.to_owned()).or_default();
+        service.is_closed |= is_closed;
+        match option {
+            // Replicas may differ in it.
+            "server.port" => drop(self.reading.ports.insert(names::http_service(name), port(value))),
+            "passhostheader" => {}
+            // A probe of the service's own port would fail.
+            "healthcheck.port" | "healthcheck.scheme" | "healthcheck.mode" => {
+                service.options.insert("healthcheck.elsewhere".to_owned(), String::new());
+            }
+            _ if treatment == Treatment::Translated => {
+                service.options.insert(option.to_owned(), value.to_owned());
+            }
+            _ => {}
+        }
+    }
+
+    /// Adds what labels need not say.
+    fn complete(mut self, container: &Container, config: &DockerConfig) -> Reading {
+        let compose = container.label("com.docker.compose.project");
+        let compose = compose.zip(container.label("com.docker.compose.service"));
+        let name =
+            compose.map_or(container.name.clone(), |(project, service)| format!("{service}_{project}"));
+        let labels = &mut self.reading.labels;
+        labels.compose = compose.map(|(project, service)| (project.to_owned(), service.to_owned()));
+        let has_streams = !labels.streams.is_empty() || !self.tcp_ports.is_empty() || self.has_udp;
+        let has_http = !(labels.routers.is_empty() && labels.services.is_empty() && self.short.is_empty());
+        let own = plain(&normalized(&name));
+        if has_http || !(has_streams || container.is_gateway) {
+            let rule = default_rule(&config.default_rule, container, &name);
+            self.complete_http(&own, &rule.unwrap_or_else(|| config.default_rule.clone()), container);
+        }
+        self.complete_tcp(&own);
+        if container.is_gateway {
+            self.reading.ports.clear();
+        }
+        self.reading.network = self.reading.network.take().or_else(|| config.network.clone());
+        self.reading
+    }
+
+    fn complete_http(&mut self, own: &str, default_rule: &str, container: &Container) {
+        let Reading { labels, ports, .. } = &mut self.reading;
+        if labels.services.is_empty() || self.short.contains_key("port") {
+            labels.services.entry(own.to_owned()).or_default();
+        }
+        if let Some(own_port) = self.short.get("port") {
+            ports.insert(names::http_service(own), port(own_port));
+        }
+        let has_route = ["host", "path", "policies"].iter().any(|key| self.short.contains_key(*key));
+        if has_route {
+            let service = if self.short.contains_key("port") { own } else { "" };
+            // With a `.`, it is no name that a label of Traefik can have.
+            let name = if labels.routers.contains_key(own) { format!("{own}.short") } else { own.to_owned() };
+            labels.routers.insert(name, Router::short(&self.short, default_rule, service));
+        } else if labels.routers.is_empty() && labels.services.len() == 1 && !container.is_gateway {
+            labels.routers.insert(own.to_owned(), Router::default());
+        }
+        let only = labels.services.keys().next().filter(|_| labels.services.len() == 1);
+        for router in labels.routers.values_mut() {
+            router.is_closed |= self.closes_http;
+            if router.rule.is_empty() {
+                default_rule.clone_into(&mut router.rule);
+            }
+            if router.service.is_empty() {
+                router.service = only.cloned().unwrap_or_default();
+            }
+        }
+        for name in labels.services.keys() {
+            ports.entry(names::http_service(name)).or_default();
+        }
+        // Equal routers of other containers would bring it the requests that its own labels keep out.
+        if self.closes_http {
+            ports.clear();
+        }
+    }
+
+    fn complete_tcp(&mut self, own: &str) {
+        let Reading { labels, ports, .. } = &mut self.reading;
+        if self.closes_tcp {
+            return labels.streams.clear();
+        } else if self.tcp_ports.is_empty() && !labels.streams.is_empty() {
+            self.tcp_ports.insert(own.to_owned(), None);
+        }
+        let only = self.tcp_ports.keys().next().filter(|_| self.tcp_ports.len() == 1);
+        for router in labels.streams.values_mut().filter(|router| router.service.is_empty()) {
+            router.service = only.cloned().unwrap_or_default();
+        }
+        ports.extend(self.tcp_ports.iter().map(|(name, port)| (names::tcp_service(name), *port)));
+    }
+}
+
+// === impl Router ===
+
+impl Router {
+    fn set(&mut self, option: &str, value: &str) -> Treatment {
+        match option {
+            "rule" => value.clone_into(&mut self.rule),
+            "entrypoints" => self.entry_points = list(value),
+            "middlewares" => self.middlewares = list(value),
+            "service" => value.clone_into(&mut self.service),
+            "priority" => match value.parse() {
+                Ok(priority) => self.priority = priority,
+                Err(_) => return Treatment::Unknown,
+            },
+            "rulesyntax" => {}
+            "tls" if value.eq_ignore_ascii_case("false") => {}
+            _ if option.starts_with("observability.") => return Treatment::LeftOut,
+            _ if option.split('.').next() == Some("tls") => {
+                self.tls = Tls::Only;
+                // Certificates are the listener's. Other options may ask for those of clients.
+                let is_known = matches!(option, "tls" | "tls.certresolver")
+                    || option.starts_with("tls.domains[")
+                    || option == "tls.options" && matches!(value, "default" | "default@file");
+                return if is_known { Treatment::Translated } else { Treatment::Unknown };
+            }
+            _ => return Treatment::Unknown,
+        }
+        Treatment::Translated
+    }
+
+    /// The one of `gogate.*`, whose path takes whole segments, as `path_prefix` does.
+    fn short(labels: &Options, default_rule: &str, service: &str) -> Self {
+        let items = |key: &str| labels.get(key).map(|value| list(value)).unwrap_or_default();
+        let hosts: Vec<String> = items("host").iter().map(|host| format!("Host(`{host}`)")).collect();
+        let path = labels.get("path").map(|path| path.trim_end_matches('/'));
+        let folder = |path: &str| format!("(Path(`{path}`) || PathPrefix(`{path}/`))");
+        let rule = match (hosts.join(" || "), path) {
+            (hosts, None) if hosts.is_empty() => default_rule.to_owned(),
+            (hosts, Some("")) if hosts.is_empty() => "PathPrefix(`/`)".to_owned(),
+            (hosts, Some(path)) if hosts.is_empty() => folder(path),
+            (hosts, None | Some("")) => hosts,
+            (hosts, Some(path)) => format!("({hosts}) && {}", folder(path)),
+        };
+        // About the length of Traefik's rule for one host, so that the longer path wins however many hosts each has.
+        let host = items("host").iter().map(|host| "Host(``)".len() + host.len()).min();
+        let path = path.filter(|path| !path.is_empty()).map(|path| "PathPrefix(``)".len() + path.len());
+        let priority = host.unwrap_or(0) + path.unwrap_or(0);
+        Self {
+            rule,
+            middlewares: items("policies").iter().map(|name| format!("{name}@file")).collect(),
+            service: service.to_owned(),
+            priority: i64::try_from(priority).unwrap_or(0),
+            tls: Tls::Either,
+            ..Self::default()
+        }
+    }
+}

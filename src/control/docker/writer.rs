@@ -1,0 +1,285 @@
+//! On the leader: keeps the part `docker` of the document as the labels of all engines say.
+//!
+//! Invariants: the part follows from the catalog and the other parts alone, so any leader writes the same, and puts it back
+//! when somebody replaces it; a router that the document cannot have is found and closed, and holds up no other; labels stay for
+//! [`GRACE`] after their last container.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use gogate_cluster::Cluster;
+use tokio::time::Instant;
+use tracing::info;
+
+use super::{
+    catalog::{Catalog, Changed},
+    names::{ENDING, PART},
+    part::{self, Builder, Verdict, Verdicts},
+    records,
+    routers::{self, Router},
+    status::{Author, Notice, Status, duties_of_all},
+    surroundings::Surroundings,
+    translation::Translator,
+};
+use crate::{
+    config::{
+        Problem,
+        named_parts::{Rights, text_of_part},
+    },
+    control::{
+        named_parts::{self, ReplaceError},
+        secrets::Secrets,
+    },
+};
+
+/// How long a router outlives its last container.
+const GRACE: Duration = Duration::from_secs(30);
+/// Between two looks at who leads, and at the version of the document.
+const TICK: Duration = Duration::from_millis(250);
+/// Between two tries of a part that was refused.
+const RETRY: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Records that are removed at once.
+const REMOVALS: usize = 256;
+
+/// The task; it runs on every node, as any may come to lead.
+pub struct Writer {
+    /// Whose document it is.
+    pub cluster: Cluster,
+    /// Has the labels.
+    pub secrets: Secrets,
+    /// Gets the notices.
+    pub status: Arc<Status>,
+}
+
+/// What a leader remembers.
+#[derive(Default)]
+struct Term {
+    planner: Planner,
+    changed: Changed,
+    /// The version of the document that has the part as the catalog says, and whose other parts the planner knows.
+    version: Option<u64>,
+    /// The records without a container, their revision, and when they go.
+    absent: BTreeMap<(String, String), (u64, Instant)>,
+    /// Whether the document has to be searched for routers that it cannot have.
+    is_invalid: bool,
+    not_before: Option<Instant>,
+}
+
+/// The work that is too long for the thread of the control plane.
+#[derive(Default)]
+struct Planner {
+    catalog: Catalog,
+    surroundings: Surroundings,
+    translator: Translator,
+    verdicts: Verdicts,
+    /// The part as it was planned last.
+    text: Arc<str>,
+    notices: BTreeSet<Notice>,
+}
+
+// === impl Writer ===
+
+impl Writer {
+    /// Ends by being dropped.
+    pub async fn run(self) {
+        let mut changes = self.secrets.changes();
+        let mut term: Option<Term> = None;
+        loop {
+            if self.cluster.status().leader != Some(self.cluster.node_id()) {
+                if term.take().is_some() {
+                    self.status.say(Author::Writer, BTreeSet::new());
+                }
+            } else if let Some(term) = &mut term {
+                if let Err(why) = self.look(term).await {
+                    let notice = Notice::new("", format!("the routes of containers stay as they are: {why}"));
+                    self.status
+                        .say(Author::Writer, term.planner.notices.iter().cloned().chain([notice]).collect());
+                    term.not_before = Some(Instant::now() + RETRY);
+                }
+            } else if self.cluster.linearizable(RETRY).await.is_ok() {
+                term = Some(Term::default());
+                continue;
+            }
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = tokio::time::sleep(TICK) => {}
+            }
+        }
+    }
+
+    async fn look(&self, term: &mut Term) -> Result<(), String> {
+        if term.not_before.is_some_and(|time| time > Instant::now()) {
+            return Ok(());
+        }
+        term.planner.catalog.refresh(&self.cluster, &self.secrets, &mut term.changed)?;
+        term.note_absent();
+        let current = self.cluster.read(|state| state.documents().current().cloned());
+        let (version, whole) =
+            current.map_or_else(|| (0, Arc::from("")), |one| (one.version, one.content.clone()));
+        let is_known = term.version == Some(version);
+        if is_known && !term.changed.concerns_routes {
+            self.remove_absent(term).await;
+        } else if term.planner.catalog.size().0 == 0 && !whole.contains(ENDING) {
+            *term = Term { version: Some(version), ..Term::default() };
+            self.status.say(Author::Writer, BTreeSet::new());
+        } else if version > 0 || !self.awaits_file().await {
+            self.write(term, version, whole).await?;
+        }
+        Ok(())
+    }
+
+    /// A node's `gateway.file` is applied by itself only as the first version. One that does not respond may have one.
+    async fn awaits_file(&self) -> bool {
+        duties_of_all(&self.cluster).await.iter().any(|duties| duties.as_ref().is_none_or(|own| own.has_file))
+    }
+
+    async fn write(&self, term: &mut Term, version: u64, whole: Arc<str>) -> Result<(), String> {
+        let is_known = term.version.take() == Some(version) && !term.planner.text.is_empty();
+        let Changed { has_removals, .. } = mem::take(&mut term.changed);
+        let (mut planner, is_invalid) = (mem::take(&mut term.planner), mem::take(&mut term.is_invalid));
+        let (before, base) = (planner.text.clone(), whole.clone());
+        let planned = tokio::task::spawn_blocking(move || {
+            if has_removals {
+                // What a router was in the way of may be gone.
+                planner.verdicts.clear();
+            }
+            let read = if is_known { Ok(()) } else { planner.read(&base) };
+            let planned = read.and_then(|()| planner.plan(is_invalid.then_some(&*base)));
+            (planner, planned)
+        });
+        let (planner, planned) = planned.await.map_err(|error| error.to_string())?;
+        term.planner = planner;
+        planned?;
+        let text = term.planner.text.clone();
+        if is_known && text == before {
+            term.version = Some(version);
+        } else {
+            self.replace(term, version, whole, text).await?;
+        }
+        if term.version.is_some() {
+            self.status.say(Author::Writer, term.planner.notices.clone());
+        }
+        Ok(())
+    }
+
+    /// Unless `term` has a version afterwards, the part is planned again.
+    async fn replace(
+        &self,
+        term: &mut Term,
+        version: u64,
+        whole: Arc<str>,
+        text: Arc<str>,
+    ) -> Result<(), String> {
+        // Beside another document, the text could take a host that is somebody's by now.
+        let (stale, is_stale) = tokio::sync::watch::channel(false);
+        let make = move |current: &str| {
+            if current == &*whole {
+                return text.to_string();
+            }
+            stale.send_replace(true);
+            text_of_part(current, PART).map(|own| own.into_owned()).unwrap_or_default()
+        };
+        let deadline = Instant::now() + TIMEOUT;
+        let replaced =
+            named_parts::replace(&self.cluster, PART, "labels of containers", deadline, make).await;
+        match replaced {
+            _ if *is_stale.borrow() => {}
+            Ok(replaced) if replaced.changed => {
+                info!(version = replaced.version, "the routes of containers have changed");
+                term.version = Some(replaced.version);
+            }
+            Ok(_) => term.version = Some(version),
+            Err(ReplaceError::Invalid(_)) => term.is_invalid = true,
+            Err(ReplaceError::Unavailable(_)) => {}
+            Err(ReplaceError::Refused(why)) => return Err(why),
+        }
+        Ok(())
+    }
+
+    async fn remove_absent(&self, term: &Term) {
+        let now = Instant::now();
+        let due = term.absent.iter().filter(|(_, (_, end))| *end <= now).take(REMOVALS);
+        let due: Vec<_> =
+            due.map(|((digest, engine), (revision, _))| (records::name(engine, digest), *revision)).collect();
+        let removals: Vec<_> =
+            due.iter().map(|(name, revision)| self.secrets.remove(name, Some(*revision))).collect();
+        // What fails is due again.
+        join_all(removals).await;
+    }
+}
+
+impl Term {
+    fn note_absent(&mut self) {
+        for digest in mem::take(&mut self.changed.digests) {
+            let known =
+                self.absent.range((digest.clone(), String::new())..).take_while(|(key, _)| key.0 == digest);
+            let known: BTreeMap<_, _> = known.map(|(key, value)| (key.clone(), *value)).collect();
+            for key in known.keys() {
+                self.absent.remove(key);
+            }
+            let records = self.planner.catalog.get(&digest).into_iter().flat_map(|entry| &entry.records);
+            for (engine, (revision, _)) in records.filter(|(_, (_, record))| !record.is_present) {
+                let key = (digest.clone(), engine.clone());
+                let same = known.get(&key).filter(|(before, _)| before == revision).copied();
+                self.absent.insert(key, same.unwrap_or_else(|| (*revision, Instant::now() + GRACE)));
+            }
+        }
+    }
+}
+
+// === impl Planner ===
+
+impl Planner {
+    fn read(&mut self, whole: &str) -> Result<(), String> {
+        let surroundings = Surroundings::of(whole)?;
+        if surroundings != self.surroundings {
+            self.verdicts.clear();
+        }
+        self.surroundings = surroundings;
+        Ok(())
+    }
+
+    /// `beside`: a document that has refused the part; routers are closed or left out until it takes it.
+    fn plan(&mut self, beside: Option<&str>) -> Result<(), String> {
+        let Self { catalog, surroundings, translator, verdicts, .. } = self;
+        let mut notices = BTreeSet::new();
+        let routers = routers::resolve(catalog, surroundings, &mut notices);
+        translator.begin();
+        // The routers before this place are valid together.
+        let mut valid = 0;
+        while let Some(whole) = beside {
+            let mut problem = |routers: &[Router<'_>]| {
+                let notices = &mut BTreeSet::new();
+                let text = Builder { translator, surroundings, verdicts, notices }.build(routers);
+                let problems = named_parts::merged(whole, PART, &text, &Rights::All).err()?;
+                problems.into_iter().next().map(|Problem { problem, .. }| problem)
+            };
+            let Some(mut why) = problem(&routers) else { break };
+            let mut invalid = routers.len();
+            while valid + 1 < invalid {
+                let middle = valid.midpoint(invalid);
+                match problem(&routers[..middle]) {
+                    Some(found) => (invalid, why) = (middle, found),
+                    None => valid = middle,
+                }
+            }
+            let Some(key) = routers.get(valid).map(part::key) else { return Err(why) };
+            let verdict = match verdicts.remove(&key) {
+                None => Verdict::Closed(why),
+                Some(Verdict::Closed(_)) => Verdict::LeftOut(why),
+                // It is not the routers.
+                Some(Verdict::LeftOut(_)) => return Err(why),
+            };
+            verdicts.insert(key, verdict);
+        }
+        let text = Builder { translator, surroundings, verdicts, notices: &mut notices }.build(&routers);
+        (self.text, self.notices) = (text.into(), notices);
+        Ok(())
+    }
+}

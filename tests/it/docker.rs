@@ -1,0 +1,350 @@
+//! Containers that are found by their labels, at a simulated engine.
+
+use std::{fs, net::SocketAddr, time::Duration};
+
+use serde_json::{Value, json};
+
+use crate::harness::{
+    TestCluster, TestService, call,
+    engine::{TestEngine, container},
+    eventually, free_address, get,
+};
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// ada's password is `secret`.
+const ADA: &str = "ada:$2a$04$N585hVgUJhWwuMAkRGrUlOLye8j3Wv1Jd.x5D0qtXARG5xXaez7MS";
+const SHOP: &str = "traefik.http.routers.shop.rule=Host(`shop.test`)\n\
+                    traefik.http.services.shop.loadbalancer.passhostheader=true";
+
+/// A node for each engine, all with this gateway file.
+fn start(engines: &[&TestEngine], document: &str) -> TestCluster {
+    let mut cluster = TestCluster::prepare(engines.len());
+    let file = cluster.dir.path().join("gateway.yaml");
+    fs::write(&file, format!("forwarded: false\n{document}")).unwrap();
+    for (node, engine) in engines.iter().enumerate() {
+        let own = fs::read_to_string(cluster.file(node)).unwrap();
+        let more = format!(
+            "gateway: {{ file: {file:?} }}\ndiscovery: {{ docker: {{ endpoint: {:?} }} }}\n",
+            engine.endpoint()
+        );
+        fs::write(cluster.file(node), own + &more).unwrap();
+        cluster.start_node(node);
+    }
+    cluster.wait_until_ready();
+    cluster
+}
+
+/// The name of the service that responds, or the status.
+fn response(web: SocketAddr, url: &str) -> String {
+    let (host, path) = url.split_at(url.find('/').unwrap());
+    match call(web, "GET", path, &[("Host", host)], "") {
+        Ok(response) if response.status == 200 => response.text(),
+        Ok(response) => response.status.to_string(),
+        Err(error) => error.to_string(),
+    }
+}
+
+/// Waits until several requests in a row get this response, so that no other endpoint is left.
+#[track_caller]
+fn expect(cluster: &TestCluster, node: usize, url: &str, expected: &str) {
+    eventually(SOON, &format!("{url} gets {expected}"), || {
+        (0..4).map(|_| response(cluster.web(node), url)).find(|found| found != expected).map_or(Ok(()), Err)
+    });
+}
+
+fn read(cluster: &TestCluster, node: usize, path: &str) -> Value {
+    eventually(SOON, path, || match get(cluster.admin(node), path) {
+        Ok(response) if response.status == 200 => Ok(response.json()),
+        other => Err(format!("{other:?}")),
+    })
+}
+
+fn version(cluster: &TestCluster) -> Value {
+    read(cluster, 0, "/v1/config/status")["version"].clone()
+}
+
+#[track_caller]
+fn expect_notice(cluster: &TestCluster, container: &str, text: &str) {
+    eventually(SOON, &format!("a notice of {container:?} has {text:?}"), || {
+        let notices = read(cluster, 0, "/v1/config/status")["containers"].clone();
+        let is_it =
+            |one: &Value| one["container"] == container && one["problem"].as_str().unwrap().contains(text);
+        if notices.as_array().is_some_and(|all| all.iter().any(is_it)) {
+            Ok(())
+        } else {
+            Err(notices.to_string())
+        }
+    });
+}
+
+#[track_caller]
+fn expect_instances(cluster: &TestCluster, node: usize, count: usize) {
+    eventually(SOON, &format!("there are {count} instances"), || {
+        let all = cluster.instances(node)?;
+        if all.len() == count { Ok(()) } else { Err(format!("{all:?}")) }
+    });
+}
+
+#[test]
+fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
+    let (engine, shop, api) = (TestEngine::start(""), TestService::start("shop"), TestService::start("api"));
+    engine.run(container("shop", shop.address, SHOP));
+    engine.run(container("My_Blog", shop.address, ""));
+    engine.run(container("hidden", shop.address, "traefik.enable=false\ngogate.host=hidden.test"));
+    let mut own =
+        container("gateway", shop.address, &format!("traefik.http.middlewares.auth.basicauth.users={ADA}"));
+    own["Config"]["Image"] = "example.org/gogate:1".into();
+    engine.run(own);
+    let cluster = start(&[&engine], "policies: { office: { ip_allow: [192.0.2.0/24] } }");
+    engine.run(container("api", api.address, "gogate.host=shop.test\ngogate.path=/api"));
+    engine.run(container("office", api.address, "gogate.host=office.test\ngogate.policies=office"));
+    let labels = "traefik.http.routers.a.rule=HostRegexp(`{name:.+}.admin.test`)\ntraefik.http.routers.a.middlewares=auth@docker";
+    engine.run(container("admin", api.address, labels));
+    let labels = "traefik.http.routers.two.rule=Host(`two.test`)\n\
+                  traefik.http.services.one.loadbalancer.server.port=1\n\
+                  traefik.http.services.two.loadbalancer.server.port=2";
+    engine.run(container("two", api.address, labels));
+    expect_notice(&cluster, "two", "names no service");
+    for (url, expected) in [
+        ("shop.test/", "shop"),
+        ("shop.test/api/x", "api"),
+        ("shop.test/apix", "shop"),
+        ("my-blog/", "shop"),
+        ("office.test/", "403"),
+        ("x.admin.test/", "401"),
+        ("two.test/", "404"),
+        ("hidden.test/", "404"),
+        ("gateway/", "404"),
+    ] {
+        expect(&cluster, 0, url, expected);
+    }
+    let shown =
+        read(&cluster, 0, "/v1/services").to_string() + &get(cluster.admin(0), "/v1/config").unwrap().text();
+    assert!(!shown.contains("$2a$") && !shown.contains("gateway"), "{shown}");
+}
+
+#[test]
+fn a_container_gets_requests_from_healthy_until_told_to_stop_and_makes_no_version() {
+    let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
+    engine.run(container("old", old.address, SHOP));
+    let cluster = start(&[&engine], "routes: [{ name: rest, respond: { body: rest } }]");
+    expect(&cluster, 0, "shop.test/", "old");
+    let before = version(&cluster);
+
+    let mut starting = container("new", new.address, SHOP);
+    starting["State"]["Health"] = json!({ "Status": "starting" });
+    engine.run(starting);
+    engine.signal("old", "1");
+    engine.set_health("old", "unhealthy");
+    expect(&cluster, 0, "shop.test/", "503");
+    engine.set_health("old", "healthy");
+    engine.signal("old", "1");
+    expect(&cluster, 0, "shop.test/", "old");
+    engine.set_health("new", "healthy");
+    expect_instances(&cluster, 0, 2);
+    engine.signal("old", "15");
+    expect(&cluster, 0, "shop.test/", "new");
+    engine.remove("old");
+    engine.remove("new");
+    expect(&cluster, 0, "shop.test/", "503");
+    engine.run(container("new", new.address, SHOP));
+    expect(&cluster, 0, "shop.test/", "new");
+    assert_eq!(version(&cluster), before);
+
+    engine.remove("new");
+    expect(&cluster, 0, "shop.test/", "503");
+    expect(&cluster, 0, "shop.test/", "rest");
+    expect_instances(&cluster, 0, 0);
+}
+
+#[test]
+fn labels_read_no_file_take_no_host_and_go_round_no_login() {
+    let (engine, shop, bad) = (TestEngine::start("a"), TestService::start("shop"), TestService::start("bad"));
+    let document = format!(
+        "services: {{ bank: {{ endpoints: ['{0}'] }}, open: {{ endpoints: ['{0}'] }} }}\n\
+         policies: {{ office: {{ ip_allow: [192.0.2.0/24] }} }}\n\
+         routes:\n\
+         - {{ name: bank, match: {{ host: bank.test, path_prefix: /in }}, service: bank, policies: [office] }}\n\
+         - {{ name: all, match: {{ path_prefix: /all }}, service: open }}\n",
+        shop.address
+    );
+    let login = format!(
+        "{SHOP}\ntraefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA}"
+    );
+    engine.run(container("shop", shop.address, &login));
+    engine.run(container("blog", shop.address, "traefik.http.routers.blog.rule=Host(`blog.test`)"));
+    let cluster = start(&[&engine], &document);
+    expect(&cluster, 0, "shop.test/", "401");
+    expect(&cluster, 0, "blog.test/", "shop");
+    let users = cluster.dir.path().join("users");
+    fs::write(&users, ADA).unwrap();
+    let file = format!("R.middlewares=m\ntraefik.http.middlewares.m.basicauth.usersfile={}", users.display());
+    let url = format!("traefik.http.services.url.loadbalancer.server.url=http://{}", shop.address);
+    // The container, its labels, a request and its response, and the notice.
+    let cases = [
+        ("file", file.as_str(), "file.test/", "503", "usersfile"),
+        ("url", url.as_str(), "url.test/", "503", "server.url"),
+        ("typo", "R.midlewares=auth", "typo.test/", "503", "midlewares"),
+        ("short", "gogate.polices=office", "short.test/", "503", "gogate.polices"),
+        ("unknown", "R.middlewares=nothing@file", "unknown.test/", "503", "nothing@file"),
+        ("round", "R.service=bank@file", "round.test/", "503", "office@file"),
+        ("beside", "R.service=shop", "beside.test/", "503", "behind `auth`"),
+        ("below", "R.rule=Host(`bank.test`) && Path(`/in/x`)", "bank.test/in/x", "403", "has this host"),
+        ("wild", "R.rule=HostRegexp(`^.+\\.test$`)", "bank.test/out", "404", "has this host"),
+        ("broken", "R.rule=Host(`\nR.priority=999", "nobody.test/", "404", "rule is not understood"),
+        (
+            "partly",
+            "R.rule=Host(`blog.test`) && HeaderRegexp(`a`, `b`)",
+            "blog.test/",
+            "shop",
+            "HeaderRegexp",
+        ),
+        ("hidden", "R.rule=PathPrefix(`/all/x`)", "nobody.test/all/x", "shop", "no request reaches"),
+        ("point", "R.entrypoints=other", "point.test/", "404", "`other`"),
+        (
+            "rival",
+            "traefik.http.routers.shop.rule=Host(`shop.test`)\nR.tls=true",
+            "shop.test/",
+            "401",
+            "another router",
+        ),
+    ];
+    for (name, labels, ..) in cases {
+        let labels = format!("R.rule=Host(`{name}.test`)\n{labels}")
+            .replace("R.", &format!("traefik.http.routers.{name}."));
+        engine.run(container(name, bad.address, &labels));
+    }
+    engine.run(container("bank", bad.address, "gogate.host=own.test"));
+    let labels =
+        "traefik.http.routers.open.rule=Host(`open.test`)\ntraefik.http.routers.open.service=open@file";
+    engine.run(container("open", bad.address, labels));
+    cases.iter().for_each(|(name, .., notice)| expect_notice(&cluster, name, notice));
+    cases.iter().for_each(|(_, _, url, expected, _)| expect(&cluster, 0, url, expected));
+    expect(&cluster, 0, "own.test/", "bad");
+    expect(&cluster, 0, "open.test/", "shop");
+    assert_eq!(read(&cluster, 0, "/v1/services?name=bank"), json!([]));
+    let (_, said, _) = cluster.cli(None, &["config", "status"]);
+    assert!(said.contains("midlewares") && cluster.log(0).contains("midlewares"), "{said}");
+}
+
+#[test]
+fn a_login_of_labels_does_not_reach_what_only_the_node_can() {
+    let (engine, login) = (TestEngine::start("a"), TestService::start("yes"));
+    let labels = |name: &str, path: &str| {
+        format!(
+            "traefik.http.routers.{name}.rule=Host(`{name}.test`)\ntraefik.http.routers.{name}.middlewares={name}\n\
+             traefik.http.middlewares.{name}.forwardauth.address=http://{path}:{}/",
+            login.address.port()
+        )
+    };
+    engine.run(container("near", login.address, &labels("near", "127.0.0.1")));
+    let mut apart = container("apart", login.address, &labels("apart", "localhost"));
+    let published = json!([{ "HostIp": "127.0.0.1", "HostPort": login.address.port().to_string() }]);
+    apart["NetworkSettings"] = json!({ "Ports": { "80/tcp": published } });
+    engine.run(apart);
+    let cluster = start(&[&engine], "");
+    expect(&cluster, 0, "near.test/", "yes");
+    expect_instances(&cluster, 0, 4);
+    eventually(SOON, "the login is not asked", || match response(cluster.web(0), "apart.test/") {
+        status if status.starts_with('5') => Ok(()),
+        other => Err(other),
+    });
+    assert_ne!(response(cluster.web(0), "apart.test/"), "yes");
+}
+
+#[test]
+fn a_new_version_of_a_compose_service_replaces_its_routers() {
+    let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
+    let labels =
+        |more: &str| format!("{SHOP}\ncom.docker.compose.project=p\ncom.docker.compose.service=s\n{more}");
+    engine.run(container("old", old.address, &labels("traefik.http.routers.open.rule=Host(`open.test`)")));
+    let cluster = start(&[&engine], "");
+    expect(&cluster, 0, "open.test/", "old");
+    engine.run(container("new", new.address, &labels("traefik.http.routers.shop.rule=Host(`new.test`)")));
+    expect_instances(&cluster, 0, 2);
+    engine.remove("old");
+    expect(&cluster, 0, "new.test/", "new");
+    expect(&cluster, 0, "shop.test/", "404");
+    eventually(SOON, "the old router does not lead to the new container", || {
+        Some(response(cluster.web(0), "open.test/")).filter(|found| found == "new").map_or(Ok(()), Err)
+    });
+}
+
+#[test]
+fn a_lost_socket_changes_nothing_and_what_happened_meanwhile_is_found() {
+    let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
+    engine.run(container("old", old.address, SHOP));
+    let cluster = start(&[&engine], "");
+    expect(&cluster, 0, "shop.test/", "old");
+    let before = version(&cluster);
+    engine.set_down(true);
+    engine.remove("old");
+    engine.run(container("new", new.address, SHOP));
+    expect_notice(&cluster, "", "cannot be read");
+    assert_eq!(response(cluster.web(0), "shop.test/"), "old");
+    engine.set_down(false);
+    expect(&cluster, 0, "shop.test/", "new");
+    assert_eq!(version(&cluster), before);
+
+    // Whoever removes the part or an instance gets them back.
+    let id = eventually(SOON, "it is listed", || cluster.instances(0)).pop_first().unwrap();
+    cluster.cli(None, &["service", "deregister", &id]);
+    call(cluster.admin(0), "DELETE", "/v1/config/parts/docker", &[], "").unwrap();
+    expect(&cluster, 0, "shop.test/", "new");
+}
+
+#[test]
+fn one_change_inspects_one_container() {
+    let (engine, service) = (TestEngine::start("a"), TestService::start("service"));
+    let labelled = |number: usize| {
+        container(&format!("c{number}"), service.address, &format!("gogate.host=c{number}.test"))
+    };
+    (0..50).for_each(|number| engine.run(labelled(number)));
+    let cluster = start(&[&engine], "");
+    expect_instances(&cluster, 0, 50);
+    let before = engine.inspections();
+    engine.run(labelled(50));
+    expect(&cluster, 0, "c50.test/", "service");
+    assert_eq!(engine.inspections() - before, 1);
+}
+
+#[test]
+fn a_listener_for_tcp_reaches_the_service_that_its_notice_names() {
+    let (engine, service, address) = (TestEngine::start("a"), TestService::start("stream"), free_address());
+    engine.run(container("db", service.address, "traefik.tcp.routers.db.rule=HostSNI(`*`)"));
+    let cluster = start(&[&engine], "");
+    expect_notice(&cluster, "db", "db.docker-tcp");
+    let document = format!(
+        "listeners: {{ db: {{ address: '{address}', protocol: tcp, service: db.docker-tcp }} }}\nservices: {{ db.docker-tcp: {{}} }}"
+    );
+    fs::write(cluster.dir.path().join("gateway.yaml"), document).unwrap();
+    eventually(SOON, "it responds", || {
+        Some(response(address, "any/")).filter(|found| found != "stream").map_or(Ok(()), Err)
+    });
+}
+
+#[test]
+fn engines_share_their_routers_and_a_published_port_outlives_its_node_while_it_accepts() {
+    let (near, far) = (TestEngine::start("near"), TestEngine::start("far"));
+    let (first, second) = (TestService::start("first"), TestService::start("second"));
+    near.run(container("shop", first.address, SHOP));
+    let mut published = container("shop", second.address, SHOP);
+    let binding = json!([{ "HostIp": "0.0.0.0", "HostPort": second.address.port().to_string() }]);
+    published["NetworkSettings"] = json!({ "Ports": { "80/tcp": binding } });
+    far.run(published);
+    let mut cluster = start(&[&near, &near, &far], "");
+    expect_instances(&cluster, 0, 2);
+    near.remove("shop");
+    (0..3).for_each(|node| expect(&cluster, node, "shop.test/", "second"));
+    let before = version(&cluster);
+
+    cluster.kill(2);
+    near.run(container("other", first.address, "gogate.host=other.test"));
+    expect(&cluster, 1, "other.test/", "first");
+    assert_ne!(version(&cluster), before);
+    expect(&cluster, 0, "shop.test/", "second");
+    drop(second);
+    expect_instances(&cluster, 0, 1);
+    expect(&cluster, 0, "shop.test/", "503");
+}

@@ -1,0 +1,154 @@
+//! A simulated Docker engine, on a socket in a temporary folder.
+
+use std::{
+    collections::BTreeMap,
+    io::{BufRead, BufReader, Write},
+    net::SocketAddr,
+    os::unix::net::{UnixListener, UnixStream},
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// Serves until it is dropped.
+pub struct TestEngine {
+    folder: TempDir,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    id: String,
+    /// By id, which is their name.
+    containers: BTreeMap<String, Value>,
+    watchers: Vec<UnixStream>,
+    inspections: usize,
+    is_down: bool,
+    is_dropped: bool,
+}
+
+/// A container that listens at an address of the test. `labels`: `KEY=VALUE` on each line.
+pub fn container(name: &str, address: SocketAddr, labels: &str) -> Value {
+    let labels: BTreeMap<&str, &str> =
+        labels.lines().filter_map(|line| line.trim().split_once('=')).collect();
+    json!({
+        "Id": name,
+        "Name": format!("/{name}"),
+        "State": { "Running": true },
+        "Config": { "Image": "echo", "Labels": labels },
+        "NetworkSettings": {
+            "Networks": { "test": { "IPAddress": address.ip(), "IPPrefixLen": 8 } },
+            "Ports": { format!("{}/tcp", address.port()): null },
+        },
+    })
+}
+
+impl TestEngine {
+    /// Without an id, it refuses `/info`, as socket proxies do.
+    pub fn start(id: &str) -> Self {
+        let state = Arc::new(Mutex::new(State { id: id.to_owned(), ..State::default() }));
+        let engine = Self { folder: TempDir::new().unwrap(), state: state.clone() };
+        let listener = UnixListener::bind(engine.socket()).unwrap();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let state = state.clone();
+                if state.lock().unwrap().is_dropped {
+                    return;
+                }
+                std::thread::spawn(move || respond(stream, &state));
+            }
+        });
+        engine
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.folder.path().join("engine.sock")
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    pub fn endpoint(&self) -> String {
+        format!("unix://{}", self.socket().display())
+    }
+
+    pub fn run(&self, container: Value) {
+        let id = container["Id"].as_str().unwrap().to_owned();
+        self.state().containers.insert(id.clone(), container);
+        self.tell(&id, "start", "");
+    }
+
+    pub fn set_health(&self, id: &str, health: &str) {
+        self.state().containers.get_mut(id).unwrap()["State"]["Health"] = json!({ "Status": health });
+        self.tell(id, &format!("health_status: {health}"), "");
+    }
+
+    /// It goes on running.
+    pub fn signal(&self, id: &str, signal: &str) {
+        self.tell(id, "kill", signal);
+    }
+
+    pub fn remove(&self, id: &str) {
+        self.state().containers.remove(id);
+        self.tell(id, "die", "");
+    }
+
+    /// Ends all connections and takes no new ones, or takes them again.
+    pub fn set_down(&self, is_down: bool) {
+        let mut state = self.state();
+        state.is_down = is_down;
+        state.watchers.clear();
+    }
+
+    /// How often a container was inspected.
+    pub fn inspections(&self) -> usize {
+        self.state().inspections
+    }
+
+    fn tell(&self, id: &str, action: &str, signal: &str) {
+        let event = json!({ "Type": "container", "Action": action, "Actor": { "ID": id, "Attributes": { "signal": signal } } });
+        self.state()
+            .watchers
+            .retain_mut(|watcher| watcher.write_all(format!("{event}\n").as_bytes()).is_ok());
+    }
+}
+
+impl Drop for TestEngine {
+    fn drop(&mut self) {
+        if let Ok(mut state) = self.state.lock() {
+            state.is_dropped = true;
+        }
+        // Wakes the thread that accepts.
+        let _ = UnixStream::connect(self.socket());
+    }
+}
+
+fn respond(mut stream: UnixStream, state: &Mutex<State>) {
+    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let Some(path) = head.first().and_then(|line| line.strip_prefix("GET ")?.split([' ', '?']).next()) else {
+        return;
+    };
+    let mut state = state.lock().unwrap();
+    let (status, body) = match path {
+        _ if state.is_down => return,
+        "/events" => {
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n");
+            return state.watchers.push(stream);
+        }
+        "/info" if state.id.is_empty() => (403, json!({})),
+        "/info" => (200, json!({ "ID": state.id })),
+        "/containers/json" => (200, state.containers.keys().map(|id| json!({ "Id": id })).collect()),
+        _ => {
+            state.inspections += 1;
+            let found = path.split('/').nth(2).and_then(|id| state.containers.get(id));
+            found.map_or((404, json!({})), |found| (200, found.clone()))
+        }
+    };
+    drop(state);
+    let body = body.to_string();
+    let _ = write!(stream, "HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+}
