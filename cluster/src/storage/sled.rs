@@ -96,8 +96,10 @@ use crate::bugs;
 /// sled's unit of reuse, its default: a quarter of it must hold 20 chunks.
 const SEGMENT_BYTES: usize = 512 * 1024;
 
-/// What sled may keep in memory of its pages. The log is read from its end, or once through.
-const CACHE_BYTES: u64 = 32 * 1024 * 1024;
+/// What sled may keep in memory of its pages, counted as they are on the disk: in memory they take several times as much. Every page
+/// that is written stays until this is full, and hardly any is read: `raft::log_store` has the newest entries, and older ones
+/// are read once through.
+const CACHE_BYTES: u64 = 512 * 1024;
 
 /// What is added or removed between two barriers, unless it is one batch. sled writes several times as much, because it
 /// rewrites leaves, and that has to stay below a segment.
