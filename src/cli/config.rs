@@ -1,6 +1,6 @@
 //! `gogate config`: read and change the gateway document.
 
-use std::{collections::BTreeMap, io::Write, path::PathBuf, process::Command};
+use std::{collections::BTreeMap, io::Write, path::PathBuf, process::Command, time::Duration};
 
 use clap::Subcommand;
 use http::{Method, header};
@@ -22,6 +22,10 @@ use crate::{
 
 /// How often a change is tried that others come before each time.
 const TRIES_MAX: u32 = 20;
+
+/// From this size on, the nodes get 30 s for a document, and their response is awaited a little longer.
+const LARGE_BYTES: usize = 256 << 10;
+const LARGE_TIMEOUT: Duration = Duration::from_secs(35);
 
 #[derive(Subcommand)]
 pub(super) enum Config {
@@ -280,7 +284,15 @@ async fn put(
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<Value, client::Error> {
-    let mut call = Call::new(Method::PUT, format!("{}{}", path(part), if dry_run { "?dry_run" } else { "" }));
+    let is_large = content.len() > LARGE_BYTES;
+    let client = &if is_large { client.with_timeout(LARGE_TIMEOUT) } else { client.clone() };
+    let query = match (dry_run, is_large) {
+        (false, false) => "",
+        (true, false) => "?dry_run",
+        (false, true) => "?timeout=30s",
+        (true, true) => "?dry_run&timeout=30s",
+    };
+    let mut call = Call::new(Method::PUT, format!("{}{query}", path(part)));
     call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
     call.body = content.to_owned().into();
     if !dry_run {

@@ -4,43 +4,32 @@
 //! host's together. Invariants: an expression matches a whole path, and its time is linear in the path's length;
 //! a path in normal form is ASCII, so that `\d` and `.` mean ASCII too and stay small.
 
-use regex_automata::{
-    MatchKind,
-    meta::{BuildError, Config, Regex},
-    util::syntax,
-};
+mod automaton;
+
+use regex_automata::util::syntax::parse_with;
 use regex_syntax::hir::literal::{Extractor, Literal};
 
+pub use self::automaton::{Automaton, BuildError, syntax};
 use super::Refusal;
 
 /// Bytes that one expression may take when built.
 const ONE_BYTES_MAX: usize = 256 << 10;
-/// Bytes that a host's expressions may take together.
-const HOST_BYTES_MAX: usize = 16 << 20;
-/// Bytes in which one thread remembers what it has found out about a host's expressions.
-const CACHE_BYTES_MAX: usize = 16 << 20;
-/// How all expressions over paths are read.
-#[must_use]
-pub fn syntax() -> syntax::Config {
-    syntax::Config::new().unicode(false).utf8(false)
-}
-
-/// Builds expressions to be searched for together. With [`MatchKind::LeftmostFirst`] the first in order is
-/// found, with [`MatchKind::All`] every one.
-pub fn together<'a>(
-    expressions: impl IntoIterator<Item = &'a str>,
-    kind: MatchKind,
-) -> Result<Regex, Box<BuildError>> {
-    let whole: Vec<String> = expressions.into_iter().map(|text| format!(r"(?:{text})\z")).collect();
-    build(&whole, kind, HOST_BYTES_MAX)
-}
 
 /// Whether an expression can be used.
 pub fn check(text: &str) -> Result<(), Refusal> {
-    // Alone first: what closes a group that the expression did not open must not close ours.
-    let alone = build(&[text.to_owned()], MatchKind::LeftmostFirst, ONE_BYTES_MAX);
-    let whole = alone.and_then(|_| together([text], MatchKind::LeftmostFirst));
-    whole.map(|_| ()).map_err(|error| refusal(&error))
+    match automaton::states([text], ONE_BYTES_MAX) {
+        Ok(_) => Ok(()),
+        Err(BuildError::TooLarge) => {
+            let suggestion = "use smaller repetitions, or `path_prefix`".to_owned();
+            Err(("the expression is too large".into(), Some(suggestion)))
+        }
+        Err(BuildError::Syntax(reason)) => {
+            // Its last line says what is wrong; those before draw the expression.
+            let reason = reason.lines().last().unwrap_or_default();
+            let reason = reason.strip_prefix("error: ").unwrap_or(reason);
+            Err((format!("not a regular expression: {reason}"), None))
+        }
+    }
 }
 
 /// Whether an expression that can be used matches nothing that begins with `/`, as every path does.
@@ -50,7 +39,7 @@ pub fn matches_no_path(text: &str) -> bool {
         [] => found.is_exact(),
         [first, ..] => *first != b'/',
     };
-    beginnings(text).is_some_and(|found| found.iter().all(begins_else))
+    !text.starts_with('/') && beginnings(text).is_some_and(|found| found.iter().all(begins_else))
 }
 
 /// The prefixes below which everything is that an expression matches, but for `/`.
@@ -120,27 +109,6 @@ pub fn texts(text: &str) -> Option<Vec<String>> {
 
 /// What the texts begin with that an expression matches, or are if they are exact; none: that cannot be listed.
 fn beginnings(text: &str) -> Option<Vec<Literal>> {
-    let expression = syntax::parse_with(text, &syntax()).ok()?;
+    let expression = parse_with(text, &syntax()).ok()?;
     Extractor::new().extract(&expression).literals().map(<[Literal]>::to_vec)
-}
-
-fn build(expressions: &[String], kind: MatchKind, bytes_max: usize) -> Result<Regex, Box<BuildError>> {
-    let config = Config::new()
-        .match_kind(kind)
-        .utf8_empty(false)
-        .nfa_size_limit(Some(bytes_max))
-        .hybrid_cache_capacity(CACHE_BYTES_MAX);
-    Regex::builder().configure(config).syntax(syntax()).build_many(expressions).map_err(Box::new)
-}
-
-fn refusal(error: &BuildError) -> Refusal {
-    if error.size_limit().is_some() {
-        let suggestion = "use smaller repetitions, or `path_prefix`".to_owned();
-        return ("the expression is too large".into(), Some(suggestion));
-    }
-    // Its last line says what is wrong; those before draw the expression.
-    let reason = error.syntax_error().map(ToString::to_string).unwrap_or_else(|| error.to_string());
-    let reason = reason.lines().last().unwrap_or_default();
-    let reason = reason.strip_prefix("error: ").unwrap_or(reason);
-    (format!("not a regular expression: {reason}"), None)
 }

@@ -400,6 +400,7 @@ pub fn route(name: &str, path: PathPattern, methods: &[&str]) -> Route {
         policies: Vec::new(),
         without: Vec::new(),
         reserved_fields: [].into(),
+        automaton: None,
         timeout: None,
         retries: None,
     }

@@ -1,20 +1,19 @@
 //! `routes`: which requests go where.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
 
 use http::HeaderName;
-use regex_automata::MatchKind;
 
 use super::{
     super::{
         address::HostPattern,
         field::{Field, Section},
         kind::{BOOLEAN, By, List, NAME, TIMEOUT, inner, judged, later, list},
-        path_regex,
+        path_regex::Automaton,
         table::{Table, open, section},
     },
     action::{self, Action, Mirror, Redirect, Respond, SPLIT},
@@ -92,6 +91,8 @@ pub struct Route {
     pub without: Vec<String>,
     /// Header fields by which some route tells this one's services who it is: no client may send them.
     pub reserved_fields: Arc<[HeaderName]>,
+    /// With `path_regex`: the expressions of its host, held so that a routing table need not build them again.
+    pub automaton: Option<Arc<Automaton>>,
     /// Bounds the whole of a request up to the response's head; overrides the service's `timeouts.request`.
     pub timeout: Option<Duration>,
     /// When a request is sent again; none: only where it never left.
@@ -190,7 +191,7 @@ pub(in crate::config) fn routes(
     if ownership::report(&all) {
         hidden::report(&all, http);
     }
-    expressions(&routes, &places);
+    expressions(&mut routes, &places);
     routes
 }
 
@@ -222,6 +223,7 @@ fn route(
         policies,
         without,
         reserved_fields: Arc::default(),
+        automaton: None,
         timeout: keys.timeout,
         retries: keys.retries,
     })
@@ -265,21 +267,28 @@ fn circle(item: &Field<'_>, route: &Route) {
     }
 }
 
-/// Regular expressions of one host that cannot be put together.
-fn expressions(routes: &[Route], places: &[Field<'_>]) {
+/// Puts the regular expressions of each host together, or reports that they cannot be.
+fn expressions(routes: &mut [Route], places: &[Field<'_>]) {
     let mut hosts: HashMap<&HostPattern, Vec<(usize, &str)>> = HashMap::new();
     for (place, route) in routes.iter().enumerate() {
         if let PathPattern::Regex(text) = &route.matches.path {
             hosts.entry(&route.matches.host).or_default().push((place, text));
         }
     }
+    let mut built = Vec::new();
     for expressions in hosts.values() {
-        let texts = expressions.iter().map(|(_, text)| *text);
-        if path_regex::together(texts, MatchKind::LeftmostFirst).is_err()
-            && let Some((last, _)) = expressions.last()
-        {
+        // As the routing table has them: each where it is first written.
+        let mut seen = HashSet::new();
+        let texts: Vec<&str> =
+            expressions.iter().map(|(_, text)| *text).filter(|text| seen.insert(*text)).collect();
+        if let Ok(automaton) = Automaton::of(&texts) {
+            built.extend(expressions.iter().map(|(place, _)| (*place, Arc::clone(&automaton))));
+        } else if let Some((last, _)) = expressions.last() {
             let problem = "the regular expressions of this host are too large together";
             places[*last].problem(problem, Some("use `path_prefix` where it is enough".into()));
         }
+    }
+    for (place, automaton) in built {
+        routes[place].automaton = Some(automaton);
     }
 }

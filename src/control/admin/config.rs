@@ -31,7 +31,7 @@ use super::{
     response::{Response, json, text},
     services::unexpected,
     time::rfc3339,
-    work::blocking,
+    work::{blocking, checked_in_time},
 };
 use crate::{
     config::{self, Problem, named_parts::keep_parts},
@@ -182,7 +182,9 @@ async fn put_document(
     };
     // As it was written first, for the lines of its problems, and without a quorum too.
     let (judged, first) = (content.clone(), check.clone());
+    let begun = Instant::now();
     let document = blocking(FAILED, move || first(&judged)).await?.map_err(ApiError::Invalid)?;
+    checked_in_time(begun, deadline)?;
     context.cluster.linearizable(left(deadline)).await?;
     let current = context.cluster.read(|state| state.documents().current().cloned());
     let with_parts = blocking(FAILED, move || {

@@ -22,7 +22,7 @@ use super::{
     once::Once,
     response::{self, Response},
     time::rfc3339,
-    work::blocking,
+    work::{blocking, checked_in_time},
 };
 use crate::{
     config::{
@@ -242,7 +242,10 @@ impl Change {
             let text = text.of(&whole, &part).map_err(|problem| vec![problem])?;
             merged(&whole, &part, &text, &rights)
         });
-        match made.await?.map_err(ApiError::Invalid)? {
+        let begun = Instant::now();
+        let made = made.await?.map_err(ApiError::Invalid)?;
+        checked_in_time(begun, self.deadline)?;
+        match made {
             Some(Merged { content, document }) => {
                 context.published.will_run(content.clone(), document);
                 Ok(content)

@@ -11,19 +11,15 @@
 //! that no client can make them collide. Neighbours: `table` builds the index, `find_route` asks, `path` gives paths
 //! their form, `rejected` says why a route does not take a request.
 
-use std::{borrow::Cow, cmp::Reverse, hash::BuildHasher};
+use std::{borrow::Cow, cmp::Reverse, hash::BuildHasher, sync::Arc};
 
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use http::{HeaderMap, HeaderName, Method};
-use regex_automata::{
-    Anchored, Input, MatchKind, PatternSet,
-    meta::{BuildError, Regex},
-};
 
 use crate::{
     config::{
         document::{HostPattern, Match, PathPattern, Route, Wanted},
-        path_regex,
+        path_regex::{Automaton, BuildError},
     },
     proxy::head::query::{decoded, parameters, whole},
 };
@@ -109,9 +105,8 @@ struct Expressions {
     places: HashMap<Box<str>, usize>,
     /// By expression.
     candidates: Vec<Candidates>,
-    first: Option<Regex>,
-    /// For when the first is skipped; none where it cannot.
-    every: Option<Regex>,
+    /// None until all are there.
+    automaton: Option<Arc<Automaton>>,
 }
 
 /// The routes of one host and path, the one that wins first.
@@ -178,10 +173,7 @@ const ROOT: usize = 0;
 
 impl RouteIndex {
     /// Indexes those of the document's routes that `serves` lets through.
-    pub(crate) fn new(
-        routes: &[Route],
-        serves: impl Fn(&Route) -> bool,
-    ) -> Result<RouteIndex, Box<BuildError>> {
+    pub(crate) fn new(routes: &[Route], serves: impl Fn(&Route) -> bool) -> Result<RouteIndex, BuildError> {
         let served = routes.iter().enumerate().filter(|(_, route)| serves(route));
         Self::of(served.map(|(place, route)| (place, &route.matches)))
     }
@@ -189,7 +181,7 @@ impl RouteIndex {
     /// Indexes what routes ask for, each by its place in the document.
     pub(crate) fn of<'a>(
         routes: impl IntoIterator<Item = (usize, &'a Match)>,
-    ) -> Result<RouteIndex, Box<BuildError>> {
+    ) -> Result<RouteIndex, BuildError> {
         let mut index = RouteIndex::default();
         for (place, matches) in routes {
             let paths = match &matches.host {
@@ -264,7 +256,7 @@ impl RouteIndex {
 // === impl PathIndex, Tree ===
 
 impl PathIndex {
-    fn finish(&mut self) -> Result<(), Box<BuildError>> {
+    fn finish(&mut self) -> Result<(), BuildError> {
         for node in &mut self.tree.nodes {
             node.exact.finish();
             node.prefix.finish();
@@ -375,27 +367,24 @@ impl Expressions {
         &mut candidates[place]
     }
 
-    fn finish(&mut self) -> Result<(), Box<BuildError>> {
+    fn finish(&mut self) -> Result<(), BuildError> {
         self.candidates.iter_mut().for_each(Candidates::finish);
-        let together = |kind| path_regex::together(self.texts.iter().map(|text| &**text), kind).map(Some);
-        self.first = together(MatchKind::LeftmostFirst)?;
-        if self.texts.len() > 1 && self.candidates.iter().any(Candidates::may_give_way) {
-            self.every = together(MatchKind::All)?;
-        }
+        self.automaton = Some(Automaton::of(&self.texts)?);
         Ok(())
     }
 
     fn find(&self, search: &mut Search<'_>) -> Option<usize> {
-        let input = Input::new(search.asked.path).anchored(Anchored::Yes);
-        let first = self.first.as_ref()?.search_half(&input)?.pattern();
-        if let Some(route) = search.choose(&self.candidates[first.as_usize()]) {
+        let automaton = self.automaton.as_ref()?;
+        let first = automaton.first(search.asked.path)?;
+        if let Some(route) = search.choose(&self.candidates[first]) {
             return Some(route);
         }
-        let every = self.every.as_ref()?;
-        let mut found = PatternSet::new(every.pattern_len());
-        every.which_overlapping_matches(&input, &mut found);
-        let after_first = found.iter().filter(|pattern| *pattern > first);
-        after_first.into_iter().find_map(|pattern| search.choose(&self.candidates[pattern.as_usize()]))
+        if first + 1 == self.candidates.len() {
+            return None;
+        }
+        let every = automaton.every(search.asked.path);
+        let mut after_first = every.iter().map(|place| place.as_usize()).filter(|place| *place > first);
+        after_first.find_map(|place| search.choose(&self.candidates[place]))
     }
 }
 
@@ -408,10 +397,6 @@ impl Candidates {
         if self.list.len() > TRIED_IN_TURN_MAX {
             self.by_condition = Some(Box::new(ByCondition::of(&self.list)));
         }
-    }
-
-    fn may_give_way(&self) -> bool {
-        self.list.iter().all(|candidate| candidate.conditions.is_some())
     }
 }
 
