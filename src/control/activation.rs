@@ -128,8 +128,9 @@ async fn compiled(
     let (cluster, known) = (cluster.clone(), discovery.names());
     let compiled = tokio::task::spawn_blocking(move || {
         let services = compile::services(&document);
+        let changed: Vec<&String> = services.iter().filter(|name| !upon.keeps(&document, name)).collect();
         let subset_of = |name: &str| document.services.get(name)?.subset.as_ref();
-        let registered = cluster.read(|state| compile::registered(state.registry(), &services, subset_of));
+        let registered = cluster.read(|state| compile::registered(state.registry(), changed, subset_of));
         let upon = RoutingTable::clone(&upon).with_names(known);
         let table = RoutingTable::compile(version, &document, &registered, &upon);
         table.map(|table| (document, services, table)).map_err(Unfit::Compile)

@@ -674,6 +674,38 @@ mod tests {
         });
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_service_that_a_document_leaves_as_it_is_goes_on_and_another_one_keeps_its_instances() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster = cluster_of_one(&folder).await;
+        let (proxy, mut publisher) = publisher(&cluster);
+        for (name, address) in [("a", "127.0.0.1:1"), ("b", "127.0.0.1:2")] {
+            let registration = Registration {
+                id: name.into(),
+                name: name.into(),
+                address: address.into(),
+                ttl_ms: 0,
+                weight: 1,
+                metadata: BTreeMap::new(),
+                tags: Vec::new(),
+            };
+            cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
+        }
+        let mut plans = Vec::new();
+        for (version, b) in [(1, "{}"), (2, "{ balance: least_connections }"), (3, "{}")] {
+            let content = on_any_port(&format!("services: {{ a: {{}}, b: {b} }}"));
+            let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
+            cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
+            publisher.publish(Work { staged: true, ..Work::default() }).await;
+            assert_eq!(cluster.fate(version, TIMEOUT).await, Fate::Activated);
+            publisher.publish(Work { whole: true, ..Work::default() }).await;
+            until_endpoints_are(&proxy, &["127.0.0.1:1", "127.0.0.1:2"]).await;
+            plans.push(proxy.table().upstreams[0].clone());
+        }
+        assert!(plans.iter().all(|plan| Arc::ptr_eq(plan, &plans[0])));
+        cluster.shutdown().await;
+    }
+
     #[test]
     fn a_refusal_is_about_its_own_version_only() {
         let said = refusal(12, "address in use");

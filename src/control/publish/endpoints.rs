@@ -1,7 +1,8 @@
 //! Keeps the endpoints of the table in force as the registry and DNS have them.
 //!
 //! Invariants: nothing here waits for a document to be compiled; a change touches the services that it concerns and no other;
-//! a new table gets the endpoints of the moment at which it comes into force, whenever it was compiled. Neighbours: `publish`
+//! a new table gets the endpoints of the moment at which it comes into force, whenever it was compiled: those of the table
+//! before where a service is unchanged. Neighbours: `publish`
 //! says what changed, and brings new tables.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -136,10 +137,13 @@ impl Endpoints {
         services: Arc<BTreeSet<String>>,
     ) -> Result<(), PublishError> {
         let mut in_force = self.services.lock().await;
+        let before = self.proxy.table();
+        let changed: Vec<&String> =
+            services.iter().filter(|name| table.differs_from(&before, name)).collect();
         let registered = self
             .cluster
-            .read(|state| compile::registered(state.registry(), &*services, |name| table.subset_of(name)));
-        let table = table.with_names(self.discovery.names()).following(&self.proxy.table(), &registered);
+            .read(|state| compile::registered(state.registry(), changed, |name| table.subset_of(name)));
+        let table = table.with_names(self.discovery.names()).following(&before, &registered);
         self.proxy.publish_reserved(table, reserved).await?;
         *in_force = services;
         self.discovery.follow(self.proxy.table().names()).await;

@@ -193,7 +193,7 @@ fn asked_services(document: &Document) -> BTreeSet<String> {
 
 impl RoutingTable {
     /// Compiles a document with the registered instances by service name. Upstreams that equal `previous`'s
-    /// are carried over.
+    /// are carried over; one that `previous` [keeps](RoutingTable::keeps) and `registered` does not name, with its instances.
     pub fn compile(
         version: u64,
         document: &Document,
@@ -210,20 +210,28 @@ impl RoutingTable {
                 continue;
             }
             let service = document.services.get(name).unwrap_or(&undeclared);
-            let service = Arc::new(service.clone());
-            let registered = registered.get(name).map_or(&[][..], Vec::as_slice);
             let before = previous.upstream(name);
-            if let Some(bad) = Upstream::bad_address(&service) {
+            let kept = before.filter(|before| !registered.contains_key(name) && before.stays_with(service));
+            if kept.is_none()
+                && let Some(bad) = Upstream::bad_address(service)
+            {
                 let (service, address) = (name.clone(), bad.to_owned());
                 return Err(CompileError::Endpoint { service, address });
             }
             let transport = service_tls
-                .transport(&service, &previous.routing.service_tls)
+                .transport(service, &previous.routing.service_tls)
                 .map_err(|reason| CompileError::ServiceTls { service: name.clone(), reason })?;
-            let name = name.as_str().into();
-            let upstream = Upstream::new(&name, &service, transport, registered, &previous.names, before);
+            let upstream = match kept {
+                Some(kept) if kept.transport == transport => Arc::clone(kept),
+                _ => {
+                    let registered = registered.get(name).map_or(&[][..], Vec::as_slice);
+                    let (name, service) = (name.as_str().into(), Arc::new(service.clone()));
+                    let names = &previous.names;
+                    previous.carry_over(Upstream::new(&name, &service, transport, registered, names, before))
+                }
+            };
             services.insert(Arc::clone(&upstream.name), upstreams.len());
-            upstreams.push(previous.carry_over(upstream));
+            upstreams.push(upstream);
         }
         let auths = Auths::compile(document, &previous.routing.auths)
             .map_err(|Unusable { policy, pages, reason }| CompileError::Policy { policy, pages, reason })?;
@@ -269,7 +277,25 @@ impl RoutingTable {
         self
     }
 
-    /// The same table as if it had been compiled upon `previous`, with these registered instances.
+    /// Whether `document` leaves a service as it is here, so that its instances need not be read again.
+    #[must_use]
+    pub fn keeps(&self, document: &Document, service: &str) -> bool {
+        self.upstream(service).is_some_and(|upstream| match document.services.get(service) {
+            Some(declared) => upstream.stays_with(declared),
+            None => upstream.stays_with(&Service::default()),
+        })
+    }
+
+    /// Whether a service of this table cannot go on as `previous` has it.
+    #[must_use]
+    pub fn differs_from(&self, previous: &RoutingTable, service: &str) -> bool {
+        let both = self.upstream(service).zip(previous.upstream(service));
+        !both
+            .is_some_and(|(own, before)| before.stays_with(&own.service) && before.transport == own.transport)
+    }
+
+    /// The same table as if it had been compiled upon `previous`. `registered` has the instances of each service that
+    /// [differs](RoutingTable::differs_from); the others go on as they are.
     #[must_use]
     pub fn following(
         mut self,
@@ -278,16 +304,21 @@ impl RoutingTable {
     ) -> RoutingTable {
         for upstream in &mut self.upstreams {
             let Upstream { name, service, transport, .. } = &**upstream;
-            let registered = registered.get(&**name).map_or(&[][..], Vec::as_slice);
-            let anew = Upstream::new(
-                name,
-                service,
-                transport.clone(),
-                registered,
-                &self.names,
-                previous.upstream(name),
-            );
-            *upstream = previous.carry_over(anew);
+            *upstream = match (registered.get(&**name), previous.upstream(name)) {
+                (None, Some(before)) => Arc::clone(before),
+                (registered, before) => {
+                    let (registered, transport) =
+                        (registered.map_or(&[][..], Vec::as_slice), transport.clone());
+                    previous.carry_over(Upstream::new(
+                        name,
+                        service,
+                        transport,
+                        registered,
+                        &self.names,
+                        before,
+                    ))
+                }
+            };
         }
         self
     }

@@ -85,6 +85,8 @@ struct Checks {
     endpoints: HashMap<*const EndpointState, Checked>,
     /// By service.
     places: HashMap<Arc<str>, Arc<Places>>,
+    /// What was shown last.
+    services: Vec<Arc<Upstream>>,
     pools: Arc<[Semaphore; 2]>,
     forbidden: Arc<Forbidden>,
 }
@@ -107,8 +109,13 @@ impl Prober {
         std::thread::Builder::new().name("proxy-health".into()).spawn(move || {
             runtime.block_on(async move {
                 let pools = Places::pools();
-                let mut checks =
-                    Checks { endpoints: HashMap::new(), places: HashMap::new(), pools, forbidden };
+                let mut checks = Checks {
+                    endpoints: HashMap::new(),
+                    places: HashMap::new(),
+                    services: Vec::new(),
+                    pools,
+                    forbidden,
+                };
                 while shown.changed().await.is_ok() {
                     let services = shown.borrow_and_update().clone();
                     checks.follow(&services);
@@ -131,8 +138,12 @@ impl Checks {
     fn follow(&mut self, services: &[Arc<Upstream>]) {
         let (mut before, mut places) = (mem::take(&mut self.endpoints), mem::take(&mut self.places));
         self.endpoints.reserve(before.len());
-        for upstream in services {
+        let shown = mem::replace(&mut self.services, services.to_vec());
+        for (place, upstream) in services.iter().enumerate() {
             let Some(check) = &upstream.service.health_check else {
+                if shown.get(place).is_some_and(|shown| Arc::ptr_eq(shown, upstream)) {
+                    continue;
+                }
                 for endpoint in &upstream.endpoints {
                     before.remove(&Arc::as_ptr(&endpoint.state));
                     endpoint.state.set_health(Health::Unknown);

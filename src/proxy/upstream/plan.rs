@@ -235,6 +235,11 @@ impl Upstream {
         ejected[..surplus].iter().for_each(|(_, state)| state.release(now_ms));
     }
 
+    /// Whether it would be made the same with these settings. What DNS says may have changed.
+    pub(crate) fn stays_with(&self, service: &Service) -> bool {
+        self.names.is_empty() && (std::ptr::eq(&*self.service, service) || *self.service == *service)
+    }
+
     /// Whether nothing that was written or registered differs.
     pub(crate) fn is_same(&self, other: &Upstream) -> bool {
         let same = |(one, other): (&PlannedEndpoint, &PlannedEndpoint)| {
