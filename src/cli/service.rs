@@ -20,6 +20,15 @@ pub(super) enum Service {
         /// Only instances with this tag
         #[arg(long)]
         tag: Option<String>,
+        /// Only instances with this in their id, service or address, in any case
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
+        /// At most so many
+        #[arg(long, value_name = "NUMBER")]
+        limit: Option<usize>,
+        /// Continue after this instance, the last one of the page before
+        #[arg(long, value_name = "ID")]
+        after: Option<String>,
         /// Read the node's last known state, without asking the leader
         #[arg(long)]
         stale: bool,
@@ -103,16 +112,24 @@ pub(super) struct Register {
 impl Service {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
-            Self::List { name, tag, stale } => {
+            Self::List { name, tag, search, limit, after, stale } => {
                 let mut path = String::from("/v1/services?");
-                for (key, value) in [("name", name), ("tag", tag)] {
+                let count = limit.map(|limit| limit.to_string());
+                for (key, value) in
+                    [("name", name), ("tag", tag), ("search", search), ("limit", count), ("after", after)]
+                {
                     if let Some(value) = value {
                         path.push_str(&format!("{key}={}&", encode(&value)));
                     }
                 }
                 path.push_str(if stale { "stale" } else { "stale=false" });
                 let value = client.call(&Call::get(path)).await?.json()?;
-                show(output, &value, || table(value.as_array().into_iter().flatten()))
+                let instances = value.as_array().map_or(&[][..], Vec::as_slice);
+                show(output, &value, || table(instances))?;
+                if let Some(last) = instances.last().filter(|_| limit == Some(instances.len())) {
+                    eprintln!("more may follow: add --after {}", cell(&last["id"]));
+                }
+                Ok(())
             }
             Self::Get { id, stale } => {
                 let path = format!("{}?stale={stale}", instance_path(&id));

@@ -73,7 +73,7 @@ export function matching(filter, rows, texts) {
 
 /** The field of the parameter `filter`. */
 export function filterField(context, label) {
-  const oninput = (event) => context.go({ filter: event.target.value, service: null });
+  const oninput = (event) => context.go({ filter: event.target.value, service: null, after: null });
   return h('form', { class: 'filter', role: 'search', onsubmit: (event) => event.preventDefault() },
     field(label, h('input', { id: 'filter', type: 'search', value: context.parameters.filter ?? '', oninput })));
 }

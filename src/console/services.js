@@ -13,13 +13,16 @@ const OWN_ENDPOINTS_MAX = 500;
 const INSTANCES_MAX = 50;
 const OPENED_MAX = 10;
 
-/** `service` is the name of one, `filter` a part of a name or an address. The nodes filter: there may be too many to send. */
-function load({ parameters: { service, filter } }) {
+/**
+ * `service` is the name of one, `filter` a part of a name or an address. With `paged`, instances are listed by id, from the one behind `after`.
+ * The nodes filter: there may be too many to send.
+ */
+function load({ parameters: { service, filter, paged, after } }) {
   const search = filter?.trim();
   return all({
     stats: stats(),
     backends: orNull(get(withQuery('/v1/backends', { service, search, limit: service ? OWN_ENDPOINTS_MAX : ENDPOINTS_MAX }))),
-    instances: getList(withQuery('/v1/services', { name: service, search, limit: INSTANCES_MAX, stale: 'true' })),
+    instances: getList(withQuery('/v1/services', { name: service, search, limit: INSTANCES_MAX, ...(paged ? { after } : { sort: 'expiry' }), stale: 'true' })),
   });
 }
 
@@ -98,7 +101,16 @@ function expiresNext([next]) {
   return next?.expires_in_ms != null && h('p', { class: 'hint', id: 'next' }, 'Expires next: ', link('services', { filter: next.name }, next.id), ` in ${span(next.expires_in_ms)}`);
 }
 
-function registered({ rows, total }, isFiltered) {
+/** The way to the instances that are not shown. */
+function pages({ rows, total }, { parameters }) {
+  const from = (after, text) => link('services', { ...parameters, paged: 'yes', after }, text);
+  if (total <= rows.length) return null;
+  if (!parameters.paged) return h('p', { class: 'empty' }, `${count(total - rows.length)} more, which expire later, are not shown: search for one, or `, from(null, 'list all'), '.');
+  return h('p', { class: 'actions' }, parameters.after && from(null, 'First page'), rows.length === INSTANCES_MAX && from(rows.at(-1).id, 'Next page'));
+}
+
+function registered({ rows, total }, context) {
+  const { filter, service, after } = context.parameters;
   return [
     h('h2', { id: 'instances' }, 'Registered instances', h('small', {}, total > 0 && count(total))),
     table('Registered instances', [
@@ -107,8 +119,8 @@ function registered({ rows, total }, isFiltered) {
       { name: 'Address', cell: ({ address, held_back: held }) => [address, held && h('small', {}, `gets no requests: ${held.reason.replaceAll('_', ' ')}`)] },
       { name: 'Expires in', number: true, cell: (instance) => (instance.expires_in_ms == null ? 'never' : span(instance.expires_in_ms)) },
       { name: 'Tags', wide: true, cell: (instance) => instance.tags.join(', ') || NONE },
-    ], rows, { key: (instance) => instance.id, empty: isFiltered ? 'No instance fits.' : 'No instance is registered.' }),
-    total > rows.length && h('p', { class: 'empty' }, `${count(total - rows.length)} more, which expire later, are not shown: search for one.`),
+    ], rows, { key: (instance) => instance.id, empty: after ? 'No more instances follow.' : filter || service ? 'No instance fits.' : 'No instance is registered.' }),
+    pages({ rows, total }, context),
   ];
 }
 
@@ -123,14 +135,14 @@ function view({ stats, backends, instances }, context) {
   return [
     filterField(context, 'Service, instance or address'),
     service && h('p', { class: 'hint' }, `Only the service ${service}. `, link('services', {}, 'Show all')),
-    expiresNext(instances.rows),
+    !context.parameters.paged && expiresNext(instances.rows),
     without(backends?.missing ?? []),
     !services.length && h('p', { class: 'empty' }, filter || service ? 'No service of the configuration fits.' : 'The configuration has no service.'),
     troubled.slice(0, OPENED_MAX).map((own) => opened(own, context)),
     unopened > 0 && notice('warn', `${plural(unopened, 'more service needs', 'more services need')} attention: see the list below.`),
     services.length > 1 && [list(services.toSorted((one, other) => trouble(other) - trouble(one)), context), omitted(stats)],
     others.map((own) => opened(own, context)),
-    registered(instances, filter || service),
+    registered(instances, context),
   ];
 }
 

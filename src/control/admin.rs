@@ -37,6 +37,7 @@ mod named_parts;
 mod observed;
 mod once;
 pub mod openapi;
+mod page;
 pub mod part_versions;
 mod query;
 mod rate;

@@ -36,6 +36,7 @@ pub mod observation;
 mod parts;
 pub mod publish;
 pub mod reload;
+mod search;
 pub mod secrets;
 pub mod tickets;
 pub mod watch;

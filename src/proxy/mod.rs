@@ -98,7 +98,7 @@ pub use self::{
         way_round::ways_round,
     },
     upstream::{
-        backends::{Backend, Backends},
+        backends::{Backend, Backends, ServiceView},
         forbidden::Forbidden,
         names::{Found, Names},
     },
@@ -467,7 +467,13 @@ impl Proxy {
         Backends::of(&self.table().upstreams, Instant::now())
     }
 
-    /// The endpoints to which requests or health checks have failed within `time`.
+    /// The same, to be looked at one by one.
+    #[must_use]
+    pub fn services(&self) -> Vec<ServiceView> {
+        self.table().upstreams.iter().cloned().map(ServiceView).collect()
+    }
+
+    /// The endpoints of services with names to which requests or health checks have failed within `time`.
     #[must_use]
     pub fn failed_within(&self, time: Duration) -> BTreeSet<SocketAddr> {
         backends::failed(&self.table().upstreams, time)

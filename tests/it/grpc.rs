@@ -74,6 +74,16 @@ async fn a_call_does_what_its_line_of_the_admin_api_does() {
     let listed = client.list(list("blue")).await.unwrap().into_inner();
     assert_eq!((listed.instances.len(), listed.index), (1, heartbeat.index));
     assert_eq!(client.list(list("red")).await.unwrap().into_inner().instances.len(), 0);
+    for (after, count) in [("a", 1), ("a/1", 0)] {
+        let page = ListRequest {
+            search: "AP".into(),
+            after: after.into(),
+            limit: Some(1),
+            ..ListRequest::default()
+        };
+        let page = client.list(page).await.unwrap().into_inner();
+        assert_eq!((page.instances.len(), page.total), (count, 1));
+    }
     let blocking = ListRequest { index: Some(listed.index), wait_ms: Some(50), ..list("") };
     assert_eq!(client.list(blocking).await.unwrap().into_inner().index, listed.index);
 

@@ -249,9 +249,37 @@ fn instances_are_searched_before_the_list_is_cut_to_those_that_expire_next() {
             &json!({ "id": id, "name": "api", "address": "127.0.0.1:9", "ttl": ttl }).to_string(),
         );
     }
-    let found = get(cluster.admin(0), "/v1/services?search=cart&limit=2").unwrap();
+    let found = get(cluster.admin(0), "/v1/services?search=cart&limit=2&sort=expiry").unwrap();
     let ids: Vec<Value> = found.json().as_array().unwrap().iter().map(|own| own["id"].clone()).collect();
     assert_eq!((json!(ids), found.header("x-gogate-total")), (json!(["Cart-3", "Cart-2"]), Some("3")));
+}
+
+#[test]
+fn pages_have_each_instance_once_whatever_comes_and_goes_in_between() {
+    let cluster = TestCluster::start(1);
+    let register = |id: &str, name: &str| {
+        let instance = json!({ "id": id, "name": name, "address": "127.0.0.1:9", "ttl": "0s" });
+        cluster.register_as(0, &instance.to_string());
+    };
+    let page = |query: &str| {
+        let found = get(cluster.admin(0), &format!("/v1/services?{query}")).unwrap();
+        let ids: Vec<Value> = found.json().as_array().unwrap().iter().map(|own| own["id"].clone()).collect();
+        json!([ids, found.header("x-gogate-total")])
+    };
+    for (id, name) in [("e", "shop"), ("b", "shop"), ("d", "Workshop"), ("c", "shop"), ("f", "blog")] {
+        register(id, name);
+    }
+    assert_eq!(page("limit=2"), json!([["b", "c"], "5"]));
+    register("a", "blog");
+    assert_eq!(page("limit=2&after=c"), json!([["d", "e"], "6"]));
+    assert_eq!(page("limit=2&after=ee"), json!([["f"], "6"]), "an id that is gone still says where");
+    assert_eq!(page("after=f"), json!([[], "6"]));
+    assert_eq!(page("name=shop&after=b&limit=1"), json!([["c"], "3"]));
+    assert_eq!(page("search=SHOP&after=c"), json!([["d", "e"], "4"]));
+    assert_eq!(page("name=shop&sort=expiry&limit=0"), json!([[], "3"]));
+    for wrong in ["sort=expiry&after=b", "sort=name"] {
+        assert_eq!(get(cluster.admin(0), &format!("/v1/services?{wrong}")).unwrap().status, 400, "{wrong}");
+    }
 }
 
 #[test]

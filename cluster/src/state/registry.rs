@@ -10,6 +10,7 @@ mod checks;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    ops::Bound,
     sync::Arc,
 };
 
@@ -171,6 +172,19 @@ impl Registry {
     /// All of them, ordered by id.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.instances.values().map(|life| &life.instance)
+    }
+
+    /// Those whose ids come after this one, in order.
+    pub fn after<'a>(&'a self, id: &str) -> impl Iterator<Item = &'a Arc<Instance>> + use<'a> {
+        self.instances
+            .range::<str, _>((Bound::Excluded(id), Bound::Unbounded))
+            .map(|(_, life)| &life.instance)
+    }
+
+    /// All of them: the one that expires next first, those that never do last.
+    pub fn by_expiry(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        let lasting = self.instances.values().filter(|life| life.deadline_ms.is_none());
+        self.deadlines.iter().filter_map(|(_, id)| self.get(id)).chain(lasting.map(|life| &life.instance))
     }
 
     /// Those of one service, ordered by id.

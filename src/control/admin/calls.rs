@@ -106,7 +106,10 @@ pub static CALLS: &[Call] = &[
             NAME,
             text("tag", "With this tag only."),
             text("search", "With this in their id, service or address only, in any case."),
-            number("limit", "At most so many: those that expire next."),
+            number("limit", "At most so many."),
+            text("after", "Those whose ids come after this one: the last of the page before."),
+            text("sort", "By `id`, the default, or by `expiry`: those first that expire next.")
+                .of(r#"{ "type": "string", "enum": ["id", "expiry"] }"#),
             number("index", "Respond once something newer than this index happened."),
             duration(
                 "wait",

@@ -70,21 +70,6 @@ pub(super) fn lives(state: &State, service: Option<&str>) -> Vec<Life> {
     }
 }
 
-/// Keeps those that have `search` in their id, service or address, and of these the `limit` that expire next. Returns how many
-/// there were before the limit.
-pub(super) fn select(instances: &mut Vec<Life>, search: Option<&str>, limit: Option<u64>) -> usize {
-    if let Some(search) = search.map(str::to_lowercase) {
-        let fits = |text: &str| text.to_lowercase().contains(&search);
-        instances.retain(|(_, own)| fits(&own.id) || fits(&own.name) || fits(&own.address));
-    }
-    let total = instances.len();
-    if let Some(limit) = limit {
-        instances.sort_by_key(|(expires_in_ms, _)| expires_in_ms.unwrap_or(u64::MAX));
-        instances.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
-    }
-    total
-}
-
 pub(super) fn json(instances: Vec<Life>) -> Response {
     let mut pieces = json_pieces(instances);
     let first: Vec<Bytes> = pieces.by_ref().take(2).collect();
@@ -120,9 +105,9 @@ fn json_pieces(instances: Vec<Life>) -> impl Iterator<Item = Bytes> + Send + 'st
     })
 }
 
-/// The instances as one message of gRPC.
-pub(super) async fn message(index: u64, instances: Vec<Life>) -> Result<Response, ApiError> {
-    let end = v1::ListReply { instances: Vec::new(), index };
+/// The instances as one message of gRPC; `total` fit on all pages.
+pub(super) async fn message(index: u64, total: usize, instances: Vec<Life>) -> Result<Response, ApiError> {
+    let end = v1::ListReply { instances: Vec::new(), index, total: total as u64 };
     let count = instances.len();
     // A message says first how long it is.
     let measure = move || {
@@ -156,7 +141,7 @@ pub(super) async fn message(index: u64, instances: Vec<Life>) -> Result<Response
 
 /// A reply with one instance: the encodings of replies, one after the other, are that of one with all that they have.
 fn part(instance: &Arc<Instance>, expires_in_ms: Option<u64>) -> v1::ListReply {
-    v1::ListReply { instances: vec![grpc::instance(instance, expires_in_ms)], index: 0 }
+    v1::ListReply { instances: vec![grpc::instance(instance, expires_in_ms)], index: 0, total: 0 }
 }
 
 /// What `render` makes of `count` instances. Many of them take long: not on the thread that serves calls.
@@ -240,7 +225,8 @@ mod tests {
             let list: Vec<serde_json::Value> = serde_json::from_slice(&pieces.concat()).unwrap();
             assert_eq!(list.len(), count);
 
-            let message = message(7, instances(count)).await.unwrap().into_body().collect().await.unwrap();
+            let message =
+                message(7, count, instances(count)).await.unwrap().into_body().collect().await.unwrap();
             assert_eq!(message.trailers().unwrap()["grpc-status"], "0");
             let bytes = message.to_bytes();
             assert_eq!(

@@ -23,8 +23,9 @@ use super::{
     context::Context,
     error::ApiError,
     grpc,
-    instances::{self, InstanceJson, lives},
+    instances::{self, InstanceJson},
     once::Once,
+    page::Page,
     query::{Query, left},
     response::{INDEX, Response, json},
     work::turn,
@@ -145,13 +146,12 @@ pub(super) fn register_as(
 /// `GET /v1/services`
 pub(super) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
     let (context, query) = (request.context, &request.query);
-    let (name, tag) = (query.text("name")?, query.text("tag")?);
-    let (search, limit) = (query.text("search")?, query.number("limit")?);
+    let page = Page::of(query)?;
     let known = query.number("index")?;
     let wait = query.duration("wait", WAIT_MAX)?.unwrap_or(WAIT_DEFAULT);
     let stale = query.flag("stale")?;
     // Before the state is looked at, so that no change comes in between.
-    let watcher = known.map(|_| context.watches.join(name.as_deref())).transpose()?;
+    let watcher = known.map(|_| context.watches.join(page.name.as_deref())).transpose()?;
     let watcher = watcher.map(|watcher| watcher.stale(stale));
     context.consistent(query).await?;
     let mut unchanged = None;
@@ -159,21 +159,17 @@ pub(super) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
         // An index that the leader has not given is another cluster's; one that this node may only not have
         // heard of yet is waited for.
         let foreign = !stale && known > context.cluster.read(State::index);
-        if !foreign && !newer(watcher, known, tag.as_deref(), wait).await? {
+        if !foreign && !newer(watcher, known, page.tag.as_deref(), wait).await? {
             unchanged = Some(known);
         }
     }
     let turn = turn().await;
-    let (index, mut instances) = context.cluster.read(|state| (state.index(), lives(state, name.as_deref())));
-    if let Some(tag) = tag {
-        instances.retain(|(_, instance)| instance.tags.iter().any(|own| **own == *tag));
-    }
-    let total = instances::select(&mut instances, search.as_deref(), limit);
+    let (index, (instances, total)) = context.cluster.read(|state| (state.index(), page.select(state)));
     drop(turn);
     // Nothing that was asked for has changed: the same index says so.
     let index = unchanged.map_or(index, |known| known.min(index));
     let mut response = match request.form() {
-        Form::Grpc => instances::message(index, instances).await?,
+        Form::Grpc => instances::message(index, total, instances).await?,
         Form::Json => instances::json(instances),
     };
     response.headers_mut().insert("x-gogate-total", HeaderValue::from(total));

@@ -6,11 +6,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Instant,
 };
 
 use serde::{Deserialize, Serialize};
 
-use crate::proxy::{Backend, Backends, Proxy};
+use crate::{
+    control::search::contains,
+    proxy::{Backend, Proxy, ServiceView},
+};
 
 /// Endpoints in one response.
 pub const ENDPOINTS_MAX: usize = 10_000;
@@ -87,7 +91,23 @@ pub struct SelectedEndpoints {
 
 /// Every service of a node with its endpoints, by name.
 #[derive(Debug, Default)]
-pub struct AllEndpoints(Vec<(SeenService, Vec<SeenBackend>)>);
+pub struct AllEndpoints(Vec<Counted>);
+
+/// A service and its endpoints.
+#[derive(Debug)]
+struct Counted {
+    service: SeenService,
+    endpoints: Endpoints,
+    /// The places of those that failed when they were counted, in order.
+    failing: Vec<usize>,
+}
+
+#[derive(Debug)]
+enum Endpoints {
+    /// This node's: only those are copied that are selected.
+    Own(ServiceView),
+    Told(Vec<SeenBackend>),
+}
 
 // === impl Selection ===
 
@@ -135,11 +155,18 @@ impl AllEndpoints {
         let by_listeners = table.routing.listeners.values().flat_map(|listener| listener.services());
         let routed: BTreeSet<&str> =
             by_routes.chain(by_listeners.chain(&table.routing.asked).map(String::as_str)).collect();
-        let seen = |Backends { service, endpoints }: Backends| {
-            let endpoints = endpoints.iter().map(|endpoint| SeenBackend::new(&service, endpoint)).collect();
-            (service, endpoints)
+        let now = Instant::now();
+        let counted = |view: ServiceView| {
+            let fails =
+                |place: &usize| SeenBackend::new(view.name(), &view.endpoint(*place, now)).is_failing();
+            let failing: Vec<usize> = view.impaired(now).filter(fails).collect();
+            let (name, is_routed) = (Arc::clone(view.name()), routed.contains(&**view.name()));
+            let service = SeenService { name, total: view.count(), failing: failing.len(), is_routed };
+            Counted { service, endpoints: Endpoints::Own(view), failing }
         };
-        Self::new(proxy.backends().into_iter().map(seen).collect(), &routed)
+        let mut services: Vec<Counted> = proxy.services().into_iter().map(counted).collect();
+        services.sort_by(|one, other| one.service.name.cmp(&other.service.name));
+        Self(services)
     }
 
     /// Of the plain list with which nodes up to 0.2.0 respond.
@@ -149,14 +176,12 @@ impl AllEndpoints {
         for endpoint in endpoints {
             services.entry(Arc::clone(&endpoint.service)).or_default().push(endpoint);
         }
-        Self::new(services, &BTreeSet::new())
-    }
-
-    fn new(services: BTreeMap<Arc<str>, Vec<SeenBackend>>, routed: &BTreeSet<&str>) -> Self {
         let counted = |(name, endpoints): (Arc<str>, Vec<SeenBackend>)| {
-            let failing = endpoints.iter().filter(|endpoint| endpoint.is_failing()).count();
-            let is_routed = routed.contains(&*name);
-            (SeenService { name, total: endpoints.len(), failing, is_routed }, endpoints)
+            let failing: Vec<usize> =
+                (0..endpoints.len()).filter(|place| endpoints[*place].is_failing()).collect();
+            let service =
+                SeenService { name, total: endpoints.len(), failing: failing.len(), is_routed: false };
+            Counted { service, endpoints: Endpoints::Told(endpoints), failing }
         };
         Self(services.into_iter().map(counted).collect())
     }
@@ -165,28 +190,56 @@ impl AllEndpoints {
     #[must_use]
     pub fn select(&self, selection: &Selection) -> SelectedEndpoints {
         let Selection { service: wanted, search, limit, first } = selection;
-        let fits = |text: &str| search.is_empty() || text.to_lowercase().contains(search.as_str());
+        let limit = ENDPOINTS_MAX.min(*limit);
         let mut selected = SelectedEndpoints::default();
-        let mut ranked = Vec::new();
-        for (service, endpoints) in &self.0 {
+        let mut ranks: [Vec<(&Endpoints, usize)>; 4] = Default::default();
+        for Counted { service, endpoints, failing } in &self.0 {
             if wanted.as_deref().is_some_and(|wanted| *wanted != *service.name) {
                 continue;
             }
-            let (first, fits_by_name, before) = (first.get(&service.name), fits(&service.name), ranked.len());
-            for endpoint in endpoints.iter().filter(|endpoint| fits_by_name || fits(&endpoint.address)) {
-                let is_first = first.is_some_and(|first| first.contains(&endpoint.address));
-                let is_concerned = first.is_some() || service.failing > 0;
-                ranked.push(((!is_first, !is_first && !endpoint.is_failing(), !is_concerned), endpoint));
+            let (first, fits_by_name) = (first.get(&service.name), contains(&service.name, search));
+            let before = selected.matching;
+            for place in 0..service.total {
+                if !fits_by_name && !contains(endpoints.address(place), search) {
+                    continue;
+                }
+                let is_failing = failing.binary_search(&place).is_ok();
+                selected.matching += 1;
+                selected.matching_failing += usize::from(is_failing);
+                let rank = match first {
+                    Some(first) if first.contains(endpoints.address(place)) => 0,
+                    _ if is_failing => 1,
+                    None if failing.is_empty() => 3,
+                    _ => 2,
+                };
+                if ranks[rank].len() < limit {
+                    ranks[rank].push((endpoints, place));
+                }
             }
-            if fits_by_name || ranked.len() > before {
+            if fits_by_name || selected.matching > before {
                 selected.services.push(service.clone());
             }
         }
-        ranked.sort_by_key(|(rank, _)| *rank);
-        let endpoints = || ranked.iter().map(|(_, endpoint)| *endpoint);
-        selected.matching = ranked.len();
-        selected.matching_failing = endpoints().filter(|endpoint| endpoint.is_failing()).count();
-        selected.endpoints = endpoints().take(ENDPOINTS_MAX.min(*limit)).cloned().collect();
+        let (ranked, now) = (ranks.into_iter().flatten().take(limit), Instant::now());
+        selected.endpoints = ranked.map(|(endpoints, place)| endpoints.seen(place, now)).collect();
         selected
+    }
+}
+
+// === impl Endpoints ===
+
+impl Endpoints {
+    fn address(&self, place: usize) -> &str {
+        match self {
+            Self::Own(view) => view.address(place),
+            Self::Told(endpoints) => &endpoints[place].address,
+        }
+    }
+
+    fn seen(&self, place: usize, now: Instant) -> SeenBackend {
+        match self {
+            Self::Own(view) => SeenBackend::new(view.name(), &view.endpoint(place, now)),
+            Self::Told(endpoints) => endpoints[place].clone(),
+        }
     }
 }

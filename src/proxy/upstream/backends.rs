@@ -14,6 +14,7 @@ use std::{
 use prometheus::proto::MetricFamily;
 
 use crate::{
+    config::document::Service,
     proxy::upstream::{
         breaker::Phase,
         endpoint::{Availability, Health, ms, unix_ms},
@@ -59,41 +60,18 @@ pub struct Backend {
     pub last_error_ms: Option<u64>,
 }
 
+/// A service whose endpoints are looked at one by one: there may be a million.
+#[derive(Debug)]
+pub struct ServiceView(pub(crate) Arc<Upstream>);
+
+// === impl Backends, Backend ===
+
 impl Backends {
     /// Of each service.
     pub(crate) fn of(upstreams: &[Arc<Upstream>], now: Instant) -> Vec<Self> {
         let now = ms(now);
         let backends = |upstream: &Arc<Upstream>| {
-            let service = &*upstream.service;
-            let backend = |endpoint: &PlannedEndpoint| {
-                let state = &endpoint.state;
-                let ejected = state.outlier.ejected_until(now).filter(|_| service.outlier.is_some());
-                let availability = state.availability(service, now);
-                Backend {
-                    address: Arc::clone(&endpoint.target.address),
-                    weight: endpoint.weight,
-                    available: matches!(availability, Availability::Up | Availability::HalfOpen),
-                    health: match state.health() {
-                        Health::Unknown => "unknown",
-                        Health::Healthy => "healthy",
-                        Health::Unhealthy => "unhealthy",
-                    },
-                    ejected_for: ejected.map(|until| Duration::from_millis(until - now)),
-                    breaker: service.circuit_breaker.as_ref().map(|_| match state.breaker.phase(now) {
-                        Phase::Closed => "closed",
-                        Phase::HalfOpen { .. } => "half-open",
-                        Phase::Open(_) => "open",
-                    }),
-                    source: match endpoint.source {
-                        Source::Static => "static",
-                        Source::Discovered => "discovered",
-                        Source::Registered => "registered",
-                    },
-                    since_ms: state.since(availability),
-                    last_error: state.last_error(),
-                    last_error_ms: state.last_error_ms(),
-                }
-            };
+            let backend = |endpoint| Backend::new(&upstream.service, endpoint, now);
             let endpoints = upstream.endpoints.iter().map(backend).collect();
             Backends { service: Arc::clone(&upstream.name), endpoints }
         };
@@ -101,10 +79,82 @@ impl Backends {
     }
 }
 
-/// The addresses of endpoints to which something has failed within `time`.
+impl Backend {
+    fn new(service: &Service, endpoint: &PlannedEndpoint, now: u64) -> Self {
+        let state = &endpoint.state;
+        let ejected = state.outlier.ejected_until(now).filter(|_| service.outlier.is_some());
+        let availability = state.availability(service, now);
+        Self {
+            address: Arc::clone(&endpoint.target.address),
+            weight: endpoint.weight,
+            available: matches!(availability, Availability::Up | Availability::HalfOpen),
+            health: match state.health() {
+                Health::Unknown => "unknown",
+                Health::Healthy => "healthy",
+                Health::Unhealthy => "unhealthy",
+            },
+            ejected_for: ejected.map(|until| Duration::from_millis(until - now)),
+            breaker: service.circuit_breaker.as_ref().map(|_| match state.breaker.phase(now) {
+                Phase::Closed => "closed",
+                Phase::HalfOpen { .. } => "half-open",
+                Phase::Open(_) => "open",
+            }),
+            source: match endpoint.source {
+                Source::Static => "static",
+                Source::Discovered => "discovered",
+                Source::Registered => "registered",
+            },
+            since_ms: state.since(availability),
+            last_error: state.last_error(),
+            last_error_ms: state.last_error_ms(),
+        }
+    }
+}
+
+// === impl ServiceView ===
+
+impl ServiceView {
+    /// The service's name.
+    #[must_use]
+    pub fn name(&self) -> &Arc<str> {
+        &self.0.name
+    }
+
+    /// How many endpoints it has.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.0.endpoints.len()
+    }
+
+    /// Of the endpoint at this place.
+    #[must_use]
+    pub fn address(&self, place: usize) -> &str {
+        &self.0.endpoints[place].target.address
+    }
+
+    /// The endpoint at this place.
+    #[must_use]
+    pub fn endpoint(&self, place: usize, now: Instant) -> Backend {
+        Backend::new(&self.0.service, &self.0.endpoints[place], ms(now))
+    }
+
+    /// The places of those that may not have all their requests: far quicker than a look at each.
+    pub fn impaired(&self, now: Instant) -> impl Iterator<Item = usize> {
+        let (Upstream { service, endpoints, .. }, now) = (&*self.0, ms(now));
+        let is_watched =
+            service.health_check.is_some() || service.outlier.is_some() || service.circuit_breaker.is_some();
+        let places = 0..if is_watched { endpoints.len() } else { 0 };
+        places.filter(move |place| {
+            !matches!(endpoints[*place].state.availability(service, now), Availability::Up)
+        })
+    }
+}
+
+/// The addresses of endpoints to which something has failed within `time`, of the services that have names to look up.
 pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<SocketAddr> {
     let since_ms = unix_ms().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-    let endpoints = upstreams.iter().flat_map(|upstream| &upstream.endpoints);
+    let named = upstreams.iter().filter(|upstream| !upstream.names.is_empty());
+    let endpoints = named.flat_map(|upstream| &upstream.endpoints);
     let failed = endpoints.filter(|endpoint| endpoint.state.last_error_ms() >= Some(since_ms));
     failed.filter_map(|endpoint| endpoint.target.address.parse().ok()).collect()
 }
