@@ -13,6 +13,16 @@ PAGES = ("overview", "routes", "services", "failures", "budgets", "certificates"
 SIZES = {"wide": (1920, 1080), "laptop": (1280, 800), "tablet": (860, 1100), "phone": (390, 844)}
 WITHIN_MS = 30_000
 
+# Milliseconds from a click in the menu until the page is painted.
+OPEN = """async (name) => {
+  const frame = () => new Promise(requestAnimationFrame);
+  const began = performance.now();
+  document.querySelector(`nav a[href="#/${name}"]`).click();
+  do await frame(); while (document.querySelector('h1').textContent.toLowerCase() !== name || document.querySelector('main > .empty')?.textContent === 'Loading…');
+  await frame();
+  return performance.now() - began;
+}"""
+
 # What reaches beyond the screen, and numbers, times and addresses that take more than one line.
 TORN = r"""() => {
   const found = document.documentElement.scrollWidth > innerWidth ? ['the page scrolls sideways'] : [];
@@ -90,6 +100,10 @@ class Console:
         self.page.goto(f"{self.address}#/{page}")
         expect(self.page.get_by_role("heading", level=1)).to_have_text(re.compile(page.split("?")[0], re.I))
         expect(self.page.get_by_text("Loading…")).to_have_count(0)
+
+    def time_to_open(self, page: str) -> float:
+        """In milliseconds."""
+        return self.page.evaluate(OPEN, page)
 
     def click(self, button: str) -> None:
         self.page.get_by_role("button", name=button).click()

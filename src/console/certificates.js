@@ -29,7 +29,7 @@ function left(certificate) {
   if (!end) return progress === 'pending' ? state('being ordered', 'warn') : state('not there', 'bad');
   const days = daysUntil(end);
   if (days < 0) return state('ended', 'bad');
-  return state(plural(days, 'day'), endsSoon(certificate) ? 'warn' : 'good');
+  return h('span', { class: 'number' }, state(plural(days, 'day'), endsSoon(certificate) ? 'warn' : 'good'));
 }
 
 function problems({ nodes }) {

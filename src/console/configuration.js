@@ -260,7 +260,7 @@ function view({ status }, context) {
     nodes(status),
     containers(status),
     !mayWrite && notice('', `You cannot edit: your role is ${context.caller().role}. Changes require a token of the role write or admin.`),
-    editor({ label: 'Gateway document', oninput: mayWrite && ((text) => edit({ text }, context)) }),
+    editor({ label: 'Gateway document', text: draft.text, isChanged: draft.isChanged(), oninput: mayWrite && ((text) => edit({ text }, context)), draw: context.draw }),
     h('div', { role: 'status', id: 'verdict', tabindex: '-1' },
       !draft.isKept && notice('warn', 'This browser cannot keep your draft: a reload would lose it. Apply it, or copy it to a file.'),
       outcome && notice(outcome.level, outcome.message),
