@@ -260,8 +260,8 @@ impl Thread {
         memory::report();
         self.server.worker.metrics.sweep(now);
         for upstream in &self.server.view().upstreams {
-            for endpoint in &upstream.endpoints {
-                endpoint.pool.sweep(&upstream.plan.service.pool, now, is_short);
+            for pool in upstream.pools() {
+                pool.sweep(&upstream.plan.service.pool, now, is_short);
             }
         }
         self.listeners
@@ -301,7 +301,7 @@ impl Thread {
                 let Some(own) = endpoint.traffic() else { continue };
                 sum.add(own.connections);
                 if place <= SERIES_MAX {
-                    let address = Arc::clone(&endpoint.pool.target.address);
+                    let address = Arc::clone(&endpoint.address);
                     traffic.endpoints.insert((Arc::clone(name), address), own);
                 }
             }

@@ -70,6 +70,6 @@ impl Server {
         }
         let view = self.view();
         let mut now = view.upstreams.iter().filter(|now| now.plan.name == upstream.plan.name);
-        !now.any(|now| now.endpoints.iter().any(|endpoint| endpoint.pool.target == *target))
+        !now.any(|now| now.plan.endpoints.iter().any(|endpoint| endpoint.target == *target))
     }
 }

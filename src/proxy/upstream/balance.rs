@@ -236,10 +236,7 @@ mod tests {
     use super::*;
     use crate::{
         config::document::Endpoint,
-        proxy::upstream::{
-            endpoint::EndpointState, local_endpoint::LocalEndpoint, pool::Pool, target::Target,
-            transport::Transport,
-        },
+        proxy::upstream::{endpoint::EndpointState, local_endpoint::LocalEndpoint, target::Target},
     };
 
     fn target(place: usize) -> Target {
@@ -250,7 +247,7 @@ mod tests {
         let candidate = |(place, weight): (usize, &u32)| {
             let endpoint = {
                 let state = Arc::new(EndpointState::new(Arc::default()));
-                Rc::new(LocalEndpoint::new(Pool::new(target(place), Transport::default()), state, None))
+                Rc::new(LocalEndpoint::new(&target(place), state, None))
             };
             endpoint.load.set_candidate(Some(place));
             Candidate { endpoint, weight: *weight }

@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     proxy::{
-        upstream::{breaker::Successes, endpoint::EndpointState, pool::Pool},
+        upstream::{breaker::Successes, endpoint::EndpointState, pool::Pool, target::Target},
         worker::metrics::{EndpointMetrics, WorkerMetrics},
     },
     telemetry::traffic::{RequestTotals, UpstreamConnections},
@@ -32,9 +32,14 @@ const SILENCE: [(u32, Duration); 2] = [(2, Duration::from_millis(750)), (8, Dura
 /// One worker's part of an endpoint.
 #[derive(Debug)]
 pub(crate) struct LocalEndpoint {
-    pub(crate) pool: Rc<Pool>,
+    /// As [`Target::id`].
+    pub(crate) id: u64,
+    pub(crate) address: Arc<str>,
+    /// Made when it is first selected: a registry may have many endpoints that get no request.
+    pool: OnceCell<Rc<Pool>>,
+    has_left: Cell<bool>,
     pub(crate) load: Load,
-    /// Made at the first request: a registry may have many endpoints that get none.
+    /// Made at the first request.
     metrics: OnceCell<Rc<EndpointMetrics>>,
     /// The same, where there is a circuit breaker.
     successes: OnceCell<Arc<Successes>>,
@@ -83,12 +88,15 @@ pub(crate) struct Load {
 impl LocalEndpoint {
     /// `metrics`: what was counted for its address before.
     pub(crate) fn new(
-        pool: Rc<Pool>,
+        target: &Target,
         state: Arc<EndpointState>,
         metrics: Option<Rc<EndpointMetrics>>,
     ) -> Self {
         Self {
-            pool,
+            id: target.id,
+            address: Arc::clone(&target.address),
+            pool: OnceCell::new(),
+            has_left: Cell::new(false),
             load: Load::default(),
             metrics: metrics.map_or_else(OnceCell::new, OnceCell::from),
             successes: OnceCell::new(),
@@ -97,6 +105,23 @@ impl LocalEndpoint {
             was_up: Cell::new(false),
             ramp: Cell::new(None),
         }
+    }
+
+    /// Its connections; none: it was never selected.
+    pub(crate) fn pool(&self) -> Option<&Rc<Pool>> {
+        self.pool.get()
+    }
+
+    /// Gives it a pool unless it has one.
+    pub(crate) fn make_pool(&self, new: impl FnOnce() -> Rc<Pool>) {
+        self.pool.get_or_init(|| {
+            let pool = new();
+            // A request may select from the plan that it began with.
+            if self.has_left.get() {
+                pool.close();
+            }
+            pool
+        });
     }
 
     /// What this worker counts for it.
@@ -111,15 +136,18 @@ impl LocalEndpoint {
 
     /// Its service has it no longer, since then. What is under way goes on, and is counted.
     pub(crate) fn leave(&self, service: &Arc<str>, metrics: &WorkerMetrics, since: Instant) {
-        self.pool.close();
+        self.has_left.set(true);
+        if let Some(pool) = self.pool() {
+            pool.close();
+        }
         if self.metrics.get().is_some() || self.load.in_flight.get() > 0 {
-            metrics.keep_endpoint(service, &self.pool.target.address, self.metrics(), since);
+            metrics.keep_endpoint(service, &self.address, self.metrics(), since);
         }
     }
 
     /// Its metrics for a scrape; none: it has had nothing to do here.
     pub(crate) fn traffic(&self) -> Option<RequestTotals> {
-        let (active, idle) = self.pool.counts();
+        let (active, idle) = self.pool().map_or((0, 0), |pool| pool.counts());
         let connections = UpstreamConnections { active: active as u64, idle: idle as u64 };
         let counted = self.metrics.get().map(|metrics| metrics.traffic());
         (counted.is_some() || connections != UpstreamConnections::default())

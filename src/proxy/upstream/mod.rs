@@ -117,6 +117,8 @@ struct Choice {
     /// Breakers keep requests from some.
     broken: bool,
     ramping: bool,
+    /// It has selected an endpoint.
+    is_used: bool,
     /// When the latest request came that an endpoint has responded to.
     served: Instant,
 }
@@ -134,20 +136,21 @@ impl LocalUpstream {
         // Who still has the old plan has written its requests for the old protocol.
         let continued = previous.filter(|previous| previous.plan.transport == plan.transport);
         let mut kept = vec![None; plan.endpoints.len()];
-        for endpoint in previous.map_or(&[][..], |previous| &previous.endpoints) {
+        let before =
+            previous.iter().flat_map(|previous| previous.endpoints.iter().zip(&previous.plan.endpoints));
+        for (endpoint, was) in before {
             let is_same = |place: &usize| {
                 let PlannedEndpoint { target, state, .. } = &plan.endpoints[*place];
-                continued.is_some() && *target == endpoint.pool.target && Arc::ptr_eq(state, &endpoint.state)
+                continued.is_some() && *target == was.target && Arc::ptr_eq(state, &endpoint.state)
             };
-            match plan.place_at(&endpoint.pool.target.address).filter(is_same) {
+            match plan.place_at(&endpoint.address).filter(is_same) {
                 Some(place) => kept[place] = Some(Rc::clone(endpoint)),
                 None => endpoint.leave(&plan.name, &worker.metrics, since),
             }
         }
         let new = |planned: &PlannedEndpoint| {
-            let pool = Pool::new(planned.target.clone(), plan.transport.clone());
             let metrics = worker.metrics.take_endpoint(&plan.name, &planned.target.address);
-            Rc::new(LocalEndpoint::new(pool, Arc::clone(&planned.state), metrics))
+            Rc::new(LocalEndpoint::new(&planned.target, Arc::clone(&planned.state), metrics))
         };
         let endpoints = kept.into_iter().zip(&plan.endpoints);
         let endpoints: Vec<_> =
@@ -164,6 +167,12 @@ impl LocalUpstream {
             None => (Rc::default(), worker.metrics.take_service(&plan.name)),
         };
         Self { plan, endpoints, choice, budget, metrics }
+    }
+
+    /// The pools that its endpoints have.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &Rc<Pool>> {
+        let endpoints = if self.choice.borrow().is_used { self.endpoints.as_slice() } else { &[] };
+        endpoints.iter().filter_map(|endpoint| endpoint.pool())
     }
 
     /// The table has the service no longer, since then.
@@ -197,7 +206,7 @@ impl LocalUpstream {
 impl SelectedEndpoint {
     /// The endpoint's connections.
     pub(crate) fn pool(&self) -> &Rc<Pool> {
-        &self.endpoint.pool
+        self.endpoint.pool().expect("it was made when the endpoint was selected")
     }
 
     /// This worker's part of the endpoint.
@@ -239,7 +248,7 @@ impl SelectedEndpoint {
 
     /// Stands for the endpoint among those of its service.
     pub(crate) fn id(&self) -> u64 {
-        self.endpoint.pool.target.id
+        self.endpoint.id
     }
 
     /// Stands for the endpoint of this service, on every node and after every start. For whoever still has the service.
@@ -282,7 +291,7 @@ impl SelectedEndpoint {
         {
             let all = plan.endpoints.iter().map(|endpoint| &endpoint.state);
             if let Some(time) = state.eject(outlier, all, ms(now)) {
-                let endpoint = &*self.endpoint.pool.target.address;
+                let endpoint = &*self.endpoint.address;
                 tracing::warn!(service = %plan.name, endpoint, ejected_for = ?time, "an endpoint is ejected");
             }
         }
@@ -323,6 +332,7 @@ impl Choice {
             until: None,
             broken: false,
             ramping: false,
+            is_used: false,
             served: Instant::now(),
         };
         // Whoever is there from the beginning has its full share at once.
@@ -449,6 +459,13 @@ impl Choice {
     }
 
     fn began(&mut self, endpoint: &LocalEndpoint, now: Instant) {
+        let plan = &self.plan;
+        endpoint.make_pool(|| {
+            let place =
+                plan.place_at(&endpoint.address).expect("an endpoint is first selected from its plan");
+            Pool::new(plan.endpoints[place].target.clone(), plan.transport.clone())
+        });
+        self.is_used = true;
         endpoint.load.add_request(now);
         if let Some(place) = endpoint.load.candidate() {
             self.balancer.began(place, &self.candidates);
@@ -460,7 +477,7 @@ impl Choice {
         let start = self.dice.below(self.spares.len());
         let (before, after) = self.spares.split_at(start);
         let mut spares = after.iter().chain(before).map(|place| &self.endpoints[*place]);
-        spares.find(|endpoint| !tried.contains(&endpoint.pool.target.id)).cloned()
+        spares.find(|endpoint| !tried.contains(&endpoint.id)).cloned()
     }
 
     /// `silent_max`: how many endpoints it passes over that do not respond.
@@ -475,7 +492,7 @@ impl Choice {
         let silent_left = Cell::new(0);
         let slow_start = self.plan.service.slow_start.filter(|_| ramping);
         let mut admit = |endpoint: &LocalEndpoint, slow_start: Option<Duration>| {
-            if query.tried.contains(&endpoint.pool.target.id) {
+            if query.tried.contains(&endpoint.id) {
                 return false;
             }
             if silent_left.get() > 0 && endpoint.load.is_silent(self.served) {
