@@ -97,6 +97,11 @@ fn sections(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
             let problem = format!("the certificate that ends on line {} has no beginning", line_at(end));
             return Err((problem, Some(format!("its first line is {BEGIN}CERTIFICATE{DASHES}"))));
         }
+        // Pages and mails make other spaces of plain ones.
+        if let Some(other) = rest[..begin.unwrap_or(rest.len())].find(BEGIN.trim_end()) {
+            let problem = format!("no plain space follows the `-----BEGIN` on line {}", line_at(other));
+            return Err((problem, Some("copy it again, as plain text".to_owned())));
+        }
         let Some(begin) = begin else { return Ok(sections) };
         let line = line_at(begin);
         let refuse = |problem: &str| {
@@ -121,7 +126,8 @@ fn sections(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
 
 impl Section<'_> {
     fn decode(&self) -> Result<Vec<u8>, Refusal> {
-        let content: Vec<u8> = self.content.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
+        // JSON and variables have line ends as `\n`. Base64 has no backslash.
+        let content = self.content.replace("\\n", "").replace("\\r", "").replace(char::is_whitespace, "");
         BASE64.decode(content).map_err(|_| {
             let problem = format!("the {} on line {} is damaged", self.label.to_lowercase(), self.line);
             (problem, Some("copy it again".to_owned()))
@@ -150,6 +156,8 @@ mod tests {
             plain.replace('\n', "\r\n"),
             plain.replace('\n', ""),
             plain.replace('\n', " "),
+            plain.replace('\n', "\\r\\n"),
+            plain.replace('\n', "\u{a0}\n"),
             format!("{}{TWO}", ONE.trim_end()),
             format!("# the shop\nsubject=CN = a\n{ONE}\n\n  {TWO}"),
             format!("{ONE}\u{feff}{TWO}"),
@@ -169,6 +177,7 @@ mod tests {
             ),
             (&format!("{ONE}{}", &TWO[1..]), "the certificate that ends on line 7 has no beginning"),
             (&(ONE.replace("-----", "—–") + TWO), "the certificate that ends on line 4 has no beginning"),
+            (&(TWO.replace(' ', "\u{a0}") + ONE), "no plain space follows the `-----BEGIN` on line 1"),
             (&ONE.replace("AwQF", "A!QF"), "the certificate on line 1 is damaged"),
             (
                 &format!("{ONE}{}", TWO.replace("-----END CERTIFICATE-----", "-----END CERT")),

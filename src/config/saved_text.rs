@@ -25,7 +25,9 @@ pub struct NotText {
 /// That it is no UTF-8: what it seems to be, where, and how to save it.
 pub fn decode(bytes: &[u8]) -> Result<&str, NotText> {
     let whole = |problem, suggestion| Err(NotText { line: 0, problem, suggestion });
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
+    // With its mark, or without one, where every other byte of ASCII is 0.
+    let has_zeros = matches!(bytes, [1..=127, 0, 1..=127, 0, ..] | [0, 1..=127, 0, 1..=127, ..]);
+    if has_zeros || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         return whole("the file is saved as UTF-16", "save it as UTF-8");
     }
     // A sequence of ASN.1, whose length has two bytes.
@@ -42,10 +44,13 @@ pub fn decode(bytes: &[u8]) -> Result<&str, NotText> {
     })
 }
 
-/// The text with line ends that everybody reads: old Macs, and some spreadsheets, end lines with CR alone.
+/// The text with line ends that everybody reads: old Macs, and some spreadsheets, end lines with CR alone, to which
+/// an editor may have added a last LF. Files that were joined have byte-order marks where lines begin.
 #[must_use]
 pub fn with_line_ends(text: &str) -> String {
-    if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") }
+    let lines = text.trim_end();
+    let has_cr_alone = !lines.contains('\n') && lines.contains('\r');
+    text.replace('\r', if has_cr_alone { "\n" } else { "\r" }).replace("\n\u{feff}", "\n")
 }
 
 /// The text behind its byte-order mark, if it has one.
@@ -77,6 +82,13 @@ mod tests {
     }
 
     #[test]
+    fn no_line_is_lost_to_a_last_line_feed_or_to_the_mark_of_a_joined_file() {
+        for text in ["a\rb\n", "a\n\u{feff}b\n"] {
+            assert_eq!(with_line_ends(text), "a\nb\n");
+        }
+    }
+
+    #[test]
     fn a_text_is_read_as_editors_save_it_or_the_cause_is_named() {
         for (bytes, expected) in [
             (&b"a: b\r\n"[..], Ok("a: b\r\n")),
@@ -84,6 +96,8 @@ mod tests {
             (b"", Ok("")),
             (b"\xff\xfea\0", Err("the file is saved as UTF-16")),
             (b"\xfe\xff\0a", Err("the file is saved as UTF-16")),
+            (b"a\0b\0", Err("the file is saved as UTF-16")),
+            (b"\0a\0b", Err("the file is saved as UTF-16")),
             (b"a\nb\xe9", Err("this is not UTF-8 on line 2")),
             (b"\x30\x82\x01\x0a", Err("the file is binary, as certificates and keys in DER are")),
         ] {
