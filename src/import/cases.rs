@@ -6,11 +6,13 @@
 //! Invariant: *nothing is opened.* Where it cannot be told which requests a condition takes, or a route cannot have two
 //! conditions at once, all requests that it could concern are refused, with the line of the original beside them.
 
+use http::{HeaderName, Method};
+
 use super::{
     document::{Json, Note, Policy, json},
     paths::{Common, Path},
 };
-use crate::config::reach;
+use crate::config::{path_regex, reach};
 
 /// Cases of one list; more are not written.
 const CASES_MAX: usize = 2000;
@@ -64,6 +66,7 @@ pub(super) struct Case {
 /// `then` for the requests of the condition, and `other` for the rest. Each list takes every request.
 pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases {
     match condition {
+        _ if then == other => then,
         Condition::Is(matches) => by_match(matches, then, other),
         Condition::Not(inner) => choose(inner, other, then),
         Condition::All(all) => all.iter().rev().fold(then, |then, one| choose(one, then, other.clone())),
@@ -80,8 +83,7 @@ pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases 
         }
         Condition::Unknown(note) => {
             let same = then.iter().zip(&other).take_while(|(one, other)| one == other).count();
-            let rest = if then == other { Vec::new() } else { closed(note.clone()) };
-            other.into_iter().take(same).chain(rest).collect()
+            other.into_iter().take(same).chain(closed(note.clone())).collect()
         }
     }
 }
@@ -161,15 +163,19 @@ impl Condition {
         }
     }
 
-    pub(super) fn path(path: Path) -> Self {
-        Self::Is(Match { path, ..Match::default() })
+    /// What no request can have is never requested, and gogate would refuse a route for it.
+    fn possible(is_possible: bool, matches: Match) -> Self {
+        if is_possible { Self::Is(matches) } else { Self::constant(false) }
     }
 
-    /// `example.com` or `*.example.com`; what is no name is never requested.
+    pub(super) fn path(path: Path) -> Self {
+        Self::possible(!path_regex::matches_no_path(&path.regex()), Match { path, ..Match::default() })
+    }
+
+    /// `example.com` or `*.example.com`
     pub(super) fn host(name: &str) -> Self {
         let is_name = reach(&format!("{}:1", name.strip_prefix("*.").unwrap_or(name))).is_ok();
-        let matches = Match { host: name.to_ascii_lowercase(), ..Match::default() };
-        if is_name { Self::Is(matches) } else { Self::constant(false) }
+        Self::possible(is_name, Match { host: name.to_ascii_lowercase(), ..Match::default() })
     }
 
     pub(super) fn any(texts: &[String], one: impl Fn(&str) -> Self) -> Self {
@@ -177,13 +183,16 @@ impl Condition {
     }
 
     pub(super) fn methods(methods: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        let methods = methods.into_iter().map(|method| method.as_ref().to_ascii_uppercase()).collect();
-        Self::Is(Match { methods, ..Match::default() })
+        let methods = methods.into_iter().map(|method| method.as_ref().to_ascii_uppercase());
+        let methods: Vec<_> = methods.filter(|method| method.parse::<Method>().is_ok()).collect();
+        Self::possible(!methods.is_empty(), Match { methods, ..Match::default() })
     }
 
     /// A header (`headers`) or parameter (`query`) with this value, or with any for `*`.
     pub(super) fn field(kind: &'static str, name: &str, value: &str) -> Self {
-        Self::Is(Match { fields: vec![(kind, name.to_owned(), value.to_owned())], ..Match::default() })
+        let fields = vec![(kind, name.to_owned(), value.to_owned())];
+        let is_name = kind == "query" || name.parse::<HeaderName>().is_ok();
+        Self::possible(is_name, Match { fields, ..Match::default() })
     }
 }
 

@@ -63,16 +63,15 @@ impl Path {
 
     pub(super) fn common(&self, other: &Self) -> Common<Self> {
         let both = |path: &Self| Common::Both(path.clone());
+        let is_near =
+            |a: &str, b: &str| reaches(a, &path_regex::start(b)) && reaches(b, &path_regex::start(a));
         match (self, other) {
             (one, other) if one == other => both(one),
             (Self::Any, path) | (path, Self::Any) => both(path),
             (it @ Self::Exact(path), other) | (other, it @ Self::Exact(path)) if other.has(path) => both(it),
             (Self::Exact(_), _) | (_, Self::Exact(_)) => Common::Nothing,
-            (Self::Regex(one), Self::Regex(other)) => {
-                let is_near =
-                    reaches(one, &path_regex::start(other)) && reaches(other, &path_regex::start(one));
-                if is_near { Common::Unknown } else { Common::Nothing }
-            }
+            (Self::Regex(one), Self::Regex(other)) if is_near(one, other) => Common::Unknown,
+            (Self::Regex(_), Self::Regex(_)) => Common::Nothing,
             (Self::Regex(regex), path) | (path, Self::Regex(regex)) => within(regex, path),
             // `/a` as a text takes more than the folder `/a`.
             (Self::Prefix(one), Self::Folder(folder)) if one == folder => both(other),

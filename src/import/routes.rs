@@ -45,10 +45,8 @@ impl Listener {
     /// Adds a certificate. Without files, which the other program had by itself, they are for the operator to name.
     pub(super) fn show(&mut self, document: &mut Document, hint: &str, files: Option<(&str, &str)>) {
         document.first.insert(CERTIFICATES);
-        let name = match files {
-            Some((cert, key)) => {
-                named(&mut document.certificates, hint, json!({ "cert_file": cert, "key_file": key }))
-            }
+        let name = match files.map(|(cert, key)| json!({ "cert_file": cert, "key_file": key })) {
+            Some(files) => named(&mut document.certificates, hint, files),
             None => added(&mut document.certificates, hint, json!({})),
         };
         self.certificates.extend((!self.certificates.contains(&name)).then_some(name));

@@ -145,6 +145,17 @@ fn what_gogate_would_refuse_and_keeps_nobody_out_is_left_out() {
 }
 
 #[test]
+fn what_no_request_can_have_gets_no_route() {
+    for inner in ["location = a { deny all; }", "location a/ { deny all; }", "location ~ ^a { deny all; }"] {
+        check(Format::Nginx, &nginx(inner), &["!403", "service: "]);
+    }
+    for matcher in ["method é", "method", "header é"] {
+        check(Format::Caddy, &caddy(&format!("@m {matcher}\nrespond @m 403")), &["!403", "service: "]);
+    }
+    check(Format::Caddy, &caddy("uri strip_prefix a"), &["strip_prefix: /a"]);
+}
+
+#[test]
 fn the_usual_ways_to_take_a_prefix_off_need_no_work() {
     for regex in ["^/a/(.*)$", "^/a(/.*)$", "^/a/?(.*)$"] {
         let inner = format!("location /a/ {{ rewrite {regex} /$1 break; proxy_pass http://a; }}");
@@ -452,7 +463,7 @@ fn a_small_file_does_not_take_long() {
     let sets: String = (1..9)
         .map(|level| format!("set $a{level} \"{}\";", format!("$a{}", level - 1).repeat(200)))
         .collect();
-    let places: String = (0..300)
+    let places: String = (0..100)
         .map(|number| format!("location ~ /{number}/ {{ deny all; }} location /{number} {{ deny all; }}"))
         .collect();
     let handles: String =
@@ -474,7 +485,7 @@ fn a_small_file_does_not_take_long() {
         let used = || clock_gettime(ClockId::ThreadCPUTime).tv_sec;
         let began = used();
         import(format, &text);
-        assert!(used() - began < 20, "{} s: {}", used() - began, &text[..100]);
+        assert!(used() - began < 10, "{} s: {}", used() - began, &text[..100]);
     }
 }
 

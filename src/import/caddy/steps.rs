@@ -88,8 +88,8 @@ impl<'a> Caddy<'a> {
             // Of files, it finds those that are there.
             "try_files" if after.iter().all(|case| case.then.refuses()) => return after,
             "uri" if value == "strip_prefix" => {
-                let prefix = arguments.get(1).map_or("", String::as_str).trim_end_matches('/');
-                let inside = moved(after.clone(), &("strip_prefix", prefix.into()), &changing);
+                let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
+                let inside = moved(after.clone(), &("strip_prefix", prefix.as_str().into()), &changing);
                 return choose(&Condition::path(Path::folder(&prefix.to_ascii_lowercase())), inside, after);
             }
             "rewrite" => match rewritten(value) {
