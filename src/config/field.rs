@@ -493,24 +493,42 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// `250ms`, `5s`, `1m`, `24h`.
+/// `250ms`, `5s`, `1m`, `24h`; and as Go prints them: `1m30s`, `1.5s`. A part of a millisecond is rounded up, as 0 can mean "never".
 ///
 /// # Errors
 /// What to write instead, if that can be said.
 pub fn parse_duration(text: &str) -> Result<Duration, Option<String>> {
-    let text = text.trim();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let number: u64 = text[..digits].parse().map_err(|_| None)?;
-    let ms_per_unit = match text[digits..].trim_start() {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "" => return Err(Some(format!("add a unit: {number}s or {number}ms"))),
-        "d" => return Err(Some(format!("write {}h", number.saturating_mul(24)))),
-        _ => return Err(Some("units are ms, s, m and h".into())),
-    };
-    number.checked_mul(ms_per_unit).map(Duration::from_millis).ok_or(None)
+    /// Down to nanoseconds.
+    const DECIMALS_MAX: usize = 9;
+    let (mut rest, mut total_ms) = (text.trim(), 0_u64);
+    loop {
+        let length = rest.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b'.').count();
+        let (number, after) = rest.split_at(length);
+        let (whole, decimals) = number.split_once('.').unwrap_or((number, "0"));
+        if decimals.len() > DECIMALS_MAX {
+            return Err(None);
+        }
+        let (Ok(whole), Ok(fraction)) = (whole.parse::<u64>(), decimals.parse::<u64>()) else {
+            return Err(None);
+        };
+        let (unit, after) = after.split_at(after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len()));
+        let ms_per_unit: u64 = match unit.trim_start() {
+            "ms" => 1,
+            "s" => 1_000,
+            "m" => 60_000,
+            "h" => 3_600_000,
+            "" => return Err(Some(format!("add a unit: {number}s or {number}ms"))),
+            "d" if fraction == 0 => return Err(Some(format!("write {}h", whole.saturating_mul(24)))),
+            _ => return Err(Some("units are ms, s, m and h".into())),
+        };
+        let fraction_ms = (fraction * ms_per_unit).div_ceil(decimals.bytes().fold(1, |scale, _| scale * 10));
+        let ms = whole.checked_mul(ms_per_unit).and_then(|ms| ms.checked_add(fraction_ms));
+        total_ms = ms.and_then(|ms| ms.checked_add(total_ms)).ok_or(None)?;
+        if after.is_empty() {
+            return Ok(Duration::from_millis(total_ms));
+        }
+        rest = after;
+    }
 }
 
 /// `512`, `32KiB`, `10MB`.

@@ -136,7 +136,7 @@ pub const TIMEOUT: Time = time(Duration::from_millis(1), DAY);
 
 impl Shape for Time {
     fn schema(&self) -> Value {
-        json!({ "type": "string", "pattern": r"^\s*[0-9]+\s*(ms|s|m|h)\s*$" })
+        json!({ "type": "string", "pattern": r"^\s*([0-9]+(\.[0-9]{1,9})?\s*(ms|s|m|h))+\s*$" })
     }
 }
 

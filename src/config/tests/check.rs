@@ -389,7 +389,9 @@ fn durations_have_units_and_are_never_zero() {
             "5 sec",
             "expected a duration such as 250ms, 5s, 1m or 24h, found `5 sec` (units are ms, s, m and h)",
         ),
-        ("1.5s", "expected a duration such as 250ms, 5s, 1m or 24h, found `1.5s` (units are ms, s, m and h)"),
+        ("1m30", "expected a duration such as 250ms, 5s, 1m or 24h, found `1m30` (add a unit: 30s or 30ms)"),
+        ("1.2.3s", "expected a duration such as 250ms, 5s, 1m or 24h, found `1.2.3s`"),
+        ("24h0m0.0001s", "`24h0m0.0001s` is not from 1ms to 24h"),
         ("-1s", "expected a duration such as 250ms, 5s, 1m or 24h, found `-1s`"),
         (
             "99999999999999999999s",
@@ -399,6 +401,24 @@ fn durations_have_units_and_are_never_zero() {
     ] {
         let text = format!("services: {{ s: {{ timeouts: {{ connect: {value} }} }} }}");
         check(&text, &format!("f:1: services.s.timeouts.connect: {expected}"));
+    }
+}
+
+#[test]
+fn durations_are_read_as_go_prints_them() {
+    for (text, ms) in [
+        ("1m30s", 90_000),
+        ("1h0m0s", 3_600_000),
+        ("1.5s", 1500),
+        ("1m0.05s", 60_050),
+        ("0.000000001s", 1),
+        ("0s", 0),
+    ] {
+        assert_eq!(
+            crate::config::parse_duration(text).map(|duration| duration.as_millis()),
+            Ok(ms),
+            "{text}"
+        );
     }
 }
 
