@@ -167,11 +167,13 @@ fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
 
 /// A text without quotes where YAML takes it for the same text, and as JSON writes it elsewhere.
 fn scalar(text: &str) -> String {
+    /// In YAML 1.1, too, which Helm reads.
+    const NO_TEXTS: [&str; 9] = ["true", "false", "null", "on", "off", "yes", "no", "y", "n"];
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_./".contains(&b))
         && !["0x", "0o"].iter().any(|base| text.starts_with(base))
         && text.parse::<f64>().is_err()
-        && !["true", "false", "null"].iter().any(|other| other.eq_ignore_ascii_case(text));
+        && !NO_TEXTS.iter().any(|other| other.eq_ignore_ascii_case(text));
     if is_plain { text.to_owned() } else { Json::from(text).to_string() }
 }
 
