@@ -49,6 +49,9 @@ const INTERVAL: Duration = Duration::from_millis(10);
 /// Between two tries of what could not be published.
 const RETRY: Duration = Duration::from_secs(1);
 
+/// The same at most: a try that waited for a disk or a busy machine must not keep a repaired file unused for minutes.
+const RETRY_MAX: Duration = Duration::from_secs(15);
+
 /// What a container says whose port is published before there is a document.
 const NO_DOCUMENT: &str = "\
 routes:
@@ -325,7 +328,8 @@ impl Publisher {
             let begun = Instant::now();
             let is_whole = self.publish_whole().await;
             // A large document takes long to compile: its tries take a small part of the time.
-            self.retries_at = (!is_whole).then(|| Instant::now() + RETRY.max(begun.elapsed() * 20));
+            self.retries_at =
+                (!is_whole).then(|| Instant::now() + (begun.elapsed() * 20).clamp(RETRY, RETRY_MAX));
         }
         if work.staged {
             self.prepare().await;
