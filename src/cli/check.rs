@@ -3,6 +3,7 @@
 //! Neighbours: `config::check` and `config::node_file` find the problems.
 
 use std::{
+    fs,
     io::{self, Write},
     path::Path,
     process::ExitCode,
@@ -10,7 +11,7 @@ use std::{
 
 use super::certificate_files;
 use crate::{
-    config::{self, Kind, Problem, document::Document, permissions},
+    config::{self, Kind, Problem, document::Document, permissions, problem::FileKey},
     proxy::ways_round,
 };
 
@@ -53,6 +54,7 @@ fn check(file: &Path) -> Result<Valid, Vec<Problem>> {
             warnings.extend(ways_round(&document));
             let (problems, more) = certificate_files::look(&document);
             warnings.extend(more);
+            warnings.extend(missing_files(text));
             if problems.is_empty() { Ok((summary(&document), warnings)) } else { Err(problems) }
         }
         Kind::NodeFile => {
@@ -65,6 +67,19 @@ fn check(file: &Path) -> Result<Valid, Vec<Problem>> {
             (what, warning.into_iter().collect())
         }),
     }
+}
+
+/// Only warnings: documents are also checked on machines that run no node.
+fn missing_files(text: &str) -> impl Iterator<Item = Problem> {
+    // `certificate_files` reads the former; a program may be named without its folder.
+    let is_apart = |key: &FileKey| {
+        key.path.starts_with("certificates.") && !key.path.contains(".acme.")
+            || key.path.ends_with(".dns.command")
+    };
+    config::check::files(text).into_iter().filter(move |key| !is_apart(key)).filter_map(|key| {
+        let problem = format!("{}: {}", key.file.display(), fs::metadata(&key.file).err()?);
+        Some(Problem::at(key.place, &key.path, problem, Some("every node needs its own copy".into())))
+    })
 }
 
 fn summary(document: &Document) -> String {
@@ -107,8 +122,8 @@ mod tests {
     fn check(content: &[u8], expected: &str, valid: bool) {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("f.yaml");
-        std::fs::write(&file, content).unwrap();
-        std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+        fs::write(&file, content).unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
         let mut output = Vec::new();
         let code = run(&file, &mut output).unwrap();
         let output = String::from_utf8(output).unwrap();
@@ -164,6 +179,21 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
         let said = "f.yaml: warning: other users can read or write this file: chmod 600 (mode 644)\n\
                     f.yaml: a valid tokens file: 1 token; 1 warning\n";
         check(tokens, said, true);
+    }
+
+    #[test]
+    fn every_file_that_this_machine_lacks_is_named() {
+        check(
+            b"policies:
+  login: { basic_auth: { users_file: /nowhere/users } }
+  pages: { error_pages: { '503': { file: /nowhere/sorry.html } } }
+  keys: { api_key: { keys_file: Cargo.toml } }
+",
+            "f.yaml:2: warning: policies.login.basic_auth.users_file: /nowhere/users: No such file or directory (os error 2) (every node needs its own copy)\n\
+             f.yaml:3: warning: policies.pages.error_pages.503.file: /nowhere/sorry.html: No such file or directory (os error 2) (every node needs its own copy)\n\
+             f.yaml: a valid gateway document: 1 listener, 0 services, 0 routes; 2 warnings\n",
+            true,
+        );
     }
 
     #[test]

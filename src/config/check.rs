@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{
     document::{self, Document},
     field::{self, Field},
-    problem::{Problem, Report},
+    problem::{FileKey, Problem, Report},
     redact,
     table::Table,
     yaml,
@@ -54,6 +54,20 @@ pub fn stored_document(text: &str) -> Result<(Document, Vec<Problem>), Vec<Probl
     read(text, Report::of_stored())
 }
 
+/// The files that a document names; none is opened.
+#[must_use]
+pub fn files(text: &str) -> Vec<FileKey> {
+    let report = Report::default();
+    if let Ok(Some(root)) = yaml::parse(text) {
+        read_keys(&Field { node: &root, path: String::new(), report: &report });
+    }
+    report.into_files()
+}
+
+fn read_keys(field: &Field<'_>) -> Option<Document> {
+    field.section(Document::keys()).and_then(|top| document::read(&top))
+}
+
 fn read(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     let Some(root) = root.filter(|root| !field::is_null(root)) else {
@@ -77,7 +91,7 @@ fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem
     if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
         field.mistake(EMPTY, example());
     }
-    let document = field.section(Document::keys()).and_then(|top| document::read(&top)).unwrap_or_default();
+    let document = read_keys(&field).unwrap_or_default();
     redact::refuse_marks(root, &report);
     if report.is_empty() { Ok((document, report.into_warnings())) } else { Err(report.into_problems()) }
 }

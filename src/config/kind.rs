@@ -12,7 +12,7 @@ use super::{
     field::{Field, Section},
     key::{Inside, Key},
     merge,
-    problem::{Place, Refusal, Report, shown},
+    problem::{FileKey, Place, Refusal, Report, shown},
     yaml::{self, Node, Style},
 };
 
@@ -250,6 +250,7 @@ fn file(field: &Field<'_>) -> Option<PathBuf> {
         field.problem(format!("`{}` is not a path", shown(text)), None);
         return None;
     }
+    field.report.name_file(FileKey { place: field.node.place, path: field.path.clone(), file: text.into() });
     Some(PathBuf::from(text))
 }
 

@@ -6,6 +6,7 @@
 use std::{
     cell::{Cell, RefCell},
     fmt,
+    path::PathBuf,
 };
 
 use serde::{Deserialize, Serialize};
@@ -53,12 +54,24 @@ pub struct Place {
     pub column: usize,
 }
 
+/// A file that a key names.
+#[derive(Debug)]
+pub struct FileKey {
+    /// Where the key stands.
+    pub place: Place,
+    /// The key: `policies.login.basic_auth.users_file`.
+    pub path: String,
+    /// Its value.
+    pub file: PathBuf,
+}
+
 /// Gathers problems while an input is read.
 #[derive(Debug, Default)]
 pub struct Report {
     problems: RefCell<Vec<Problem>>,
     /// What is valid and dangerous.
     warnings: RefCell<Vec<Problem>>,
+    files: RefCell<Vec<FileKey>>,
     comparisons: Cell<usize>,
     /// Whether the input was accepted by a release that knew fewer mistakes.
     is_stored: bool,
@@ -78,7 +91,9 @@ impl Problem {
         Self::at(Place::default(), "", problem, suggestion)
     }
 
-    fn at(place: Place, path: &str, problem: impl Into<String>, suggestion: Option<String>) -> Self {
+    /// A problem with the key `path`.
+    #[must_use]
+    pub fn at(place: Place, path: &str, problem: impl Into<String>, suggestion: Option<String>) -> Self {
         let Place { line, column } = place;
         Self { line, column, source: None, path: path.to_owned(), problem: problem.into(), suggestion }
     }
@@ -171,6 +186,17 @@ impl Report {
         if warnings.len() < PROBLEMS_MAX {
             warnings.push(Problem::at(place, path, problem, suggestion));
         }
+    }
+
+    /// Notes that a key names a file.
+    pub fn name_file(&self, key: FileKey) {
+        self.files.borrow_mut().push(key);
+    }
+
+    /// The files that keys name.
+    #[must_use]
+    pub fn into_files(self) -> Vec<FileKey> {
+        self.files.into_inner()
     }
 
     /// What was noted to be dangerous, in the order of the text.

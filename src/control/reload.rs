@@ -3,7 +3,7 @@
 //! An empty cluster is given it at once; any other one only after its content changed: on SIGHUP, or by itself
 //! (`gateway.watch`). Invariants: a file that nobody touched, or that comes late, never undoes what was applied elsewhere, for which
 //! the data folder has what this node last proposed or applied (`Known`); a file with problems changes nothing, and the log,
-//! `/readyz?verbose`, `/metrics` and `gogate config status` have them. Neighbour: `compile::check` judges.
+//! `/readyz?verbose`, `/metrics` and `gogate config status` have them. Neighbours: `config::check` and `compile` judge.
 
 mod default_part;
 
@@ -287,18 +287,22 @@ impl Reload {
         })?;
         let checked = tokio::task::spawn_blocking(move || {
             let text: Arc<str> = config::text(&bytes).map_err(|problem| vec![problem])?.into();
-            compile::check(&text).map(|_| text)
+            let document = config::check::document(&text)?;
+            Ok((text, compile::compiles(document).err().unwrap_or_default()))
         });
         let checked = checked.await.unwrap_or_else(|error| {
             Err(vec![Problem::general(format!("it could not be checked: {error}"), None)])
         });
-        checked.map_err(|problems| {
+        let (text, unfit) = checked.map_err(|problems| {
             for problem in &problems {
                 error!("{}", problem.in_file(&file));
             }
             error!(%file, why, problems = problems.len(), "the gateway file is not valid; what runs stays");
             format!("{file} is not valid: `gogate check {file}` says why")
-        })
+        })?;
+        let Some(reason) = unfit.first() else { return Ok(text) };
+        error!(%file, why, %reason, "the gateway file cannot run on this node; what runs stays");
+        Err(format!("{file} cannot run on this node: {reason}; correct that, and send SIGHUP"))
     }
 
     /// Proposes `content` to follow version `current`: why it was refused, which is empty if it was not. None: it may

@@ -307,6 +307,26 @@ fn a_node_that_was_away_does_not_bring_back_what_was_rolled_back() {
 }
 
 #[test]
+fn a_file_that_names_a_missing_one_is_refused_with_its_name_until_it_is_there() {
+    let folder = tempfile::tempdir().unwrap();
+    let page = folder.path().join("sorry.html");
+    let text = format!(
+        "policies: {{ pages: {{ error_pages: {{ '503': {{ file: '{}' }} }} }} }}
+routes: [{{ name: a, respond: {{}}, policies: [pages] }}]",
+        page.display()
+    );
+    let (mut cluster, _file) = with_file(1, &text, "");
+    cluster.start_node(0);
+    eventually(Duration::from_secs(60), "it names the page", || {
+        let (_, table, _) = cluster.cli(None, &["config", "status"]);
+        if table.contains("sorry.html") { Ok(()) } else { Err(table) }
+    });
+    std::fs::write(&page, "sorry").unwrap();
+    cluster.signal(0, Signal::HUP);
+    cluster.wait_until_ready();
+}
+
+#[test]
 fn a_file_that_is_not_watched_is_applied_on_hangup_after_it_changed() {
     let service = TestService::start("echo");
     let (mut cluster, file) = with_file(1, &document("/first", service.address), ", watch: false");
