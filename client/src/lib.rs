@@ -610,6 +610,12 @@ mod tests {
     }
 
     #[test]
+    fn the_first_page_links_to_no_file_which_rustdoc_would_not_have() {
+        let mut targets = include_str!("../README.md").split("](").skip(1);
+        assert_eq!(targets.find(|target| !target.starts_with("https://")), None);
+    }
+
+    #[test]
     fn addresses_that_cannot_be_used_are_refused() {
         for addresses in [vec![], vec![" "], vec!["https://a:7070"], vec!["http://a:7070", "nonsense"]] {
             let refused = Client::new(&addresses, None);
