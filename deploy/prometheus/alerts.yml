@@ -105,12 +105,15 @@ groups:
 
   - name: gogate-configuration
     rules:
+      # A node that gets no changes takes its own version for the current one.
       - alert: GogateOldDocument
-        expr: gogate_config_version{state="active"} < ignoring (state) gogate_config_version{state="current"}
+        expr: |
+          gogate_config_version{state="active"} < on (job) group_left () max by (job) (gogate_config_version{state="current"})
+            or gogate_document_parts_failed == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} still runs version {{ $value }} of the gateway document"
+          summary: "{{ $labels.instance }} {{ with $labels.part }}cannot run {{ . }}{{ else }}still runs version {{ $value }}{{ end }} of the gateway document"
           runbook: docs/runbook.md#gogateolddocument
       - alert: GogateFileRefused
         expr: gogate_gateway_file_refused == 1
