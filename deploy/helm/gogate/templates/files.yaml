@@ -19,6 +19,8 @@ kind: Secret
 metadata:
   name: {{ $name }}
   labels: {{- include "gogate.labels" . | nindent 4 }}
+  # The volumes outlive the release, and the private keys on them cannot be read without `peer-secret`.
+  annotations: { helm.sh/resource-policy: keep }
 stringData:
   peer-secret: {{ get $kept "peer-secret" | b64dec | default (randAlphaNum 43) }}
   admin-token: {{ $admin }}
