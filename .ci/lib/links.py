@@ -58,7 +58,7 @@ class Links:
         ports = [f":{end[1]:04X}" for end in (dialler.getpeername(), dialler.getsockname())]
         lines = map(str.split, pathlib.Path("/proc/net/tcp").read_text().splitlines()[1:])
         inode = next(line[9] for line in lines if [line[1][8:], line[2][8:]] == ports)
-        for node in self.nodes:
+        for node in [node for node in self.nodes if node.process.poll() is None]:
             for file in pathlib.Path(f"/proc/{node.process.pid}/fd").iterdir():
                 try:
                     if os.readlink(file) == f"socket:[{inode}]":

@@ -150,7 +150,8 @@ impl Watch {
     /// reached it tries again. Cancel-safe: no event is lost when the future is dropped.
     ///
     /// # Errors
-    /// When a node refuses the watcher for a reason that every node has, such as a missing credential.
+    /// When a node refuses the watcher for a reason that every node has, such as a missing credential. Called again, it tries
+    /// again, and continues where it was.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
