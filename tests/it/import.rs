@@ -156,6 +156,13 @@ fn what_no_request_can_have_gets_no_route() {
 }
 
 #[test]
+fn a_location_does_not_inherit_try_files() {
+    let server =
+        "server { try_files $uri @app; location @app { proxy_pass http://a; } location /b { alias /b; } }";
+    check(Format::Nginx, server, &["not translated: location /b", "service: a"]);
+}
+
+#[test]
 fn the_usual_ways_to_take_a_prefix_off_need_no_work() {
     for regex in ["^/a/(.*)$", "^/a(/.*)$", "^/a/?(.*)$"] {
         let inner = format!("location /a/ {{ rewrite {regex} /$1 break; proxy_pass http://a; }}");

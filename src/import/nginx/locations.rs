@@ -220,8 +220,9 @@ impl<'a> Nginx<'a> {
             Ok(policies) => policies,
             Err(outcome) => return always(*outcome),
         };
-        // The application takes what is no file. nginx lets requests in here, and then there.
-        let last = scope.one("try_files").and_then(|files| files.arguments.last()).map_or("", String::as_str);
+        // The application takes what is no file. nginx lets requests in here, and then there. No block inherits it.
+        let files = scope.blocks.last().and_then(|own| own.iter().find(|one| one.name == "try_files"));
+        let last = files.and_then(|files| files.arguments.last()).map_or("", String::as_str);
         let is_it = |other: &&Directive| other.name == "location" && other.argument(0) == last;
         let named = scope.blocks.iter().copied().flatten().find(is_it).filter(|_| last.starts_with('@'));
         if let Some(named) = named.filter(|_| !location.argument(0).starts_with('@')) {
