@@ -15,7 +15,7 @@ use super::{
 use crate::{
     config::{
         self,
-        named_parts::{DEFAULT_PART, has_named_parts},
+        named_parts::{DEFAULT_PART, Entries, has_named_parts},
     },
     proxy::ways_round,
 };
@@ -72,6 +72,9 @@ pub(super) enum Config {
         a: Option<String>,
         /// The new one: a version, or a file [default: the current one]
         b: Option<String>,
+        /// Only this part [default: with a file, what `apply` would replace]
+        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        part: Option<String>,
         /// Read the node's last known state, without asking the leader
         #[arg(long)]
         stale: bool,
@@ -147,7 +150,7 @@ impl Config {
             Self::Remove { part } => {
                 applied(output, &propose(client, &Call::new(Method::DELETE, path(Some(&part))), None).await?)
             }
-            Self::Diff { a, b, stale } => diff(client, a, b, stale).await,
+            Self::Diff { a, b, part, stale } => diff(client, a, b, part.as_deref(), stale).await,
             Self::Edit => edit(client, output, environment).await,
             Self::Schema => print(&format!("{:#}\n", config::check::schema())),
             Self::Log { part, stale } => log(client, output, part.as_deref(), stale).await,
@@ -342,9 +345,20 @@ async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> 
 }
 
 /// Two versions are compared by the node, a file with a version here.
-async fn diff(client: &Client, a: Option<String>, b: Option<String>, stale: bool) -> Result<(), CliError> {
+async fn diff(
+    client: &Client,
+    a: Option<String>,
+    b: Option<String>,
+    part: Option<&str>,
+    stale: bool,
+) -> Result<(), CliError> {
     let is_version = |side: &Option<String>| side.as_ref().is_none_or(|text| text.parse::<u64>().is_ok());
-    if is_version(&a) && is_version(&b) {
+    if part.is_some() && a.is_none() {
+        return Err(CliError::Usage(
+            "say what to compare: a file, or versions of `gogate config log --part NAME`".into(),
+        ));
+    }
+    if part.is_none() && is_version(&a) && is_version(&b) {
         let parts = [("from", &a), ("to", &b)];
         let query = parts.map(|(name, side)| side.as_ref().map(|version| format!("{name}={version}")));
         let query: Vec<String> = query.into_iter().flatten().chain([format!("stale={stale}")]).collect();
@@ -352,8 +366,22 @@ async fn diff(client: &Client, a: Option<String>, b: Option<String>, stale: bool
         return print(&String::from_utf8_lossy(&reply.body));
     }
     // A file alone is what is to follow the current version.
-    let (old, new) = if a.is_some() && b.is_none() { (None, a) } else { (a, b) };
-    let (old, new) = (side(client, old, stale).await?, side(client, new, stale).await?);
+    let (old, new) = if b.is_none() && !is_version(&a) { (None, a) } else { (a, b) };
+    let (is_old_version, is_new_version) = (is_version(&old), is_version(&new));
+    let (mut old, mut new) = (side(client, old, stale).await?, side(client, new, stale).await?);
+    let sides = [(is_old_version, &mut old), (is_new_version, &mut new)];
+    let names_parts = |of_version: bool| {
+        sides.iter().any(|(is_version, side)| *is_version == of_version && has_named_parts(&side.1))
+    };
+    if part.is_some() || (names_parts(true) && !names_parts(false)) {
+        for (is_version, (name, text)) in sides {
+            // Both are written alike: the document has not kept a part's comments.
+            let own =
+                if is_version || has_named_parts(text) { part.unwrap_or(DEFAULT_PART) } else { DEFAULT_PART };
+            *text =
+                Entries::parse(text).map_err(|problem| CliError::Failed(problem.in_file(name)))?.text_of(own);
+        }
+    }
     print(&config::diff(&old.0, &old.1, &new.0, &new.1))
 }
 

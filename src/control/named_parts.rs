@@ -2,7 +2,7 @@
 //!
 //! Invariants: a part is merged with the version that the result is to follow, and again if another came first, so that
 //! nothing is lost and no version has half a part; what changes nothing makes no version. Neighbours:
-//! `config::named_parts` merges; the admin API and `reload` propose by themselves, with the same steps.
+//! `config::named_parts` merges; the admin API proposes by itself, with the same steps.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,10 +10,7 @@ use gogate_cluster::{
     Cluster,
     state::{Command, Fate, NewDocument, Outcome, Refusal, State, Version},
 };
-use tokio::{
-    sync::{Mutex, MutexGuard},
-    time::Instant,
-};
+use tokio::time::Instant;
 
 use super::{compile, reload::wall_clock_ms};
 use crate::config::{
@@ -27,6 +24,10 @@ const NAMED_PARTS_SINCE: u8 = 6;
 
 /// Between two looks at the format, which a new cluster raises by itself.
 const POLL: Duration = Duration::from_millis(50);
+
+/// Why a call gives up whose time went to the changes of others.
+pub(super) const OTHERS_FIRST: &str =
+    "other changes of the document came first; nothing was changed: try again";
 
 /// A document with a part replaced.
 #[derive(Debug)]
@@ -60,11 +61,10 @@ pub enum ReplaceError {
     Unavailable(String),
 }
 
-/// One caller of this node merges at a time, in the order in which they came: all but one would do so in vain.
-pub(super) struct Turn {
-    /// What to merge with; none: there is no document yet.
+/// What a part is merged with.
+pub(super) struct Base {
+    /// None: there is no document yet.
     pub(super) current: Option<Arc<Version>>,
-    _held: MutexGuard<'static, ()>,
 }
 
 /// The document `current` with `text` as its `part`; none: that changes nothing. A large document takes long: not on a
@@ -105,24 +105,23 @@ pub async fn replace(
 ) -> Result<Replaced, ReplaceError> {
     let make = Arc::new(make);
     loop {
-        let turn = Turn::take(cluster, part, deadline).await?;
-        let (make, current, name) = (make.clone(), turn.current.clone(), part.to_owned());
+        let base = Base::read(cluster, part, deadline).await?;
+        let (make, current, name) = (make.clone(), base.current.clone(), part.to_owned());
         let made = tokio::task::spawn_blocking(move || {
             let current = current.as_ref().map_or("", |current| &*current.content);
             merged(current, &name, &make(current), &Rights::All)
         });
         let made = made.await.map_err(unavailable)?.map_err(ReplaceError::Invalid)?;
         let Some(Merged { content, .. }) = made else {
-            return Ok(Replaced { version: turn.version(), changed: false });
+            return Ok(Replaced { version: base.version(), changed: false });
         };
         let document = NewDocument {
-            expected: Some(turn.version()),
+            expected: Some(base.version()),
             content,
             by: by.to_owned(),
             at_ms: wall_clock_ms(),
         };
         let outcome = cluster.propose(Command::PutDocument(document), left(deadline)).await;
-        drop(turn);
         let version = match outcome.map_err(unavailable)? {
             Outcome::Staged { version } => version,
             Outcome::Documented { version, .. } => return Ok(Replaced { version, changed: false }),
@@ -148,27 +147,24 @@ fn unavailable(error: impl ToString) -> ReplaceError {
     ReplaceError::Unavailable(error.to_string())
 }
 
-// === impl Turn ===
+// === impl Base ===
 
-impl Turn {
+impl Base {
     /// Returns once no other document is being put into force.
-    pub(super) async fn take(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
-        static TURN: Mutex<()> = Mutex::const_new(());
-        let busy = || unavailable("other changes of the document came first; nothing was changed: try again");
+    pub(super) async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
         if part != DEFAULT_PART {
             await_format(cluster, deadline).await?;
         }
-        let held = tokio::time::timeout_at(deadline, TURN.lock()).await.map_err(|_| busy())?;
         while Instant::now() < deadline {
             cluster.linearizable(left(deadline)).await.map_err(|error| unavailable(error.reason))?;
             let (current, staged) = cluster.read(|state| {
                 let documents = state.documents();
                 (documents.current().cloned(), documents.staged().map(|staged| staged.version))
             });
-            let Some(staged) = staged else { return Ok(Self { current, _held: held }) };
+            let Some(staged) = staged else { return Ok(Self { current }) };
             cluster.fate(staged, left(deadline)).await;
         }
-        Err(busy())
+        Err(unavailable(OTHERS_FIRST))
     }
 
     /// Of the document to merge with; 0: there is none.

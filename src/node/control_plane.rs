@@ -160,6 +160,7 @@ impl ControlPlane {
             file_error,
             redacted: Redacted::default(),
             part_versions: PartVersions::default(),
+            merging: tokio::sync::Mutex::default(),
             views: Views::default(),
             serves_peers,
             build: BUILD,

@@ -202,6 +202,8 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
     fs::write(&base, with("third")).unwrap();
     assert!(!cli(&["apply", &base]).contains("removes"));
     serves(["third", "shop-1"]);
+    assert_eq!(cli(&["diff", &base]) + &cli(&["diff", &shop, "--part", "shop"]), "");
+    assert!(cli(&["diff", &base, "--part", "shop"]).contains("\n-      body: shop-1"));
     // What `get` prints is the whole.
     fs::write(&shop, cli(&["get"]).replace("shop-1", "shop-2")).unwrap();
     cli(&["apply", &shop]);
@@ -270,7 +272,12 @@ fn a_token_of_a_part_changes_that_part_and_nothing_else() {
     cluster.wait_until_ready();
     let admin = cluster.admin(0);
     let [root, shop] = [&root, &shop].map(|token| [("authorization", token.as_str())]);
-    assert_eq!(ask(admin, "PUT", "", &root, BASE).status, 200);
+    let base = format!("{BASE}services: {{ search: {{ shared: true }}, ledger: {{}} }}\n");
+    assert_eq!(ask(admin, "PUT", "", &root, &base).status, 200);
+    for (service, status) in [("search", 200), ("ledger", 422), ("undeclared", 422)] {
+        let text = format!("routes: [{{ name: s, match: {{ host: shop.test }}, service: {service} }}]");
+        assert_eq!(ask(admin, "PUT", "/parts/shop", &shop, &text).status, status, "{service}");
+    }
     assert_eq!(ask(admin, "PUT", "/parts/shop", &shop, &team("shop", 1)).status, 200);
     assert_eq!(call(admin, "GET", "/v1/caller", &shop, "").unwrap().json()["part"], "shop");
 

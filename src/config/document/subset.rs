@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::super::{
     field::Field,
-    kind::{By, by},
+    kind::{By, any_text_schema, by},
     table::{Table, open, section},
 };
 
@@ -17,9 +17,9 @@ section! {
     /// The keys of `subset`.
     struct SubsetKeys {
         /// Instances with this tag.
-        tag: Option<String> = open(by(label, label_schema)),
+        tag: Option<String> = open(by(label, any_text_schema)),
         /// Instances with all these values in their metadata.
-        metadata: BTreeMap<String, String> = open(by(metadata, || json!({ "type": "object", "additionalProperties": label_schema() }))).or_empty(),
+        metadata: BTreeMap<String, String> = open(by(metadata, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
     }
 }
 
@@ -72,10 +72,6 @@ fn label(field: &Field<'_>) -> Option<String> {
         return None;
     }
     Some(text.to_owned())
-}
-
-fn label_schema() -> Value {
-    json!({ "type": ["string", "number", "boolean"] })
 }
 
 fn metadata(field: &Field<'_>) -> Option<BTreeMap<String, String>> {

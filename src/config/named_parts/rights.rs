@@ -76,12 +76,13 @@ fn name_of(host: &HostPattern) -> &str {
     }
 }
 
-/// Whether one of `granted` takes all that `host` takes.
-fn is_granted(granted: &[HostPattern], host: &HostPattern) -> bool {
-    granted.iter().any(|granted| match granted {
+/// Whether `wider` takes all that `host` takes.
+fn covers(wider: &HostPattern, host: &HostPattern) -> bool {
+    match wider {
+        HostPattern::Any => true,
         HostPattern::Wildcard(domain) if parents(name_of(host)).any(|parent| parent == domain) => true,
-        granted => granted == host,
-    })
+        wider => wider == host,
+    }
 }
 
 /// One spelling for the addresses that lead to the same port.
@@ -262,13 +263,18 @@ impl<'a> Change<'a> {
         if let Some(owner) = self.hosts.get(host).or(below) {
             return Some((of(owner), ANOTHER));
         }
-        if !granted.is_empty() {
-            return (!is_granted(granted, host)).then(|| ("name this host".into(), GRANT));
+        let mut grants = granted.iter().filter(|granted| covers(granted, host)).peekable();
+        if !granted.is_empty() && grants.peek().is_none() {
+            return Some(("name this host".into(), GRANT));
         }
         // This route would come before theirs.
-        let mut wider =
-            parents(name).map(|parent| HostPattern::Wildcard(parent.into())).chain([HostPattern::Any]);
-        let owner = wider.find_map(|wider| self.hosts.get(&wider).copied())?;
+        let wider = parents(name).map(|parent| HostPattern::Wildcard(parent.into()));
+        let (wider, owner) =
+            wider.chain([HostPattern::Any]).find_map(|wider| self.hosts.get_key_value(&wider))?;
+        // Only a grant of less than they have is meant as an exception.
+        if grants.any(|granted| granted != *wider && covers(wider, granted)) {
+            return None;
+        }
         Some((format!("{}, which has a wildcard for it or a login for all hosts", of(owner)), GRANT))
     }
 
@@ -331,14 +337,11 @@ impl<'a> Change<'a> {
         let name = HostPattern::Exact(
             address.rsplit_once(':').map_or(address, |(name, _)| name).to_ascii_lowercase(),
         );
-        (address.parse::<SocketAddr>().is_err() && !is_granted(&self.limited.grant.endpoints, &name)).then(
-            || {
-                (
-                    format!("connect to `{address}` by its name"),
-                    "`endpoints` in the token's entry can grant it",
-                )
-            },
-        )
+        (address.parse::<SocketAddr>().is_err()
+            && !self.limited.grant.endpoints.iter().any(|granted| covers(granted, &name)))
+        .then(|| {
+            (format!("connect to `{address}` by its name"), "`endpoints` in the token's entry can grant it")
+        })
     }
 
     fn policy(&self, entry: &Entry, refusals: &mut Refusals) {

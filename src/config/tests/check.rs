@@ -250,7 +250,7 @@ fn wrong_types_say_what_was_expected_and_found() {
     check("services: []", "f:1: services: expected a mapping from names, found a list");
     check(
         "services: { a: 5, b: { pool: true } }",
-        "f:1: services.a: expected a mapping with the keys `balance`, `hash_on`, `endpoints`, `discover`, `min_healthy_percent`, `timeouts`, `pool`, `health_check`, `outlier`, `circuit_breaker`, `slow_start`, `sticky`, `protocol`, `tls`, `send_proxy_protocol` and `allow_loopback`, found a single value
+        "f:1: services.a: expected a mapping with the keys `balance`, `hash_on`, `endpoints`, `discover`, `min_healthy_percent`, `timeouts`, `pool`, `health_check`, `outlier`, `circuit_breaker`, `slow_start`, `sticky`, `protocol`, `tls`, `send_proxy_protocol`, `allow_loopback`, `subset`, `part` and `shared`, found a single value
          f:1: services.b.pool: expected a mapping with the keys `max_idle`, `idle_timeout` and `max_connections`, found a single value",
     );
     check("routes: { a: b }", "f:1: routes: expected a list of routes, found a mapping");
@@ -311,7 +311,7 @@ fn aliases_are_followed_and_merge_keys_are_not() {
 fn listeners_have_addresses_of_their_own() {
     check(
         "listeners: { a: }",
-        "f:1: listeners.a: expected a mapping with the keys `address`, `protocol`, `tls`, `service`, `sni`, `proxy_protocol`, `connections`, `connection_rate`, `budget`, `idle_timeout` and `policies`, found nothing",
+        "f:1: listeners.a: expected a mapping with the keys `address`, `protocol`, `tls`, `service`, `sni`, `proxy_protocol`, `connections`, `connection_rate`, `budget`, `idle_timeout`, `policies` and `part`, found nothing",
     );
     check("listeners: { a: {} }", "f:1: listeners.a: `address` is missing (add address: \"0.0.0.0:8080\")");
     check(
@@ -452,7 +452,7 @@ fn routes_are_named_once_and_name_what_is_declared() {
          f:6: routes[2].name: another route has this name, on line 5 (give each route a name of its own)
          f:6: routes[2].listeners: the list is empty, so the route could not be reached (leave `listeners` out for every HTTP listener, or name one)
          f:7: routes[3].service: there is no service `payments` (declare it under `services`: `payments: {}` is enough, instances registered under that name join it)
-         f:8: routes[4]: expected a mapping with the keys `name`, `listeners`, `match`, `service`, `split`, `redirect`, `respond`, `mirror`, `policies`, `without`, `allow_encoded_slash`, `timeout` and `retries`, found a single value",
+         f:8: routes[4]: expected a mapping with the keys `name`, `listeners`, `match`, `service`, `subset`, `split`, `redirect`, `respond`, `mirror`, `policies`, `without`, `allow_encoded_slash`, `timeout`, `retries` and `part`, found a single value",
     );
     check(
         "listeners: {}\nservices: { a: {} }\nroutes: [{ name: r, service: a }, { name: s }]",

@@ -231,6 +231,7 @@ fn a_token_of_a_part_writes_what_is_its_own_shared_or_granted() {
     check(WHOLE, "hosts: ['*.example.org']", &at("a.example.net"), false);
     check(WHOLE, "hosts: ['*.example.org']", &at("*.a.example.org"), true);
     check(WHOLE, "hosts: [a.blog.example.com]", &at("a.blog.example.com"), true);
+    check(WHOLE, "hosts: ['*.example.com']", &at("a.blog.example.com"), false);
     check(WHOLE, "hosts: [example.com]", &at("example.com"), false);
     check(WHOLE, "services: [bill*]", "services: { billing: }", true);
     check(WHOLE, "services: [bill*]", "services: { cart: }", false);

@@ -6,7 +6,7 @@ use gogate_cluster::Cluster;
 use prometheus::{IntCounterVec, Opts};
 use tokio::{
     sync::{
-        SetOnce,
+        Mutex, SetOnce,
         watch::{Receiver, Sender},
     },
     time::Instant,
@@ -56,6 +56,8 @@ pub struct Context {
     pub redacted: Redacted,
     /// When the named parts of the document changed.
     pub part_versions: PartVersions,
+    /// Callers merge their parts one at a time, in the order in which they came: all but one would do so in vain.
+    pub merging: Mutex<()>,
     /// What the nodes of the cluster said last of what they see.
     pub views: Views,
     /// Whether other nodes can reach this one, and so join.

@@ -31,7 +31,7 @@ use crate::{
         problem::shown,
     },
     control::{
-        named_parts::{Merged, ReplaceError, Turn, merged},
+        named_parts::{Base, Merged, OTHERS_FIRST, ReplaceError, merged},
         reload::wall_clock_ms,
     },
 };
@@ -196,8 +196,10 @@ impl Change {
         };
         let mut attempt = 0;
         loop {
-            let turn = Turn::take(&context.cluster, &self.part, deadline).await.map_err(api_error)?;
-            let (content, refused) = match self.content(context, caller, &turn).await {
+            let turn = tokio::time::timeout_at(deadline, context.merging.lock()).await;
+            let turn = turn.map_err(|_| ApiError::Unavailable(OTHERS_FIRST.into()))?;
+            let base = Base::read(&context.cluster, &self.part, deadline).await.map_err(api_error)?;
+            let (content, refused) = match self.content(context, caller, &base).await {
                 Ok(content) => (content, None),
                 // It may be its own doing, if it is repeated.
                 Err(error @ (ApiError::Stale { .. } | ApiError::NotFound(_)))
@@ -211,7 +213,7 @@ impl Change {
                 drop(turn);
                 return dry_run(context, &content, None, deadline).await;
             }
-            let expected = Some(if refused.is_some() { NO_VERSION } else { turn.version() });
+            let expected = Some(if refused.is_some() { NO_VERSION } else { base.version() });
             let command = Command::PutDocument(NewDocument {
                 expected,
                 content,
@@ -232,10 +234,10 @@ impl Change {
     }
 
     /// The whole document that it makes of the current one.
-    async fn content(&self, context: &Context, caller: &Caller, turn: &Turn) -> Result<Arc<str>, ApiError> {
-        self.check_precondition(context, turn).await?;
+    async fn content(&self, context: &Context, caller: &Caller, base: &Base) -> Result<Arc<str>, ApiError> {
+        self.check_precondition(context, base).await?;
         let current: Arc<str> =
-            turn.current.as_ref().map_or_else(|| "".into(), |current| current.content.clone());
+            base.current.as_ref().map_or_else(|| "".into(), |current| current.content.clone());
         let (whole, part, text, rights) =
             (current.clone(), self.part.clone(), self.text.clone(), rights(context, caller));
         let made = blocking("the part could not be checked", move || {
@@ -259,21 +261,21 @@ impl Change {
     }
 
     /// `If-Match` has any version since which the part has not changed; 0: there is no such part.
-    async fn check_precondition(&self, context: &Context, turn: &Turn) -> Result<(), ApiError> {
-        let Some(given) = self.given.filter(|given| *given != turn.version()) else { return Ok(()) };
-        let (part, current) = (self.part.clone(), turn.current.clone());
+    async fn check_precondition(&self, context: &Context, base: &Base) -> Result<(), ApiError> {
+        let Some(given) = self.given.filter(|given| *given != base.version()) else { return Ok(()) };
+        let (part, current) = (self.part.clone(), base.current.clone());
         let is_whole = move || {
             &*part == DEFAULT_PART && current.is_none_or(|current| !has_named_parts(&current.content))
         };
         if blocking("the document could not be read", is_whole).await? {
-            return Err(Refusal::StaleDocument { current: turn.version(), expected: given }.into());
+            return Err(Refusal::StaleDocument { current: base.version(), expected: given }.into());
         }
         let mut kept = kept(context);
-        kept.retain(|kept| kept.version <= turn.version());
+        kept.retain(|kept| kept.version <= base.version());
         if context.part_versions.is_unchanged(kept, self.part.clone(), given).await? {
             return Ok(());
         }
-        Err(self.stale(turn.version()))
+        Err(self.stale(base.version()))
     }
 
     fn stale(&self, current: u64) -> ApiError {
