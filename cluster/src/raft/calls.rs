@@ -55,7 +55,7 @@ impl Core {
             (last.leader_id.term, last.leader_id.node_id) == (leader.term, leader.node_id)
         });
         // Without this node there may be no majority: then the longer log counts.
-        let is_right = is_followed || !self.others_are_majority();
+        let is_right = is_followed || self.is_in_every_majority();
         let committed = committed.map_or(0, |last| last.index);
         if is_right && committed >= index && request.vote >= self.raft.server_metrics().borrow().vote {
             self.note_difference(Difference { index, committed });
@@ -65,10 +65,12 @@ impl Core {
         )))
     }
 
-    pub(super) fn others_are_majority(&self) -> bool {
+    /// Whether the others are known to be no majority without this node. For a moment after its start the library names no
+    /// members at all.
+    pub(super) fn is_in_every_majority(&self) -> bool {
         let membership = self.roles().membership();
         let others = membership.nodes.keys().copied().filter(|id| *id != self.id).collect();
-        membership.is_majority(&others)
+        membership.is_voter(self.id) && !membership.is_majority(&others)
     }
 
     /// Takes a leader's entries; `permit` is held for as long as the core holds them, also when the leader has given up.
@@ -130,7 +132,7 @@ impl Core {
             return Ok(());
         }
         // As in `check`: without this node there may be no majority.
-        if !self.others_are_majority() {
+        if self.is_in_every_majority() {
             self.note_difference(Difference { index, committed });
         }
         Err(Status::unavailable(format!(

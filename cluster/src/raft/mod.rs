@@ -235,7 +235,7 @@ impl Core {
         let applied = self.raft.data_metrics().borrow().last_applied;
         let is_followed =
             applied.is_some_and(|last| (last.leader_id.term, last.leader_id.node_id) == (term, self.id));
-        if !is_followed && self.others_are_majority() {
+        if !is_followed && !self.is_in_every_majority() {
             return None;
         }
         let last = self.log.last()?;
