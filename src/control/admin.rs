@@ -91,7 +91,10 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
         let (outcome, response) = match respond(start, context, &mut received, body, is_grpc).await {
             Ok(response) => (response.status(), response),
             Err(error) if is_grpc => (error.status(), grpc::refusal(&error)),
-            Err(error) if is_consul => (error.status(), consul::refusal(&error)),
+            Err(error) if is_consul => {
+                let response = consul::refusal(&error);
+                (response.status(), response)
+            }
             Err(error) => (error.status(), error.response(context.cluster.status().leader)),
         };
         let method = received.call.map_or(metrics::OTHER, |call| call.method);

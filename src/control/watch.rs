@@ -78,6 +78,7 @@ pub struct Watches {
     closed: AtomicBool,
     /// There has been no leader for [`LEADERLESS_MAX`].
     leaderless: AtomicBool,
+    without_leader_ms: AtomicU64,
     watchers: AtomicUsize,
     cut: AtomicU64,
     snapshot_kib: Arc<Semaphore>,
@@ -171,6 +172,7 @@ impl Watches {
             dirty: Notify::new(),
             closed: AtomicBool::new(false),
             leaderless: AtomicBool::new(false),
+            without_leader_ms: AtomicU64::new(0),
             watchers: AtomicUsize::new(0),
             cut: AtomicU64::new(0),
             snapshot_kib: Arc::new(Semaphore::new(SNAPSHOTS_KIB_MAX as usize)),
@@ -200,6 +202,8 @@ impl Watches {
             if has_leader() {
                 heard = Instant::now();
             }
+            let without_leader_ms = u64::try_from(heard.elapsed().as_millis()).unwrap_or(u64::MAX);
+            self.without_leader_ms.store(without_leader_ms, Ordering::Relaxed);
             let is_leaderless = heard.elapsed() >= LEADERLESS_MAX;
             if is_leaderless && !self.leaderless.swap(true, Ordering::SeqCst) {
                 self.topics().touch_all();
@@ -214,6 +218,12 @@ impl Watches {
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
         self.leaderless.load(Ordering::SeqCst)
+    }
+
+    /// For how long there has been no leader, to within a look.
+    #[must_use]
+    pub fn without_leader_ms(&self) -> u64 {
+        self.without_leader_ms.load(Ordering::Relaxed)
     }
 
     /// The last `count` events that this node remembers, the newest first.

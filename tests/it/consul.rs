@@ -139,7 +139,7 @@ fn a_ttl_check_begins_critical_and_is_critical_once_it_has_expired_until_it_pass
 }
 
 #[test]
-fn passes_that_change_nothing_cost_no_entry_and_no_line_in_the_audit_log() {
+fn passes_that_change_nothing_cost_no_entry_and_checks_outlive_a_backup() {
     let cluster = TestCluster::start(1);
     let client = Client(cluster.admin(0), &[]);
     client.register("a", free_address(), &json!({ "TTL": "1h" }));
@@ -158,6 +158,14 @@ fn passes_that_change_nothing_cost_no_entry_and_no_line_in_the_audit_log() {
     let entries = applied() - before;
     assert!(entries <= 2 * began.elapsed().as_secs() + 10, "{entries} entries in {:?}", began.elapsed());
     assert!(lines() <= 2, "{}", cluster.log(0));
+    let file = cluster.dir.path().join("backup").display().to_string();
+    for arguments in [&["cluster", "backup", &file][..], &["cluster", "restore", &file, "--force"]] {
+        eventually(SOON, arguments[1], || match cluster.cli(None, arguments) {
+            (Some(0), ..) => Ok(()),
+            (_, _, errors) => Err(errors),
+        });
+    }
+    assert_eq!(client.each("health/checks/api", "/Status"), json!(["passing", "passing"]));
     client.put("check/deregister/second", "");
     assert_eq!(client.each("health/checks/api", "/CheckID"), json!(["service:a"]));
 }
@@ -178,7 +186,7 @@ fn reads_select_by_tag_and_filter_and_wait_for_a_change() {
     ] {
         assert_eq!(client.each(&format!("health/service/api?{query}"), "/Service/ID"), ids, "{query}");
     }
-    assert_eq!(client.each("catalog/service/other", "/ServiceAddress"), json!(["127.0.0.1"]));
+    assert_eq!(client.each("catalog/service/OTHER", "/ServiceAddress"), json!(["127.0.0.1"]));
     assert_eq!(client.each("catalog/nodes", "/Node"), json!(["n1"]));
     for (method, path, status) in [
         ("GET", "health/service/api?filter=Service.Prot==1", 400),
@@ -198,6 +206,7 @@ fn reads_select_by_tag_and_filter_and_wait_for_a_change() {
     };
     let known = index("");
     client.put("service/deregister/own", "");
+    assert_eq!(client.read("catalog/service/other"), json!([]));
     assert_eq!(index(&format!("index={known}&wait=50ms")), known, "another service has changed");
     assert!(
         index("index=9000000000000000&wait=10m&stale") < 1000,
@@ -312,6 +321,12 @@ fn tokens_roles_and_origins_hold_at_both_addresses() {
         let page = Client(address, &[("origin", "https://other.example")]);
         assert_eq!(page.call("PUT", &format!("/v1/agent/check/pass/service:a?token={api}"), "").status, 403);
     }
+    let bearer = format!("Bearer {shop}");
+    let own_way = json!({ "id": "a", "name": "shop", "address": own }).to_string();
+    assert_eq!(
+        Client(cluster.admin(0), &[("authorization", &bearer)]).call("POST", "/v1/services", &own_way).status,
+        403
+    );
     let client = Client(consul, &as_api);
     assert_eq!(client.each("health/checks/api", "/Status"), json!(["critical"]));
     let elsewhere = json!({ "HTTP": format!("http://{}/", free_address()), "Interval": "1s" });

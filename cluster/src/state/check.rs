@@ -164,13 +164,17 @@ impl Check {
         }
     }
 
-    /// Whether that changes its status; if not, nothing changes.
+    /// Whether that changes it: another status does, and the first output of the one that it has.
     pub(super) fn set(&mut self, status: CheckStatus, output: &str, now_ms: u64) -> bool {
         let changes = self.status != status;
         if changes {
             (self.status, self.output, self.since_ms) = (status, output.into(), now_ms);
         }
-        changes
+        let explains = self.output.is_empty() && !output.is_empty();
+        if explains {
+            self.output = output.into();
+        }
+        changes || explains
     }
 
     /// When it has its instance removed, on the log clock.

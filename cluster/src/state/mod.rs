@@ -350,8 +350,7 @@ impl State {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> Outcome {
-        let lapsed =
-            self.registry.lapsed(&registration.id).filter(|was| was.name != registration.name).cloned();
+        let lapsed = self.registry.lapsed(&registration.id).cloned();
         let (was, now) = match self.registry.register(registration, checks, registrar, self.index + 1, now_ms)
         {
             Ok(registered) => registered,
@@ -361,7 +360,7 @@ impl State {
         let created = was.is_none();
         let held = match self.format() {
             ..6 => Vec::new(),
-            6.. => self.registry.take_address(was.as_deref(), &now, now_ms),
+            6.. => self.registry.take_address(was.as_deref().or(lapsed.as_deref()), &now, now_ms),
         };
         // An outcome is about the registration, and reads alike wherever it was written.
         let instance = match now.held {
@@ -373,7 +372,7 @@ impl State {
             Some(was) => ChangeKind::Updated { was, now: now.clone() },
         };
         self.change(kind, changes);
-        if let Some(lapsed) = lapsed {
+        if let Some(lapsed) = lapsed.filter(|lapsed| lapsed.name != now.name) {
             self.change(ChangeKind::Checked(lapsed), changes);
         }
         for (was, now) in held {

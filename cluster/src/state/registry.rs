@@ -49,7 +49,7 @@ pub struct Registry {
     instances: BTreeMap<Arc<str>, Life>,
     services: Ids,
     deadlines: BTreeSet<(u64, Arc<str>)>,
-    /// The addresses of those that live by heartbeats, and who has them.
+    /// The addresses of those that live by heartbeats or have probes, and who has them.
     addresses: BTreeSet<(Arc<str>, Arc<str>)>,
     /// The services that expire over several ticks, and how many instances at each.
     spread: BTreeMap<Arc<str>, usize>,
@@ -327,7 +327,8 @@ impl Registry {
     }
 
     /// Where the address of `instance` is new to it, holds back the instances of other services that have the address: if
-    /// they live, their next heartbeat says so. Who sends none cannot say it, and is left alone.
+    /// they live, their next heartbeat says so. Who sends none cannot say it, and is left alone, unless its
+    /// probes have failed: they would take the new one for it. It has to register again.
     pub(super) fn take_address(
         &mut self,
         was: Option<&Instance>,
@@ -341,7 +342,11 @@ impl Registry {
         let address: Arc<str> = address.as_str().into();
         let others =
             self.addresses.range((address.clone(), "".into())..).take_while(|(of, _)| *of == address);
-        let is_other = |id: &Arc<str>| self.get(id).is_some_and(|other| other.name != *name);
+        let is_other = |id: &Arc<str>| {
+            self.instances.get(id).is_some_and(|other| {
+                other.instance.name != *name && (other.deadline_ms.is_some() || other.has_failed(now_ms))
+            })
+        };
         let others: Vec<_> = others.map(|(_, id)| id.clone()).filter(is_other).collect();
         let mut held = Vec::new();
         for id in others {

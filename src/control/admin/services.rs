@@ -310,9 +310,9 @@ pub(super) async fn check_owner(
     }
     context.cluster.linearizable(timeout).await?;
     let found = context.cluster.read(|state| {
-        let registry = state.registry();
-        let instance = registry.get(id)?.clone();
-        Some(Owned { instance, is_checked: registry.is_checked(id) })
+        // One that has expired and may be revived keeps its id.
+        let listed = state.registry().listed(id)?;
+        Some(Owned { instance: listed.instance, is_checked: listed.is_checked })
     });
     if let Some(found) = &found {
         caller.check_service(&found.instance.name)?;

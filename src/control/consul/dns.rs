@@ -81,8 +81,8 @@ pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
     let (mut connections, mut query) = (JoinSet::new(), [0; UDP_BYTES_MAX as usize]);
     loop {
         tokio::select! {
-            Ok((length, from)) = sockets.udp.recv_from(&mut query) => {
-                if let Some(response) = zone.respond(&query[..length], true) {
+            received = sockets.udp.recv_from(&mut query) => {
+                if let Ok((length, from)) = received && let Some(response) = zone.respond(&query[..length], true) {
                     // A datagram may get lost.
                     let _ = sockets.udp.send_to(&response, from).await;
                 }
@@ -132,9 +132,7 @@ fn meaning(name: &str, cluster_name: &str) -> Meaning {
 
 /// The instances of a service, whose name may have capitals, that have the tag and are not critical.
 fn healthy(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<Arc<Instance>> {
-    let in_any_case =
-        || registry.services().map(|(own, _)| &**own).find(|own| own.eq_ignore_ascii_case(name));
-    let name = if registry.of_service(name).next().is_some() { name } else { in_any_case().unwrap_or(name) };
+    let name = registry.spelled(name);
     let has_tag =
         |own: &Arc<Instance>| tag.is_none_or(|tag| own.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
     let healthy = registry.listed_of(name).filter(|listed| listed.status() != CheckStatus::Critical);

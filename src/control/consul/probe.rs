@@ -80,8 +80,9 @@ impl Prober {
 
     /// Asks once. None: this node could not.
     pub(super) async fn ask(&self, listed: &Listed, probe: &Probe) -> Option<Verdict> {
-        match tokio::time::timeout(Duration::from_millis(probe.timeout_ms), self.try_ask(listed, probe)).await
-        {
+        let addresses = self.addresses(host_and_port(&listed.instance.address).0).await?;
+        let asked = self.try_ask(listed, addresses, probe);
+        match tokio::time::timeout(Duration::from_millis(probe.timeout_ms), asked).await {
             Ok(Ok(verdict)) => Some(verdict),
             Ok(Err(Failure::Own)) => None,
             Ok(Err(Failure::Instance(why))) => Some((CheckStatus::Critical, why)),
@@ -89,7 +90,12 @@ impl Prober {
         }
     }
 
-    async fn try_ask(&self, listed: &Listed, probe: &Probe) -> Result<Verdict, Failure> {
+    async fn try_ask(
+        &self,
+        listed: &Listed,
+        addresses: Vec<IpAddr>,
+        probe: &Probe,
+    ) -> Result<Verdict, Failure> {
         let (host, _) = host_and_port(&listed.instance.address);
         let authority = if host.contains(':') {
             format!("[{host}]:{}", probe.port)
@@ -97,7 +103,7 @@ impl Prober {
             format!("{host}:{}", probe.port)
         };
         let is_checked = listed.is_checked && !self.proxy.table().allows_loopback(&listed.instance.name);
-        let tcp = self.connect(host, probe.port, is_checked).await?;
+        let tcp = self.connect(addresses, probe.port, is_checked).await?;
         let Some(tls) = &probe.tls else { return speak(tcp, &authority, probe).await };
         let is_grpc = matches!(probe.protocol, ProbeProtocol::Grpc { .. });
         let config = self.tls[usize::from(tls.verifies)][usize::from(is_grpc)].get_or_init(|| {
@@ -117,18 +123,27 @@ impl Prober {
         .await
     }
 
-    /// Connects to the first address of `host` that may be connected to and takes it.
-    async fn connect(&self, host: &str, port: u16, is_checked: bool) -> Result<TcpStream, Failure> {
-        let addresses = match host.parse::<IpAddr>() {
-            Ok(address) => vec![address],
-            Err(_) => {
-                // It reads the system's files, which may have changed.
-                let servers = self.dns_servers.clone();
-                let resolver = tokio::task::spawn_blocking(move || Resolver::new(&servers)).await;
-                let resolver = resolver.map_err(|_| Failure::Own)?;
-                resolver.addresses(host).await.map(|found| found.records).unwrap_or_default()
-            }
-        };
+    /// Where `host` is. None: no name server responds, which says nothing of the instance.
+    async fn addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
+        if let Ok(address) = host.parse() {
+            return Some(vec![address]);
+        }
+        // It reads the system's files, which may have changed.
+        let servers = self.dns_servers.clone();
+        let resolver = tokio::task::spawn_blocking(move || Resolver::new(&servers)).await.ok()?;
+        match resolver.addresses(host).await {
+            Ok(found) => Some(found.records),
+            Err(error) => error.is_gone.then(Vec::new),
+        }
+    }
+
+    /// Connects to the first address that may be connected to and takes it.
+    async fn connect(
+        &self,
+        addresses: Vec<IpAddr>,
+        port: u16,
+        is_checked: bool,
+    ) -> Result<TcpStream, Failure> {
         let mut failure = Failure::from("its name does not resolve");
         for address in addresses.into_iter().map(|ip| SocketAddr::new(ip, port)) {
             if is_checked && let Some(reason) = self.proxy.forbidden().reason_now(address).await {

@@ -25,9 +25,12 @@ use crate::proxy::Proxy;
 /// Between two looks at who leads.
 const LEADER_PERIOD: Duration = Duration::from_millis(200);
 
-/// Probes at one time, and those of one service among them; more wait for their turn.
-const PROBES_MAX: usize = 256;
-const SERVICE_PROBES_MAX: usize = 64;
+/// Probes of each of the [`Places`] at one time, and those of one service among them; more wait for their turn.
+const PROBES_MAX: usize = 128;
+const SERVICE_PROBES_MAX: usize = 32;
+
+/// For checks that have not failed, and for those that have: dead instances stay, and may take their whole timeout.
+type Places = [Semaphore; 2];
 
 /// For a change of a status. One that is lost is proposed again after the next probe, which comes soon.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +39,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 struct Shared {
     cluster: Cluster,
     prober: Prober,
-    places: Semaphore,
+    places: Places,
 }
 
 /// What runs while this node leads.
@@ -45,7 +48,7 @@ struct Probes {
     /// By the ids of instances.
     running: HashMap<Arc<str>, Vec<Running>>,
     /// By service.
-    places: HashMap<Arc<str>, Weak<Semaphore>>,
+    places: HashMap<Arc<str>, Weak<Places>>,
 }
 
 /// The task of a check; dropped, it ends.
@@ -58,7 +61,8 @@ struct Running {
 /// Runs the probes whenever this node leads, until the cluster is shut down.
 pub async fn run(cluster: Cluster, proxy: Arc<Proxy>, dns_servers: Vec<SocketAddr>) {
     let prober = Prober::new(proxy, dns_servers);
-    let shared = Arc::new(Shared { cluster: cluster.clone(), prober, places: Semaphore::new(PROBES_MAX) });
+    let shared =
+        Arc::new(Shared { cluster: cluster.clone(), prober, places: [PROBES_MAX; 2].map(Semaphore::new) });
     let leads = || cluster.status().leader == Some(cluster.node_id());
     loop {
         while !leads() {
@@ -86,19 +90,22 @@ pub async fn run(cluster: Cluster, proxy: Arc<Proxy>, dns_servers: Vec<SocketAdd
 }
 
 /// The life of a check's task.
-async fn attend(shared: Arc<Shared>, id: Arc<str>, definition: Arc<CheckDefinition>, places: Arc<Semaphore>) {
+async fn attend(shared: Arc<Shared>, id: Arc<str>, definition: Arc<CheckDefinition>, places: Arc<Places>) {
     let CheckKind::Probe(probe) = &definition.kind else { return };
     let look = || shared.cluster.read(|state| state.registry().listed(&id));
-    let (mut good, mut bad, mut due) = (0_u32, 0_u32, Instant::now());
+    let has_failed = |check: &Check| check.status == CheckStatus::Critical && !check.output.is_empty();
+    let has_failed = look().is_some_and(|listed| listed.check(&definition.id).is_some_and(has_failed));
+    let (mut good, mut bad, mut due) = (0_u32, u32::from(has_failed), Instant::now());
     loop {
         tokio::time::sleep_until(due).await;
+        let pool = usize::from(bad > 0);
         // They are never closed.
-        let place = (places.acquire().await, shared.places.acquire().await);
+        let place = (places[pool].acquire().await, shared.places[pool].acquire().await);
         due = Instant::now() + Duration::from_millis(probe.interval_ms);
         // The state may be ahead of the changes that end this task.
         let is_same = |check: &&Check| check.definition == definition;
         let Some(listed) = look() else { continue };
-        let Some(known) = listed.check(&definition.id).filter(is_same).map(|check| check.status) else {
+        let Some(known) = listed.check(&definition.id).filter(is_same) else {
             continue;
         };
         let Some((status, output)) = shared.prober.ask(&listed, probe).await else { continue };
@@ -106,14 +113,14 @@ async fn attend(shared: Arc<Shared>, id: Arc<str>, definition: Arc<CheckDefiniti
         let is_bad = status == CheckStatus::Critical;
         (good, bad) = if is_bad { (0, bad.saturating_add(1)) } else { (good.saturating_add(1), 0) };
         let is_enough = if is_bad { bad >= probe.failures } else { good >= probe.successes };
-        if status == known || !is_enough {
+        if (status == known.status && !known.output.is_empty()) || !is_enough {
             continue;
         }
         let (check, epoch) = (definition.id.clone(), Some(listed.instance.epoch));
         let report = CheckChange::Report { id: id.clone(), epoch, check, status, output: output.clone() };
         match shared.cluster.propose(Command::Check(report), PROPOSE_TIMEOUT).await {
             Ok(Outcome::Checked) => {
-                info!(instance = %id, check = %definition.id, ?status, output, "a check has changed")
+                info!(instance = %id, check = %definition.id, ?status, output, "a check has changed");
             }
             _ => due = due.min(Instant::now() + AGAIN),
         }
@@ -163,7 +170,7 @@ impl Probes {
 
     fn begin(&mut self, instance: &Arc<Instance>, definition: &Arc<CheckDefinition>) -> Running {
         let known = self.places.entry(instance.name.clone()).or_default();
-        let places = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(SERVICE_PROBES_MAX)));
+        let places = known.upgrade().unwrap_or_else(|| Arc::new([SERVICE_PROBES_MAX; 2].map(Semaphore::new)));
         *known = Arc::downgrade(&places);
         let task = tokio::spawn(attend(self.shared.clone(), instance.id.clone(), definition.clone(), places));
         Running { instance: instance.clone(), definition: definition.clone(), task: task.abort_handle() }

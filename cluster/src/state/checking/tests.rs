@@ -6,7 +6,7 @@ use CheckStatus::{Critical, Passing, Warning};
 
 use super::super::{
     ChangeKind, CheckChange, CheckDefinition, CheckKind, CheckStatus, Command, Heartbeat, HoldReason,
-    Instance, NewCheck, Outcome, Refusal, Registrar, Registration, RestoreStep, State,
+    Instance, NewCheck, Outcome, Probe, ProbeProtocol, Refusal, Registrar, Registration, RestoreStep, State,
 };
 use crate::storage::codec;
 
@@ -164,6 +164,39 @@ fn maintenance_ends_with_its_instance_and_what_an_operator_disabled_does_not() {
         apply(&mut state, Command::Check(CheckChange::Deregister { id: "a".into() }));
         apply(&mut state, register(vec![]));
         assert_eq!(seen(&state).0, Some(afterwards));
+    }
+}
+
+#[test]
+fn one_whose_probes_have_failed_is_not_revived_by_another_service_at_its_address() {
+    let protocol = ProbeProtocol::Tcp;
+    let probe =
+        Probe { protocol, port: 80, tls: None, interval_ms: 1000, timeout_ms: 1, successes: 0, failures: 0 };
+    let definition =
+        CheckDefinition { kind: CheckKind::Probe(probe), ..(*ttl("c", 1, None).definition).clone() };
+    let probed = || register(vec![NewCheck { definition: definition.clone().into(), status: None }]);
+    let other = |id: &str| {
+        let (address, metadata, tags) = ("127.0.0.1:80".into(), BTreeMap::new(), Vec::new());
+        Command::Register(Registration {
+            id: id.into(),
+            name: id.into(),
+            address,
+            ttl_ms: 0,
+            weight: 1,
+            metadata,
+            tags,
+        })
+    };
+    let mut state = new_state();
+    for (commands, serves) in [
+        (vec![probed(), other("sibling")], true),
+        (vec![report("c", Critical), other("successor")], false),
+        (vec![probed()], true),
+    ] {
+        for command in commands.into_iter().chain([report("c", Passing)]) {
+            apply(&mut state, command);
+        }
+        assert_eq!(seen(&state).1, serves);
     }
 }
 

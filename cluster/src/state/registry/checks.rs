@@ -113,6 +113,15 @@ impl Life {
         self.checks.as_deref().unwrap_or_default()
     }
 
+    /// Whether a check is critical, and not just because it is new.
+    pub(super) fn has_failed(&self, now_ms: u64) -> bool {
+        self.checks().iter().any(|check| check.status == CheckStatus::Critical && check.since_ms <= now_ms)
+    }
+
+    fn has_only_probes(&self) -> bool {
+        self.checks.is_some() && self.instance.ttl_ms == 0
+    }
+
     /// When time alone changes one of its checks next.
     fn checks_due_ms(&self) -> Option<u64> {
         let due = self.checks().iter().filter_map(|check| check.removes_at_ms().or(check.fails_at_ms()));
@@ -143,6 +152,16 @@ impl Registry {
         let lapsed =
             self.lapsed_services.get(name).into_iter().flatten().filter_map(|id| self.lapsed.get(id));
         self.lives_of(name).chain(lapsed).map(|life| self.list(life))
+    }
+
+    /// The name of the service that `name` stands for in any case; itself if a service has it, or none does.
+    #[must_use]
+    pub fn spelled<'a>(&'a self, name: &'a str) -> &'a str {
+        if self.services.contains_key(name) || self.lapsed_services.contains_key(name) {
+            return name;
+        }
+        let mut names = self.services.keys().chain(self.lapsed_services.keys());
+        names.find(|own| own.eq_ignore_ascii_case(name)).map_or(name, |own| own)
     }
 
     /// All of them: the living ones by id, then the lapsed ones.
@@ -209,8 +228,12 @@ impl Registry {
             let check = new.definition.id.clone();
             let has_ttl =
                 |other: &Listed| other.check(&check).is_some_and(|own| own.definition.ttl_ms().is_some());
+            // What an earlier process of the service has left gives way.
+            let is_rival = |other: &Listed| {
+                other.instance.id != *id && !(other.is_lapsed && other.instance.name == *name)
+            };
             if new.definition.ttl_ms().is_some()
-                && self.with_check(&check).any(|other| other.instance.id != *id && has_ttl(&other))
+                && self.with_check(&check).any(|other| is_rival(&other) && has_ttl(&other))
             {
                 return Err(Refusal::CheckTaken { check });
             }
@@ -251,10 +274,12 @@ impl Registry {
         note: Option<Arc<str>>,
         now_ms: u64,
     ) -> Option<Effect> {
-        let Listed { instance, hold, .. } = self.listed(id)?;
-        match (note, hold == Some(HoldReason::Disabled)) {
-            (Some(note), false) => self.held.add_noted(instance.id.clone(), now_ms, note),
-            (None, true) => {
+        let instance = self.alive_or_lapsed(id)?.instance.clone();
+        let disabled = self.held.of(id).filter(|hold| hold.reason == HoldReason::Disabled);
+        match (note, disabled.map(|hold| hold.until_ms)) {
+            // Also if it is disabled for a time, which may end before the maintenance does.
+            (Some(note), None | Some(Some(_))) => self.held.add_noted(instance.id.clone(), now_ms, note),
+            (None, Some(_)) => {
                 self.held.remove(id, HoldReason::Disabled);
             }
             _ => return None,
@@ -359,6 +384,7 @@ impl Registry {
         for check in life.checks() {
             self.check_ids.entry(check.definition.id.clone()).or_default().insert(id.clone());
         }
+        self.addresses.extend(life.has_only_probes().then(|| life.instance.place()));
         self.checks_due.extend(life.checks_due_ms().map(|due_ms| (due_ms, id.clone())));
     }
 
@@ -375,6 +401,9 @@ impl Registry {
         }
         for check in life.checks() {
             super::remove_from(&mut self.check_ids, &check.definition.id, id);
+        }
+        if life.has_only_probes() {
+            self.addresses.remove(&life.instance.place());
         }
         if let Some(due_ms) = life.checks_due_ms() {
             self.checks_due.remove(&(due_ms, id.clone()));

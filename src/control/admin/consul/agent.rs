@@ -3,9 +3,9 @@
 //! Invariants: the rules of `POST /v1/services` decide who may register what; a report that changes no status is a heartbeat,
 //! and costs no log entry. Neighbours: `registration` reads the bodies.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use gogate_cluster::state::{CheckChange, CheckStatus, Command, Listed, Outcome, Refusal};
+use gogate_cluster::state::{CheckChange, CheckStatus, Command, Listed, Outcome, Refusal, State};
 use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 
@@ -20,19 +20,26 @@ use super::{
         once::Once,
         query::left,
         response::{Response, text},
-        services::{Owned, register_as, unexpected},
+        services::{Owned, is_unspecified, register_as, unexpected},
     },
     parameters::{Parameters, deadline, rest_of_path},
     registration::{self, Object, Owner},
     shapes::{implied_check, word},
 };
-use crate::{config::problem::shown, control::heartbeats::Renewal};
+use crate::{
+    config::problem::shown,
+    control::{consul::host_and_port, heartbeats::Renewal},
+};
 
 /// Bytes of a body.
 const BODY_MAX: usize = 64 << 10;
 
 /// Segments of a path before the id.
 const BEFORE_ID: usize = 4;
+
+/// Between two looks at the cluster's format, and what waiting for it leaves of a call's time.
+const FORMAT_PAUSE: Duration = Duration::from_millis(50);
+const PROPOSAL_MIN: Duration = Duration::from_secs(2);
 
 /// A call that changes something.
 struct Write<'a> {
@@ -63,7 +70,7 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
     let body = read_body(request.body, BODY_MAX, deadline).await?;
     let parsed = registration::parse(&body)?;
     let (registration, checks) =
-        registration::service(Object::new(&parsed), caller.address(), caller.is_limited())?;
+        registration::service(Object::new(&parsed), &write.callers_host(), caller.is_limited())?;
     let keeps_others = !Parameters::of(head).flag("replace-existing-checks")?;
     caller.check_service(&registration.name)?;
     let was = if caller.is_limited() { write.find(&registration.id).await? } else { None };
@@ -114,7 +121,7 @@ pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError
     let check = registration::check(
         object,
         check_id,
-        Owner { name, address, is_limited: write.caller.is_limited() },
+        Owner { id, name, address, is_limited: write.caller.is_limited() },
     )?;
     let registrar = write.caller.registrar(listed.is_checked);
     write
@@ -178,6 +185,15 @@ impl<'a> Write<'a> {
         Self { context: request.context, caller: request.caller, head: request.head, deadline: deadline() }
     }
 
+    /// Where other machines reach the caller: clients call their agent on loopback.
+    fn callers_host(&self) -> String {
+        let (from, status) = (self.caller.address(), self.context.cluster.status());
+        let own =
+            status.members.iter().find(|member| member.id == status.node && !is_unspecified(&member.peer));
+        let own = own.filter(|_| from.is_loopback());
+        own.map_or_else(|| from.to_string(), |own| host_and_port(&own.peer).0.to_owned())
+    }
+
     /// What has the id now, if the caller may change it.
     async fn find(&self, id: &str) -> Result<Option<Listed>, ApiError> {
         self.context.cluster.linearizable(left(self.deadline)).await?;
@@ -205,6 +221,12 @@ impl<'a> Write<'a> {
         subject: String,
     ) -> Result<Response, ApiError> {
         let command = Once::command(Once::of(self.head, meant)?, Command::Check(change));
+        // A cluster that has just begun writes the oldest format for a moment, and Consul's clients do not try again.
+        while self.context.cluster.read(State::format) < command.format()
+            && left(self.deadline) > PROPOSAL_MIN
+        {
+            tokio::time::sleep(FORMAT_PAUSE).await;
+        }
         match self.context.cluster.propose(command, left(self.deadline)).await? {
             Outcome::Checked => {
                 let mut response = done();
@@ -261,7 +283,7 @@ impl<'a> Write<'a> {
         self.propose(change, word(status).as_bytes(), subject).await
     }
 
-    /// The instance that has this check with a TTL, as this node knows it.
+    /// The newest instance that has this check with a TTL, as this node knows it.
     fn with_ttl(&self, check: &str) -> Option<Listed> {
         let has_ttl =
             |listed: &Listed| listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some());
@@ -270,7 +292,7 @@ impl<'a> Write<'a> {
             let implied = || {
                 registry.listed(check.strip_prefix("service:")?).filter(|own| implied_check(own).is_some())
             };
-            registry.with_check(check).find(has_ttl).or_else(implied)
+            registry.with_check(check).filter(has_ttl).max_by_key(|own| own.instance.epoch).or_else(implied)
         })
     }
 }

@@ -259,15 +259,18 @@ impl<'a> Read<'a> {
         Ok(found)
     }
 
-    /// Those of `service`, or all, that have the tags which the call names.
+    /// Those of `service` in any case, or all, that have the tags which the call names.
     async fn instances(&mut self, service: Option<&str>) -> Result<Vec<Listed>, ApiError> {
         let look = |state: &State| -> Vec<Listed> {
+            let registry = state.registry();
             match service {
-                Some(name) => state.registry().listed_of(name).collect(),
-                None => state.registry().all_listed().collect(),
+                Some(name) => registry.listed_of(registry.spelled(name)).collect(),
+                None => registry.all_listed().collect(),
             }
         };
-        let mut all = self.state(service, look).await?;
+        let cluster = &self.context.cluster;
+        let watched = service.map(|name| cluster.read(|state| state.registry().spelled(name).to_owned()));
+        let mut all = self.state(watched.as_deref(), look).await?;
         let tags: BTreeSet<String> = self.parameters.all("tag").filter(|tag| !tag.is_empty()).collect();
         // No node has metadata.
         let has_node = self.parameters.get("node-meta").is_none();
@@ -327,7 +330,7 @@ impl<'a> Read<'a> {
         let headers = response.headers_mut();
         headers.insert("x-consul-index", HeaderValue::from(self.index));
         headers.insert("x-consul-knownleader", HeaderValue::from_static(has_leader));
-        headers.insert("x-consul-lastcontact", HeaderValue::from_static("0"));
+        headers.insert("x-consul-lastcontact", HeaderValue::from(self.context.watches.without_leader_ms()));
         response
     }
 }

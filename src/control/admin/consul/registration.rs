@@ -59,6 +59,7 @@ pub(super) struct Object<'a>(&'a Map<String, Value>);
 /// The instance that checks are for.
 #[derive(Clone, Copy)]
 pub(super) struct Owner<'a> {
+    pub(super) id: &'a str,
     pub(super) name: &'a str,
     pub(super) address: &'a str,
     /// Whether the caller may only register.
@@ -86,10 +87,10 @@ pub(super) fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
         .map_err(|error| ApiError::Malformed(format!("the body is not a JSON object: {error}")))
 }
 
-/// The instance and the checks that `body` asks for. `from`: the caller's address, which an instance has that names none.
+/// The instance and the checks that `body` asks for. `from`: the caller's host, which an instance has that names none.
 pub(super) fn service(
     body: Object<'_>,
-    from: IpAddr,
+    from: &str,
     is_limited: bool,
 ) -> Result<(Registration, Vec<NewCheck>), ApiError> {
     let name = body.text("Name", TEXT_MAX)?.ok_or_else(|| wrong("Name", "is missing"))?;
@@ -99,7 +100,7 @@ pub(super) fn service(
         return Err(wrong("Kind", "and sidecars and sockets are not supported: gogate has no service mesh"));
     }
     let id = body.text("ID", TEXT_MAX)?.unwrap_or(name);
-    let host = host(body.text("Address", TEXT_MAX)?.unwrap_or(&from.to_string()))?;
+    let host = host(body.text("Address", TEXT_MAX)?.unwrap_or(from))?;
     let address = format!("{host}:{}", body.number::<u16>("Port")?.unwrap_or(0));
     if is_unspecified(&address) {
         return Err(wrong("Address", "says where a service listens: write the address of its machine"));
@@ -120,7 +121,7 @@ pub(super) fn service(
         if checks.iter().any(|other| *other.definition.id == *check_id) {
             return Err(wrong("CheckID", "is the same in two checks"));
         }
-        checks.push(check(*own, check_id, Owner { name, address: &address, is_limited })?);
+        checks.push(check(*own, check_id, Owner { id, name, address: &address, is_limited })?);
     }
     let weight = weight.flatten().unwrap_or(1).max(1).into();
     Ok((
@@ -160,6 +161,11 @@ fn labels(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<String, String>), A
 pub(super) fn check(body: Object<'_>, id: &str, owner: Owner<'_>) -> Result<NewCheck, ApiError> {
     if let Some(key) = OTHER_KINDS.iter().find(|key| body.get(key).is_some()) {
         return Err(wrong(key, "is not supported: use a check with TTL, HTTP, TCP or GRPC"));
+    }
+    let is_own =
+        |rest: &str| rest.strip_prefix(owner.id).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'));
+    if owner.is_limited && id.strip_prefix("service:").is_some_and(|rest| !is_own(rest)) {
+        return Err(wrong("CheckID", "is that of another instance's check: leave it out"));
     }
     let probes = ["HTTP", "TCP", "GRPC"].iter().filter(|key| body.get(key).is_some()).count();
     let kind = match (body.duration("TTL")?, probes) {
@@ -227,6 +233,10 @@ fn http(body: Object<'_>, url: &str, owner: Owner<'_>) -> Result<(ProbeProtocol,
         let framing =
             [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::CONNECTION, header::UPGRADE];
         let name = name.parse::<HeaderName>().map_err(|_| wrong("Header", "has a name that is not valid"))?;
+        let says_who = name == header::HOST || name == "x-real-ip" || name.as_str().contains("forwarded");
+        if owner.is_limited && says_who {
+            return Err(wrong("Header", &format!("may not have `{name}` for a token of the role register")));
+        }
         for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
             let value = value.as_str().filter(|value| HeaderValue::from_str(value).is_ok());
             let value = value.ok_or_else(|| wrong("Header", "must have a list of texts for each name"))?;
@@ -345,7 +355,7 @@ mod tests {
 
     fn read(body: &str, is_limited: bool) -> Result<(Registration, Vec<NewCheck>), String> {
         let body = parse(body.as_bytes()).map_err(|error| error.to_string())?;
-        service(Object(&body), [127, 0, 1, 9].into(), is_limited).map_err(|error| error.to_string())
+        service(Object(&body), "127.0.1.9", is_limited).map_err(|error| error.to_string())
     }
 
     #[test]
