@@ -239,6 +239,12 @@ fn commands_of_a_release_take_what_they_took() {
     }
 }
 
+/// Patterns of a release, as JSON has them, and those that match all that they did and more: durations such as `1m30s`.
+const WIDENED: [(&str, &str); 2] = [
+    (r"^[0-9]+(ms|s|m|h)$", r"^([0-9]+(\\.[0-9]{1,9})?(ms|s|m|h))+$"),
+    (r"^\\s*[0-9]+\\s*(ms|s|m|h)\\s*$", r"^\\s*([0-9]+(\\.[0-9]{1,9})?\\s*(ms|s|m|h))+\\s*$"),
+];
+
 #[test]
 fn calls_and_messages_of_a_release_are_there() {
     let folder = tempfile::tempdir().unwrap();
@@ -258,6 +264,7 @@ fn calls_and_messages_of_a_release_are_there() {
     ] {
         let now = meaning(&get(admin, path).unwrap().json());
         for (release, before) in all(name) {
+            let before = WIDENED.iter().fold(before, |text, (was, now)| text.replace(was, now));
             let mut lost = lost(&meaning(&serde_json::from_str(&before).unwrap()), &now, &FREE);
             // A document stays valid when a key becomes optional; a client of the API relies on a required field.
             lost.retain(|place| name != "schema.json" || !place.ends_with("/required is gone"));
