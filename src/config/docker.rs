@@ -10,6 +10,9 @@ use super::{
     table::{open, section},
 };
 
+/// Follows the names of what labels make: entries of the document, and services of the registry.
+pub const ENDING: &str = ".docker";
+
 section! {
     /// The engine whose containers a node reports.
     pub struct DockerConfig {

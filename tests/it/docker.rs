@@ -181,6 +181,8 @@ fn labels_read_no_file_take_no_host_and_go_round_no_login() {
     fs::write(&users, ADA).unwrap();
     let file = format!("R.middlewares=m\ntraefik.http.middlewares.m.basicauth.usersfile={}", users.display());
     let url = format!("traefik.http.services.url.loadbalancer.server.url=http://{}", shop.address);
+    let half = "traefik.http.routers.staff.rule=PathPrefix(`/admin`) && HeaderRegexp(`a`, `b`)\n\
+                traefik.http.routers.staff.middlewares=auth";
     // The container, its labels, a request and its response, and the notice.
     let cases = [
         ("file", file.as_str(), "file.test/", "503", "usersfile"),
@@ -201,6 +203,7 @@ fn labels_read_no_file_take_no_host_and_go_round_no_login() {
             "HeaderRegexp",
         ),
         ("hidden", "R.rule=PathPrefix(`/all/x`)", "nobody.test/all/x", "shop", "no request reaches"),
+        ("half", half, "half.test/admin", "503", "without its middlewares"),
         ("point", "R.entrypoints=other", "point.test/", "404", "`other`"),
         (
             "rival",
@@ -230,27 +233,50 @@ fn labels_read_no_file_take_no_host_and_go_round_no_login() {
 
 #[test]
 fn a_login_of_labels_does_not_reach_what_only_the_node_can() {
-    let (engine, login) = (TestEngine::start("a"), TestService::start("yes"));
-    let labels = |name: &str, path: &str| {
+    let (engine, service) = (TestEngine::start("a"), TestService::start("yes"));
+    let cluster = start(&[&engine], "");
+    let labels = |name: &str| {
         format!(
-            "traefik.http.routers.{name}.rule=Host(`{name}.test`)\ntraefik.http.routers.{name}.middlewares={name}\n\
-             traefik.http.middlewares.{name}.forwardauth.address=http://{path}:{}/",
-            login.address.port()
+            "traefik.http.routers.{name}.rule=Host(`{name}.test`)\n\
+             traefik.http.routers.{name}.middlewares={name}\n\
+             traefik.http.routers.{name}-open.rule=Host(`open.{name}.test`)\n\
+             traefik.http.middlewares.{name}.forwardauth.address=http://{}/livez",
+            cluster.admin(0)
         )
     };
-    engine.run(container("near", login.address, &labels("near", "127.0.0.1")));
-    let mut apart = container("apart", login.address, &labels("apart", "localhost"));
-    let published = json!([{ "HostIp": "127.0.0.1", "HostPort": login.address.port().to_string() }]);
+    // One that is on loopback itself could connect there anyway.
+    engine.run(container("near", service.address, &labels("near")));
+    let mut apart = container("apart", service.address, &labels("apart"));
+    let published = json!([{ "HostIp": "127.0.0.1", "HostPort": service.address.port().to_string() }]);
     apart["NetworkSettings"] = json!({ "Ports": { "80/tcp": published } });
     engine.run(apart);
-    let cluster = start(&[&engine], "");
+    expect_notice(&cluster, "apart", "forwardauth.address");
     expect(&cluster, 0, "near.test/", "yes");
-    expect_instances(&cluster, 0, 4);
-    eventually(SOON, "the login is not asked", || match response(cluster.web(0), "apart.test/") {
-        status if status.starts_with('5') => Ok(()),
-        other => Err(other),
+    expect(&cluster, 0, "open.apart.test/", "yes");
+    expect(&cluster, 0, "apart.test/", "503");
+}
+
+#[test]
+fn a_container_with_a_new_login_gets_no_request_without_it() {
+    let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
+    engine.run(container("old", old.address, SHOP));
+    let cluster = start(&[&engine], "");
+    expect(&cluster, 0, "shop.test/", "old");
+    let login = format!(
+        "traefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA}"
+    );
+    engine.remove("old");
+    engine.run(container("new", new.address, &format!("{SHOP}\n{login}")));
+    eventually(SOON, "the login is there", || match response(cluster.web(0), "shop.test/") {
+        found if found == "401" => Ok(()),
+        found if found == "new" => panic!("it was reached by the old route"),
+        found => Err(found),
     });
-    assert_ne!(response(cluster.web(0), "apart.test/"), "yes");
+    eventually(SOON, "who logs in reaches it", || {
+        let headers = [("Host", "shop.test"), ("Authorization", "Basic YWRhOnNlY3JldA==")];
+        let found = call(cluster.web(0), "GET", "/", &headers, "").map_err(|error| error.to_string())?.text();
+        if found == "new" { Ok(()) } else { Err(found) }
+    });
 }
 
 #[test]
@@ -289,8 +315,13 @@ fn a_lost_socket_changes_nothing_and_what_happened_meanwhile_is_found() {
 
     // Whoever removes the part or an instance gets them back.
     let id = eventually(SOON, "it is listed", || cluster.instances(0)).pop_first().unwrap();
-    cluster.cli(None, &["service", "deregister", &id]);
-    call(cluster.admin(0), "DELETE", "/v1/config/parts/docker", &[], "").unwrap();
+    for path in [format!("/v1/services/{id}"), "/v1/config/parts/docker".to_owned()] {
+        eventually(SOON, "it is removed", || match call(cluster.admin(0), "DELETE", &path, &[], "") {
+            Ok(response) if response.status < 300 => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+    expect_instances(&cluster, 0, 1);
     expect(&cluster, 0, "shop.test/", "new");
 }
 
@@ -339,6 +370,8 @@ fn engines_share_their_routers_and_a_published_port_outlives_its_node_while_it_a
     (0..3).for_each(|node| expect(&cluster, node, "shop.test/", "second"));
     let before = version(&cluster);
 
+    // Whoever leads afterwards makes the same routes.
+    cluster.cli(None, &["cluster", "transfer-leader"]);
     cluster.kill(2);
     near.run(container("other", first.address, "gogate.host=other.test"));
     expect(&cluster, 1, "other.test/", "first");

@@ -142,6 +142,12 @@ impl Rights {
         let mut problems = Vec::new();
         for (index, entry) in numbered(new) {
             let (mut refusals, is_new) = (Refusals::new(), change.is_new(entry));
+            if is_new && entry.name.contains(crate::config::docker::ENDING) {
+                refusals.push((
+                    "use a name with `.docker`, as containers have them".to_owned(),
+                    "choose another name",
+                ));
+            }
             let route = routes.get(&*entry.name).filter(|_| entry.section == "routes");
             if let Some(route) = route.filter(|_| is_new || has_new_policy) {
                 change.identity(route, &mut refusals);

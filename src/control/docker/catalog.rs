@@ -183,6 +183,20 @@ impl Catalog {
         }
     }
 
+    /// Of all secrets, when they were last read.
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The revision of the last change among the entries that have a service of this one; none: it shares no service. Until the
+    /// document has that change, the routes of another entry may lead to the service, without the logins of this one.
+    pub(super) fn shared_until(&self, entry: &Entry) -> Option<u64> {
+        let holders = entry.labels.services.keys().flat_map(|name| self.holders(Kind::Service, name));
+        let others: Vec<&Entry> = holders.filter(|other| other.digest != entry.digest).collect();
+        let records = others.iter().flat_map(|other| other.records.values().chain(entry.records.values()));
+        records.map(|(revision, _)| *revision).max()
+    }
+
     /// How many records there are, and their bytes.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.stored.len(), self.bytes)

@@ -66,7 +66,7 @@ impl Engine {
     pub(super) async fn identity(&self, node: &str) -> Result<String, String> {
         match self.json::<Value>("/info").await? {
             Ok(info) if info["ID"].is_string() => Ok(short_hash(&format!("{} {}", info["ID"], info["Name"]))),
-            Err(status) if status.is_server_error() => Err(format!("GET /info: {status}")),
+            Err(status) if !matches!(status.as_u16(), 401 | 403..=405) => Err(format!("GET /info: {status}")),
             Ok(_) | Err(_) => Ok(short_hash(node)),
         }
     }

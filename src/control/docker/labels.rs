@@ -3,7 +3,10 @@
 //! Invariants: [`Labels`] has nothing that differs between replicas, such as addresses; what is not understood closes what it
 //! belongs to, and all routers where that cannot be told. Neighbour: `known` lists the options.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use http::Uri;
 use serde::{Deserialize, Serialize};
@@ -91,11 +94,12 @@ struct Reader {
     closes_http: bool,
     closes_tcp: bool,
     has_udp: bool,
+    shares_loopback: bool,
 }
 
 /// None: the container is not for the gateway.
 pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<Reading> {
-    let mut reader = Reader::default();
+    let mut reader = Reader { shares_loopback: container.shares_loopback(), ..Reader::default() };
     let (mut is_enabled, mut has_labels) = (None, false);
     for (key, value) in &container.labels {
         let (lower, value) = (key.to_ascii_lowercase(), value.trim());
@@ -254,7 +258,15 @@ impl Reader {
         let scheme = url.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))?;
         let port = url.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 });
         let address = reach(&format!("{}:{port}", url.host()?)).ok()?;
-        let service = names::login_service(&format!("{scheme}://{address}"));
+        let (host, _) = address.rsplit_once(':')?;
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| ip.to_canonical());
+        let is_near = host.rsplit('.').next() == Some("localhost")
+            || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
+        // Nodes permit these where only this machine can register, which a container is not.
+        if is_near && !self.shares_loopback {
+            return None;
+        }
+        let service = names::login_service(&format!("{scheme}://{address}"), self.shares_loopback);
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
         let url = format!("{scheme}://{service}:1{}{query}", url.path());
         self.reading.logins.insert(service, address);
@@ -364,6 +376,11 @@ impl Reader {
 // === impl Router ===
 
 impl Router {
+    /// Whether it may be there to keep somebody out.
+    pub(super) fn may_guard(&self) -> bool {
+        self.is_closed || !self.middlewares.is_empty()
+    }
+
     fn set(&mut self, option: &str, value: &str) -> Treatment {
         match option {
             "rule" => value.clone_into(&mut self.rule),

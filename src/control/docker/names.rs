@@ -3,12 +3,11 @@
 //! Invariant: each kind of service has an ending of its own, so that no label can make its container an endpoint of a service
 //! that somebody else declared, or of one that decides about logins.
 
-use crate::config::sha256_hex;
+use crate::config::{docker::ENDING, sha256_hex};
 
 /// The part of the document that has the routes of containers.
 pub(super) const PART: &str = "docker";
-/// The end of the name of each of its entries.
-pub(super) const ENDING: &str = ".docker";
+
 /// The beginning of the id of each instance.
 pub(super) const INSTANCES: &str = "docker-";
 
@@ -46,9 +45,15 @@ pub(super) fn tcp_service(name: &str) -> String {
     format!("{name}{ENDING}-tcp")
 }
 
-/// The service that `forwardAuth` asks at `SCHEME://HOST:PORT`.
-pub(super) fn login_service(origin: &str) -> String {
-    format!("login-{}{ENDING}-auth", short_hash(origin))
+/// The service that `forwardAuth` asks at `SCHEME://HOST:PORT`. A container that may not name loopback addresses does not share
+/// it with one that may.
+pub(super) fn login_service(origin: &str, shares_loopback: bool) -> String {
+    format!("login-{}{ENDING}-auth", short_hash(&format!("{origin} {shares_loopback}")))
+}
+
+/// One that never has an endpoint.
+pub(super) fn idle_service() -> String {
+    format!("noop{ENDING}-internal")
 }
 
 /// What the ids of all instances of an engine begin with.

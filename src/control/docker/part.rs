@@ -10,19 +10,21 @@ use serde_json::{Value, json};
 
 use super::{
     labels::Service,
-    names::{ENDING, plain},
+    names::plain,
     routers::{Action, Router},
     status::Notice,
     surroundings::Surroundings,
     translation::{Translated, Translator},
 };
-use crate::config::parse_duration;
+use crate::config::{docker::ENDING, parse_duration};
 
 /// Of one rule: the time of its translation grows with their product.
 const MATCHERS_MAX: usize = 64;
 const FACTORS_MAX: usize = 6;
 /// Of one rule.
 const ROUTES_MAX: usize = 128;
+/// Routers of one container that are for a wildcard, or for any host.
+const WIDE_MAX: usize = 32;
 /// The priority of a router that takes only what no other one does.
 const LAST: u64 = 1;
 
@@ -73,11 +75,9 @@ fn exact_host_of(route: &Value) -> Option<&str> {
     host_of(route).filter(|host| !host.starts_with('*'))
 }
 
-/// Whether the requests of one would reach its service through the other.
+/// Whether the requests of one could reach its container through the other.
 fn are_siblings(one: &Router<'_>, other: &Router<'_>) -> bool {
-    one.entry.digest == other.entry.digest
-        && one.name != other.name
-        && one.written.service == other.written.service
+    one.entry.digest == other.entry.digest && one.name != other.name
 }
 
 /// Names for an entry: the first that is free counts.
@@ -112,11 +112,7 @@ impl Builder<'_> {
             let translated = self.translator.translate(&routers);
             self.note_together(&translated, &routers);
             for route in translated.routes().iter().filter(|route| exact_host_of(route) == host) {
-                let router = Translated::router_of(route, &routers);
-                let wildcard = host_of(route).filter(|_| host.is_none());
-                if wildcard.is_none_or(|wildcard| self.is_free(wildcard, router.unwrap_or(routers[0]))) {
-                    part.add(route, &translated, &routers);
-                }
+                part.add(route, &translated, &routers);
             }
         }
         part.text(self.surroundings)
@@ -131,15 +127,27 @@ impl Builder<'_> {
 
     /// The routers that get routes, each as it may be by itself.
     fn screen<'a>(&mut self, routers: &[Router<'a>]) -> Vec<(Router<'a>, Reach)> {
-        let (mut screened, mut left_out) = (Vec::new(), Vec::new());
+        let (mut screened, mut left_out) = (Vec::<(Router<'a>, Reach)>::new(), Vec::new());
         for router in routers {
             let verdict = self.verdicts.get(&key(router));
+            // Each of them is translated with every host.
+            let wide =
+                screened.iter().rev().take_while(|(other, _)| other.entry.digest == router.entry.digest);
+            let is_full = wide.filter(|(_, reach)| reach.is_wide).count() >= WIDE_MAX;
             let reach = match verdict {
                 Some(Verdict::LeftOut(why)) => Err(why.clone()),
                 Some(Verdict::Closed(_)) | None => self.reach(router),
             };
             let mut router = router.clone();
             match reach {
+                Ok(reach) if reach.is_wide && is_full => {
+                    self.notices.insert(
+                        router.notice(&format!(
+                            "is left out: a container has at most {WIDE_MAX} without a host"
+                        )),
+                    );
+                    left_out.extend(router.written.may_guard().then_some(router));
+                }
                 Ok(reach) => {
                     if let Some(Verdict::Closed(why)) = verdict {
                         self.notices.insert(router.notice(&format!("is closed: {why}")));
@@ -158,7 +166,7 @@ impl Builder<'_> {
                 }
                 Err(why) => {
                     self.notices.insert(router.notice(&format!("is left out: {why}")));
-                    left_out.extend((!router.written.middlewares.is_empty()).then_some(router));
+                    left_out.extend(router.written.may_guard().then_some(router));
                 }
             }
         }
@@ -170,7 +178,9 @@ impl Builder<'_> {
                 );
                 self.notices.insert(router.notice(&text));
                 router.action = Action::Closed;
-            } else if reach.is_unsure && !routers.iter().any(|other| are_siblings(other, router)) {
+            } else if reach.is_unsure
+                && !(router.written.may_guard() && routers.iter().any(|other| are_siblings(other, router)))
+            {
                 router.priority = LAST;
             }
         }
@@ -201,6 +211,12 @@ impl Builder<'_> {
                 // Closed, it would take requests that are not its own.
                 None if is_closed => return Err(format!("its rule is not understood: {rule}")),
                 None => reach.is_wide = true,
+            }
+            // Without its own route, it would still keep the routers behind it from getting theirs.
+            if let Some(wildcard) = host_of(route).filter(|host| host.starts_with('*'))
+                && let Some(part) = self.surroundings.owner_of(wildcard)
+            {
+                return Err(format!("the part `{part}` has this host: {wildcard}, or one below it"));
             }
         }
         if translated.routes().is_empty() {

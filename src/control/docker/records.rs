@@ -9,6 +9,9 @@ use crate::{config::sha256_hex, control::secrets::Secrets};
 
 pub(super) const PREFIX: &str = "docker/";
 
+/// The secret with the revision of the records that the routes in force were made of.
+const ROUTED: &str = "docker-routed";
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) labels: Arc<Labels>,
@@ -50,4 +53,14 @@ pub(super) async fn store(
 ) -> Result<(), String> {
     let json = serde_json::to_vec(record).expect("its keys are text");
     secrets.put_transient(name, &json, Some(revision)).await.map(drop).map_err(|error| error.to_string())
+}
+
+/// Up to which revision the document has what the records say, as far as they share services.
+pub(super) fn routed(secrets: &Secrets) -> u64 {
+    secrets.get(ROUTED).and_then(|(_, json)| serde_json::from_slice(&json).ok()).unwrap_or(0)
+}
+
+/// False: it may not be stored.
+pub(super) async fn set_routed(secrets: &Secrets, revision: u64) -> bool {
+    secrets.put_transient(ROUTED, revision.to_string().as_bytes(), None).await.is_ok()
 }

@@ -77,8 +77,10 @@ struct Session<'a> {
     /// The containers to be inspected now, and those that could not be.
     changed: BTreeSet<String>,
     unread: BTreeSet<String>,
+    /// The digests of the labels that wait for their routes.
+    unrouted: BTreeSet<String>,
     /// Those that were told to stop, and when they count again if they still run.
-    stopping: BTreeMap<String, Instant>,
+    stopping: &'a mut BTreeMap<String, Instant>,
     /// Why the cluster does not have all of it.
     failure: Option<String>,
 }
@@ -104,11 +106,14 @@ impl Reporter {
 
     /// Ends by being dropped.
     pub async fn run(self) {
+        let mut stopping = BTreeMap::new();
         loop {
             let start = Instant::now();
-            let Err(error) = self.follow().await;
+            let Err(error) = self.follow(&mut stopping).await;
             // Socket proxies end every connection after some minutes.
             if start.elapsed() < REPAIR {
+                // Nobody hears whether they start again.
+                stopping.clear();
                 let text = format!(
                     "the engine at {} cannot be read, so its containers stay as they are: {error}",
                     self.config.endpoint
@@ -119,13 +124,13 @@ impl Reporter {
         }
     }
 
-    async fn follow(&self) -> Result<Infallible, String> {
+    async fn follow(&self, stopping: &mut BTreeMap<String, Instant>) -> Result<Infallible, String> {
         let engine_id = self.engine.identity(&self.node).await?;
         self.status.set_engine(&engine_id);
         // Before the list, so that nothing falls between.
         let mut events = self.engine.events().await?;
         let mut secrets = self.secrets.changes();
-        let mut session = Session::begin(self, engine_id).await?;
+        let mut session = Session::begin(self, engine_id, stopping).await?;
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut repaired, mut listed) = (None::<Instant>, Instant::now());
@@ -214,17 +219,24 @@ impl Reporter {
 // === impl Session ===
 
 impl<'a> Session<'a> {
-    async fn begin(reporter: &'a Reporter, engine_id: String) -> Result<Self, String> {
+    async fn begin(
+        reporter: &'a Reporter,
+        engine_id: String,
+        stopping: &'a mut BTreeMap<String, Instant>,
+    ) -> Result<Self, String> {
         let (read, unread) = reporter.inspect(reporter.engine.list().await?).await;
         let containers: Vec<Container> = read.into_iter().filter_map(|(_, found)| found).collect();
         let viewpoint = reporter.viewpoint(&containers).await?;
         info!(endpoint = %reporter.config.endpoint, containers = containers.len(), "following the Docker engine");
         let mut wanted = Wanted::new(&reporter.config, engine_id.clone(), viewpoint);
-        containers.into_iter().for_each(|container| wanted.insert(container));
-        let (changed, stopping) = Default::default();
+        containers
+            .into_iter()
+            .filter(|one| !stopping.contains_key(&one.id))
+            .for_each(|one| wanted.insert(one));
+        let (changed, unrouted) = Default::default();
         let catalog = Catalog::default();
         let mut session =
-            Self { reporter, engine_id, wanted, catalog, changed, unread, stopping, failure: None };
+            Self { reporter, engine_id, wanted, catalog, changed, unread, unrouted, stopping, failure: None };
         // What stopped while nobody looked goes before its address is registered for another one.
         let _ = reporter.cluster.linearizable(TIMEOUT).await;
         session.compare_cluster();
@@ -243,6 +255,8 @@ impl<'a> Session<'a> {
             }
             EventKind::Signalled(signal) => match self.wanted.container(id) {
                 Some(container) if container.stops_at(signal) => container.stop_timeout + REPAIR,
+                // It has only just started.
+                None if self.changed.contains(id) && Container::default().stops_at(signal) => REPAIR,
                 _ => return,
             },
             EventKind::Ended => 2 * TICK,
@@ -306,6 +320,7 @@ impl<'a> Session<'a> {
     fn read_catalog(&mut self) -> Result<(), String> {
         let mut changed = Changed::default();
         let read = self.catalog.refresh(&self.reporter.cluster, &self.reporter.secrets, &mut changed);
+        changed.digests.append(&mut self.unrouted);
         changed.digests.iter().for_each(|digest| self.admit(digest));
         read
     }
@@ -313,7 +328,13 @@ impl<'a> Session<'a> {
     fn admit(&mut self, digest: &str) {
         let entry = self.catalog.get(digest).filter(|entry| entry.records.contains_key(&self.engine_id));
         match entry {
-            Some(entry) => self.wanted.admit(digest, self.catalog.withheld(entry)),
+            Some(entry) => {
+                let until = self.catalog.shared_until(entry);
+                let is_routed =
+                    until.is_none_or(|revision| revision <= records::routed(&self.reporter.secrets));
+                self.wanted.admit(digest, self.catalog.withheld(entry), is_routed);
+                self.unrouted.extend((!is_routed).then(|| digest.to_owned()));
+            }
             None if self.wanted.labels(digest).is_some() => {
                 self.wanted.pending.digests.insert(digest.into());
             }

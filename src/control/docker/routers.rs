@@ -126,8 +126,9 @@ impl<'a> Resolver<'a> {
         let length = i64::try_from(written.rule.len()).unwrap_or(0);
         let priority = if written.priority == 0 { length } else { written.priority };
         let priority = priority.clamp(-(1 << 40), 1 << 40).abs_diff(-(1 << 41));
-        // It must not take the requests of the router that it lost to.
-        let priority = if is_own { priority } else { 2 };
+        // It leaves its requests to the router that it lost to, but not to one of its own container without its middlewares.
+        let is_same_rule = winner.labels.routers.get(name).is_some_and(|other| other.rule == written.rule);
+        let priority = if is_own || written.may_guard() && !is_same_rule { priority } else { 2 };
         Some(Router { entry, name, written, listeners, priority, action })
     }
 
@@ -188,11 +189,7 @@ impl<'a> Resolver<'a> {
         }
         let steps = self.steps(entry, written)?;
         if written.service == "noop@internal" {
-            return Ok(Action::Forward {
-                service: format!("noop{}-internal", names::ENDING),
-                declared: Some(&NOTHING),
-                steps,
-            });
+            return Ok(Action::Forward { service: names::idle_service(), declared: Some(&NOTHING), steps });
         } else if written.service.ends_with("@internal") {
             say("responds with 404: it is for Traefik's own pages, and gogate's are at `admin.listen`"
                 .to_owned());
@@ -303,8 +300,10 @@ impl<'a> Resolver<'a> {
         let name = local(reference);
         let own = name.as_ref().and_then(|name| entry.labels.middlewares.get(name));
         let policy = reference.rsplit_once('@').map(|(policy, _)| policy);
+        let is_of_labels =
+            name.as_ref().is_some_and(|name| self.catalog.holders(Kind::Middleware, name).next().is_some());
         if let Some(policy) =
-            policy.filter(|policy| own.is_none() && self.surroundings.policies.contains_key(*policy))
+            policy.filter(|policy| !is_of_labels && self.surroundings.policies.contains_key(*policy))
         {
             return Ok(Step::Policy(policy.to_owned()));
         }

@@ -1,6 +1,6 @@
 //! What this node has to say about containers: for `config status`, the console and the log.
 //!
-//! Invariant: a notice is logged when it appears, and names labels, never what they contain. Neighbour: `observation` tells
+//! Invariant: a notice is logged when it appears, and names labels and rules, never the values of middlewares. Neighbour: `observation` tells
 //! other nodes.
 
 use std::{

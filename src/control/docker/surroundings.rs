@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::names::{ENDING, PART};
+use super::names::PART;
 use crate::config::{
     self, Problem, check,
+    docker::ENDING,
     document::{Document, HostPattern, PathPattern, PolicyKind, Route, declared_name, default_listeners},
 };
 
@@ -26,6 +27,8 @@ pub(super) struct Surroundings {
     pub(super) guards: BTreeMap<String, BTreeSet<String>>,
     /// The services that decide about logins, or get streams: no router leads to them.
     pub(super) reserved: BTreeSet<String>,
+    /// Whether somebody else has a part of the same name: without labels, it is left alone.
+    pub(super) has_foreign_part: bool,
     /// As they are written, `*.example.com` too.
     hosts: BTreeMap<String, Host>,
     /// What they use of the part of labels, by section and name: it stays, or the document would be invalid.
@@ -108,6 +111,11 @@ impl Surroundings {
         for (route, written) in document.routes.iter().zip(written).filter(|(_, one)| one["part"] != PART) {
             own.add_route(route, written, &document);
         }
+        let routes = json["routes"].as_array().into_iter().flatten();
+        let routes = routes.map(|route| (route["name"].as_str().unwrap_or_default(), route));
+        let sections = json.as_object().into_iter().flatten().filter_map(|(_, section)| section.as_object());
+        let mut entries = sections.flatten().map(|(name, entry)| (name.as_str(), entry)).chain(routes);
+        own.has_foreign_part = entries.any(|(name, entry)| entry["part"] == PART && !name.contains(ENDING));
         own.add_used(&json);
         Ok(own)
     }

@@ -18,7 +18,7 @@ use tracing::info;
 
 use super::{
     catalog::{Catalog, Changed},
-    names::{ENDING, PART},
+    names::PART,
     part::{self, Builder, Verdict, Verdicts},
     records,
     routers::{self, Router},
@@ -29,6 +29,7 @@ use super::{
 use crate::{
     config::{
         Problem,
+        docker::ENDING,
         named_parts::{Rights, text_of_part},
     },
     control::{
@@ -44,6 +45,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// Between two tries of a part that was refused.
 const RETRY: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Routers of one container that are found to be invalid, before the rest are left out.
+const SEARCHES_MAX: usize = 3;
 /// Records that are removed at once.
 const REMOVALS: usize = 256;
 
@@ -68,6 +71,11 @@ struct Term {
     absent: BTreeMap<(String, String), (u64, Instant)>,
     /// Whether the document has to be searched for routers that it cannot have.
     is_invalid: bool,
+    /// Whether containers may wait to hear that the document has their routes.
+    is_awaited: bool,
+    has_seen_labels: bool,
+    /// Since when the document has routes of labels that the catalog does not have.
+    unexplained_since: Option<Instant>,
     not_before: Option<Instant>,
 }
 
@@ -122,14 +130,28 @@ impl Writer {
         let current = self.cluster.read(|state| state.documents().current().cloned());
         let (version, whole) =
             current.map_or_else(|| (0, Arc::from("")), |one| (one.version, one.content.clone()));
-        let is_known = term.version == Some(version);
-        if is_known && !term.changed.concerns_routes {
+        let is_empty = term.planner.catalog.size().0 == 0;
+        term.has_seen_labels |= !is_empty;
+        if term.version != Some(version) || term.changed.concerns_routes {
+            if is_empty && !whole.contains(ENDING) {
+                *term = Term { version: Some(version), ..Term::default() };
+                self.status.say(Author::Writer, BTreeSet::new());
+            } else if !term.has_seen_labels
+                && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < GRACE
+            {
+                // A backup has the part and no labels: the nodes are about to report them.
+            } else if version == 0 && self.awaits_file().await {
+                let text = "containers wait for the first document, as a node has a `gateway.file` or does not respond";
+                self.status.say(Author::Writer, BTreeSet::from([Notice::new("", text)]));
+            } else {
+                self.write(term, version, whole).await?;
+            }
+        }
+        if term.version.is_some() && !term.changed.concerns_routes {
+            if term.is_awaited {
+                term.is_awaited = !records::set_routed(&self.secrets, term.planner.catalog.revision()).await;
+            }
             self.remove_absent(term).await;
-        } else if term.planner.catalog.size().0 == 0 && !whole.contains(ENDING) {
-            *term = Term { version: Some(version), ..Term::default() };
-            self.status.say(Author::Writer, BTreeSet::new());
-        } else if version > 0 || !self.awaits_file().await {
-            self.write(term, version, whole).await?;
         }
         Ok(())
     }
@@ -157,7 +179,8 @@ impl Writer {
         term.planner = planner;
         planned?;
         let text = term.planner.text.clone();
-        if is_known && text == before {
+        let is_unused = term.planner.catalog.size().0 == 0 && term.planner.surroundings.has_foreign_part;
+        if is_known && text == before || is_unused {
             term.version = Some(version);
         } else {
             self.replace(term, version, whole, text).await?;
@@ -223,7 +246,10 @@ impl Term {
             for key in known.keys() {
                 self.absent.remove(key);
             }
-            let records = self.planner.catalog.get(&digest).into_iter().flat_map(|entry| &entry.records);
+            let catalog = &self.planner.catalog;
+            self.is_awaited |=
+                catalog.get(&digest).is_some_and(|entry| catalog.shared_until(entry).is_some());
+            let records = catalog.get(&digest).into_iter().flat_map(|entry| &entry.records);
             for (engine, (revision, _)) in records.filter(|(_, (_, record))| !record.is_present) {
                 let key = (digest.clone(), engine.clone());
                 let same = known.get(&key).filter(|(before, _)| before == revision).copied();
@@ -276,6 +302,13 @@ impl Planner {
                 // It is not the routers.
                 Some(Verdict::LeftOut(_)) => return Err(why),
             };
+            // Each search checks the whole document several times: one container does not get many.
+            if verdicts.keys().filter(|(digest, _)| *digest == key.0).count() >= SEARCHES_MAX {
+                let why = "the document refuses several routers of this container";
+                for other in routers[valid..].iter().filter(|other| other.entry.digest == key.0) {
+                    verdicts.insert(part::key(other), Verdict::LeftOut(why.to_owned()));
+                }
+            }
             verdicts.insert(key, verdict);
         }
         let text = Builder { translator, surroundings, verdicts, notices: &mut notices }.build(&routers);

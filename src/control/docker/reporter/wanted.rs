@@ -193,9 +193,14 @@ impl<'a> Wanted<'a> {
         wishes
     }
 
-    /// The cluster has these labels; their containers may join all services but `withheld`.
-    pub(super) fn admit(&mut self, digest: &str, withheld: BTreeSet<String>) {
+    /// The cluster has these labels; their containers may join all services but `withheld`. Until the document has their
+    /// routes, they join no more than they have.
+    pub(super) fn admit(&mut self, digest: &str, mut withheld: BTreeSet<String>, is_routed: bool) {
         let Some(group) = self.groups.get_mut(digest) else { return };
+        if !is_routed {
+            let Some(before) = &group.withheld else { return };
+            withheld.extend(before.iter().cloned());
+        }
         if group.withheld.as_ref() == Some(&withheld) {
             return;
         }
