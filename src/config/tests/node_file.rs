@@ -264,7 +264,7 @@ fn unknown_keys_later_keys_and_documents_are_refused() {
     );
     check_file(
         "[]",
-        "f:1: expected a mapping with the keys `node`, `admin`, `peer`, `secrets`, `cluster`, `bind`, `gateway`, `dns`, `acme`, `drain`, `log` and `telemetry`, found a list",
+        "f:1: expected a mapping with the keys `node`, `admin`, `peer`, `secrets`, `cluster`, `bind`, `gateway`, `dns`, `discovery`, `acme`, `drain`, `log` and `telemetry`, found a list",
     );
 }
 
