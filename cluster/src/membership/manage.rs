@@ -206,6 +206,10 @@ async fn lead(node: &Node, change: &Change, deadline: Instant) -> Tried {
     };
     match done {
         Ok(id) => Tried::Done(id),
+        // Deposed before it changed anything: the next leader can do it.
+        Err(ManageError::NotDone(why)) if node.group.core.roles().leading().is_none() => {
+            Tried::Elsewhere(why)
+        }
         Err(error) => Tried::Failed(error),
     }
 }
