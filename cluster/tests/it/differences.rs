@@ -240,8 +240,11 @@ async fn nobody_gives_way_to_a_leader_that_was_elected_for_a_log_that_only_it_ha
     .await;
     nodes.extend(start_with_short_logs(&places[..1], &places).await);
     all_hold_the_same(&nodes).await;
+    let reports = nodes[0].member_reports(TIMEOUT).await.into_iter();
+    let told: Vec<_> =
+        reports.map(|(member, report)| (member.name, report.map(|report| report.difference))).collect();
+    assert_eq!(places.iter().map(|place| set_aside(place).len()).collect::<Vec<_>>(), [0, 0, 1], "{told:?}");
     assert!(nodes.iter().all(|node| has(node, "new-0")), "an acknowledged write is lost");
-    assert_eq!(places.iter().map(|place| set_aside(place).len()).collect::<Vec<_>>(), [0, 0, 1]);
     shutdown_all(nodes).await;
 }
 
