@@ -59,10 +59,10 @@ fn body_of(cluster: &TestCluster, host: &str) -> String {
     call(cluster.web(0), "GET", "/", &[("Host", host)], "").unwrap().text()
 }
 
-/// `GOGATE_TEST_ROUNDS=1000` is the long form.
+/// `TEAM_ROUNDS=1000` is the long form.
 #[test]
 fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
-    let rounds = std::env::var("GOGATE_TEST_ROUNDS").map_or(8, |rounds| rounds.parse().unwrap());
+    let rounds = std::env::var("TEAM_ROUNDS").map_or(8, |rounds| rounds.parse().unwrap());
     let cluster = TestCluster::start(3);
     let admins = [0, 1, 2].map(|node| cluster.admin(node));
     let first = put(admins[0], "", BASE);
