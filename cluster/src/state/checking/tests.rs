@@ -127,7 +127,7 @@ fn each_check_has_its_own_ttl() {
 }
 
 #[test]
-fn what_has_lapsed_counts_for_its_registrar_and_keeps_the_id_of_its_check() {
+fn what_has_lapsed_counts_for_its_registrar_and_leaves_the_id_of_its_check_to_a_successor() {
     let mut state = new_state();
     let by = || Some(Registrar { name: "shop".into(), instances_max: 1, bytes_max: 100, is_checked: true });
     apply(&mut state, register_by("a", by(), vec![ttl("c", 1000, None)]));
@@ -138,7 +138,6 @@ fn what_has_lapsed_counts_for_its_registrar_and_keeps_the_id_of_its_check() {
             register_by("a", by(), vec![ttl(&"c".repeat(99), 1, None)]),
             Refusal::TooManyBytes { registrar: "shop".into(), max: 100 },
         ),
-        (register_by("b", None, vec![ttl("c", 1, None)]), Refusal::CheckTaken { check: "c".into() }),
         (
             register((0..8).map(|id| ttl(&id.to_string(), 1, None)).collect()),
             Refusal::TooManyChecks { max: 8 },
@@ -148,6 +147,11 @@ fn what_has_lapsed_counts_for_its_registrar_and_keeps_the_id_of_its_check() {
     }
     apply(&mut state, report("c", Passing));
     assert!(state.registry().is_checked("a"), "it is revived as it was registered");
+    let successor = || register_by("b", None, vec![ttl("c", 1, None)]);
+    let taken = Outcome::Refused(Refusal::CheckTaken { check: "c".into() });
+    assert_eq!(state.apply(successor(), 0, &mut Vec::new()), taken);
+    assert_eq!(wait(&mut state, 2), ["expired"]);
+    assert_eq!(apply(&mut state, successor()), ["registered"]);
 }
 
 #[test]
