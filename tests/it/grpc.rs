@@ -238,7 +238,9 @@ async fn a_document_may_be_as_large_and_as_wrong_as_over_http() {
     let cluster = TestCluster::start(1);
     let mut config = ConfigClient::connect(format!("http://{}", cluster.admin(0))).await.unwrap();
     let large = format!("services: {{ echo: {{}} }}\n#{}\n", "x".repeat(3 << 20));
-    config.apply(document(&large)).await.unwrap();
+    let mut request = Request::new(document(&large));
+    request.set_timeout(Duration::from_secs(60));
+    config.apply(request).await.unwrap();
     let read = config.get(v1::GetConfigRequest::default()).await.unwrap().into_inner();
     assert!(read.content == large);
     let wrong: String = (0..500).map(|number| format!("unknown{number}: 1\n")).collect();
