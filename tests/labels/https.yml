@@ -20,7 +20,7 @@ services:
       - traefik.http.routers.blog.rule=Host(`blog.test`)
       - traefik.http.routers.blog.entrypoints=websecure
       - traefik.http.routers.blog.tls.certresolver=none
-      - traefik.http.routers.blog.middlewares=safe@docker
+      - traefik.http.routers.blog.middlewares=safe@docker,marked@file
   wiki:
     labels:
       traefik.enable: true

@@ -5,7 +5,7 @@ services:
   mistyped:
     labels: ["traefik.http.routers.mistyped.rule=Host(`mistyped.test`)", traefik.http.routers.mistyped.midlewares=login]
   missing:
-    labels: ["traefik.http.routers.missing.rule=Host(`missing.test`)", traefik.http.routers.missing.middlewares=login@file]
+    labels: ["traefik.http.routers.missing.rule=Host(`missing.test`)", traefik.http.routers.missing.middlewares=login]
   unreadable:
     labels: ["traefik.http.routers.unreadable.rule=Host(`unreadable.test`"]
   first-version:

@@ -57,6 +57,8 @@ pub(super) enum Tls {
     #[default]
     Unsaid,
     Only,
+    /// No label has made it, so nothing says that it is meant for a listener with TLS.
+    Never,
     /// As a route of the document without `listeners`.
     Either,
 }
@@ -337,7 +339,7 @@ impl Reader {
             let name = if labels.routers.contains_key(own) { format!("{own}.short") } else { own.to_owned() };
             labels.routers.insert(name, Router::short(&self.short, default_rule, service));
         } else if labels.routers.is_empty() && labels.services.len() == 1 && !container.is_gateway {
-            labels.routers.insert(own.to_owned(), Router::default());
+            labels.routers.insert(own.to_owned(), Router { tls: Tls::Never, ..Router::default() });
         }
         let only = labels.services.keys().next().filter(|_| labels.services.len() == 1);
         for router in labels.routers.values_mut() {

@@ -160,12 +160,13 @@ impl<'a> Resolver<'a> {
         // A listener with TLS is an entry point with `http.tls`, or one without: only a router that names it says which.
         let fits = |listener: &Listener| match written.tls {
             Tls::Only => listener.is_tls,
+            Tls::Never => !listener.is_tls,
             Tls::Unsaid => !listener.is_tls || !names_none || !has_plain,
             Tls::Either => listener.is_tls || !has_acme,
         };
         let asked = all.iter().filter(|(name, listener)| (names_none || is_named(name)) && fits(listener));
         let asked: Vec<(&'a String, &Listener)> = asked.collect();
-        if asked.is_empty() && unknown.is_empty() {
+        if asked.is_empty() && unknown.is_empty() && written.tls == Tls::Only {
             say("is not served: it needs a listener with `tls`".to_owned());
         }
         let open = asked.into_iter().filter(|(_, listener)| !listener.redirects);

@@ -74,6 +74,8 @@ struct Term {
     /// Whether containers may wait to hear that the document has their routes.
     is_awaited: bool,
     has_seen_labels: bool,
+    /// Since when labels wait for the first document.
+    waiting_since: Option<Instant>,
     /// Since when the document has routes of labels that the catalog does not have.
     unexplained_since: Option<Instant>,
     not_before: Option<Instant>,
@@ -142,7 +144,9 @@ impl Writer {
                 // A backup has the part and no labels: the nodes are about to report them.
             } else if version == 0 && self.awaits_file().await {
                 let text = "containers wait for the first document, as a node has a `gateway.file` or does not respond";
-                self.status.say(Author::Writer, BTreeSet::from([Notice::new("", text)]));
+                if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY {
+                    self.status.say(Author::Writer, BTreeSet::from([Notice::new("", text)]));
+                }
             } else {
                 self.write(term, version, whole).await?;
             }
