@@ -61,6 +61,7 @@ fn body_of(cluster: &TestCluster, host: &str) -> String {
 
 /// `TEAM_ROUNDS=1000` is the long form.
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the variable is the test's own, not a node's")]
 fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
     let rounds = std::env::var("TEAM_ROUNDS").map_or(8, |rounds| rounds.parse().unwrap());
     let cluster = TestCluster::start(3);

@@ -356,10 +356,10 @@ impl<'a> Change<'a> {
             match kind {
                 PolicyKind::ForwardAuth(auth) => self.uses("services", &auth.service, refusals),
                 PolicyKind::AnyOf(members) => {
-                    members.iter().for_each(|name| self.uses("policies", name, refusals))
+                    members.iter().for_each(|name| self.uses("policies", name, refusals));
                 }
                 PolicyKind::RateLimit(budget) | PolicyKind::InFlightOf(budget) => {
-                    self.uses("budgets", budget, refusals)
+                    self.uses("budgets", budget, refusals);
                 }
                 PolicyKind::Jwt(jwt) => {
                     if let JwtKeys::JwksUrl { url, .. } = &jwt.keys {

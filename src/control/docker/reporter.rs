@@ -376,7 +376,7 @@ impl<'a> Session<'a> {
     async fn write(&mut self) -> Result<(), String> {
         let reporter = self.reporter;
         // What is compared with must have all that was written before.
-        reporter.cluster.linearizable(TIMEOUT).await.map_err(|error| error.reason.to_string())?;
+        reporter.cluster.linearizable(TIMEOUT).await.map_err(|error| error.reason)?;
         self.deregister().await?;
         self.read_catalog()?;
         let stored = self.store_records().await;

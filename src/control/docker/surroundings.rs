@@ -73,7 +73,7 @@ fn mentions(value: &Value, found: &mut Vec<String>) {
         Value::String(text) if text.contains(ENDING) => found.push(text.clone()),
         Value::Array(items) => items.iter().for_each(|item| mentions(item, found)),
         Value::Object(fields) if value["part"] != PART => {
-            fields.values().for_each(|one| mentions(one, found))
+            fields.values().for_each(|one| mentions(one, found));
         }
         _ => {}
     }

@@ -35,7 +35,7 @@ impl Tree {
             yaml::Value::Scalar { text, .. } => text.trim().clone_into(&mut tree.text),
             yaml::Value::List(items) => tree.list = items.iter().map(of).collect(),
             yaml::Value::Map(pairs) => {
-                tree.fields = pairs.iter().map(|(key, value)| (of(key).text, of(value))).collect()
+                tree.fields = pairs.iter().map(|(key, value)| (of(key).text, of(value))).collect();
             }
         }
         // What a mapping does not say itself comes from others, which compose files name by `<<`.

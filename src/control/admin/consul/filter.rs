@@ -83,7 +83,7 @@ fn quoted(chars: &mut Peekable<Chars<'_>>, quote: char) -> Result<String, ApiErr
         match chars.next().ok_or_else(|| wrong("a quote is not closed"))? {
             char if char == quote => return Ok(text),
             '\\' if quote == '"' => {
-                text.push(chars.next_if(|char| matches!(char, '"' | '\\')).unwrap_or('\\'))
+                text.push(chars.next_if(|char| matches!(char, '"' | '\\')).unwrap_or('\\'));
             }
             char => text.push(char),
         }
