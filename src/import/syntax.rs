@@ -5,12 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{Reader, Source, cases::Outcome, document::Note, variables::Variables};
+use super::{Reader, Source, cases::Outcome, document::Note, values::is_in, variables::Variables};
 
 /// Levels of blocks, and of files within each other.
 const DEPTH_MAX: usize = 32;
 /// Bytes of all directives, repeated snippets counted again.
 const BYTES_MAX: usize = 20_000_000;
+/// At the beginning of a line these are directives, which a missing `;` must not turn into arguments: they keep requests out.
+const GUARDS: &str = "allow auth_basic_ auth_request deny if include internal limit_except return rewrite satisfy ssl_verify_client";
 
 #[derive(Debug, Clone)]
 pub(super) struct Directive {
@@ -123,10 +125,12 @@ impl Parser<'_> {
             let end = rest.get(count).map_or("", |end| &end.text);
             let (arguments, place) = (words.collect(), format!("{file}line {}", first.line));
             let mut directive = Directive { name, arguments, block: None, place };
+            let is_guard = |pair: &[Word]| pair[0].line < pair[1].line && is_in(GUARDS, &pair[1].text);
             // Caddy's global options have no name.
             if count == 0 && !(self.is_caddy && depth == 0 && end == "{") {
                 return fail("expected a directive");
-            } else if !matches!(end, ";" | "{") {
+            } else if !matches!(end, ";" | "{") || (!self.is_caddy && rest[..count].windows(2).any(is_guard))
+            {
                 return fail(&format!("`{}` does not end with `;`", directive.name));
             }
             *rest = &rest[count + 1..];

@@ -337,6 +337,7 @@ fn a_caddyfile_has_the_values_that_caddy_gives_it() {
 fn mistakes_have_a_place() {
     for (text, expected) in [
         ("a;\nb", "f:2: `b` does not end with `;`"),
+        ("a;\nb 5s\n  deny all;", "f:2: `b` does not end with `;`"),
         ("a;\n}", "f:2: `}` without a `{`"),
         ("\n;", "f:2: expected a directive"),
         ("a {\nb {\n", "f:2: a block that begins here has no `}`"),
