@@ -3,7 +3,6 @@
 //! Neighbours: `config::check` and `config::node_file` find the problems.
 
 use std::{
-    fs,
     io::{self, Write},
     path::Path,
     process::ExitCode,
@@ -11,7 +10,7 @@ use std::{
 
 use super::certificate_files;
 use crate::{
-    config::{self, Kind, Problem, document::Document, permissions, problem::FileKey},
+    config::{self, Kind, Problem, document::Document, named_file, permissions, problem::FileKey},
     proxy::ways_round,
 };
 
@@ -54,7 +53,7 @@ fn check(file: &Path) -> Result<Valid, Vec<Problem>> {
             warnings.extend(ways_round(&document));
             let (problems, more) = certificate_files::look(&document);
             warnings.extend(more);
-            warnings.extend(missing_files(text));
+            warnings.extend(unusable_files(text));
             if problems.is_empty() { Ok((summary(&document), warnings)) } else { Err(problems) }
         }
         Kind::NodeFile => {
@@ -70,15 +69,17 @@ fn check(file: &Path) -> Result<Valid, Vec<Problem>> {
 }
 
 /// Only warnings: documents are also checked on machines that run no node.
-fn missing_files(text: &str) -> impl Iterator<Item = Problem> {
+fn unusable_files(text: &str) -> impl Iterator<Item = Problem> {
     // `certificate_files` reads the former; a program may be named without its folder.
     let is_apart = |key: &FileKey| {
         key.path.starts_with("certificates.") && !key.path.contains(".acme.")
             || key.path.ends_with(".dns.command")
     };
     config::check::files(text).into_iter().filter(move |key| !is_apart(key)).filter_map(|key| {
-        let problem = format!("{}: {}", key.file.display(), fs::metadata(&key.file).err()?);
-        Some(Problem::at(key.place, &key.path, problem, Some("every node needs its own copy".into())))
+        let error = named_file::read(&key.file, config::TEXT_BYTES_MAX as u64).err()?;
+        let advice =
+            (error.kind() == io::ErrorKind::NotFound).then(|| "every node needs its own copy".into());
+        Some(Problem::at(key.place, &key.path, format!("{}: {error}", key.file.display()), advice))
     })
 }
 
@@ -113,7 +114,10 @@ fn counted(count: usize, what: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs::Permissions, os::unix::fs::PermissionsExt};
+    use std::{
+        fs::{self, Permissions},
+        os::unix::fs::PermissionsExt,
+    };
 
     use super::*;
     use crate::config::check::EXAMPLE;
@@ -194,6 +198,16 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
              f.yaml: a valid gateway document: 1 listener, 0 services, 0 routes; 2 warnings\n",
             true,
         );
+    }
+
+    #[test]
+    fn a_named_file_that_no_node_could_read_is_named_with_the_cause() {
+        let keys = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&keys, b"\xff\xfea\0:\0b\0").unwrap();
+        let document =
+            format!("policies:\n  keys: {{ api_key: {{ keys_file: {} }} }}\n", keys.path().display());
+        let warnings: Vec<_> = unusable_files(&document).collect();
+        assert!(warnings.len() == 1 && warnings[0].problem.contains("UTF-16"), "{warnings:?}");
     }
 
     #[test]
