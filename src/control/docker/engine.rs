@@ -101,7 +101,9 @@ impl Engine {
             return Ok(None);
         }
         match self.json::<Value>(&format!("/containers/{id}/json")).await? {
-            Ok(json) => Ok(Some(Container::of(id, &json))),
+            Ok(json) if json["State"].is_object() => Ok(Some(Container::of(id, &json))),
+            // Taken for a container that has stopped, it would end the traffic to one that runs.
+            Ok(_) => Err("GET /containers/ID/json: this is not Docker's API".to_owned()),
             Err(StatusCode::NOT_FOUND) => Ok(None),
             Err(status) => Err(format!("GET /containers/ID/json: {status}")),
         }
