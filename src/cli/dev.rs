@@ -227,7 +227,7 @@ impl Dev {
                     if Instant::now() > deadline {
                         let seconds = START_DEADLINE.as_secs();
                         return Err(CliError::Failed(format!(
-                            "timed out after {seconds} s, waiting until {} {what}: see its log",
+                            "timed out after {seconds} s, waiting until {} {what}: see its log, {0}.log in the folder named above",
                             node.name
                         )));
                     }

@@ -114,6 +114,7 @@ impl Service {
         match self {
             Self::List { name, tag, search, limit, after, stale } => {
                 let mut path = String::from("/v1/services?");
+                let is_page = limit.is_some() || after.is_some();
                 let count = limit.map(|limit| limit.to_string());
                 for (key, value) in
                     [("name", name), ("tag", tag), ("search", search), ("limit", count), ("after", after)]
@@ -125,7 +126,12 @@ impl Service {
                 path.push_str(if stale { "stale" } else { "stale=false" });
                 let value = client.call(&Call::get(path)).await?.json()?;
                 let instances = value.as_array().map_or(&[][..], Vec::as_slice);
-                show(output, &value, || table(instances))?;
+                let mut rows: Vec<_> = instances.iter().collect();
+                // The last row of a page is what the next one comes after.
+                if !is_page {
+                    rows.sort_by_key(|instance| expires_in(instance).unwrap_or(u64::MAX));
+                }
+                show(output, &value, || table(rows))?;
                 if let Some(last) = instances.last().filter(|_| limit == Some(instances.len())) {
                     eprintln!("more may follow: add --after {}", cell(&last["id"]));
                 }
@@ -286,11 +292,11 @@ fn lines(event: &Event, time: &str) -> String {
     }
 }
 
-/// Those that expire next come first.
+fn expires_in(instance: &Value) -> Option<u64> {
+    instance["expires_in_ms"].as_u64()
+}
+
 fn table<'a>(instances: impl IntoIterator<Item = &'a Value>) -> Table {
-    let expires_in = |instance: &Value| instance["expires_in_ms"].as_u64();
-    let mut instances: Vec<_> = instances.into_iter().collect();
-    instances.sort_by_key(|instance| expires_in(instance).unwrap_or(u64::MAX));
     let mut table = Table::new(&[
         "ID",
         "SERVICE",

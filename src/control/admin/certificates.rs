@@ -129,7 +129,7 @@ pub(super) async fn renew(request: Request<'_>) -> Result<Response, ApiError> {
 /// `GET /v1/internal-ca`
 pub(super) async fn root(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let root = context.certificates.root().ok_or_else(|| {
-        let detail = "the cluster has no CA of its own yet: it is made for the first certificate with `directory: internal`";
+        let detail = "the cluster has no CA of its own yet: it is made a few seconds after the document first has a certificate with `directory: internal`";
         ApiError::NotFound(detail.into())
     })?;
     Ok(text(StatusCode::OK, root))

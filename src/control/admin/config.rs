@@ -397,7 +397,7 @@ pub(super) async fn activated(
             }
             Fate::Staged | Fate::Unknown => {
                 let detail = format!(
-                    "version {version} is stored, but not every node has reported yet whether it can run it; see GET /v1/config/status?wait={version}"
+                    "version {version} is stored, but not every node has reported yet whether it can run it; see `gogate config status` or GET /v1/config/status?wait={version}"
                 );
                 let nodes = in_words(look(context, version, left(deadline)).await);
                 return Err(ApiError::NotYet { detail, version, nodes });
@@ -407,7 +407,7 @@ pub(super) async fn activated(
     let nodes = settled(context, version, deadline).await;
     if nodes.iter().any(|node| node.running.is_open()) {
         let detail = format!(
-            "version {version} is current, but not every node runs it yet; see GET /v1/config/status?wait={version}"
+            "version {version} is current, but not every node runs it yet; see `gogate config status` or GET /v1/config/status?wait={version}"
         );
         return Err(ApiError::NotYet { detail, version, nodes: in_words(nodes) });
     }
