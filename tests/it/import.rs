@@ -309,6 +309,22 @@ fn preflight_requests_that_traefik_responds_to_reach_no_service() {
 }
 
 #[test]
+fn traefiks_redirects_keep_the_method() {
+    for (middleware, get, others) in [
+        ("redirectScheme: { scheme: https, permanent: true }", "status: 301", "status: 308"),
+        (
+            "redirectRegex: { regex: '^http://a/(.*)', replacement: 'http://b/$1' }",
+            "status: 302",
+            "status: 307",
+        ),
+    ] {
+        let router = "routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
+        let rest = format!("middlewares: {{ m: {{ {middleware} }} }}, {router}");
+        check(Format::Traefik, &traefik(&rest), &["methods: [GET]", get, others]);
+    }
+}
+
+#[test]
 fn caddys_sizes_and_transports_keep_their_meaning() {
     for (size, expected) in
         [("2KB", "body_limit: 2kB"), ("2MB", "body_limit: 2MB"), ("2MiB", "body_limit: 2MiB")]

@@ -1,6 +1,6 @@
 //! Traefik's middlewares, from the last one back: each turns the cases of those after it into its own.
 
-use super::{Traefik, qualified, rule, to_scheme, tree::Tree};
+use super::{Traefik, qualified, redirect, rule, to_scheme, tree::Tree};
 use crate::import::{
     cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed},
     changes::{moved, replace_path},
@@ -59,13 +59,13 @@ impl Traefik<'_> {
         if let Some(change) = change {
             return moved(cases, &change, &note("a route changes a path once"));
         }
-        let status = if options.is_true("permanent") { 301 } else { 302 };
+        let is_permanent = options.is_true("permanent");
         let policy = match kind.as_str() {
             // What has the scheme already is for the service.
             "redirectscheme" if (text("scheme") != "http") == user.1 => return cases,
-            "redirectscheme" => return to_scheme(options, text("port"), status),
+            "redirectscheme" => return to_scheme(options, text("port"), is_permanent),
             "chain" => return cases,
-            "redirectregex" => return redirect_regex(options, status, user, &note("use `redirect`"), cases),
+            "redirectregex" => return redirect_regex(options, user, &note("use `redirect`"), cases),
             "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
                 self.document.by_hand(note(""));
                 return cases;
@@ -115,15 +115,15 @@ impl Traefik<'_> {
 }
 
 /// The expression is for the whole URL. For each host of the router, that is one for the path.
-fn redirect_regex(options: &Tree, status: u16, user: User<'_>, note: &Note, cases: Cases) -> Cases {
+fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> Cases {
     /// The rest of a URL, to see what an expression makes of it.
     const REST: &str = "/the-rest";
     let [text, with] = ["regex", "replacement"].map(|key| options.text_at(key).unwrap_or_default());
+    let is_permanent = options.is_true("permanent");
     // The usual recipe that adds a slash is for every host.
     let bare = text.strip_prefix("^(https?://[^/]+/").filter(|_| matches!(with, "${1}/" | "$1/"));
     if let Some(path) = bare.and_then(|bare| whole_path(&format!("^/{}$", bare.strip_suffix(")$")?), false)) {
-        let redirect = always(Outcome::redirect("{path}/?{query}", status));
-        return choose(&Condition::path(Path::Regex(path)), redirect, cases);
+        return choose(&Condition::path(Path::Regex(path)), redirect("{path}/?{query}", is_permanent), cases);
     }
     // Where the path begins: at the first slash after the host that is not within a group.
     let start = text.find("://").map_or(0, |start| start + 3);
@@ -159,8 +159,8 @@ fn redirect_regex(options: &Tree, status: u16, user: User<'_>, note: &Note, case
             when.path = regex.map_or(Path::Any, Path::Regex);
             to
         };
-        let redirect = to.map_or_else(|| Outcome::closed(note.clone()), |to| Outcome::redirect(&to, status));
-        choose(&Condition::Is(when), always(redirect), cases)
+        let then = to.map_or_else(|| closed(note.clone()), |to| redirect(&to, is_permanent));
+        choose(&Condition::Is(when), then, cases)
     })
 }
 

@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use self::tree::Tree;
 use super::{
     Reader, Source,
-    cases::{Cases, Condition, Outcome, always, closed},
+    cases::{Cases, Condition, Outcome, always, choose, closed},
     document::{Document, Edit, Json, Note, json},
     routes::{self, Listener},
     services::service,
@@ -93,12 +93,19 @@ fn usual_points(root: &mut Tree, document: &mut Document) {
     }
 }
 
+/// After 301 and 302, clients would repeat a POST as a GET, without its body.
+fn redirect(to: &str, is_permanent: bool) -> Cases {
+    let statuses = if is_permanent { [301, 308] } else { [302, 307] };
+    let [get, others] = statuses.map(|status| always(Outcome::redirect(to, status)));
+    choose(&Condition::methods(["GET"]), get, others)
+}
+
 /// The redirect to the same place by another scheme, at the port with which `address` ends.
-fn to_scheme(options: &Tree, address: &str, status: u16) -> Cases {
+fn to_scheme(options: &Tree, address: &str, is_permanent: bool) -> Cases {
     let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
     let port = port.filter(|port| ![80, 443].contains(port)).map(|port| format!(":{port}"));
     let scheme = options.text_at("scheme").unwrap_or("https");
-    always(Outcome::redirect(&format!("{scheme}://{{host}}{}{{uri}}", port.unwrap_or_default()), status))
+    redirect(&format!("{scheme}://{{host}}{}{{uri}}", port.unwrap_or_default()), is_permanent)
 }
 
 /// A name as the tree has it: `NAME` of files, `NAME@docker` of labels. Without a provider, it has that of its user.
@@ -147,8 +154,7 @@ impl<'a> Traefik<'a> {
         if let Some(redirection) = point.get("http.redirections.entryPoint") {
             let to = redirection.text_at("to").unwrap_or("websecure");
             let target = self.find("entryPoints", to).and_then(|point| point.text_at("address"));
-            let status = if redirection.is_false("permanent") { 302 } else { 301 };
-            let cases = to_scheme(redirection, target.unwrap_or(to), status);
+            let cases = to_scheme(redirection, target.unwrap_or(to), !redirection.is_false("permanent"));
             listener.sites.push(((usize::MAX, 0), Condition::constant(true), cases));
         }
         (listener.name, listener.is_tls) = (Some(name.to_owned()), is_tls);
