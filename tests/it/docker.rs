@@ -125,6 +125,20 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
 }
 
 #[test]
+fn a_router_for_noop_responds_with_418_behind_its_login() {
+    let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
+    let labels = format!(
+        "traefik.http.routers.a.rule=Host(`a.test`)\ntraefik.http.routers.a.service=noop@internal\n\
+         traefik.http.routers.b.rule=Host(`b.test`)\ntraefik.http.routers.b.service=noop@internal\n\
+         traefik.http.routers.b.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA}"
+    );
+    engine.run(container("shop", shop.address, &labels));
+    let cluster = start(&[&engine], "");
+    expect(&cluster, 0, "a.test/", "418");
+    expect(&cluster, 0, "b.test/", "401");
+}
+
+#[test]
 fn a_container_gets_requests_from_healthy_until_told_to_stop_and_makes_no_version() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
     engine.run(container("old", old.address, SHOP));

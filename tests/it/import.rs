@@ -325,6 +325,14 @@ fn traefiks_redirects_keep_the_method() {
 }
 
 #[test]
+fn a_router_without_a_service_of_its_own_still_redirects() {
+    let rest = "middlewares: { m: { redirectScheme: { scheme: https } } }, routers: { \
+        a: { rule: 'Host(`a`)', service: noop@internal, middlewares: [m] }, \
+        b: { rule: 'Host(`b`)', service: noop@internal } }";
+    check(Format::Traefik, &traefik(rest), &["https://{host}{uri}", "status: 418"]);
+}
+
+#[test]
 fn caddys_sizes_and_transports_keep_their_meaning() {
     for (size, expected) in
         [("2KB", "body_limit: 2kB"), ("2MB", "body_limit: 2MB"), ("2MiB", "body_limit: 2MiB")]

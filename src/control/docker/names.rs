@@ -51,7 +51,7 @@ pub(super) fn login_service(origin: &str, shares_loopback: bool) -> String {
     format!("login-{}{ENDING}-auth", short_hash(&format!("{origin} {shares_loopback}")))
 }
 
-/// One that never has an endpoint.
+/// Stands for `noop@internal`; the document does not have it.
 pub(super) fn idle_service() -> String {
     format!("noop{ENDING}-internal")
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     labels::Service,
-    names::plain,
+    names::{idle_service, plain},
     routers::{Action, Router},
     status::Notice,
     surroundings::Surroundings,
@@ -258,7 +258,11 @@ impl Part {
         let Some(router @ Router { action: Action::Forward { service, declared, .. }, .. }) = router else {
             return self.routes.push(route);
         };
-        if !route["service"].is_null() {
+        if !route["service"].is_null() && *service == idle_service() {
+            // Not by `import`, which puts no login before a refusal: that of `forwardAuth` may be all the router is for.
+            route.as_object_mut().map(|fields| fields.remove("service"));
+            route["respond"] = json!({ "status": 418 });
+        } else if !route["service"].is_null() {
             if let Some(declared) = declared {
                 self.declare(service, translated.entry("services", &route["service"]), Some(declared));
             }

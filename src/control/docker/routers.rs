@@ -4,7 +4,7 @@
 //! next best route does not get them; no router leads to a service without the logins that another route to it has, unless it
 //! is of the service's own container or compose project.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::{
     catalog::{Catalog, Entry, Kind, local},
@@ -36,7 +36,7 @@ pub(super) enum Action<'a> {
     Forward {
         /// Its name in the document.
         service: String,
-        /// None: another part declares it.
+        /// None: another part declares it, or it is `noop@internal`.
         declared: Option<&'a Service>,
         steps: Vec<Step<'a>>,
     },
@@ -50,9 +50,6 @@ pub(super) enum Step<'a> {
     /// Of another part.
     Policy(String),
 }
-
-/// The service of `noop@internal`, for routers whose middlewares respond.
-static NOTHING: Service = Service { options: BTreeMap::new(), is_closed: false };
 
 struct Resolver<'a> {
     catalog: &'a Catalog,
@@ -190,7 +187,7 @@ impl<'a> Resolver<'a> {
         }
         let steps = self.steps(entry, written)?;
         if written.service == "noop@internal" {
-            return Ok(Action::Forward { service: names::idle_service(), declared: Some(&NOTHING), steps });
+            return Ok(Action::Forward { service: names::idle_service(), declared: None, steps });
         } else if written.service.ends_with("@internal") {
             say("responds with 404: it is for Traefik's own pages, and gogate's are at `admin.listen`"
                 .to_owned());

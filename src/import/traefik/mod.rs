@@ -178,7 +178,9 @@ impl<'a> Traefik<'a> {
         let names = [point.items_at("http.middlewares"), router.items_at("middlewares")].concat();
         let names: Vec<String> = names.iter().map(|one| qualified(one, name)).collect();
         let service = router.text_at("service").unwrap_or_default();
-        if service.ends_with("@internal") {
+        if service == "noop@internal" {
+            return self.named(name, &names, (router, is_tls), Outcome::status(418));
+        } else if service.ends_with("@internal") {
             self.document.first.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
             return always(Outcome::status(404));
         } else if service == "@none" {
@@ -189,7 +191,12 @@ impl<'a> Traefik<'a> {
         let hint = "it is in another file, or not http://HOST:PORT";
         let note = Note::new(&router.place, &format!("service {service} of router {name}"), hint);
         let outcome = self.service(&qualified(service, name)).unwrap_or_else(|| Outcome::closed(note));
-        let mut cases = self.middlewares(&names, (router, is_tls), always(outcome));
+        self.named(name, &names, (router, is_tls), outcome)
+    }
+
+    /// What a router does behind its middlewares, under its name.
+    fn named(&mut self, name: &str, middlewares: &[String], user: (&Tree, bool), outcome: Outcome) -> Cases {
+        let mut cases = self.middlewares(middlewares, user, always(outcome));
         cases.iter_mut().for_each(|case| case.then.action["name"] = name.replace("@docker", "").into());
         cases
     }
