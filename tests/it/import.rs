@@ -333,6 +333,14 @@ fn a_router_without_a_service_of_its_own_still_redirects() {
 }
 
 #[test]
+fn other_origins_may_send_no_more_than_traefik_allowed() {
+    let rest = "middlewares: { a: { headers: { accessControlAllowOriginList: ['https://a.b'] } } }, \
+        routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a] } }";
+    let expected = ["allowed_methods: [GET, HEAD, POST]", "allowed_headers: [Accept]"];
+    check(Format::Traefik, &traefik(rest), &expected);
+}
+
+#[test]
 fn caddys_sizes_and_transports_keep_their_meaning() {
     for (size, expected) in
         [("2KB", "body_limit: 2kB"), ("2MB", "body_limit: 2MB"), ("2MiB", "body_limit: 2MiB")]

@@ -205,12 +205,17 @@ fn headers(options: &Tree) -> Json {
         edit.policy(key).into_iter().for_each(|(_, mut own)| policy[key] = own[key].take());
     }
     let list = |key: &str| Some(options.items_at(key)).filter(|items| *items != ["*"]);
+    // Without a list, gogate allows what is requested, and Traefik only what browsers send without asking.
+    let allowed = |key: &str, usual: &[&str]| match list(key) {
+        Some(items) if items.is_empty() => json!(usual),
+        items => json!(items),
+    };
     let origins = options.items_at("accessControlAllowOriginList");
     if !origins.is_empty() {
         policy["cors"] = json!({
             "allowed_origins": origins,
-            "allowed_methods": list("accessControlAllowMethods"),
-            "allowed_headers": list("accessControlAllowHeaders"),
+            "allowed_methods": allowed("accessControlAllowMethods", &["GET", "HEAD", "POST"]),
+            "allowed_headers": allowed("accessControlAllowHeaders", &["Accept"]),
             "exposed_headers": list("accessControlExposeHeaders"),
             "credentials": options.is_true("accessControlAllowCredentials"),
         });
