@@ -139,6 +139,15 @@ fn a_router_for_noop_responds_with_418_behind_its_login() {
 }
 
 #[test]
+fn a_wildcard_that_takes_more_than_in_traefik_is_named() {
+    let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
+    engine.run(container("shop", shop.address, "traefik.http.routers.shop.rule=Host(`*.shop.test`)"));
+    let cluster = start(&[&engine], "");
+    expect(&cluster, 0, "a.shop.test/", "shop");
+    expect_notice(&cluster, "shop", "takes more than in Traefik");
+}
+
+#[test]
 fn a_container_gets_requests_from_healthy_until_told_to_stop_and_makes_no_version() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
     engine.run(container("old", old.address, SHOP));
