@@ -148,6 +148,17 @@ fn a_wildcard_that_takes_more_than_in_traefik_is_named() {
 }
 
 #[test]
+fn a_router_to_the_gateways_own_container_is_named() {
+    let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
+    let mut own = container("gateway", shop.address, SHOP);
+    own["Config"]["Image"] = "example.org/gogate:1".into();
+    engine.run(own);
+    let cluster = start(&[&engine], "");
+    expect_notice(&cluster, "gateway", "gogate's own container");
+    expect(&cluster, 0, "shop.test/", "503");
+}
+
+#[test]
 fn a_container_gets_requests_from_healthy_until_told_to_stop_and_makes_no_version() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
     engine.run(container("old", old.address, SHOP));

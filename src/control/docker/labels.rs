@@ -319,9 +319,28 @@ impl Reader {
         self.complete_tcp(&own);
         if container.is_gateway {
             self.reading.ports.clear();
+            self.note_own_ports();
         }
         self.reading.network = self.reading.network.take().or_else(|| config.network.clone());
         self.reading
+    }
+
+    /// Says which routers lead to the gateway's own container, as those for Traefik's dashboard at port 8080 do.
+    fn note_own_ports(&mut self) {
+        let Labels { routers, middlewares, services, .. } = &self.reading.labels;
+        let redirects = |name: &String| {
+            let own = middlewares.get(&plain(name.trim_end_matches("@docker")));
+            own.is_some_and(|own| own.kinds.contains_key("redirectscheme"))
+        };
+        let notices: Vec<String> = routers
+            .iter()
+            .filter(|(_, router)| services.contains_key(&plain(&router.service)))
+            .filter(|(_, router)| !router.middlewares.iter().any(redirects))
+            .map(|(name, _)| format!("router `{name}` responds with 503: it leads to gogate's own container"))
+            .collect();
+        for text in notices {
+            self.say(text);
+        }
     }
 
     fn complete_http(&mut self, own: &str, default_rule: &str, container: &Container) {
