@@ -10,7 +10,7 @@ mod rights;
 mod text;
 
 pub use entries::{Entries, has_named_parts, text_of_part};
-pub use replace::{keep_parts, refuse_empty, replace_part};
+pub use replace::{keep_parts, refuse_empty, replace_part, with_other_parts};
 pub use rights::{Limited, Rights};
 
 pub use super::document::DEFAULT_PART;

@@ -213,6 +213,16 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
     cli(&["rollback", "2", "--part", "shop"]);
     serves(["third", "shop-1"]);
     assert!(cli(&["parts"]).contains("shop"));
+    for (version, part) in [("1", "shop"), ("2", "shpo")] {
+        let (code, _, error) = cluster.cli(None, &["config", "rollback", version, "--part", part]);
+        assert!(code != Some(0) && error.contains(&format!("has no part `{part}`")), "{error}");
+    }
+    // A file that names one part has no say in the others.
+    let blog = "routes: [{ name: blog, part: blog, match: { host: blog.test }, respond: {} }, ";
+    fs::write(&base, with("fourth").replace("routes: [", blog)).unwrap();
+    cluster.signal(0, Signal::HUP);
+    serves(["fourth", "shop-1"]);
+    assert!(cli(&["parts"]).contains("blog"));
     cli(&["remove", "--part", "shop"]);
     assert!(!cli(&["parts"]).contains("shop"));
 }

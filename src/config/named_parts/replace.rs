@@ -73,6 +73,22 @@ pub fn keep_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     if is_changed { Cow::Owned(new.text()) } else { Cow::Borrowed(text) }
 }
 
+/// The document `text`, with the named parts of `current` that it does not name. A name that both have is there twice, which no check accepts.
+#[must_use]
+pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
+    let (Ok(mut new), Ok(before)) = (Entries::read(text), Entries::read(current)) else {
+        return Cow::Borrowed(text);
+    };
+    let parts = new.parts();
+    let is_other = |entry: &&Entry| entry.owner() != DEFAULT_PART && !parts.contains_key(entry.owner());
+    let others: Vec<Entry> = before.all.iter().filter(is_other).cloned().collect();
+    if others.is_empty() {
+        return Cow::Borrowed(text);
+    }
+    new.all.extend(others);
+    Cow::Owned(new.text())
+}
+
 /// Templates make an empty text of a value that is missing, and it would take all routes of a part away.
 ///
 /// # Errors

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     config::{
         self, Problem, check_name,
-        named_parts::{DEFAULT_PART, Limited, Rights, has_named_parts, refuse_empty, text_of_part},
+        named_parts::{DEFAULT_PART, Entries, Limited, Rights, has_named_parts, refuse_empty, text_of_part},
         problem::shown,
     },
     control::{
@@ -300,6 +300,13 @@ impl NewText {
                 }
                 // Of its own secrets only.
                 Ok(config::keep_secrets(text, &text_of_part(current, part)?).into_owned())
+            }
+            Self::AsIn(old) if !Entries::parse(&old.content)?.parts().contains_key(part) => {
+                let problem = format!("version {} has no part `{part}`", old.version);
+                Err(Problem::general(
+                    problem,
+                    Some(format!("`gogate config log --part {part}` lists its versions")),
+                ))
             }
             Self::AsIn(old) => Ok(text_of_part(&old.content, part)?.into_owned()),
             Self::Removed => Ok(String::new()),
