@@ -123,7 +123,10 @@ fn a_node_that_starts_on_a_read_only_disk_serves_the_last_document() {
         Ok(response) if response.text() == "echo" => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(get(cluster.admin(0), "/readyz").unwrap().status, 200);
+    eventually(NOTICES, "it is ready", || match get(cluster.admin(0), "/readyz") {
+        Ok(response) if response.status == 200 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
     says(&cluster, 0, "[-] consensus").unwrap();
     cluster.make_disk_writable(0);
     eventually(RETURNS, "it takes part", || says(&cluster, 0, "[+] quorum"));

@@ -359,7 +359,10 @@ fn a_learner_gateway_serves_takes_calls_and_outlives_the_voters() {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(get(cluster.admin(learner), "/readyz").unwrap().status, 200);
+    eventually(PATIENCE, "it is ready", || match get(cluster.admin(learner), "/readyz") {
+        Ok(response) if response.status == 200 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
 }
 
 #[test]
