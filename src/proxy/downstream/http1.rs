@@ -22,7 +22,7 @@ use hyper::ext::ReasonPhrase;
 use crate::{
     config::document::Limits,
     proxy::{
-        downstream::{http2, linger::Linger, permit::Permit},
+        downstream::{http2, large::pin_large, linger::Linger, permit::Permit},
         exchange::{
             client::{Client, ClientTls},
             reader::{ClientBody, Reader},
@@ -72,21 +72,25 @@ struct Asked {
 // === a connection ===
 
 /// Serves a client until either side has had enough. The permit goes with the connection.
-pub(crate) async fn serve(
+pub(crate) fn serve(
     server: Rc<Server>,
     listener: Rc<ListenerState>,
     io: Io,
     ends: Addresses,
     tls: Option<ClientTls>,
     permit: Permit,
-) {
+) -> impl Future<Output = ()> {
+    // Before the future, which would keep room for all arguments for as long as the connection lasts.
     let limits = Arc::clone(&server.view().table.routing.limits);
     let reader = Rc::new(Reader::new(io, Rc::clone(&server.worker.buffers), Arc::clone(&limits)));
-    let client = Client::new(server, listener, ends, tls, &limits);
+    serve_requests(Client::new(server, listener, ends, tls, &limits), reader, limits, permit)
+}
+
+async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limits>, permit: Permit) {
     let mut patience = limits.header_timeout;
     let refusal = loop {
-        let head = match next_head(&client, &reader, patience, &limits).await {
-            Ok(Some(head)) => head,
+        let exchange = match next_head(&client, &reader, patience, &limits).await {
+            Ok(Some(head)) => pin_large(|| exchange(&client, &reader, head)),
             Ok(None) if reader.speaks_http2() => {
                 // Nobody else has it: there was no request.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
@@ -97,9 +101,7 @@ pub(crate) async fn serve(
             Ok(None) => return reader.io.say_end(),
             Err(refusal) => break Some(refusal),
         };
-        // The room first: what is made on the stack would be copied, all of its kilobytes.
-        let room = Box::new_uninit();
-        match Box::into_pin(Box::write(room, exchange(&client, &reader, head))).await {
+        match exchange.await {
             Next::Request => patience = limits.keep_alive,
             Next::Close => return,
             Next::Linger => break None,
@@ -191,6 +193,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
     };
     drop(head);
     let (mut sending, mut wait) = (Sending::new(bytes, body), Wait::default());
+    sending.ends_connection = !stays && tunnel.is_none();
     let is_sent = poll_fn(|cx| {
         if let Poll::Ready(sent) = sending.poll(&reader.io, cx, &buffers.scratch) {
             return Poll::Ready(sent.is_ok());

@@ -26,7 +26,7 @@ use http_body::Body;
 use crate::{
     config::document::Limits,
     proxy::{
-        downstream::{linger::Linger, permit::Permit},
+        downstream::{large::pin_large, linger::Linger, permit::Permit},
         exchange::{
             client::Client,
             reader::ClientBody,
@@ -174,7 +174,7 @@ impl<F: Future<Output = Ended>> Streams<F> {
             let is_over = loop {
                 match connection.poll_accept(cx) {
                     Poll::Ready(Some(Ok((request, respond)))) => {
-                        self.under_way.push(Box::pin(begin(request, respond)));
+                        self.under_way.push(pin_large(|| begin(request, respond)));
                         wire.credit(REQUEST_CREDIT);
                         if self.under_way.len() >= self.streams_max {
                             client.listener.filled_connection();

@@ -5,8 +5,14 @@
 //! [`Proxy`](crate::proxy::Proxy) is dropped. Neighbours: `crate::proxy` commands, `listener` accepts for it.
 
 use std::{
-    cell::RefCell, collections::BTreeMap, io, net::TcpListener as StdListener, os::fd::AsFd, rc::Rc,
-    sync::Arc, time::Instant,
+    cell::RefCell,
+    collections::BTreeMap,
+    io,
+    net::TcpListener as StdListener,
+    os::fd::AsFd,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
 use tokio::{
@@ -32,8 +38,8 @@ use crate::{
 
 /// Commands that may wait for a worker; the control plane waits when there are more.
 const COMMANDS_MAX: usize = 16;
-/// Idle connections are looked at once in so many ticks: about once a second.
-const TICKS_PER_SWEEP: u32 = 40;
+/// How often idle connections to services are looked at.
+const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a thread has beside its [`Server`].
 struct Thread {
@@ -130,7 +136,7 @@ fn run(
             Thread { server: Server::new(Rc::clone(&worker), shared), listeners: RefCell::default() };
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut ticks_to_sweep = TICKS_PER_SWEEP;
+        let mut swept = Instant::now();
         let mut deadline = None;
         loop {
             tokio::select! {
@@ -138,6 +144,7 @@ fn run(
                     Some(Command::Drain(until)) => {
                         thread.drain();
                         deadline = Some(until);
+                        ticks.reset();
                     }
                     Some(command) => {
                         if matches!(command, Command::Settle(_)) {
@@ -148,6 +155,7 @@ fn run(
                     }
                     None => break,
                 },
+                () = worker.deadlines.resumed() => ticks.reset(),
                 _ = ticks.tick() => {
                     worker.deadlines.tick();
                     if let Some(lines) = &worker.access_log {
@@ -156,10 +164,12 @@ fn run(
                     if let Some(spans) = &worker.spans {
                         spans.flush();
                     }
-                    ticks_to_sweep -= 1;
-                    if ticks_to_sweep == 0 {
-                        ticks_to_sweep = TICKS_PER_SWEEP;
+                    if worker.deadlines.ticked() >= swept + SWEEP_PERIOD {
+                        swept = worker.deadlines.ticked();
                         thread.sweep();
+                    }
+                    if deadline.is_none() && thread.is_idle() && worker.deadlines.pause() {
+                        ticks.reset_at((swept + SWEEP_PERIOD).into());
                     }
                     if deadline.is_some_and(|deadline| thread.is_idle() || Instant::now() >= deadline) {
                         worker.cut();

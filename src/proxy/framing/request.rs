@@ -28,12 +28,19 @@ const FIELDS_USUAL: usize = 24;
 /// The place in a client's stream of bytes.
 #[derive(Debug)]
 pub(crate) struct RequestFraming {
+    /// In a box: most heads come whole, and an idle connection has none.
+    unfinished: Option<Box<Unfinished>>,
+    body: BodyReader,
+    limits: Arc<Limits>,
+}
+
+/// What has come of a head.
+#[derive(Debug, Default)]
+struct Unfinished {
     head: Head,
     method: Method,
     target: Uri,
     headers: HeaderMap,
-    body: BodyReader,
-    limits: Arc<Limits>,
 }
 
 /// A request's head, and what it says of its connection.
@@ -51,19 +58,12 @@ pub(crate) struct RequestHead {
 impl RequestFraming {
     /// Of a connection that begins.
     pub(crate) fn new(limits: Arc<Limits>) -> Self {
-        Self {
-            head: Head::default(),
-            method: Method::GET,
-            target: Uri::default(),
-            headers: HeaderMap::new(),
-            body: BodyReader::default(),
-            limits,
-        }
+        Self { unfinished: None, body: BodyReader::default(), limits }
     }
 
     /// Whether a head has begun and not ended.
     pub(crate) fn in_head(&self) -> bool {
-        self.head.has_begun()
+        self.unfinished.as_ref().is_some_and(|unfinished| unfinished.head.has_begun())
     }
 
     /// Whether the last request's body was given back whole.
@@ -79,8 +79,9 @@ impl RequestFraming {
     /// Takes of `bytes` what belongs to the next head. None: it needs more bytes than these.
     pub(crate) fn next_head(&mut self, bytes: &mut Bytes) -> Result<Option<RequestHead>, ProxyError> {
         let mut rest = &bytes[..];
-        let (method, target, headers) = (&mut self.method, &mut self.target, &mut self.headers);
-        let left = self.head.take(&mut rest, &self.limits, |line| {
+        let mut read = self.unfinished.take().map_or_else(Unfinished::default, |unfinished| *unfinished);
+        let Unfinished { head, method, target, headers } = &mut read;
+        let left = head.take(&mut rest, &self.limits, |line| {
             match line {
                 Line::Request { method: name, target: text } => {
                     *method = Method::from_bytes(name).map_err(|_| BAD_FIELD)?;
@@ -96,14 +97,15 @@ impl RequestFraming {
         })?;
         let taken = bytes.len() - rest.len();
         bytes.advance(taken);
-        let Some(left) = left else { return Ok(None) };
-        let head = std::mem::take(&mut self.head);
+        let Some(left) = left else {
+            self.unfinished = Some(Box::new(read));
+            return Ok(None);
+        };
+        let Unfinished { head, method, target, headers } = read;
         self.body.begin(left);
         self.body.judge(bytes)?;
         let (mut parts, ()) = Request::new(()).into_parts();
-        parts.method = std::mem::take(&mut self.method);
-        parts.uri = std::mem::take(&mut self.target);
-        parts.headers = std::mem::take(&mut self.headers);
+        (parts.method, parts.uri, parts.headers) = (method, target, headers);
         parts.version = if head.http_11 { Version::HTTP_11 } else { Version::HTTP_10 };
         Ok(Some(RequestHead {
             parts,

@@ -5,7 +5,7 @@
 //! A timer of the runtime would cost a registration and a cancellation for every step of every request; here a wait writes
 //! a cell, and nothing else while an earlier moment is noted. The worker's tick looks at the deadlines whose turn it is:
 //! each has one valid note in a wheel of ticks, at its time or at most [`SPAN`] ahead; so an idle connection costs a look
-//! every [`SPAN`], not one at every tick. Invariant: a wait never ends early, and at most two ticks late. Neighbours:
+//! every [`SPAN`], not one at every tick. Without any deadline there need be no ticks ([`Deadlines::pause`]). Invariant: a wait never ends early, and at most two ticks late. Neighbours:
 //! `worker` owns the [`Deadlines`], `thread` ticks.
 
 use std::{
@@ -17,6 +17,8 @@ use std::{
     task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
+
+use tokio::sync::Notify;
 
 /// How often deadlines are looked at.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
@@ -72,6 +74,9 @@ pub(crate) struct Deadlines {
     idle: RefCell<Vec<(Instant, usize)>>,
     /// Places looked at in this tick for that.
     looks: Cell<usize>,
+    /// There are no ticks, so the time that is known may be old.
+    is_paused: Cell<bool>,
+    resumed: Notify,
 }
 
 #[derive(Debug)]
@@ -90,6 +95,8 @@ struct Wheel {
 struct Places {
     taken: Vec<Place>,
     free: Vec<usize>,
+    /// Since the last look at this.
+    was_taken: bool,
 }
 
 #[derive(Debug)]
@@ -221,11 +228,23 @@ impl Deadlines {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
         let wheel = Rc::new(Wheel::new(now));
-        Self { wheel, ticked: Cell::new(now), idle: RefCell::default(), looks: Cell::new(0) }
+        let (is_paused, resumed) = (Cell::new(false), Notify::new());
+        Self {
+            wheel,
+            ticked: Cell::new(now),
+            idle: RefCell::default(),
+            looks: Cell::new(0),
+            is_paused,
+            resumed,
+        }
     }
 
     /// A new deadline, looked at until it is dropped.
     pub(crate) fn add(&self) -> Rc<Deadline> {
+        if self.is_paused.take() {
+            self.tick();
+            self.resumed.notify_one();
+        }
         Rc::new_cyclic(|deadline| Deadline {
             alarm: Cell::new(None),
             waker: RefCell::new(Waker::noop().clone()),
@@ -259,6 +278,19 @@ impl Deadlines {
         self.ticked.set(now);
         self.looks.set(0);
         self.wheel.turn(now);
+    }
+
+    /// Lets ticks cease if there was no deadline since the last one. False: there was.
+    pub(crate) fn pause(&self) -> bool {
+        let mut places = self.wheel.deadlines.borrow_mut();
+        let is_unused = !std::mem::take(&mut places.was_taken) && places.free.len() == places.taken.len();
+        self.is_paused.set(is_unused);
+        is_unused
+    }
+
+    /// Returns when ticks are needed again.
+    pub(crate) async fn resumed(&self) {
+        self.resumed.notified().await;
     }
 
     /// Has the connection close that waits for a request for longest; false: none does.
@@ -363,6 +395,7 @@ fn ticks(time: Duration) -> u64 {
 
 impl Places {
     fn take(&mut self, deadline: Weak<Deadline>) -> usize {
+        self.was_taken = true;
         if let Some(place) = self.free.pop() {
             let taken = &mut self.taken[place];
             taken.deadline = deadline;

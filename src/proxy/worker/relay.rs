@@ -31,7 +31,7 @@ use crate::proxy::worker::{
     listener_state::ListenerState,
     memory::UsedMemory,
     metrics::Counter,
-    socket::Watch,
+    socket::{self, Watch},
 };
 
 /// After so many reads in a row that filled the buffer, pages are moved instead.
@@ -322,7 +322,13 @@ impl Direction {
             return Poll::Ready(Ok(CopyStep::End));
         }
         self.full_reads = if bytes.len() == BUFFER_BYTES { self.full_reads.saturating_add(1) } else { 0 };
-        let written = match to.poll_write(cx, bytes) {
+        let written = match (from, to) {
+            (Io::Tcp(from), Io::Tcp(to)) if bytes.len() < BUFFER_BYTES && socket::has_ended(from) => {
+                socket::poll_write_before_end(to, cx, bytes)
+            }
+            _ => to.poll_write(cx, bytes),
+        };
+        let written = match written {
             Poll::Ready(Ok(written)) => written,
             Poll::Ready(Err(error)) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
             Poll::Pending => 0,

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, header};
 use http_body::Body;
 
-use crate::proxy::worker::io::Io;
+use crate::proxy::worker::{io::Io, socket};
 
 /// Chunks up to this size are put together, as many as are there and fit.
 const SMALL_MAX: usize = 1 << 10;
@@ -32,6 +32,8 @@ pub(crate) struct Sending<B> {
     has_begun: bool,
     has_progressed: bool,
     is_blocked: bool,
+    /// Nothing follows it on its connection.
+    pub(crate) ends_connection: bool,
 }
 
 /// Where a body's end is to be seen.
@@ -95,6 +97,7 @@ impl<B> Sending<B> {
             has_begun: false,
             has_progressed: false,
             is_blocked: false,
+            ends_connection: false,
         }
     }
 
@@ -167,7 +170,14 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
                 break;
             }
             let pieces = unwritten(pieces, self.written);
-            let written = io.poll_write_pieces(cx, &pieces, &mut scratch.borrow_mut());
+            let is_last =
+                self.ends_connection && self.body.as_ref().is_none_or(|body| body.ended && !body.failed);
+            let written = match io {
+                Io::Tcp(tcp) if is_last => {
+                    socket::poll_write_last(tcp, cx, &pieces, &mut scratch.borrow_mut())
+                }
+                _ => io.poll_write_pieces(cx, &pieces, &mut scratch.borrow_mut()),
+            };
             self.is_blocked = written.is_pending();
             self.has_progressed |= self.is_blocked && io.has_moved();
             let taken = ready!(written).map_err(|_| Unsent::Closed)?;

@@ -14,6 +14,8 @@ use std::{
 };
 
 use bytes::BufMut;
+use futures_util::FutureExt;
+use rustix::net::{SendFlags, Shutdown, send, shutdown};
 use socket2::TcpKeepalive;
 use tokio::{io::Interest, net::TcpStream};
 
@@ -130,6 +132,48 @@ pub(crate) fn poll_write_pieces(
             written => return Poll::Ready(written),
         }
     }
+}
+
+/// Writes some of the last pieces, and ends this direction if that was all of a few: they and the end are one packet then.
+pub(crate) fn poll_write_last(
+    tcp: &TcpStream,
+    cx: &mut Context<'_>,
+    pieces: &[IoSlice<'_>],
+    scratch: &mut Vec<u8>,
+) -> Poll<io::Result<usize>> {
+    if pieces.iter().map(|piece| piece.len()).sum::<usize>() > COPIED_MAX {
+        return poll_write_pieces(tcp, cx, pieces, scratch);
+    }
+    scratch.clear();
+    pieces.iter().for_each(|piece| scratch.extend_from_slice(piece));
+    let written = ready!(poll_write_before_end(tcp, cx, scratch))?;
+    if written == scratch.len() {
+        // A receiver that is gone needs no end.
+        let _ = shutdown(tcp, Shutdown::Write);
+    }
+    Poll::Ready(Ok(written))
+}
+
+/// Like [`poll_write`], but the bytes wait for the end of this direction, which must follow at once.
+pub(crate) fn poll_write_before_end(
+    tcp: &TcpStream,
+    cx: &mut Context<'_>,
+    bytes: &[u8],
+) -> Poll<io::Result<usize>> {
+    loop {
+        ready!(tcp.poll_write_ready(cx))?;
+        match tcp.try_io(Interest::WRITABLE, || Ok(send(tcp, bytes, SendFlags::MORE | SendFlags::NOSIGNAL)?))
+        {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            written => return Poll::Ready(written),
+        }
+    }
+}
+
+/// Whether the other side is known to have ended in good order, behind what is still to be read. No system call.
+pub(crate) fn has_ended(tcp: &TcpStream) -> bool {
+    let ready = tcp.ready(Interest::READABLE | Interest::ERROR).now_or_never();
+    matches!(ready, Some(Ok(ready)) if ready.is_read_closed() && !ready.is_error())
 }
 
 /// Notes that the system must tell of more before it is worth asking it.
