@@ -56,6 +56,7 @@ use std::{
     path::PathBuf,
     pin::pin,
     sync::Arc,
+    thread,
     time::Duration,
 };
 
@@ -63,9 +64,9 @@ use futures_util::FutureExt;
 use gogate_cluster::{Cluster, ClusterConfig, Timers};
 use sd_notify::NotifyState;
 use tokio::{
-    runtime::{Handle, Runtime},
+    runtime::{Builder, Handle},
     signal::unix::{SignalKind, signal},
-    sync::watch,
+    sync::{oneshot, watch},
 };
 use tracing::{error, info, warn};
 
@@ -132,16 +133,23 @@ pub fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Resu
     Descriptors::take_all();
     // A thread each: a call that computes must not hold up the group's heartbeats, and a second thread for either
     // costs more in waking each other than it brings.
-    let control = runtime("control")?;
-    let consensus = runtime("consensus")?;
-    let result = control.block_on(live(config, takes_over, binary, consensus.handle()));
-    control.shutdown_timeout(LINGER);
+    let control =
+        Builder::new_multi_thread().worker_threads(1).thread_name("control").enable_all().build()?;
+    // The other scheduler would run Raft's core after each learner's task, and each of its turns looks at all members.
+    let consensus = Builder::new_current_thread().thread_name("consensus").enable_all().build()?;
+    let (runs, ended) = oneshot::channel::<()>();
+    let result = thread::scope(|scope| {
+        // Dropped, it ends the thread.
+        let _runs = runs;
+        thread::Builder::new()
+            .name("consensus".to_owned())
+            .spawn_scoped(scope, || consensus.block_on(ended))?;
+        let result = control.block_on(live(config, takes_over, binary, consensus.handle()));
+        control.shutdown_timeout(LINGER);
+        result
+    });
     consensus.shutdown_timeout(LINGER);
     result
-}
-
-fn runtime(name: &str) -> io::Result<Runtime> {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()
 }
 
 /// Start, run, drain, stop.

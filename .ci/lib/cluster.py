@@ -24,10 +24,11 @@ def free_addresses(count: int) -> list[str]:
 class Node:
     """One process and what it is started with."""
 
-    def __init__(self, name, settings, listeners, open_files=None):
+    def __init__(self, name, settings, listeners, open_files=None, is_idle=False):
         self.name, self.listeners, self.id = name, listeners, None
         self.admin, self.peer = settings["GOGATE_ADMIN_LISTEN"], settings["GOGATE_PEER_LISTEN"]
         self.limit = ["prlimit", f"--nofile={open_files}"] if open_files else []
+        self.limit += ["chrt", "--idle", "0"] if is_idle else []
         # Settings of the caller's own must not reach the nodes.
         clean = {key: value for key, value in os.environ.items() if not key.startswith("GOGATE_")}
         self.environment = clean | settings
@@ -57,7 +58,7 @@ class Cluster:
     """
 
     def __init__(self, folder, listeners=("web",), front=lambda peer: peer, open_files=None, more=lambda name: {}):
-        self.nodes = []
+        self.folder, self.nodes = folder, []
         addresses = free_addresses((2 + len(listeners)) * len(NAMES))
         admins, peers, *by_listener = (addresses[at : at + len(NAMES)] for at in range(0, len(addresses), len(NAMES)))
         fronts = [front(peer) for peer in peers]
@@ -78,6 +79,15 @@ class Cluster:
             settings |= {f"GOGATE_BIND_{listener.upper()}": address for listener, address in opened.items()}
             settings |= more(name)
             self.nodes.append(Node(name, settings, opened, (open_files or {}).get(name)))
+
+    def add_learner(self) -> Node:
+        """Starts one with one worker. It gets the processor time that the voters leave: they would have machines of their own."""
+        name, (admin, peer, web) = f"l{len(self.nodes)}", free_addresses(3)
+        settings = {key: value for key, value in self.nodes[0].environment.items() if key.startswith(("GOGATE_CLUSTER_", "GOGATE_LOG_"))}
+        settings |= {"GOGATE_NODE_NAME": name, "GOGATE_NODE_DATA_DIR": f"{self.folder}/{name}", "GOGATE_NODE_WORKERS": "1", "GOGATE_CLUSTER_ROLE": "learner"}
+        settings |= {"GOGATE_ADMIN_LISTEN": admin, "GOGATE_PEER_LISTEN": peer, "GOGATE_BIND_WEB": web}
+        self.nodes.append(Node(name, settings, {"web": web}, is_idle=True))
+        return self.nodes[-1]
 
     def wait(self):
         """Returns once every node answers and all name the same leader and members."""

@@ -78,9 +78,8 @@ def memory_kib(pid, which="VmRSS"):
 
 
 def cpu_seconds(pid):
-    """Of the threads that there are."""
-    tasks = pathlib.Path(f"/proc/{pid}/task").glob("*/schedstat")
-    return sum(int(task.read_text().split()[0]) for task in tasks) / 1e9
+    """Of all its threads, also those that have ended: the clock that clock_getcpuclockid(3) names."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def call(admin, method, path, body=None, headers=None, timeout=20, tls=None):

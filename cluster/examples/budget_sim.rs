@@ -210,7 +210,7 @@ impl Node {
     fn look(&mut self, now_ms: u64, now: Instant, state: &State, budget: &Arc<str>) -> Ask {
         let lease = self.questions.held(state);
         let part = |part: u32| f64::from(part) / f64::from(WHOLE);
-        let leased = lease.parts.get(budget).copied().unwrap_or(0);
+        let leased = lease.part(budget);
         let shared = (BURST - f64::from(lease.places)).max(0.0);
         self.bucket.fill(now_ms as f64 / 1000.0);
         self.bucket.rate = RATE * part(leased + lease.floor);

@@ -415,6 +415,22 @@ impl Cluster {
         status::of(&self.node(), &self.inner.node_identity.profile.identity().cluster_uuid)
     }
 
+    /// As [`Status::leader`], at a cost that does not grow with the members.
+    pub fn leader(&self) -> Option<NodeId> {
+        let node = self.node();
+        status::living_leader(&node, node.group.core.roles().leader())
+    }
+
+    /// Whether this node leads, and a majority hears it.
+    pub fn leads(&self) -> bool {
+        self.node().group.core.roles().leading().is_some()
+    }
+
+    /// The log index that the state has reached.
+    pub fn applied(&self) -> u64 {
+        *self.node().replica.applied().borrow()
+    }
+
     /// Metrics of this node, for `/metrics`.
     pub fn metrics(&self) -> ClusterMetrics {
         status::metrics(&self.node())
@@ -432,13 +448,13 @@ impl Cluster {
         self.node().report.lock().unwrap_or_else(PoisonError::into_inner).file_error = file_error;
     }
 
-    /// Tells what this node replies when it is asked for its cluster-wide budgets.
-    pub fn report_budgets(&self, budgets: Vec<BudgetReport>) {
-        let budgets = budgets.into_iter().map(|budget| {
+    /// Says how this node replies when it is asked for its cluster-wide budgets. Only the first call counts.
+    pub fn report_budgets_with(&self, report: impl Fn() -> Vec<BudgetReport> + Send + Sync + 'static) {
+        let message = |budget| {
             let BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;
             v1::BudgetReport { name, part, wanted, admitted, refused, floor_ms }
-        });
-        self.node().report.lock().unwrap_or_else(PoisonError::into_inner).budgets = budgets.collect();
+        };
+        let _ = self.node().budgets.set(Box::new(move || report().into_iter().map(message).collect()));
     }
 
     /// Tells whether this node can run the staged document `version`, or why not; the leader waits for it.
@@ -488,7 +504,12 @@ impl Cluster {
 
     /// Asks every member, this one too, what it runs; `None` for those that do not respond in time.
     pub async fn member_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
-        status::of_members(&self.node(), timeout).await
+        status::of_members(&self.node(), status::BRIEF, timeout).await
+    }
+
+    /// Like [`Self::member_reports`], with their budgets.
+    pub async fn budget_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
+        status::of_members(&self.node(), v1::StatusRequest { without_budgets: false }, timeout).await
     }
 
     /// Asks every member, this one too, for the state of the certificates of these names, in their order; `None` for those

@@ -136,6 +136,7 @@ pub(crate) async fn open_node(
         report: before.map_or_else(Arc::default, |before| before.report.clone()),
         certificates: before.map_or_else(Arc::default, |before| before.certificates.clone()),
         observe: before.map_or_else(Arc::default, |before| before.observe.clone()),
+        budgets: before.map_or_else(Arc::default, |before| before.budgets.clone()),
         readiness: before.map_or_else(|| Arc::new(Readiness::new()), |before| before.readiness.clone()),
         committed,
         formats,

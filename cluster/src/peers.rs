@@ -29,7 +29,7 @@ use crate::{
         message_position,
         stream::{Shown, accept},
         wire::{
-            KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, META_CLUSTER, META_FROM,
+            KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER, META_FROM,
             META_INCARNATION, META_SECRET, META_TARGET, WINDOW_BYTES,
         },
     },
@@ -102,7 +102,7 @@ pub(crate) async fn serve(
         .initial_stream_window_size(Some(WINDOW_BYTES))
         .initial_connection_window_size(Some(WINDOW_BYTES))
         // Of a peer that vanished nothing else would tell: each of its connections would stay for ever.
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_interval(Some(LONG_KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .serve_with_incoming_shutdown(service, incoming, async move {
             let _ = stop.wait_for(|stop| *stop).await;
@@ -426,7 +426,7 @@ impl Peer for Service {
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
         let node = self.check(&request)?;
-        Ok(Response::new(node.status_reply()))
+        Ok(Response::new(node.status_reply(request.into_inner())))
     }
 
     async fn certificates(

@@ -95,7 +95,7 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
                 let response = consul::refusal(&error);
                 (response.status(), response)
             }
-            Err(error) => (error.status(), error.response(context.cluster.status().leader)),
+            Err(error) => (error.status(), error.response(context.cluster.leader())),
         };
         let method = received.call.map_or(metrics::OTHER, |call| call.method);
         context.responses.with_label_values(&[method, outcome.as_str()]).inc();

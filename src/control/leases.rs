@@ -1,35 +1,26 @@
 //! Gives the limiters this node's leases of the cluster-wide budgets.
 //!
-//! Job: of budgets that all clients share, [`LeaseKeeper`] gives each limiter the node's share as the replicated state
-//! has it, and tells the leader how much the node has use for, some five times a second; of those that every client has
-//! for itself, [`share_keys`] tells other nodes what was spent; for those too small to be divided, [`ask_owners`] asks
-//! the node that has them. [`FirstLeases`] lets a document come into force only once its new budgets are leased. Invariants:
-//! no request waits for any of it but those of small budgets, and these for a bounded time; a share is in force before
-//! the leader is asked again, which is how the state knows what this node may be spending; without a leader nothing
-//! changes but that leases end. Neighbours: `gogate_cluster`'s `Leases` asks, `proxy::limiter` spends, `activation`
-//! waits.
+//! Job: [`LeaseKeeper`] gives each limiter the node's share as the replicated state has it, and tells the leader how much the
+//! node has use for, some five times a second. [`FirstLeases`] lets a document come into force only once its new budgets are
+//! leased. Invariants: no request waits for any of it; a share is in force before the leader is asked again, which is how the
+//! state knows what this node may be spending; without a leader nothing changes but that leases end; an idle budget is named
+//! to nobody. Neighbours: `gogate_cluster`'s `Leases` asks, `proxy::limiter` spends, `publish` waits, `owners` has the
+//! budgets that are not divided.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
 use gogate_cluster::{BudgetReport, Cluster, Lease, Leases, state::LEASE};
 use tokio::sync::{Notify, mpsc, watch};
 use tracing::{info, warn};
 
-use crate::proxy::{BudgetShare, ClusterBudget, OwnerQuestion, Proxy, RoutingTable, WeakBudget};
+use crate::proxy::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, Proxy, RoutingTable};
 
 /// Between two looks at what is spent.
 const PERIOD: Duration = Duration::from_millis(200);
-
-/// Between two tellings of what keys spent.
-const KEYS_PERIOD: Duration = Duration::from_millis(100);
-
-/// Requests that wait to be admitted by other nodes; one more is refused, or as the budget's `on_partition` says.
-pub const OWNER_QUEUE: usize = 4096;
 
 /// How long a document waits for the leases of its new budgets: a tick, if a member is away. Without a leader it would
 /// not be there.
@@ -38,96 +29,62 @@ const FIRST_LEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Budgets of documents that are not in force yet, until they have a lease.
 #[derive(Debug)]
 pub struct FirstLeases {
-    staged: Mutex<Vec<WeakBudget>>,
+    /// They end with their table.
+    staged: Mutex<Weak<ClusterBudgets>>,
     wanted: Notify,
-    /// Counts the looks.
+    /// Counts the times that shares were given.
     rounds: watch::Sender<u64>,
 }
 
 /// The task that keeps them.
 pub struct LeaseKeeper {
-    cluster: Cluster,
     leases: Leases,
     proxy: Arc<Proxy>,
     first_leases: Arc<FirstLeases>,
     owners: mpsc::Sender<OwnerQuestion>,
     weight: u32,
-    seen: BTreeMap<Arc<str>, Seen>,
-    looked: Instant,
-    /// Since when it has no lease.
-    on_floor: Option<Instant>,
-    /// Whether that was said.
+    /// Shared with whoever asks for a report.
+    usage: Arc<Mutex<Usage>>,
+    in_use: watch::Sender<bool>,
+    /// Of the table in force and of the staged one, from which `usage` was made.
+    sources: [Weak<ClusterBudgets>; 2],
+    /// What the limiters go by.
+    given: Option<Lease>,
+    /// Whether it was logged that there is no lease.
     told: bool,
     /// Whether it ever had one.
     was_leased: bool,
 }
 
-/// Tells the other nodes what keys spent here, and learns what they spent there. Ends never by itself.
-pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>) {
-    let counting = proxy.clone();
-    cluster.count_with(move |name, spent| {
-        let budgets = counting.table().cluster_budgets();
-        let Some(budget) = budgets.iter().find(|budget| *budget.name == *name) else { return Vec::new() };
-        let now = Instant::now();
-        spent.iter().map(|(key, requests)| budget.count(*key, *requests, now)).collect()
-    });
-    loop {
-        tokio::time::sleep(KEYS_PERIOD).await;
-        for budget in proxy.table().cluster_budgets() {
-            let spent = budget.take_recent();
-            if spent.is_empty() {
-                continue;
-            }
-            let now = Instant::now();
-            for (key, used) in cluster.tell_spent(&budget.name, spent).await {
-                budget.learn(key, used, now);
-            }
-        }
-    }
+/// The budgets in force, then those that are to be, and how they are used.
+struct Usage {
+    budgets: Vec<Watched>,
+    looked: Instant,
+    /// Since when this node has no lease.
+    on_floor: Option<Instant>,
 }
 
-/// Has requests of small budgets admitted by the nodes that have those for all. Those that come while one question is on
-/// its way share the next one. Ends with the proxy.
-pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc::Receiver<OwnerQuestion>) {
-    cluster.admit_with(move |name, requests| {
-        let budgets = proxy.table().cluster_budgets();
-        let budget = budgets.iter().find(|budget| *budget.name == *name);
-        budget.and_then(|budget| budget.admit(requests, Instant::now()))
-    });
-    while let Some(first) = questions.recv().await {
-        let mut waiting: BTreeMap<Arc<str>, Vec<OwnerQuestion>> = BTreeMap::new();
-        waiting.entry(first.budget.clone()).or_default().push(first);
-        while let Ok(next) = questions.try_recv() {
-            waiting.entry(next.budget.clone()).or_default().push(next);
-        }
-        let asked = waiting.into_iter().map(|(budget, mut waiting)| {
-            waiting.retain(|question| !question.reply.is_closed());
-            let cluster = &cluster;
-            async move {
-                if waiting.is_empty() {
-                    return;
-                }
-                let requests = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
-                let admitted = cluster.ask_owner(&budget, requests).await;
-                for (place, question) in (0..).zip(waiting) {
-                    // Its client may have gone: what was admitted for it is spent.
-                    let _ = question.reply.send(admitted.map(|admitted| place < admitted));
-                }
-            }
-        });
-        join_all(asked).await;
-    }
+struct Watched {
+    budget: ClusterBudget,
+    /// Whether nodes have parts of it. False, too, of a staged budget whose name is in force: nobody uses it yet.
+    is_divided: bool,
+    /// Whether it is of concurrent requests.
+    is_at_a_time: bool,
+    /// How often it was asked, until the last look.
+    requests: u64,
+    /// Parts of the whole, in the last look and the one before.
+    parts: [u32; 2],
 }
 
 /// By budget, parts of the whole.
 type Parts = BTreeMap<Arc<str>, u32>;
 
-/// What one budget was asked for.
-#[derive(Debug, Clone, Copy, Default)]
-struct Seen {
-    requests: u64,
-    /// Parts of the whole, in the last look and the one before.
-    parts: [u32; 2],
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn is_divided(budget: &ClusterBudget) -> bool {
+    !budget.is_by_key() && !budget.budget().is_small()
 }
 
 // === impl FirstLeases ===
@@ -139,26 +96,22 @@ impl Default for FirstLeases {
 }
 
 impl FirstLeases {
-    fn staged(&self) -> MutexGuard<'_, Vec<WeakBudget>> {
-        self.staged.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns once this node has leases of what `table` has in common with other nodes and what ran before did not
     /// have, or after a moment without them. Of a document that `is_staged` nobody can have spent anything yet.
     pub async fn wait(&self, table: &RoutingTable, before: &RoutingTable, is_staged: bool) {
-        let before = before.cluster_budgets();
-        let mut new = table.cluster_budgets();
-        new.retain(|budget| !before.iter().any(|known| known.is_same(budget)));
+        let budgets = table.cluster_budgets();
+        let new: Vec<_> =
+            budgets.all().iter().filter(|own| !before.cluster_budgets().contains(own)).collect();
         if new.is_empty() {
             return;
         }
         if is_staged {
             new.iter().for_each(|budget| budget.set_unspent(true));
         }
-        *self.staged() = new.iter().map(ClusterBudget::downgrade).collect();
+        *lock(&self.staged) = Arc::downgrade(budgets);
         self.wanted.notify_one();
         let mut rounds = self.rounds.subscribe();
-        let leased = rounds.wait_for(|_| new.iter().all(ClusterBudget::was_leased));
+        let leased = rounds.wait_for(|_| new.iter().all(|budget| budget.was_leased()));
         let _ = tokio::time::timeout(FIRST_LEASE_TIMEOUT, leased).await;
         // Others may spend it from here on.
         new.iter().for_each(|budget| budget.set_unspent(false));
@@ -168,119 +121,105 @@ impl FirstLeases {
 // === impl LeaseKeeper ===
 
 impl LeaseKeeper {
-    /// `owners`: where [`ask_owners`] takes its questions; `weight`: this node's beside the others', where there is not
+    /// `owners`: where `ask_owners` takes its questions; `weight`: this node's beside the others', where there is not
     /// enough for all.
     #[must_use]
     pub fn new(
-        cluster: Cluster,
+        cluster: &Cluster,
         proxy: Arc<Proxy>,
         first_leases: Arc<FirstLeases>,
         owners: mpsc::Sender<OwnerQuestion>,
         weight: u32,
     ) -> Self {
-        let (leases, seen, looked) = (cluster.leases(), BTreeMap::new(), Instant::now());
+        let usage =
+            Arc::new(Mutex::new(Usage { budgets: Vec::new(), looked: Instant::now(), on_floor: None }));
+        let reported = Arc::downgrade(&usage);
+        cluster.report_budgets_with(move || {
+            reported.upgrade().map_or_else(Vec::new, |usage| lock(&usage).report(Instant::now()))
+        });
         Self {
-            cluster,
-            leases,
+            leases: cluster.leases(),
             proxy,
             first_leases,
             owners,
             weight,
-            seen,
-            looked,
-            on_floor: None,
+            usage,
+            in_use: watch::Sender::new(false),
+            sources: Default::default(),
+            given: None,
             told: false,
             was_leased: false,
         }
     }
 
+    /// Tells whether this node has any cluster-wide budget.
+    #[must_use]
+    pub fn in_use(&self) -> watch::Receiver<bool> {
+        self.in_use.subscribe()
+    }
+
     /// Never ends by itself.
     pub async fn run(mut self) {
         loop {
+            self.follow_tables();
             let lease = self.leases.held();
-            let budgets = self.budgets();
             let now = Instant::now();
-            for budget in &budgets {
-                budget.ask_at(&self.owners);
-                budget.share(share(&lease, &budget.name), now);
+            self.give(&lease, now);
+            self.tell_floor(&lease, now);
+            if !*self.in_use.borrow() {
+                self.first_leases.wanted.notified().await;
+                continue;
             }
-            self.first_leases.rounds.send_modify(|rounds| *rounds += 1);
-            self.tell_floor(&lease, &budgets, now);
-            let (wanted, held) = self.wanted(&budgets, lease.places, now);
-            self.report(&budgets, now);
-            if !budgets.is_empty() {
-                self.leases.ask(wanted, held, self.weight).await;
-            }
+            let (wanted, held) = lock(&self.usage).wanted(&lease, now);
+            self.leases.ask(wanted, held, self.weight).await;
             tokio::select! {
                 () = tokio::time::sleep(PERIOD) => {}
                 () = self.first_leases.wanted.notified() => {}
-                // Asked of the state after each entry of the log: not in vain.
-                () = self.leases.changed(), if !budgets.is_empty() => {}
+                () = self.leases.changed() => {}
             }
         }
     }
 
-    /// Those in force, and those that are to be.
-    fn budgets(&self) -> Vec<ClusterBudget> {
-        let mut budgets = self.proxy.table().cluster_budgets();
-        let mut staged = self.first_leases.staged();
-        staged.retain(|budget| match budget.upgrade() {
-            Some(budget) if budgets.iter().any(|known| known.is_same(&budget)) => false,
-            Some(budget) => {
-                budgets.push(budget);
-                true
-            }
-            None => false,
-        });
-        budgets
+    fn follow_tables(&mut self) {
+        // In this order, or a table that comes into force in between could be in neither.
+        let staged = lock(&self.first_leases.staged).upgrade();
+        let running = self.proxy.table().cluster_budgets().clone();
+        let sources = [Arc::downgrade(&running), staged.as_ref().map_or_else(Weak::new, Arc::downgrade)];
+        if sources.iter().zip(&self.sources).all(|(new, old)| new.ptr_eq(old)) {
+            return;
+        }
+        let mut usage = lock(&self.usage);
+        usage.follow(&running, &staged.unwrap_or_default());
+        usage.budgets.iter().for_each(|watched| watched.budget.ask_at(&self.owners));
+        self.in_use.send_replace(!usage.budgets.is_empty());
+        (self.sources, self.given) = (sources, None);
     }
 
-    /// What there is use for, a little more than was asked for lately so that it can grow, and what is held.
-    fn wanted(&mut self, budgets: &[ClusterBudget], places: u32, now: Instant) -> (Parts, Parts) {
-        let time = now.saturating_duration_since(self.looked);
-        // Too short to tell a rate by: what was seen before goes on.
-        let is_long = time >= PERIOD / 4;
-        let (mut wanted, mut held) = (Parts::new(), Parts::new());
-        for budget in budgets.iter().filter(|budget| !budget.is_by_key() && !budget.budget().is_small()) {
-            if wanted.contains_key(&budget.name) {
-                // The same as it is to be, which nobody uses yet.
-                continue;
-            }
-            let (admitted, refused) = budget.counts();
-            let requests = admitted + refused;
-            let seen = self.seen.entry(budget.name.clone()).or_insert(Seen { requests, parts: [0; 2] });
-            // A budget that was changed counts from 0 again.
-            let more = requests.saturating_sub(seen.requests);
-            let under_way = budget.under_way(places);
-            if let Some((_, part @ 1..)) = under_way {
-                held.insert(budget.name.clone(), part);
-            }
-            if is_long || under_way.is_some() {
-                let part = under_way.map_or_else(|| budget.part_of(more, time), |(part, _)| part);
-                *seen = Seen { requests, parts: [part, seen.parts[0]] };
-            }
-            let part = seen.parts[0].max(seen.parts[1]);
-            wanted.insert(budget.name.clone(), part.saturating_add(part / 8));
+    fn give(&mut self, lease: &Lease, now: Instant) {
+        if self.given.as_ref() == Some(lease) {
+            return;
         }
-        if is_long {
-            self.looked = now;
-            self.seen.retain(|name, _| wanted.contains_key(name));
+        let Lease { until, floor, places, .. } = *lease;
+        for Watched { budget, .. } in &lock(&self.usage).budgets {
+            budget.share(BudgetShare { part: lease.part(&budget.name), until, floor, places }, now);
         }
-        (wanted, held)
+        self.given = Some(lease.clone());
+        self.first_leases.rounds.send_modify(|rounds| *rounds += 1);
     }
 
     /// Says once when the leases end without others, and once when there are some again.
-    fn tell_floor(&mut self, lease: &Lease, budgets: &[ClusterBudget], now: Instant) {
+    fn tell_floor(&mut self, lease: &Lease, now: Instant) {
+        let mut usage = lock(&self.usage);
         let is_leased = lease.places == 1 || lease.until.is_some_and(|until| until > now);
-        if budgets.is_empty() || is_leased {
+        if usage.budgets.is_empty() || is_leased {
             if self.told {
                 info!("this node has leases of cluster-wide budgets again");
             }
-            (self.on_floor, self.told) = (None, false);
-            self.was_leased |= is_leased && !budgets.is_empty();
+            (usage.on_floor, self.told) = (None, false);
+            self.was_leased |= is_leased && !usage.budgets.is_empty();
             return;
         }
-        let since = *self.on_floor.get_or_insert(now);
+        let since = *usage.on_floor.get_or_insert(now);
         // A node that has just started is given the time to find the leader.
         if !self.told && (self.was_leased || now.saturating_duration_since(since) >= LEASE) {
             self.told = true;
@@ -289,26 +228,75 @@ impl LeaseKeeper {
             );
         }
     }
-
-    /// What other nodes are told when they ask.
-    fn report(&self, budgets: &[ClusterBudget], now: Instant) {
-        let floor_ms = self.on_floor.map(|since| now.saturating_duration_since(since).as_millis() as u64);
-        let report = budgets.iter().map(|budget| {
-            let (admitted, refused) = budget.counts();
-            BudgetReport {
-                name: budget.name.to_string(),
-                part: budget.part(now),
-                wanted: self.seen.get(&budget.name).map_or(0, |seen| seen.parts[0]),
-                admitted,
-                refused,
-                floor_ms,
-            }
-        });
-        self.cluster.report_budgets(report.collect());
-    }
 }
 
-fn share(lease: &Lease, budget: &str) -> BudgetShare {
-    let part = lease.parts.get(budget).copied().unwrap_or(0);
-    BudgetShare { part, until: lease.until, floor: lease.floor, places: lease.places }
+// === impl Usage ===
+
+impl Usage {
+    /// What was seen of a name goes on.
+    fn follow(&mut self, running: &ClusterBudgets, staged: &ClusterBudgets) {
+        let before = std::mem::take(&mut self.budgets);
+        let before = before.iter().filter(|watched| watched.is_divided);
+        let before: BTreeMap<&str, &Watched> =
+            before.map(|watched| (&*watched.budget.name, watched)).collect();
+        let watch = |budget: &ClusterBudget, is_first: bool| {
+            let (admitted, refused) = budget.counts();
+            let seen = before.get(&*budget.name).filter(|_| is_first);
+            Watched {
+                budget: budget.clone(),
+                is_divided: is_first && is_divided(budget),
+                is_at_a_time: budget.budget().in_flight.is_some(),
+                requests: seen.map_or(admitted + refused, |seen| seen.requests),
+                parts: seen.map_or([0; 2], |seen| seen.parts),
+            }
+        };
+        self.budgets.extend(running.all().iter().map(|budget| watch(budget, true)));
+        let new = staged.all().iter().filter(|budget| !running.contains(budget));
+        self.budgets
+            .extend(new.map(|budget| watch(budget, !running.get(&budget.name).is_some_and(is_divided))));
+    }
+
+    /// What there is use for, a little more than was asked for lately so that it can grow, and what is held.
+    fn wanted(&mut self, lease: &Lease, now: Instant) -> (Parts, Parts) {
+        let time = now.saturating_duration_since(self.looked);
+        // Too short to tell a rate by: what was seen before goes on.
+        let is_long = time >= PERIOD / 4;
+        let (mut wanted, mut held) = (Parts::new(), Parts::new());
+        for seen in self.budgets.iter_mut().filter(|watched| watched.is_divided) {
+            let budget = &seen.budget;
+            let (admitted, refused) = budget.counts();
+            let requests = admitted + refused;
+            let under_way = if seen.is_at_a_time { budget.under_way(lease.places) } else { None };
+            if let Some((_, part @ 1..)) = under_way {
+                held.insert(budget.name.clone(), part);
+            }
+            if is_long || under_way.is_some() {
+                // A budget that was changed counts from 0 again.
+                let part = match (under_way, requests.saturating_sub(seen.requests)) {
+                    (Some((part, _)), _) => part,
+                    (None, 0) => 0,
+                    (None, more) => budget.part_of(more, time),
+                };
+                (seen.requests, seen.parts) = (requests, [part, seen.parts[0]]);
+            }
+            let part = seen.parts[0].max(seen.parts[1]);
+            if part > 0 || lease.needs_all_names {
+                wanted.insert(budget.name.clone(), part.saturating_add(part / 8));
+            }
+        }
+        if is_long {
+            self.looked = now;
+        }
+        (wanted, held)
+    }
+
+    fn report(&self, now: Instant) -> Vec<BudgetReport> {
+        let floor_ms = self.on_floor.map(|since| now.saturating_duration_since(since).as_millis() as u64);
+        let report = self.budgets.iter().map(|Watched { budget, parts, .. }| {
+            let (admitted, refused) = budget.counts();
+            let name = budget.name.to_string();
+            BudgetReport { name, part: budget.part(now), wanted: parts[0], admitted, refused, floor_ms }
+        });
+        report.collect()
+    }
 }

@@ -33,6 +33,7 @@ pub mod heartbeats;
 pub mod leases;
 pub mod named_parts;
 pub mod observation;
+pub mod owners;
 mod parts;
 pub mod publish;
 pub mod reload;

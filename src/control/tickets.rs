@@ -16,7 +16,7 @@ use crate::proxy::{Proxy, TICKET_LIFETIME, TicketKeys};
 const NAME: &str = "tickets";
 
 /// Between two looks at who leads, at the document and at the clock.
-const LOOK: Duration = Duration::from_millis(250);
+const LOOK: Duration = Duration::from_secs(1);
 
 /// For how long one key encrypts.
 const PERIOD: Duration = TICKET_LIFETIME;
@@ -49,7 +49,7 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
         }
         if let Some(rotated) = Keys::rotated(fresh, now_ms)
             && proxy.has_tls()
-            && cluster.status().leader == Some(cluster.node_id())
+            && cluster.leads()
             && secrets.problem().is_none()
         {
             let expected = stored.map_or(0, |(revision, _)| revision);

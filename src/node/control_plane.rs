@@ -21,8 +21,9 @@ use crate::{
         docker::{self, reporter::Reporter, writer::Writer},
         drain::Drain,
         heartbeats,
-        leases::{self, FirstLeases, LeaseKeeper},
+        leases::{FirstLeases, LeaseKeeper},
         observation::Observer,
+        owners,
         publish::{Published, Publisher},
         reload::Reload,
         secrets::{self, KeyFiles, Secrets},
@@ -111,13 +112,12 @@ impl ControlPlane {
         parts.start("history", Observer::start(proxy.clone(), containers, &cluster).keep_history());
         parts.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
-        let (owners, questions) = mpsc::channel(leases::OWNER_QUEUE);
-        parts.start(
-            "leases",
-            LeaseKeeper::new(cluster.clone(), proxy.clone(), first_leases, owners, weight).run(),
-        );
-        parts.start("owners", leases::ask_owners(cluster.clone(), proxy.clone(), questions));
-        parts.start("keys", leases::share_keys(cluster.clone(), proxy.clone()));
+        let (asked, questions) = mpsc::channel(owners::OWNER_QUEUE);
+        let keeper = LeaseKeeper::new(&cluster, proxy.clone(), first_leases, asked, weight);
+        let has_budgets = keeper.in_use();
+        parts.start("leases", keeper.run());
+        parts.start("owners", owners::ask_owners(cluster.clone(), proxy.clone(), questions));
+        parts.start("keys", owners::share_keys(cluster.clone(), proxy.clone(), has_budgets));
         let (heartbeats, forwarder) = heartbeats::channel();
         parts.start("heartbeats", forwarder.run(cluster.clone()));
         parts
@@ -198,7 +198,7 @@ async fn notify_watchers(cluster: Cluster, watches: Arc<Watches>, changes: Chang
     };
     tokio::select! {
         () = watches.run(changes) => {}
-        () = watches.follow_leader(|| cluster.status().leader.is_some()) => {}
+        () = watches.follow_leader(|| cluster.leader().is_some()) => {}
         () = close => {}
     }
 }
@@ -230,8 +230,11 @@ async fn watch_quorum(cluster: Cluster, caught_up: watch::Sender<bool>) {
     caught_up.send_replace(true);
     let mut reachable = true;
     loop {
+        let before = cluster.applied();
         tokio::time::sleep(QUORUM_PERIOD).await;
-        match cluster.linearizable(QUORUM_PERIOD).await {
+        // Entries that were committed meanwhile show a quorum, and cost the leader no call.
+        let is_shown = reachable && cluster.applied() > before && cluster.leader().is_some();
+        match if is_shown { Ok(()) } else { cluster.linearizable(QUORUM_PERIOD).await } {
             Ok(()) if !reachable => info!("quorum restored"),
             Err(error) if reachable => {
                 warn!(reason = %error.reason, "no quorum: this node serves its last known state");

@@ -90,7 +90,7 @@ use crate::{
 pub use self::{
     exchange::explain::Explanation,
     framing::Framing,
-    limiter::{BudgetShare, ClusterBudget, OwnerQuestion, WeakBudget},
+    limiter::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion},
     routing::{
         managed::ChallengeResponses,
         table::{CompileError, RoutingTable},

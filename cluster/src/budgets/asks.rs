@@ -21,15 +21,15 @@ use crate::{
 /// A question that is older is not asked any more: its node is gone, or asks somebody else.
 const ASK_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Budgets of one question.
-const BUDGETS_MAX: usize = 10_000;
+/// Budgets that one question names; of further ones its node has what it has of any.
+const BUDGETS_MAX: usize = 10_001;
 
 /// Names of the budgets whose leases change in one entry.
 const GRANT_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Asks {
-    latest: Mutex<BTreeMap<NodeId, (Ask, Instant)>>,
+    latest: Mutex<BTreeMap<NodeId, (Arc<Ask>, Instant)>>,
     news: Notify,
 }
 
@@ -40,13 +40,13 @@ fn of_messages(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
 // === impl Asks ===
 
 impl Asks {
-    fn latest(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Ask, Instant)>> {
+    fn latest(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Arc<Ask>, Instant)>> {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What this node asks for, or another one.
     pub(crate) fn put(&self, node: NodeId, ask: Ask) {
-        self.latest().insert(node, (ask, Instant::now()));
+        self.latest().insert(node, (Arc::new(ask), Instant::now()));
         self.news.notify_one();
     }
 

@@ -4,14 +4,16 @@
 //! Gallager, Data Networks, 6.5.2): nobody who wants less than its fair share gets less than it wants, so no node's
 //! burst takes anything from a node that keeps below its own; what nobody wants is spread over all, so that whoever
 //! needs it next has it at once. Pure: it may change from one build to the next, since `state::budget` alone decides
-//! what is granted. Neighbours: `asks` gathers the questions, `leader` proposes the grants.
+//! what is granted. A node that asks for [`ANY_BUDGET`] wants nothing of those that it does not name; a budget of which that
+//! lease is enough for all goes back to it. Neighbours: `asks` gathers the questions, `leader` proposes the grants.
 
 use std::{
+    borrow::Borrow,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use crate::state::{Budgets, Grant, LEASED, NodeId};
+use crate::state::{ANY_BUDGET, Budgets, Grant, LEASED, NodeId};
 
 /// By how much the leases of all nodes together may be off and stay as they are when they are renewed.
 const SLACK_RENEWED: u32 = LEASED / 64;
@@ -35,16 +37,34 @@ pub struct Ask {
     pub held: BTreeMap<Arc<str>, u32>,
 }
 
+// === impl Ask ===
+
+impl Ask {
+    /// None: the node does not share this budget.
+    fn wants(&self, budget: &str) -> Option<u32> {
+        self.wanted.get(budget).copied().or_else(|| self.takes_any().then_some(0))
+    }
+
+    fn takes_any(&self) -> bool {
+        self.wanted.contains_key(ANY_BUDGET)
+    }
+}
+
 /// What to propose. With `renew` every node that asked gets its leases for another while; without, only those
 /// whose leases change because somebody lacks a good deal, or because all of the `members` ask for a new budget.
 #[must_use]
-pub fn grants(budgets: &Budgets, asks: &BTreeMap<NodeId, Ask>, members: usize, renew: bool) -> Vec<Grant> {
-    let sharing = Sharing { budgets, asks, members, renew };
+pub fn grants(
+    budgets: &Budgets,
+    asks: &BTreeMap<NodeId, impl Borrow<Ask>>,
+    members: usize,
+    renew: bool,
+) -> Vec<Grant> {
+    let asks: BTreeMap<NodeId, &Ask> = asks.iter().map(|(node, ask)| (*node, ask.borrow())).collect();
+    let sharing = Sharing { budgets, asks: &asks, members, renew };
     let mut changed: BTreeMap<NodeId, Vec<(Arc<str>, u32)>> = BTreeMap::new();
-    let asking = asks.iter().filter(|(node, ask)| budgets.turn(**node) == ask.turn);
-    let asking: BTreeMap<NodeId, &Ask> = asking.map(|(node, ask)| (*node, ask)).collect();
-    let names: BTreeSet<&Arc<str>> = asking.values().flat_map(|ask| ask.wanted.keys()).collect();
-    for budget in names {
+    let mut asking = asks.clone();
+    asking.retain(|node, ask| budgets.turn(*node) == ask.turn);
+    for budget in sharing.to_divide() {
         for (node, part) in sharing.changes(&asking, budget) {
             changed.entry(node).or_default().push((budget.clone(), part));
         }
@@ -52,7 +72,7 @@ pub fn grants(budgets: &Budgets, asks: &BTreeMap<NodeId, Ask>, members: usize, r
     let mut grants = Vec::new();
     for (node, ask) in asking {
         let mut parts = changed.remove(&node).unwrap_or_default();
-        if renew {
+        if renew && !ask.takes_any() {
             // Budgets that its document no longer has.
             let held = budgets.holding(node).parts;
             parts
@@ -70,18 +90,42 @@ pub fn grants(budgets: &Budgets, asks: &BTreeMap<NodeId, Ask>, members: usize, r
 #[derive(Clone, Copy)]
 struct Sharing<'a> {
     budgets: &'a Budgets,
-    asks: &'a BTreeMap<NodeId, Ask>,
+    asks: &'a BTreeMap<NodeId, &'a Ask>,
     members: usize,
     renew: bool,
 }
 
-impl Sharing<'_> {
+impl<'a> Sharing<'a> {
+    /// Between two ticks, only the budgets of which somebody has too little or nothing.
+    fn to_divide(self) -> BTreeSet<&'a Arc<str>> {
+        let mut names = if self.renew { self.budgets.named() } else { BTreeSet::new() };
+        for (node, ask) in self.asks {
+            let lacks = |budget: &str, wanted: u32| self.budgets.part(*node, budget) < wanted.max(1);
+            let wanted = ask.wanted.iter().filter(|(budget, wanted)| lacks(budget, **wanted));
+            names.extend(wanted.map(|(budget, _)| budget));
+        }
+        names
+    }
+
+    /// Whether everybody has use for no more of `budget` than it has of any.
+    fn is_calm(self, budget: &str) -> bool {
+        let is_served = |(node, ask): (&NodeId, &&Ask)| {
+            let any = self.budgets.part(*node, ANY_BUDGET);
+            any > 0 && ask.wants(budget).is_some_and(|wanted| wanted <= any)
+        };
+        budget != ANY_BUDGET && self.asks.iter().all(is_served)
+    }
+
     /// The nodes whose part of one budget is to be another one, or that have to confirm that it is smaller. Only those in
     /// `asking` can be granted anything now; the others have their fair share all the same.
     fn changes(self, asking: &BTreeMap<NodeId, &Ask>, budget: &Arc<str>) -> Vec<(NodeId, u32)> {
         let Self { budgets, asks, members, renew } = self;
-        let sharing =
-            asks.iter().filter_map(|(node, ask)| Some((*node, *ask.wanted.get(budget)?, ask.weight)));
+        if renew && self.is_calm(budget) {
+            // The state gives what there is room for, and forgets the name once the two leases are equal.
+            let any = asking.keys().map(|node| (*node, budgets.part(*node, ANY_BUDGET)));
+            return any.filter(|(node, any)| budgets.part(*node, budget) != *any).collect();
+        }
+        let sharing = asks.iter().filter_map(|(node, ask)| Some((*node, ask.wants(budget)?, ask.weight)));
         let sharing: Vec<(NodeId, u32, u32)> = sharing.collect();
         let wants: Vec<(u32, u32)> = sharing.iter().map(|(_, wanted, weight)| (*wanted, *weight)).collect();
         let fair = divide(LEASED, &wants);
@@ -98,6 +142,8 @@ impl Sharing<'_> {
         if lacks <= slack && !is_new && !(renew && (free > slack || is_uneven())) {
             return Vec::new();
         }
+        // Of many nodes each gives next to nothing to a new one, which needs it all the same.
+        let slack = if **budget == *ANY_BUDGET && is_uneven() { 0 } else { slack };
         let slack_each = slack / u32::try_from(sharing.len()).unwrap_or(u32::MAX).max(1);
         let mut changes = Vec::new();
         for (at, (node, ..)) in sharing.iter().enumerate().filter(|(_, (node, ..))| asking.contains_key(node))
@@ -107,7 +153,7 @@ impl Sharing<'_> {
             if is_new || part.abs_diff(held[at]) > slack_each {
                 free -= more;
                 changes.push((*node, part));
-            } else if budgets.is_shrinking(*node, budget, still(&asks[node])) {
+            } else if budgets.is_shrinking(*node, budget, still(asks[node])) {
                 changes.push((*node, held[at]));
             }
         }

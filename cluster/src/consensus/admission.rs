@@ -8,11 +8,11 @@
 //! A member that responds at a new address is known there from then on ([`Admission::relocate`]).
 //!
 //! Invariants: every step is idempotent and is driven by the node that wants in, which asks again through any
-//! change of leader; one join at a time; a living node is never replaced; who does not understand what the cluster
+//! change of leader; one change of the members at a time, which adds all who wait with names of their own; a living node is never replaced; who does not understand what the cluster
 //! writes is not added (`compatibility`).
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -25,6 +25,7 @@ use crate::{
     consensus::{
         batch::Proposer,
         group::{Group, Leader},
+        newcomers::Newcomers,
         silence::Silence,
     },
     profile::Profile,
@@ -38,6 +39,9 @@ const PROMOTE_LAG_MAX: u64 = 1000;
 
 /// Agreement on a new id.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a new node waits while others are added.
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Passing a join on to the leader.
 const PASS_ON_TIMEOUT: Duration = Duration::from_secs(8);
@@ -57,6 +61,7 @@ pub(crate) struct Admission {
     replacement: Duration,
     /// Held while a join is carried out.
     busy: Mutex<()>,
+    newcomers: Newcomers,
 }
 
 /// Why a join is not done.
@@ -92,7 +97,16 @@ impl Admission {
         silence: Arc<Silence>,
         replacement: Duration,
     ) -> Self {
-        Self { profile, group, replica, proposer, silence, replacement, busy: Mutex::new(()) }
+        Self {
+            profile,
+            group,
+            replica,
+            proposer,
+            silence,
+            replacement,
+            busy: Mutex::new(()),
+            newcomers: Newcomers::default(),
+        }
     }
 
     /// The right to change the members, once nobody else is at it: a node that wants a vote asks again and again, which
@@ -136,9 +150,13 @@ impl Admission {
         if request.cluster_name != self.cluster_name() {
             return Err(NotYet::Refused(format!("this is cluster `{}`", self.cluster_name())));
         }
-        let Ok(_busy) = self.busy.try_lock() else {
-            return Err(NotYet::Retry("another node is joining".to_owned()));
+        let membership = self.group.core.roles().membership();
+        let waiting = is_stranger(request, &membership).then(|| self.newcomers.add(request)).flatten();
+        let busy = match waiting {
+            Some(_) => self.claim_by(Instant::now() + TURN_TIMEOUT).await,
+            None => self.claim(),
         };
+        let _busy = busy.ok_or_else(|| NotYet::Retry("another node is joining".to_owned()))?;
         self.refuse_another_format(request)?;
         let membership = self.group.core.roles().membership();
         let known = membership.nodes.iter().find(|(_, node)| node.incarnation == request.incarnation);
@@ -149,7 +167,9 @@ impl Admission {
                 self.relocate(*id, record, request.process).await?;
                 return Ok(*id);
             }
-            if request.role == "voter" && !membership.is_voter(*id) {
+            // It takes nothing of the log before it knows its id: another one's call may have added it, or a reply was lost.
+            let follows = || self.group.core.progress().matched.get(id).is_some_and(|matched| *matched > 0);
+            if request.role == "voter" && !membership.is_voter(*id) && follows() {
                 // It asks for as long as it takes: whom it replaces may live again by now.
                 self.refuse_a_living_name(request, &membership).await?;
                 self.promote(*id, &request.name, &membership).await.map_err(NotYet::Retry)?;
@@ -159,12 +179,25 @@ impl Admission {
         self.refuse_the_removed(request)?;
         self.refuse_a_living_name(request, &membership).await?;
         self.remove_dead_learners(&request.name, &membership).await.map_err(NotYet::Retry)?;
-        let id = self.admit(request, &membership).await?;
-        // A raise that a leader before this one began may have come ahead of the id.
-        self.refuse_another_format(request)?;
-        self.group.core.add_learner(id, record(request)).await.map_err(NotYet::Retry)?;
-        tracing::info!(node = id, name = request.name, peer = request.peer, "node joined as a learner");
-        Ok(id)
+        let mut others = self.newcomers.gather(membership.nodes.len()).await;
+        others.retain(|other| {
+            let is_allowed = self.refuse_another_format(other).and(self.refuse_the_removed(other)).is_ok();
+            let is_another = other.name != request.name && other.incarnation != request.incarnation;
+            is_allowed && is_another && is_stranger(other, &membership)
+        });
+        let requests: Vec<_> = std::iter::once(request).chain(&others).collect();
+        let ids = self.admit(&requests, &membership).await?;
+        // A raise that a leader before this one began may have come ahead of the ids.
+        requests
+            .iter()
+            .try_for_each(|request| self.refuse_another_format(request).map_err(NotYet::reason))
+            .map_err(NotYet::Retry)?;
+        let nodes: BTreeMap<_, _> = ids.iter().copied().zip(requests.into_iter().map(record)).collect();
+        self.group.core.add_learners(nodes.clone()).await.map_err(NotYet::Retry)?;
+        for (id, NodeRecord { name, peer, .. }) in nodes {
+            tracing::info!(node = id, name, peer, "node joined as a learner");
+        }
+        Ok(ids[0])
     }
 
     /// Has all members know one where it is now. A voter loses its vote before and asks for it again: so a majority agrees
@@ -225,8 +258,8 @@ impl Admission {
     /// An id that was removed is not taken up again: its disk may hold what was since replaced.
     fn refuse_the_removed(&self, request: &v1::JoinRequest) -> Result<(), NotYet> {
         let newer = |id: NodeId| {
-            let nodes = self.group.core.roles().membership().nodes;
-            nodes.iter().any(|(other, node)| node.name == request.name && *other > id)
+            let membership = self.group.core.roles().membership();
+            membership.nodes.iter().any(|(other, node)| node.name == request.name && *other > id)
         };
         let known = self.replica.read(|state| {
             let id = state.members().by_incarnation(request.incarnation)?;
@@ -289,19 +322,31 @@ impl Admission {
         self.group.core.remove_learners(dead).await
     }
 
-    async fn admit(&self, request: &v1::JoinRequest, membership: &Membership) -> Result<NodeId, NotYet> {
+    /// An id for each of them.
+    async fn admit(
+        &self,
+        requests: &[&v1::JoinRequest],
+        membership: &Membership,
+    ) -> Result<Vec<NodeId>, NotYet> {
         let all_admitted = self.replica.read(|state| {
             membership.nodes.values().all(|node| state.members().by_incarnation(node.incarnation).is_some())
         });
         if !all_admitted {
             return Err(NotYet::Retry("the cluster is being formed".to_owned()));
         }
-        let new = NewNode { name: request.name.clone(), incarnation: request.incarnation, id: None };
-        let outcomes = self.proposer.propose_as_leader(vec![Command::AdmitNode(new)], ADMIT_TIMEOUT).await;
-        match outcomes.map_err(|error| NotYet::Retry(error.to_string()))?.pop() {
-            Some(Outcome::Admitted { node }) => Ok(node),
+        let commands = requests.iter().map(|request| {
+            Command::AdmitNode(NewNode {
+                name: request.name.clone(),
+                incarnation: request.incarnation,
+                id: None,
+            })
+        });
+        let outcomes = self.proposer.propose_as_leader(commands.collect(), ADMIT_TIMEOUT).await;
+        let id = |outcome| match outcome {
+            Outcome::Admitted { node } => Ok(node),
             other => Err(NotYet::Retry(format!("no node id was assigned: {other:?}"))),
-        }
+        };
+        outcomes.map_err(|error| NotYet::Retry(error.to_string()))?.into_iter().map(id).collect()
     }
 
     /// Makes a learner that has caught up a voter, in the place of the dead one of its name.
@@ -353,6 +398,11 @@ impl Admission {
     ) -> Result<(), String> {
         take_out(&self.group.core, nodes, membership).await
     }
+}
+
+/// Whether no member has its name or its data.
+fn is_stranger(request: &v1::JoinRequest, membership: &Membership) -> bool {
+    membership.nodes.values().all(|node| node.name != request.name && node.incarnation != request.incarnation)
 }
 
 /// Who asks, as all members are to know it.

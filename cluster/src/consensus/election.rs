@@ -28,7 +28,11 @@ use gogate_proto::v1;
 use tokio::sync::watch;
 
 use crate::{
-    config::Timers, consensus::group::Group, raft::Membership, state::NodeId, storage::codec::LogPosition,
+    config::Timers,
+    consensus::group::Group,
+    raft::{LEARNER_HEARTBEAT, Membership},
+    state::NodeId,
+    storage::codec::LogPosition,
 };
 
 /// How long a peer has to say whether it would vote.
@@ -154,7 +158,13 @@ impl Election {
 
     /// Whether a leader was heard lately: within the longest silence before a campaign.
     pub(crate) fn hears_leader(&self) -> bool {
-        self.heard.silence() <= self.timers.campaign_max
+        self.overdue() <= self.timers.campaign_max
+    }
+
+    /// For how long no leader was heard, beyond the pauses that a learner has to expect.
+    pub(crate) fn overdue(&self) -> Duration {
+        let is_voter = self.group.core.roles().membership().is_voter(self.group.id());
+        self.heard.silence().saturating_sub(if is_voter { Duration::ZERO } else { LEARNER_HEARTBEAT })
     }
 
     /// Why this node would not vote for `candidate`, whose log ends there; `None`: it would.
@@ -230,7 +240,10 @@ impl Election {
         let mut roles = self.group.core.roles();
         loop {
             let leads = roles.is_leader();
-            if leads || !roles.membership().is_voter(self.group.id()) {
+            let membership = roles.membership();
+            let is_voter = membership.is_voter(self.group.id());
+            self.group.set_learner(!leads && !is_voter && membership.nodes.contains_key(&self.group.id()));
+            if leads || !is_voter {
                 if !roles.changed().await {
                     return;
                 }

@@ -32,6 +32,12 @@ impl Group {
         self.core.id()
     }
 
+    /// A learner does less while it is idle.
+    pub(crate) fn set_learner(&self, is_learner: bool) {
+        self.core.set_ticking(!is_learner);
+        self.links.set_learner(is_learner);
+    }
+
     pub(crate) fn leader(&self) -> Leader {
         let roles = self.core.roles();
         if let Some(term) = roles.leading() {

@@ -5,5 +5,6 @@ pub(super) mod batch;
 pub(super) mod election;
 pub(super) mod forward;
 pub(super) mod group;
+mod newcomers;
 pub(super) mod reads;
 pub(super) mod silence;

@@ -21,7 +21,7 @@ pub(crate) async fn advice(node: &Node, address: &str) -> Option<String> {
     if !timeout(PROBE_TIMEOUT, is_admin_port(address)).await.is_ok_and(|found| found.unwrap_or(false)) {
         return None;
     }
-    let nodes = node.group.core.roles().membership().nodes;
+    let nodes = node.group.core.roles().membership().nodes.clone();
     Some(match nodes.iter().find(|(_, record)| record.admin == address) {
         Some((id, record)) => {
             format!(

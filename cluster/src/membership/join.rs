@@ -39,7 +39,7 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
         let membership = roles.membership();
         let has_moved =
             membership.nodes.get(&node.id).is_some_and(|known| *known != node_identity.profile.record());
-        let silent = node.heard.silence() >= CERTAINTY_PERIOD && !roles.is_leader();
+        let silent = node.election.overdue() >= CERTAINTY_PERIOD && !roles.is_leader();
         let is_due =
             (has_moved && asked.elapsed() >= MOVED_PAUSE) || (silent && asked.elapsed() >= CERTAINTY_PERIOD);
         let reply = if !is_due {
@@ -68,7 +68,8 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
             return;
         }
         // Every entry may be the one; a look at the state costs next to nothing.
-        let _ = tokio::time::timeout(MOVED_PAUSE, applied.changed()).await;
+        let pause = if has_moved { MOVED_PAUSE } else { CERTAINTY_PERIOD };
+        let _ = tokio::time::timeout(pause, applied.changed()).await;
     }
 }
 

@@ -245,9 +245,9 @@ pub(crate) async fn ask(
     let asked = nodes.into_iter().filter_map(|id| Some((id, membership.nodes.get(&id)?)));
     let replies = join_all(asked.map(|(id, record)| async move {
         if id == node.id {
-            return Some((id, node.status_reply()));
+            return Some((id, node.status_reply(status::BRIEF)));
         }
-        Some((id, status::ask(&node.group.links.member(id, record), STATUS_TIMEOUT).await?))
+        Some((id, status::ask(&node.group.links.member(id, record), status::BRIEF, STATUS_TIMEOUT).await?))
     }));
     replies.await.into_iter().flatten().collect()
 }
@@ -390,7 +390,7 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
         ));
     }
     let known = || {
-        let nodes = node.group.core.roles().membership().nodes;
+        let nodes = node.group.core.roles().membership().nodes.clone();
         nodes.into_iter().find(|(_, record)| record.incarnation == reply.incarnation).map(|(id, _)| id)
     };
     if let Some(id) = known() {

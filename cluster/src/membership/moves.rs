@@ -37,8 +37,8 @@ pub(crate) async fn find_members(node_identity: Arc<NodeIdentity>, node: Arc<Nod
         if is_known_here {
             node.election.set_placed(true);
         }
-        if node.heard.silence() >= PERIOD && !roles.is_leader() && membership.nodes.len() > 1 {
-            let found = ask_all(&node_identity, &membership).await;
+        if node.election.overdue() >= PERIOD && !roles.is_leader() && membership.nodes.len() > 1 {
+            let found = ask_all(&node_identity, &membership, node.id).await;
             let moved = moved(&membership, &found, node.id);
             if !moved.is_empty() {
                 tracing::info!(?moved, "members were found at other addresses");
@@ -63,9 +63,11 @@ pub(crate) fn is_known_at(membership: &Membership, id: NodeId, address: &str) ->
     membership.nodes.len() < 2 || membership.nodes.get(&id).is_none_or(|record| record.peer == address)
 }
 
-async fn ask_all(node_identity: &NodeIdentity, membership: &Membership) -> Found {
+async fn ask_all(node_identity: &NodeIdentity, membership: &Membership, own: NodeId) -> Found {
     let profile = &node_identity.profile;
-    let known = membership.nodes.values().map(|record| &record.peer);
+    // Hundreds of learners must not all ask each other.
+    let matters = |id: NodeId| id == own || membership.is_voter(id) || membership.is_voter(own);
+    let known = membership.nodes.iter().filter(|(id, _)| matters(**id)).map(|(_, record)| &record.peer);
     let addresses: BTreeSet<&String> = known.chain(&profile.configured.peers).collect();
     let replies = join_all(addresses.into_iter().map(|address| identify(node_identity, address))).await;
     let mut found = Found::new();

@@ -69,7 +69,7 @@ impl Upgrade {
     /// Members may be of a build that cannot prove to know the secret while the cluster writes what that one reads.
     fn allow_unproven(&self) {
         let members = match self.node.replica.read(State::format) {
-            ..PROVEN => self.node.group.core.roles().membership().nodes,
+            ..PROVEN => self.node.group.core.roles().membership().nodes.clone(),
             PROVEN.. => BTreeMap::new(),
         };
         self.node.group.links.set_unproven(members.into_values().map(|record| record.peer).collect());

@@ -90,9 +90,9 @@ impl Activation {
 
     /// Whether all that live can run `version`; else who cannot, and why.
     async fn ask_all(&self, version: u64) -> Result<(), String> {
-        let members = self.node.group.core.roles().membership().nodes;
+        let members = self.node.group.core.roles().membership();
         let mut replies: FuturesUnordered<_> =
-            members.iter().map(|(id, record)| self.ask(*id, record, version)).collect();
+            members.nodes.iter().map(|(id, record)| self.ask(*id, record, version)).collect();
         while let Some((name, reply)) = replies.next().await {
             reply.map_err(|reason| format!("{name}: {reason}"))?;
         }

@@ -26,6 +26,9 @@ use crate::{
 /// Between two questions.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// Questions that all learners together ask in a period.
+const LEARNER_QUESTIONS_MAX: usize = 30;
+
 /// One question.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -58,8 +61,8 @@ enum Verdict {
 pub(crate) async fn compare(node: Arc<Node>, keep_votes_from: impl Fn(u64) -> Result<(), String>) {
     let mut undecided = 0;
     for round in 0.. {
-        tokio::time::sleep(PERIOD).await;
         let roles = node.group.core.roles();
+        tokio::time::sleep(pause(&roles.membership(), node.id)).await;
         let membership = roles.membership();
         let voters = membership.nodes.keys().copied().filter(|id| *id != node.id && membership.is_voter(*id));
         let voters: Vec<_> = voters.collect();
@@ -110,6 +113,12 @@ pub(crate) async fn compare(node: Arc<Node>, keep_votes_from: impl Fn(u64) -> Re
             }
         }
     }
+}
+
+fn pause(membership: &Membership, id: NodeId) -> Duration {
+    let periods =
+        if membership.is_voter(id) { 1 } else { membership.nodes.len().div_ceil(LEARNER_QUESTIONS_MAX) };
+    PERIOD * u32::try_from(periods).unwrap_or(1).max(1)
 }
 
 /// What this node holds, for another one that compares.

@@ -205,8 +205,12 @@ impl Duties {
     async fn admit_founders(&self, roles: &Roles) {
         let missing: Vec<_> = self.replica.read(|state| {
             let admitted = |incarnation| state.members().by_incarnation(incarnation).is_some();
-            let nodes = roles.membership().nodes;
-            nodes.into_iter().filter(|(_, node)| !admitted(node.incarnation)).collect()
+            let membership = roles.membership();
+            let founders = membership.nodes.iter().filter(|(id, _)| membership.is_voter(**id));
+            founders
+                .filter(|(_, node)| !admitted(node.incarnation))
+                .map(|(id, node)| (*id, node.clone()))
+                .collect()
         });
         if missing.is_empty() {
             return;

@@ -23,7 +23,7 @@ use crate::{
     bugs,
     consensus::group::Leader,
     node::Node,
-    state::{LEASE, NodeId, State, floor, places},
+    state::{ANY_BUDGET, ANY_BUDGET_SINCE, LEASE, NodeId, State, floor, places},
 };
 
 /// Questions whose response may yet come; a lease is over before there are more.
@@ -35,8 +35,11 @@ const ASK_TIMEOUT: Duration = Duration::from_millis(150);
 /// What a node may spend of every budget.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// By budget, its part of [`WHOLE`](crate::state::WHOLE), beside the floor.
-    pub parts: BTreeMap<Arc<str>, u32>,
+    /// Of the budgets that it has by name, and of any other.
+    parts: BTreeMap<Arc<str>, u32>,
+    any: u32,
+    /// Whether a question has to name idle budgets, too: the cluster's format has no lease of all of them at once.
+    pub needs_all_names: bool,
     /// When the parts end; none: they have, or there were none yet.
     pub until: Option<Instant>,
     /// The part that is the node's own whatever happens.
@@ -57,10 +60,21 @@ pub struct Questions {
     node: NodeId,
     /// How many grants it has seen.
     turn: u64,
+    takes_any: bool,
     /// The number of the last question.
     last: u64,
     /// Its questions, and when it asked them.
     asked: VecDeque<(u64, Instant)>,
+}
+
+// === impl Lease ===
+
+impl Lease {
+    /// Its part of [`WHOLE`](crate::state::WHOLE), beside the floor.
+    #[must_use]
+    pub fn part(&self, budget: &str) -> u32 {
+        self.parts.get(budget).copied().unwrap_or(self.any)
+    }
 }
 
 // === impl Leases ===
@@ -123,13 +137,13 @@ impl Questions {
     /// `first`: by chance, so that a process does not take for its own what the one before had asked for.
     #[must_use]
     pub fn new(node: NodeId, first: u64) -> Self {
-        Self { node, turn: 0, last: first, asked: VecDeque::new() }
+        Self { node, turn: 0, takes_any: false, last: first, asked: VecDeque::new() }
     }
 
     /// What the node may spend by its replica of the state. It puts that into force before it asks again.
     pub fn held(&mut self, state: &State) -> Lease {
-        let (holding, spenders) = (state.budgets().holding(self.node), state.spenders(self.node));
-        self.turn = holding.turn;
+        let (mut holding, spenders) = (state.budgets().holding(self.node), state.spenders(self.node));
+        (self.turn, self.takes_any) = (holding.turn, state.format() >= ANY_BUDGET_SINCE);
         // What the process before this one asked is not among them.
         let answered = self.asked.iter().position(|(number, _)| *number == holding.ask);
         let until = answered.map(|place| {
@@ -137,11 +151,22 @@ impl Questions {
             let from = if bugs::is("lease-from-answer") { Instant::now() } else { self.asked[0].1 };
             from + LEASE
         });
-        Lease { parts: holding.parts, until, floor: floor(spenders), places: places(spenders) }
+        let (any, needs_all_names) = (holding.parts.remove(ANY_BUDGET).unwrap_or(0), !self.takes_any);
+        Lease {
+            parts: holding.parts,
+            any,
+            needs_all_names,
+            until,
+            floor: floor(spenders),
+            places: places(spenders),
+        }
     }
 
     /// The next question.
-    pub fn ask(&mut self, wanted: BTreeMap<Arc<str>, u32>, weight: u32, now: Instant) -> Ask {
+    pub fn ask(&mut self, mut wanted: BTreeMap<Arc<str>, u32>, weight: u32, now: Instant) -> Ask {
+        if self.takes_any {
+            wanted.insert(ANY_BUDGET.into(), 0);
+        }
         self.last += 1;
         if self.asked.len() >= ASKED_MAX {
             self.asked.pop_front();

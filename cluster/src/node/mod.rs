@@ -65,6 +65,8 @@ pub(crate) struct Node {
     pub(crate) certificates: Arc<OnceLock<ReportCertificate>>,
     /// As `certificates`.
     pub(crate) observe: Arc<OnceLock<Observe>>,
+    /// As `certificates`.
+    pub(crate) budgets: Arc<OnceLock<ReportBudgets>>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) committed: CommittedKeeper,
     pub(crate) formats: Arc<Formats>,
@@ -85,16 +87,18 @@ pub(crate) struct Differences {
 /// Returns the state of the certificate of this name on this node.
 pub(crate) type ReportCertificate = Box<dyn Fn(&str) -> v1::CertificateReport + Send + Sync>;
 
+/// Returns what this node has and spends of each cluster-wide budget.
+pub(crate) type ReportBudgets = Box<dyn Fn() -> Vec<v1::BudgetReport> + Send + Sync>;
+
 /// Returns what this node sees, as JSON; empty: it has no such view.
 pub(crate) type Observe = Box<dyn Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
-/// What this node says that it runs, and spends.
+/// What this node says that it runs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Report {
     pub(crate) config_version: u64,
     pub(crate) config_error: String,
     pub(crate) file_error: String,
-    pub(crate) budgets: Vec<v1::BudgetReport>,
 }
 
 // === impl Differences ===
@@ -122,7 +126,8 @@ impl Differences {
 
 impl Node {
     /// What this node says of itself when it is asked.
-    pub(crate) fn status_reply(&self) -> v1::StatusReply {
+    pub(crate) fn status_reply(&self, request: v1::StatusRequest) -> v1::StatusReply {
+        let budgets = self.budgets.get().filter(|_| !request.without_budgets);
         let report = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
         v1::StatusReply {
             node: self.id,
@@ -135,7 +140,7 @@ impl Node {
             file_error: report.file_error,
             draining: self.election.holds_back(),
             format: self.format().into(),
-            budgets: report.budgets,
+            budgets: budgets.map_or_else(Vec::new, |report| report()),
             difference: self.differences.last(),
             holds_format: self.profile.identity().holds_format,
         }

@@ -14,6 +14,9 @@ use crate::{
     state::{NodeId, State},
 };
 
+/// Asks a node for all but its budgets, of which it may have thousands.
+pub(crate) const BRIEF: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
+
 /// Where a node stands, for people and for `/metrics`.
 #[derive(Debug, Clone, Default)]
 pub struct Status {
@@ -69,7 +72,7 @@ pub struct MemberReport {
     pub draining: bool,
     /// The newest format that it understands.
     pub format: u8,
-    /// What it has and spends of each cluster-wide budget.
+    /// What it has and spends of each cluster-wide budget, by name; empty unless that was requested.
     pub budgets: Vec<BudgetReport>,
     /// How its state differed from the majority's, and where it is kept; empty: it did not since its start.
     pub difference: String,
@@ -99,9 +102,7 @@ pub(crate) fn of(node: &Node, cluster_uuid: &str) -> Status {
     let membership = roles.membership();
     let leads = roles.leading().is_some();
     // Of the same look as the term: nobody is shown to lead in another's.
-    let leader = progress.leader.filter(|leader| {
-        roles.core_runs() && if *leader == node.id { leads } else { node.election.hears_leader() }
-    });
+    let leader = living_leader(node, progress.leader);
     let members = membership
         .nodes
         .iter()
@@ -129,6 +130,15 @@ pub(crate) fn of(node: &Node, cluster_uuid: &str) -> Status {
     }
 }
 
+/// `leader`, if this node hears it; or is it, and a majority hears this node.
+pub(crate) fn living_leader(node: &Node, leader: Option<NodeId>) -> Option<NodeId> {
+    let roles = node.group.core.roles();
+    leader.filter(|leader| {
+        roles.core_runs()
+            && if *leader == node.id { roles.leading().is_some() } else { node.election.hears_leader() }
+    })
+}
+
 pub(crate) fn metrics(node: &Node) -> ClusterMetrics {
     let roles = node.group.core.roles();
     ClusterMetrics {
@@ -142,9 +152,14 @@ pub(crate) fn metrics(node: &Node) -> ClusterMetrics {
 }
 
 /// What every member says of itself; `None` for those that do not respond in `timeout`.
-pub(crate) async fn of_members(node: &Node, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
-    let here = async { Some(report(node.status_reply())) };
-    ask_members(node, timeout, here, |link| async move { ask(&link, timeout).await.map(report) }).await
+pub(crate) async fn of_members(
+    node: &Node,
+    request: v1::StatusRequest,
+    timeout: Duration,
+) -> Vec<(Member, Option<MemberReport>)> {
+    let here = async { Some(report(node.status_reply(request))) };
+    ask_members(node, timeout, here, |link| async move { ask(&link, request, timeout).await.map(report) })
+        .await
 }
 
 /// Has every member write a snapshot; `None` for those that did not do it in `timeout`.
@@ -211,9 +226,13 @@ pub(crate) async fn ask_members<T, F: Future<Output = Option<T>>>(
 }
 
 /// What another node says of itself.
-pub(crate) async fn ask(link: &Link, timeout: Duration) -> Option<v1::StatusReply> {
+pub(crate) async fn ask(
+    link: &Link,
+    request: v1::StatusRequest,
+    timeout: Duration,
+) -> Option<v1::StatusReply> {
     let mut client = link.client();
-    let reply = client.status(link.request(v1::StatusRequest {}, Some(timeout)));
+    let reply = client.status(link.request(request, Some(timeout)));
     Some(tokio::time::timeout(timeout, reply).await.ok()?.ok()?.into_inner())
 }
 
@@ -236,7 +255,10 @@ fn report(reply: v1::StatusReply) -> MemberReport {
         let v1::BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;
         BudgetReport { name, part, wanted, admitted, refused, floor_ms }
     });
-    let budgets = budgets.collect();
+    let mut budgets: Vec<_> = budgets.collect();
+    budgets.sort_by(|a, b| a.name.cmp(&b.name));
+    // The one in force comes before a staged one of its name.
+    budgets.dedup_by(|a, b| a.name == b.name);
     MemberReport {
         build,
         config_version,

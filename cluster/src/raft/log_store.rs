@@ -175,6 +175,12 @@ impl LogView {
         Some(self.shared.upgrade()?.tail().last?.index)
     }
 
+    /// Whether this very entry is known to be committed: a later one of the same leader is.
+    pub(super) fn has_committed(&self, entry: LogId<NodeId>) -> bool {
+        let committed = self.shared.upgrade().and_then(|shared| shared.tail().committed);
+        committed.is_some_and(|last| last.leader_id == entry.leader_id && last.index >= entry.index)
+    }
+
     /// The index of an entry that is committed here and that whoever sends this has another for; none: all that can be
     /// compared is the same. Raft rules it out, and the library relies on that: it takes what is committed here for
     /// what the leader has. Disks that were put back to different moments break the rule.

@@ -7,6 +7,7 @@
 
 mod calls;
 mod convert;
+mod learner;
 mod log_store;
 mod network;
 mod proof;
@@ -24,7 +25,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -32,7 +33,7 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{
-    ChangeMembers, Config, ServerState, SnapshotPolicy,
+    ChangeMembers, Config, ServerState, SnapshotPolicy, StoredMembership,
     error::{ClientWriteError, RaftError},
     metrics::{RaftDataMetrics, RaftMetrics, RaftServerMetrics},
 };
@@ -41,6 +42,7 @@ use tokio::sync::watch;
 pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
 pub(crate) use self::{
     convert::message_position,
+    learner::LEARNER_HEARTBEAT,
     log_store::{CommittedKeeper, RaftLog},
     network::{Link, Links, never_sent},
     state_machine::{Replica, StateMachine},
@@ -74,7 +76,11 @@ pub(crate) struct Core {
     log: LogView,
     replica: Arc<Replica>,
     difference: watch::Sender<Option<Difference>>,
+    known: Arc<KnownMembership>,
 }
+
+/// The library's last membership, and ours that was made of it: with hundreds of members, a copy for each look costs.
+type KnownMembership = Mutex<(Arc<StoredMembership<NodeId, NodeRecord>>, Arc<Membership>)>;
 
 /// This replica holds something else than a majority of the voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,6 +97,7 @@ pub(crate) struct Roles {
     id: NodeId,
     metrics: watch::Receiver<RaftServerMetrics<NodeId, NodeRecord>>,
     data: watch::Receiver<RaftDataMetrics<NodeId>>,
+    known: Arc<KnownMembership>,
 }
 
 /// Who takes part.
@@ -151,11 +158,11 @@ impl Core {
         let view = log.view();
         machine.follow(log.durable());
         let replica = machine.replica();
-        let network = Replication { links, log: log.durable(), replica: replica.clone() };
+        let network = Replication::new(links, &log, replica.clone());
         let raft = openraft::Raft::new(id, Arc::new(config), network, log, machine)
             .await
             .map_err(|error| error.to_string())?;
-        Ok(Self { id, raft, log: view, replica, difference: watch::Sender::new(None) })
+        Ok(Self { id, raft, log: view, replica, difference: watch::Sender::new(None), known: Arc::default() })
     }
 
     /// Hands a batch over. Calls are taken in their order; the response comes when the entry is applied.
@@ -211,7 +218,8 @@ impl Core {
     }
 
     pub(crate) fn roles(&self) -> Roles {
-        Roles { id: self.id, metrics: self.raft.server_metrics(), data: self.raft.data_metrics() }
+        let (metrics, data) = (self.raft.server_metrics(), self.raft.data_metrics());
+        Roles { id: self.id, metrics, data, known: self.known.clone() }
     }
 
     /// The index that a read begun now must see applied; confirmed with a majority.
@@ -259,6 +267,11 @@ impl Core {
         self.raft.is_initialized().await.is_ok_and(|initialized| !initialized)
     }
 
+    /// Only a leader has use for the library's ticks: it sends heartbeats by them.
+    pub(crate) fn set_ticking(&self, ticks: bool) {
+        self.raft.runtime_config().tick(ticks);
+    }
+
     /// Begins a campaign at once; only `election` decides when.
     pub(crate) async fn elect(&self) {
         // An error means that the core has stopped, which `stopped` reports.
@@ -274,9 +287,10 @@ impl Core {
         }
     }
 
-    /// Adds a node that follows without a vote; returns once that is committed.
-    pub(crate) async fn add_learner(&self, id: NodeId, node: NodeRecord) -> Result<(), String> {
-        self.raft.add_learner(id, node, false).await.map(drop).map_err(|error| error.to_string())
+    /// Adds nodes that follow without a vote; returns once that is committed.
+    pub(crate) async fn add_learners(&self, nodes: BTreeMap<NodeId, NodeRecord>) -> Result<(), String> {
+        let change = ChangeMembers::AddNodes(nodes);
+        self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
     }
 
     /// Makes `voters` the voters; whoever was one and is not named leaves altogether.
@@ -465,13 +479,15 @@ impl Roles {
         self.metrics.borrow().vote.leader_id.term
     }
 
-    pub(crate) fn membership(&self) -> Membership {
-        let membership = self.metrics.borrow().membership_config.clone();
-        let membership = membership.membership();
-        Membership {
-            voters: membership.get_joint_config().clone(),
-            nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
+    pub(crate) fn membership(&self) -> Arc<Membership> {
+        let stored = self.metrics.borrow().membership_config.clone();
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if !Arc::ptr_eq(&known.0, &stored) {
+            let voters = stored.membership().get_joint_config().clone();
+            let nodes = stored.nodes().map(|(id, node)| (*id, node.clone())).collect();
+            *known = (stored, Arc::new(Membership { voters, nodes }));
         }
+        known.1.clone()
     }
 
     /// Waits for something to change, but for a majority's silence; false: the core has ended.

@@ -10,7 +10,7 @@ use std::{
     fmt, io,
     sync::{
         Arc, Mutex, PoisonError, RwLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use gogate_proto::v1::{self, peer_client::PeerClient};
 use openraft::{
-    AnyError, RaftNetwork, RaftNetworkFactory,
+    AnyError, Entry, EntryPayload, RaftNetwork, RaftNetworkFactory,
     error::{InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, Unreachable},
     network::{Backoff, RPCOption},
     raft::{
@@ -26,6 +26,7 @@ use openraft::{
         VoteRequest, VoteResponse,
     },
 };
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{
     Code, Request, Status,
     metadata::{AsciiMetadataValue, MetadataValue},
@@ -34,13 +35,14 @@ use tonic::{
 
 use super::{
     Replica, convert,
-    log_store::Durable,
+    learner::{Feed, Reply},
+    log_store::{Durable, LogView, RaftLog},
     stream::{CONNECT_TIMEOUT, Connector, Proof, Way},
     types::TypeConfig,
     unproven::UnprovenMembers,
     wire::{
-        KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, META_CLUSTER, META_FROM, META_INCARNATION,
-        META_SECRET, META_TARGET, WINDOW_BYTES,
+        KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER,
+        META_FROM, META_INCARNATION, META_SECRET, META_TARGET, WINDOW_BYTES,
     },
 };
 use crate::{
@@ -60,8 +62,19 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(1);
 /// back before that node campaigns.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The same for a temporary node, which never campaigns, and may be gone with many like it.
-const TEMPORARY_PAUSE: Duration = Duration::from_secs(2);
+/// For a learner, which never campaigns and may be gone with many like it, the pause doubles up to this.
+const LEARNER_PAUSE_MAX: Duration = Duration::from_millis(800);
+
+/// The same for a temporary node.
+const TEMPORARY_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Large messages to learners at a time; further ones wait. Many that join at once must leave room for the voters' heartbeats.
+const LARGE_CALLS_MAX: usize = 4;
+const LARGE_BYTES: usize = 64 << 10;
+const TURN_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a learner may take for a message.
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// All ways to peers. Cheap to clone.
 #[derive(Clone)]
@@ -74,6 +87,7 @@ struct Shared {
     /// By which this node is reached, for whom its certificate has to be; none without TLS.
     from: Option<AsciiMetadataValue>,
     tls: Option<Arc<PeerTls>>,
+    is_learner: AtomicBool,
     /// Empty until this node is part of a cluster.
     cluster: RwLock<Option<AsciiMetadataValue>>,
     channels: Mutex<BTreeMap<String, Channel>>,
@@ -97,9 +111,11 @@ pub(crate) struct Link {
 
 /// The library's way to all peers.
 pub(super) struct Replication {
-    pub(super) links: Links,
-    pub(super) log: Durable,
-    pub(super) replica: Arc<Replica>,
+    links: Links,
+    log: Durable,
+    view: LogView,
+    replica: Arc<Replica>,
+    large_calls: Arc<Semaphore>,
 }
 
 /// The library's way to one peer.
@@ -107,6 +123,9 @@ pub(super) struct Replicated {
     link: Link,
     log: Durable,
     replica: Arc<Replica>,
+    large_calls: Arc<Semaphore>,
+    /// Used while the peer is a learner.
+    feed: Feed,
     is_temporary: bool,
 }
 
@@ -129,6 +148,7 @@ impl Links {
             secret,
             from,
             tls,
+            is_learner: AtomicBool::new(false),
             cluster: RwLock::default(),
             channels: Mutex::default(),
             moved: RwLock::default(),
@@ -153,6 +173,13 @@ impl Links {
     /// A member was heard from that knows the secret and cannot prove it: an older release runs there.
     pub(crate) fn note_unproven(&self) {
         self.shared.unproven.forget_proven();
+    }
+
+    /// Says whether this node is a learner, which pings less often. A change takes new connections.
+    pub(crate) fn set_learner(&self, is_learner: bool) {
+        if self.shared.is_learner.swap(is_learner, Ordering::AcqRel) != is_learner {
+            self.close();
+        }
     }
 
     /// Votes that are requested in this term are requested with the leader's consent.
@@ -199,7 +226,9 @@ impl Links {
     }
 
     fn connect_lazily(&self, address: &str) -> Channel {
-        let endpoint = endpoint(address);
+        let is_learner = self.shared.is_learner.load(Ordering::Acquire);
+        let keepalive = if is_learner { LONG_KEEPALIVE_INTERVAL } else { KEEPALIVE_INTERVAL };
+        let endpoint = endpoint(address).http2_keep_alive_interval(keepalive);
         let proof = match (&self.shared.tls, &self.shared.secret) {
             (Some(tls), _) => Proof::Tls(tls.clone()),
             (None, Some(secret)) => Proof::Secret(secret.clone(), self.shared.unproven.clone()),
@@ -222,11 +251,17 @@ fn endpoint(address: &str) -> Endpoint {
     endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
+}
+
+impl Replication {
+    pub(super) fn new(links: Links, log: &RaftLog, replica: Arc<Replica>) -> Self {
+        let large_calls = Arc::new(Semaphore::new(LARGE_CALLS_MAX));
+        Self { links, log: log.durable(), view: log.view(), replica, large_calls }
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Replication {
@@ -237,6 +272,8 @@ impl RaftNetworkFactory<TypeConfig> for Replication {
             link: self.links.member(target, node),
             log: self.log.clone(),
             replica: self.replica.clone(),
+            large_calls: self.large_calls.clone(),
+            feed: Feed::new(self.replica.clone(), self.view.clone()),
             is_temporary: Identity::is_temporary(node.incarnation),
         }
     }
@@ -330,45 +367,75 @@ fn malformed<E: std::error::Error>(what: &str) -> RpcError<E> {
     RPCError::Network(NetworkError::new(&AnyError::new(&error)))
 }
 
+async fn append(link: &Link, rpc: &AppendEntriesRequest<TypeConfig>) -> Reply {
+    let message = v1::AppendRequest {
+        vote: Some(convert::vote_message(&rpc.vote)),
+        previous: rpc.prev_log_id.map(convert::log_id_message),
+        commit: rpc.leader_commit.map(convert::log_id_message),
+        entries: rpc.entries.iter().map(|entry| codec::encode(&convert::entry_record(entry))).collect(),
+    };
+    let reply = link.client().append_entries(link.request(message, None)).await?.into_inner();
+    Ok(match reply.result.ok_or_else(|| Status::internal("a peer's response has no result"))? {
+        v1::append_reply::Result::Success(_) => AppendEntriesResponse::Success,
+        v1::append_reply::Result::Partial(id) => {
+            AppendEntriesResponse::PartialSuccess(Some(convert::message_log_id(&id)))
+        }
+        v1::append_reply::Result::Conflict(_) => AppendEntriesResponse::Conflict,
+        v1::append_reply::Result::HigherVote(vote) => {
+            AppendEntriesResponse::HigherVote(convert::message_vote(&vote))
+        }
+    })
+}
+
+/// Whether the entries take much longer to send than a tick.
+fn is_large(entries: &[Entry<TypeConfig>]) -> bool {
+    let bytes = entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Blank => 0,
+        EntryPayload::Normal(proposal) => proposal.batch.len(),
+        EntryPayload::Membership(membership) => membership.nodes().count() * size_of::<NodeRecord>(),
+    });
+    bytes.sum::<usize>() > LARGE_BYTES
+}
+
+/// A turn to send something large. A learner that hangs keeps its turn until its call fails, so nobody waits for long.
+async fn turn(large_calls: &Semaphore) -> Option<SemaphorePermit<'_>> {
+    tokio::time::timeout(TURN_WAIT, large_calls.acquire()).await.ok()?.ok()
+}
+
 impl RaftNetwork<TypeConfig> for Replicated {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError<openraft::error::Infallible>> {
-        let message = v1::AppendRequest {
-            vote: Some(convert::vote_message(&rpc.vote)),
-            previous: rpc.prev_log_id.map(convert::log_id_message),
-            commit: rpc.leader_commit.map(convert::log_id_message),
-            entries: rpc.entries.iter().map(|entry| codec::encode(&convert::entry_record(entry))).collect(),
-        };
         if let Some(commit) = rpc.leader_commit {
             // A follower must not learn of what is committed before this node's own disk has it.
             let durable = self.log.reaches(commit.index).await;
             durable.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))?;
         }
-        let entries = message.entries.len() as u64;
-        let mut client = self.link.client();
-        let call = client.append_entries(self.link.request(message, None));
-        let reply = if entries < 2 {
-            call.await
+        let (link, large_calls) = (&self.link, &self.large_calls);
+        let entries = rpc.entries.len() as u64;
+        let reply = if self.replica.is_learner(link.id()) {
+            let call = |rpc: AppendEntriesRequest<TypeConfig>| {
+                let (link, large_calls) = (link.clone(), large_calls.clone());
+                async move {
+                    let _turn = if is_large(&rpc.entries) { turn(&large_calls).await } else { None };
+                    let reply = tokio::time::timeout(LEARNER_TIMEOUT, append(&link, &rpc)).await;
+                    reply.unwrap_or_else(|_| Err(Status::unavailable("no response in time")))
+                }
+            };
+            // After its own timeout the library would read the entries again at once, and again. After this it pauses.
+            let timely = tokio::time::timeout(option.soft_ttl(), self.feed.send(rpc, call)).await;
+            timely.unwrap_or_else(|_| Err(Status::unavailable("the call goes on")))
+        } else if entries < 2 {
+            append(link, &rpc).await
         } else {
             // The library gives a call up after a heartbeat, and would repeat the same one for ever: what cannot
             // arrive in that time is sent in smaller parts.
-            let timely = tokio::time::timeout(option.soft_ttl(), call).await;
+            let timely = tokio::time::timeout(option.soft_ttl(), append(link, &rpc)).await;
             timely.map_err(|_| PayloadTooLarge::new_entries_hint(entries / 2))?
         };
-        let reply = reply.map_err(|status| rpc_error(&self.link, &status))?.into_inner();
-        match reply.result.ok_or_else(|| malformed("result"))? {
-            v1::append_reply::Result::Success(_) => Ok(AppendEntriesResponse::Success),
-            v1::append_reply::Result::Partial(id) => {
-                Ok(AppendEntriesResponse::PartialSuccess(Some(convert::message_log_id(&id))))
-            }
-            v1::append_reply::Result::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
-            v1::append_reply::Result::HigherVote(vote) => {
-                Ok(AppendEntriesResponse::HigherVote(convert::message_vote(&vote)))
-            }
-        }
+        reply.map_err(|status| rpc_error(&self.link, &status))
     }
 
     async fn install_snapshot(
@@ -387,6 +454,8 @@ impl RaftNetwork<TypeConfig> for Replicated {
                 _ => Bytes::new(),
             },
         };
+        let is_learner = self.replica.is_learner(self.link.id());
+        let _turn = if is_learner { turn(&self.large_calls).await } else { None };
         let reply = self.link.client().install_snapshot(self.link.request(message, None)).await;
         let reply = reply.map_err(|status| rpc_error(&self.link, &status))?.into_inner();
         let vote = reply.vote.ok_or_else(|| malformed("vote"))?;
@@ -411,7 +480,12 @@ impl RaftNetwork<TypeConfig> for Replicated {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(if self.is_temporary { TEMPORARY_PAUSE } else { UNREACHABLE_PAUSE }))
+        let max = match self.replica.is_learner(self.link.id()) {
+            true if self.is_temporary => TEMPORARY_PAUSE_MAX,
+            true => LEARNER_PAUSE_MAX,
+            false => UNREACHABLE_PAUSE,
+        };
+        Backoff::new(std::iter::successors(Some(UNREACHABLE_PAUSE), move |pause| Some(max.min(*pause * 2))))
     }
 }
 

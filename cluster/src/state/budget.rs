@@ -12,8 +12,14 @@
 //!   from before it asked, which is earlier, so it has stopped by then.
 //!
 //! Every node has a floor beside its lease, which is never given to others: what it may spend when it is cut off.
+//!
+//! A node's lease of [`ANY_BUDGET`] stands for every budget of which it has no lease by name, so idle budgets take no room here.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +37,12 @@ pub const LEASED: u32 = WHOLE - FLOORS;
 
 /// How long a lease lasts: an election, and the ticks before and after it.
 pub const LEASE: Duration = Duration::from_secs(3);
+
+/// The name under which all budgets are leased at once. No budget can have it.
+pub const ANY_BUDGET: &str = "*";
+
+/// The first format with leases of [`ANY_BUDGET`].
+pub(crate) const ANY_BUDGET_SINCE: u8 = 6;
 
 /// The leases of all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +93,7 @@ pub struct Holding {
     pub turn: u64,
     /// The question that was answered last.
     pub ask: u64,
-    /// By budget, its part of [`WHOLE`].
+    /// By budget, its part of [`WHOLE`]; of those that are missing it has what it has of [`ANY_BUDGET`].
     pub parts: BTreeMap<Arc<str>, u32>,
 }
 
@@ -152,35 +164,45 @@ impl Budgets {
         lease.before > lease.part.max(held)
     }
 
+    /// The budgets of which somebody has a lease by name.
+    #[must_use]
+    pub fn named(&self) -> BTreeSet<&Arc<str>> {
+        self.holders.values().flat_map(|holder| holder.leases.keys()).collect()
+    }
+
     fn lease(&self, node: NodeId, budget: &str) -> Lease {
-        self.holders.get(&node).and_then(|holder| holder.leases.get(budget)).copied().unwrap_or_default()
+        self.holders.get(&node).map(|holder| holder.lease(budget)).unwrap_or_default()
     }
 
     /// Gives nodes what they are to have, as far as there is room.
     pub(super) fn grant(&mut self, mut grants: Vec<Grant>, now_ms: u64) {
         let until_ms = now_ms + LEASE.as_millis() as u64;
-        grants.retain(|Grant { node, turn, ask, held, .. }| {
-            let holder = self.holders.entry(*node).or_default();
-            if holder.turn != *turn {
-                return false;
-            }
-            (holder.turn, holder.ask, holder.until_ms) = (turn + 1, *ask, until_ms);
-            // It has seen its last leases: what it had before them is over.
-            for (budget, lease) in &mut holder.leases {
-                let held = held.iter().find(|(name, _)| name == budget).map_or(0, |(_, held)| *held);
-                lease.before = held.min(lease.in_use()).max(lease.part);
-            }
-            true
-        });
-        for Grant { node, parts, .. } in grants {
+        grants.retain(|grant| self.holders.entry(grant.node).or_default().renew(grant, until_ms));
+        let granted = || grants.iter().flat_map(|grant| &grant.parts).map(|(budget, _)| budget);
+        // The room for more of all budgets says nothing of those of which others have more by name.
+        let named: BTreeSet<Arc<str>> = match granted().any(|budget| **budget == *ANY_BUDGET) {
+            true => self.named().into_iter().chain(granted()).cloned().collect(),
+            false => BTreeSet::new(),
+        };
+        let mut free: BTreeMap<&str, u32> = BTreeMap::new();
+        for Grant { node, parts, .. } in &grants {
             for (budget, part) in parts {
-                let room = self.free(&budget, |_| None) + self.lease(node, &budget).in_use();
-                if let Some(holder) = self.holders.get_mut(&node) {
-                    holder.leases.entry(budget).or_default().part = part.min(room);
+                let free = free.entry(budget).or_insert_with(|| self.free(budget, |_| None));
+                let Some(holder) = self.holders.get_mut(node) else { continue };
+                if **budget == *ANY_BUDGET && *part > holder.lease(ANY_BUDGET).in_use() {
+                    for budget in &named {
+                        holder.by_name(budget);
+                    }
                 }
+                let lease = holder.by_name(budget);
+                let room = *free + lease.in_use();
+                lease.part = room.min(*part);
+                *free = room - lease.in_use();
             }
-            if let Some(holder) = self.holders.get_mut(&node) {
-                holder.leases.retain(|_, lease| lease.in_use() > 0);
+        }
+        for grant in &grants {
+            if let Some(holder) = self.holders.get_mut(&grant.node) {
+                holder.forget_needless_names();
             }
         }
     }
@@ -194,6 +216,47 @@ impl Budgets {
             holder.leases.clear();
             !is_gone(*node)
         });
+    }
+}
+
+// === impl Holder ===
+
+impl Holder {
+    fn lease(&self, budget: &str) -> Lease {
+        self.leases.get(budget).or_else(|| self.leases.get(ANY_BUDGET)).copied().unwrap_or_default()
+    }
+
+    /// Its lease of `budget`, which from now on does not follow that of [`ANY_BUDGET`].
+    fn by_name(&mut self, budget: &Arc<str>) -> &mut Lease {
+        let lease = self.lease(budget);
+        self.leases.entry(budget.clone()).or_insert(lease)
+    }
+
+    /// Lets its leases last until then. False: the grant is void.
+    fn renew(&mut self, grant: &Grant, until_ms: u64) -> bool {
+        if self.turn != grant.turn {
+            return false;
+        }
+        (self.turn, self.ask, self.until_ms) = (grant.turn + 1, grant.ask, until_ms);
+        let held: BTreeMap<&Arc<str>, u32> =
+            grant.held.iter().map(|(budget, held)| (budget, *held)).collect();
+        for budget in held.keys() {
+            self.by_name(budget);
+        }
+        // It has seen its last leases: what it had before them is over.
+        for (budget, lease) in &mut self.leases {
+            lease.before = held.get(budget).copied().unwrap_or(0).min(lease.in_use()).max(lease.part);
+        }
+        true
+    }
+
+    fn forget_needless_names(&mut self) {
+        let any = self.lease(ANY_BUDGET);
+        let is_needed = |budget: &str, lease: Lease| match budget {
+            ANY_BUDGET => lease.in_use() > 0,
+            _ => lease != any,
+        };
+        self.leases.retain(|budget, lease| is_needed(budget, *lease));
     }
 }
 
@@ -236,6 +299,34 @@ mod tests {
         assert_eq!(budgets.part(2, "b"), LEASED - 5000);
         budgets.grant(vec![grant(1, 3, 1000), grant(2, 1, LEASED)], 0);
         assert_eq!(budgets.part(2, "b"), LEASED - 1000);
+    }
+
+    fn grant_any(node: NodeId, turn: u64, part: u32) -> Grant {
+        Grant { parts: vec![(ANY_BUDGET.into(), part)], ..grant(node, turn, 0) }
+    }
+
+    #[test]
+    fn a_lease_of_any_budget_counts_for_each_but_does_not_grow_into_what_others_have_by_name() {
+        let mut budgets = Budgets::default();
+        budgets.grant(vec![grant_any(1, 0, 1000), grant(2, 0, LEASED)], 0);
+        assert_eq!([1, 2].map(|node| budgets.part(node, "b")), [0, LEASED]);
+        assert_eq!([1, 2].map(|node| budgets.part(node, "other")), [1000, 0]);
+        budgets.grant(vec![grant_any(1, 1, 5000)], 0);
+        assert_eq!(["b", "other"].map(|budget| budgets.part(1, budget)), [0, 5000]);
+        budgets.grant(vec![Grant { parts: vec![("other".into(), LEASED)], ..grant(2, 1, 0) }], 0);
+        assert_eq!(budgets.part(2, "other"), LEASED - 5000);
+    }
+
+    #[test]
+    fn what_a_node_still_holds_by_a_larger_lease_of_any_budget_is_nobody_elses() {
+        let mut budgets = Budgets::default();
+        budgets.grant(vec![grant_any(1, 0, 9000)], 0);
+        budgets.grant(vec![grant_any(1, 1, 1000)], 0);
+        let held = vec![("b".into(), 5000)];
+        budgets.grant(vec![Grant { held, ..grant_any(1, 2, 1000) }, grant_any(2, 0, LEASED)], 0);
+        assert_eq!(budgets.part(2, "other"), LEASED - 1000);
+        budgets.grant(vec![grant(2, 1, LEASED)], 0);
+        assert_eq!(budgets.part(2, "b"), LEASED - 5000);
     }
 
     #[test]

@@ -12,10 +12,13 @@
 //! | 3 | [`Command::RaiseFormat`]: the cluster's format itself; a restored document does not come into force under a number that was refused |
 //! | 4 | [`Command::Lease`], and the leases of budgets in the state |
 //! | 5 | [`Command::RegisterLimited`], and who registered what in the state |
-//! | 6 | of the release to come: all that it adds shares this number; [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`], and who is held back in the state; the contents that the document has had; the chain over all entries, and its lineage; which instances near the nodes were there before; [`Command::Seal`], and the secrets in the state; [`Command::Check`], and the checks in the state |
+//! | 6 | of the release to come: all that it adds shares this number; [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`], and who is held back in the state; the contents that the document has had; the chain over all entries, and its lineage; which instances near the nodes were there before; [`Command::Seal`], and the secrets in the state; [`Command::Check`], and the checks in the state; leases of [`ANY_BUDGET`] |
 //! | 7 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
-use super::command::{Command, RestoreStep};
+use super::{
+    budget::{ANY_BUDGET, ANY_BUDGET_SINCE, Grant},
+    command::{Command, RestoreStep},
+};
 
 /// The newest format that this build understands.
 pub const FORMAT: u8 = if cfg!(feature = "next-format") { 7 } else { 6 };
@@ -37,6 +40,10 @@ impl Default for Format {
     }
 }
 
+fn is_of_any_budget(grant: &Grant) -> bool {
+    grant.parts.iter().any(|(budget, _)| **budget == *ANY_BUDGET)
+}
+
 impl Command {
     /// The format in which this command came: where it is not in force yet, it is not proposed.
     #[must_use]
@@ -44,6 +51,7 @@ impl Command {
         match self {
             Self::Once { command, .. } => command.format(),
             Self::RaiseFormat { to } => *to,
+            Self::Lease(grants) if grants.iter().any(is_of_any_budget) => ANY_BUDGET_SINCE,
             Self::Lease(_) => 4,
             Self::RegisterLimited { .. } => 5,
             Self::DeregisterEpoch { .. } | Self::HoldBack { .. } | Self::Release { .. } => 6,

@@ -28,7 +28,8 @@ mod uploads;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-pub use budget::{Budgets, Grant, Holding, LEASE, LEASED, WHOLE, floor, places};
+pub(crate) use budget::ANY_BUDGET_SINCE;
+pub use budget::{ANY_BUDGET, Budgets, Grant, Holding, LEASE, LEASED, WHOLE, floor, places};
 pub(crate) use chain::{digest, first_bytes};
 pub(crate) use check::checks_bytes;
 pub use check::{

@@ -54,6 +54,8 @@ enum Event {
     },
     /// Another leader, who was asked nothing yet.
     Lead,
+    /// All nodes are upgraded: idle budgets need no names any more.
+    Upgrade,
     Join,
     Remove {
         node: usize,
@@ -83,6 +85,7 @@ fn event() -> impl Strategy<Value = Event> {
         4 => any::<bool>().prop_map(|greedy| Event::Divide { greedy }),
         1 => back.prop_map(|back| Event::Repeat { back }),
         1 => Just(Event::Lead),
+        1 => Just(Event::Upgrade),
         1 => Just(Event::Join),
         2 => node.clone().prop_map(|node| Event::Remove { node }),
         1 => (node, any::<u32>()).prop_map(|(node, first)| Event::Restart { node, first: u64::from(first) << 16 }),
@@ -91,8 +94,9 @@ fn event() -> impl Strategy<Value = Event> {
 
 const BUDGETS: [&str; 2] = ["a", "b"];
 
-fn wants(parts: [u32; 2]) -> BTreeMap<Arc<str>, u32> {
-    BUDGETS.into_iter().map(Arc::from).zip(parts).collect()
+fn wants(parts: [u32; 2], lease: &Lease) -> BTreeMap<Arc<str>, u32> {
+    let parts = BUDGETS.into_iter().map(Arc::from).zip(parts);
+    parts.filter(|(_, part)| *part > 0 || lease.needs_all_names).collect()
 }
 
 /// A node as it knows the world.
@@ -122,7 +126,7 @@ impl Node {
     /// The part of a budget that it may be spending.
     fn spends(&self, budget: &str, now: Instant) -> u32 {
         let leased = self.lease.until.is_some_and(|until| until > now);
-        let part = if leased { self.lease.parts.get(budget).copied().unwrap_or(0) } else { 0 };
+        let part = if leased { self.lease.part(budget) } else { 0 };
         (self.lease.floor + part).min(WHOLE)
     }
 }
@@ -145,6 +149,10 @@ struct World {
 
 impl World {
     fn new(members: u64) -> Self {
+        Self::in_format(FORMAT, members)
+    }
+
+    fn in_format(format: u8, members: u64) -> Self {
         let mut world = Self {
             now: Instant::now(),
             ticked: None,
@@ -156,7 +164,7 @@ impl World {
             clock_ms: 0,
             ends: BTreeMap::new(),
         };
-        world.commit(Command::RaiseFormat { to: FORMAT });
+        world.commit(Command::RaiseFormat { to: format });
         (0..members).for_each(|_| world.join());
         world
     }
@@ -201,7 +209,7 @@ impl World {
     fn look(&mut self, at: usize, late: usize, wanted: [u32; 2]) {
         let Some(node) = self.nodes.get_mut(at) else { return };
         node.look(&self.log[..self.log.len().saturating_sub(late)]);
-        self.asked.push((node.id, node.questions.ask(wants(wanted), 1, self.now)));
+        self.asked.push((node.id, node.questions.ask(wants(wanted, &node.lease), 1, self.now)));
     }
 
     fn hear(&mut self, back: usize) {
@@ -265,6 +273,7 @@ impl World {
                 }
             }
             Event::Lead => (self.ticked, self.heard) = (None, BTreeMap::new()),
+            Event::Upgrade => self.commit(Command::RaiseFormat { to: FORMAT }),
             Event::Join => self.join(),
             Event::Remove { node } => {
                 if let Some(node) = self.nodes.get(node).filter(|_| self.state.members().count() > 1) {
@@ -292,7 +301,7 @@ fn bytes(state: &State) -> bytes::Bytes {
 fn invariant_nodes_spend_no_more_than_the_whole(world: &World) {
     let members = world.state.members();
     let floor = floor(members.count());
-    for budget in BUDGETS {
+    for budget in BUDGETS.into_iter().chain(["never named"]) {
         let spent = world.nodes.iter().map(|node| u64::from(node.spends(budget, world.now)));
         let outside = world.nodes.iter().filter(|node| !members.has(node.id) || node.lease.floor > floor);
         let outside: u64 = outside.map(|node| u64::from(node.lease.floor)).sum();
@@ -345,16 +354,48 @@ fn who_is_left_alone_waits_for_the_others_lease_to_end() {
     invariant_nodes_spend_no_more_than_the_whole(&world);
 }
 
+#[test]
+fn a_budget_has_a_name_in_the_state_only_while_it_is_in_demand() {
+    let mut world = World::in_format(5, 3);
+    let rounds = |world: &mut World, wants| {
+        (0..4).for_each(|_| world.step(&Event::Round { ms: 1000, wants, away: 9 }));
+        let parts = world.nodes.iter().map(|node| node.spends("a", world.now) / (WHOLE / 100)).collect();
+        (world.state.budgets().named().len(), parts)
+    };
+    assert_eq!(rounds(&mut world, 9), (2, vec![33; 3]));
+    world.step(&Event::Upgrade);
+    for wants in [0, 1, 2, 0] {
+        assert_eq!(rounds(&mut world, 9), (1, vec![33; 3]), "there is only the lease of any budget");
+        let (names, parts): (usize, Vec<u32>) = rounds(&mut world, wants);
+        assert!(names == 3 && parts[wants] >= 95, "{names} names, {parts:?}");
+    }
+    world.step(&Event::Join);
+    rounds(&mut world, 9);
+    assert_eq!(rounds(&mut world, 9), (1, vec![25; 4]));
+}
+
+#[test]
+fn one_more_node_among_many_gets_its_part_of_idle_budgets() {
+    let mut world = World::new(70);
+    for _ in 0..2 {
+        (0..4).for_each(|_| world.step(&Event::Round { ms: 1000, wants: 99, away: 99 }));
+        let parts = world.nodes.iter().map(|node| node.lease.part("a"));
+        assert!(parts.min() >= Some(LEASED / 72));
+        world.step(&Event::Join);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
     fn whatever_happens_nodes_spend_no_more_than_the_whole(
         members in 1..5u64,
+        format in 5..=FORMAT,
         events in vec(event(), 1..150),
         cut in 0..150usize,
     ) {
-        let mut world = World::new(members);
+        let mut world = World::in_format(format, members);
         let mut snapshot = None;
         for (at, event) in events.iter().enumerate() {
             if at == cut {

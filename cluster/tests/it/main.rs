@@ -8,6 +8,7 @@ mod disk;
 mod expiry;
 mod first_start;
 mod harness;
+mod learners;
 mod log_recovery;
 mod membership;
 mod moves;

@@ -56,33 +56,29 @@ struct ShareJson {
 }
 
 /// `GET /v1/budgets`
-pub(super) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &budgets(request.context, &request.query, |_| true).await?))
+pub(super) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let all = context.proxy.table().cluster_budgets().clone();
+    Ok(json(StatusCode::OK, &budgets(context, &query, all.all()).await?))
 }
 
 /// `GET /v1/budgets/{name}`
 pub(super) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
     let name = request.id()?;
-    let mut found = budgets(request.context, &request.query, |budget| *budget.name == *name).await?;
-    match found.pop() {
-        Some(budget) => Ok(json(StatusCode::OK, &budget)),
-        None => Err(ApiError::NotFound(format!(
+    let budget = request.context.proxy.table().cluster_budgets().get(&name).cloned().ok_or_else(|| {
+        ApiError::NotFound(format!(
             "no route uses a cluster-wide budget `{}`: GET /v1/budgets lists them",
             crate::config::problem::shown(&name)
-        ))),
-    }
+        ))
+    })?;
+    Ok(json(StatusCode::OK, &budgets(request.context, &request.query, &[budget]).await?.pop()))
 }
 
 async fn budgets(
     context: &Context,
     query: &Query<'_>,
-    wanted: impl Fn(&ClusterBudget) -> bool,
+    budgets: &[ClusterBudget],
 ) -> Result<Vec<BudgetJson>, ApiError> {
-    let timeout = query.timeout()?;
-    let mut budgets = context.proxy.table().cluster_budgets();
-    budgets.retain(wanted);
-    budgets.sort_by(|a, b| a.name.cmp(&b.name));
-    let reports = context.cluster.member_reports(REPORT_TIMEOUT.min(timeout)).await;
+    let reports = context.cluster.budget_reports(REPORT_TIMEOUT.min(query.timeout()?)).await;
     let share = |budget: &ClusterBudget, member: &Member, report: Option<&BudgetReport>| ShareJson {
         id: member.id,
         node: member.name.clone(),
@@ -97,7 +93,8 @@ async fn budgets(
         let nodes = reports.iter().map(|(member, report)| {
             let own = report.as_ref().map(|report| {
                 // A node that does not run the budget yet has nothing of it.
-                report.budgets.iter().find(|own| own.name == *shared.name).unwrap_or(&NOTHING)
+                let place = report.budgets.binary_search_by(|own| own.name.as_str().cmp(&shared.name));
+                place.map_or(&NOTHING, |place| &report.budgets[place])
             });
             share(shared, member, own)
         });

@@ -283,7 +283,7 @@ fn control(context: &Context) -> Result<Vec<MetricFamily>, prometheus::Error> {
         "budget",
     )?;
     let now = Instant::now();
-    for budget in context.proxy.table().cluster_budgets() {
+    for budget in context.proxy.table().cluster_budgets().all() {
         rates.with_label_values(&[&*budget.name]).set(budget.rate_of(budget.part(now)));
         set(&floors, &budget.name, u64::from(budget.is_on_floor(now)));
     }

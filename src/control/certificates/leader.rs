@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
-use gogate_cluster::{Cluster, Status};
+use gogate_cluster::Cluster;
 use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, MissedTickBehavior},
@@ -94,12 +94,12 @@ impl Leader {
                     }
                 }
             }
-            let (status, table) = (self.cluster.status(), self.proxy.table());
+            let table = self.proxy.table();
             let current =
                 self.cluster.read(|state| state.documents().current().map(|current| current.version));
-            let leads = status.leader == Some(status.node) && self.certificates.secrets().problem().is_none();
+            let leads = self.cluster.leads() && self.certificates.secrets().problem().is_none();
             self.stop_others(leads.then_some(&*table));
-            self.hand_over_without_key(&status, &table).await;
+            self.hand_over_without_key(&table).await;
             if leads && current == Some(table.version()) {
                 self.start_due(&table);
                 if self.swept_at.elapsed() >= SWEEP {
@@ -112,16 +112,17 @@ impl Leader {
     }
 
     /// A leader that cannot read the records renews nothing, and the others would not know.
-    async fn hand_over_without_key(&mut self, status: &Status, table: &RoutingTable) {
+    async fn hand_over_without_key(&mut self, table: &RoutingTable) {
         let is_needed = table.routing.certificates.managed().next().is_some();
         if !is_needed || self.certificates.secrets().problem().is_none() {
             self.hands_over_at = None;
             return;
         }
         let at = *self.hands_over_at.get_or_insert_with(|| Instant::now() + KEY_WAIT);
-        if status.leader != Some(status.node) || Instant::now() < at {
+        if !self.cluster.leads() || Instant::now() < at {
             return;
         }
+        let status = self.cluster.status();
         let to = self.cluster.read(|state| {
             let holders = state.sealed().holders();
             let mut others = status.members.iter().filter(|member| member.voter && member.id != status.node);

@@ -23,7 +23,7 @@ use super::probe::Prober;
 use crate::proxy::Proxy;
 
 /// Between two looks at who leads.
-const LEADER_PERIOD: Duration = Duration::from_millis(200);
+const LEADER_PERIOD: Duration = Duration::from_secs(1);
 
 /// Probes of each of the [`Places`] at one time, and those of one service among them; more wait for their turn.
 const PROBES_MAX: usize = 128;
@@ -63,7 +63,7 @@ pub async fn run(cluster: Cluster, proxy: Arc<Proxy>, dns_servers: Vec<SocketAdd
     let prober = Prober::new(proxy, dns_servers);
     let shared =
         Arc::new(Shared { cluster: cluster.clone(), prober, places: [PROBES_MAX; 2].map(Semaphore::new) });
-    let leads = || cluster.status().leader == Some(cluster.node_id());
+    let leads = || cluster.leads();
     loop {
         while !leads() {
             tokio::time::sleep(LEADER_PERIOD).await;

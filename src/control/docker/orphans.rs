@@ -49,7 +49,7 @@ pub async fn run(cluster: Cluster, secrets: Secrets) {
     let mut orphans = Orphans::default();
     loop {
         tokio::time::sleep(PERIOD).await;
-        if cluster.status().leader == Some(cluster.node_id()) {
+        if cluster.leads() {
             orphans.look(&cluster, &secrets).await;
         } else {
             orphans = Orphans::default();

@@ -101,7 +101,7 @@ impl Writer {
         let mut changes = self.secrets.changes();
         let mut term: Option<Term> = None;
         loop {
-            if self.cluster.status().leader != Some(self.cluster.node_id()) {
+            if !self.cluster.leads() {
                 if term.take().is_some() {
                     self.status.say(Author::Writer, BTreeSet::new());
                 }

@@ -178,7 +178,7 @@ impl Keeper {
         });
         let Some((revision, has_lasting)) = locked else { return Ok(()) };
         // Only the leader: nodes with different secrets would take turns for ever.
-        let leads = cluster.status().leader == Some(cluster.node_id());
+        let leads = cluster.leads();
         if is_current && (self.may_start_over || (leads && !has_lasting)) {
             self.secrets.replace_key(revision).await?;
             if has_lasting {

@@ -15,7 +15,7 @@ use crate::{
     config::document::{Budget, BudgetKey, BudgetScope, Document, Listener, PolicyKind, Route},
     proxy::{
         head::networks::Networks,
-        limiter::{ClusterBudget, Limiter},
+        limiter::{ClusterBudget, ClusterBudgets, Limiter},
         policy::{
             auth::Auths,
             cors::Cors,
@@ -41,6 +41,7 @@ pub(crate) struct Memory {
     made: Arc<Mutex<HashMap<Own, Weak<Limiter>>>>,
     /// By policy and place in it.
     in_flight: HashMap<String, Arc<AtomicUsize>>,
+    pub(crate) cluster_budgets: Arc<ClusterBudgets>,
 }
 
 /// Compiles the policies of a document's routes.
@@ -53,17 +54,6 @@ pub(crate) struct Compiler<'a> {
     memory: Memory,
     /// Routes with the same list share what it compiles to.
     shared: HashMap<Vec<&'a str>, Arc<RoutePolicies>>,
-}
-
-// === impl Memory ===
-
-impl Memory {
-    /// The budgets that nodes share.
-    pub(crate) fn cluster_budgets(&self) -> impl Iterator<Item = ClusterBudget> {
-        let shared =
-            self.limiters.iter().filter(|(_, limiter)| limiter.budget().scope == BudgetScope::Cluster);
-        shared.map(|((budget, route), limiter)| ClusterBudget::new(budget, route.as_deref(), limiter))
-    }
 }
 
 // === impl Compiler ===
@@ -82,7 +72,15 @@ impl<'a> Compiler<'a> {
 
     /// What the next document's compiler carries over.
     pub(crate) fn into_memory(self) -> Memory {
-        self.memory
+        let memory = self.memory;
+        let mut made = memory.made.lock().unwrap_or_else(PoisonError::into_inner);
+        made.retain(|_, limiter| limiter.strong_count() > 0);
+        drop(made);
+        let shared =
+            memory.limiters.iter().filter(|(_, limiter)| limiter.budget().scope == BudgetScope::Cluster);
+        let shared =
+            shared.map(|((budget, route), limiter)| ClusterBudget::new(budget, route.as_deref(), limiter));
+        Memory { cluster_budgets: Arc::new(ClusterBudgets::new(shared.collect())), ..memory }
     }
 
     /// The policies of `route` on a listener that has `inherited`; none if it has none.
@@ -231,7 +229,6 @@ impl<'a> Compiler<'a> {
                 }
             })
         });
-        made.retain(|_, limiter| limiter.strong_count() > 0);
         made.insert(key.clone(), Arc::downgrade(&limiter));
         drop(made);
         self.memory.limiters.insert(key, Arc::clone(&limiter));

@@ -20,7 +20,7 @@ use crate::{
     },
     proxy::{
         head::client_address::TrustedProxies,
-        limiter::ClusterBudget,
+        limiter::ClusterBudgets,
         policy::{Auths, Compiler, Credentials, Memory, RateLimit, Unusable, refresher::Kept},
         routing::{
             action::{Action, CompiledRoute, PreviousTurns, RouteCompiler},
@@ -250,8 +250,8 @@ impl RoutingTable {
 
     /// The budgets that this node shares with the others.
     #[must_use]
-    pub fn cluster_budgets(&self) -> Vec<ClusterBudget> {
-        self.routing.memory.cluster_budgets().collect()
+    pub fn cluster_budgets(&self) -> &Arc<ClusterBudgets> {
+        &self.routing.memory.cluster_budgets
     }
 
     /// The same table with other registered instances for one service; a service that no route uses

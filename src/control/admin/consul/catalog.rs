@@ -326,7 +326,7 @@ impl<'a> Read<'a> {
 
     /// With the headers without which Consul's clients take no response.
     fn indexed(&self, mut response: Response) -> Response {
-        let has_leader = if self.context.cluster.status().leader.is_some() { "true" } else { "false" };
+        let has_leader = if self.context.cluster.leader().is_some() { "true" } else { "false" };
         let headers = response.headers_mut();
         headers.insert("x-consul-index", HeaderValue::from(self.index));
         headers.insert("x-consul-knownleader", HeaderValue::from_static(has_leader));
