@@ -5,9 +5,8 @@
 
 FROM rust:1-slim-bookworm AS build
 WORKDIR /build
-# The C library is linked in as well; `host-tuple` keeps the flags away from build scripts and procedural macros. Docker before 20.10.10
-# answers clone3 with EPERM, after which no thread starts. `revoke` answers what an old kernel would, ENOSYS, and clone is used.
-ENV RUSTFLAGS="-C target-feature=+crt-static -C link-arg=-Wl,--defsym=__clone3=revoke" CARGO_INCREMENTAL=0
+COPY deploy/build deploy/
+COPY deploy/profile deploy/profile
 
 # The dependencies are a layer of their own, so that a change of gogate's sources does not compile them again: cargo is
 # shown the manifests, the wire format, and empty crates.
@@ -19,16 +18,16 @@ COPY jepsen-lite/Cargo.toml jepsen-lite/
 RUN mkdir -p src client/src cluster/src jepsen-lite/src \
     && echo 'fn main() {}' | tee src/main.rs > jepsen-lite/src/main.rs \
     && touch src/lib.rs client/src/lib.rs cluster/src/lib.rs \
-    && cargo build --locked --profile dist --target host-tuple --bin gogate
+    && deploy/build
 
 COPY client client
 COPY cluster cluster
 COPY src src
 # Newer than the empty crates, whatever time the checkout gave the files.
 RUN find src client cluster -name '*.rs' -exec touch {} + \
-    && cargo build --locked --profile dist --target host-tuple --bin gogate \
+    && deploy/build \
     && mkdir -p /image/data \
-    && cp target/*/dist/gogate /image/
+    && cp target/dist/gogate /image/
 
 FROM scratch
 COPY --from=build /image/gogate /gogate
