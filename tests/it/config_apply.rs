@@ -299,8 +299,14 @@ fn a_node_that_was_away_does_not_bring_back_what_was_rolled_back() {
     comes_to_serve(&cluster, "/second");
     let (status, back) = json(cluster.admin(0), "POST", "/v1/config/rollback", r#"{"version":1}"#);
     assert_eq!(status, 200, "{back}");
+    let before = cluster.log(2).len();
     cluster.start_node(2);
-    comes_to_log(&cluster, 2, &["applied elsewhere and replaced since", "version=2"], 1);
+    eventually(Duration::from_secs(30), "it leaves the file alone", || {
+        let log = cluster.log(2).split_off(before);
+        // It may read the file while it catches up, between the two versions.
+        let reasons = ["applied elsewhere and replaced since", "equals what runs"];
+        if reasons.iter().any(|reason| log.contains(reason)) { Ok(()) } else { Err(log) }
+    });
     let current = get(cluster.admin(0), "/v1/config").unwrap();
     assert_eq!(current.header("etag"), Some(&*format!("\"{}\"", back["version"])));
     assert_eq!(get(cluster.web(0), "/first").unwrap().status, 200);
