@@ -135,7 +135,7 @@ pub fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Resu
     // costs more in waking each other than it brings.
     let control =
         Builder::new_multi_thread().worker_threads(1).thread_name("control").enable_all().build()?;
-    // The other scheduler would run Raft's core after each learner's task, and each of its turns looks at all members.
+    // The multi-threaded scheduler would run Raft's core after each learner's task, and each of its turns looks at all members.
     let consensus = Builder::new_current_thread().thread_name("consensus").enable_all().build()?;
     let (runs, ended) = oneshot::channel::<()>();
     let result = thread::scope(|scope| {

@@ -14,7 +14,7 @@
 //! into messages to the leader. [`leases`] keeps the proxy's limiters stocked with this node's part of the cluster-wide
 //! budgets. [`discovery`] asks DNS where endpoints are that have names. [`watch`] hears of every change, too, and tells whoever watches.
 //!
-//! Invariants: only `publish` writes the proxy's table; nothing here is awaited by a request, but [`leases`] where a
+//! Invariants: only `publish` writes the proxy's table; nothing here is awaited by a request, but [`owners`] where a
 //! budget is too small to divide; every wait has a deadline.
 
 mod activation;

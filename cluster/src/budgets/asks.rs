@@ -21,7 +21,7 @@ use crate::{
 /// A question that is older is not asked any more: its node is gone, or asks somebody else.
 const ASK_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Budgets that one question names; of further ones its node has what it has of any.
+/// Names in one question: 10,000 budgets and `ANY_BUDGET`. Further ones count as idle.
 const BUDGETS_MAX: usize = 10_001;
 
 /// Names of the budgets whose leases change in one entry.

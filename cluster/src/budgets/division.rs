@@ -108,7 +108,7 @@ impl<'a> Sharing<'a> {
     }
 
     /// Whether everybody has use for no more of `budget` than it has of any.
-    fn is_calm(self, budget: &str) -> bool {
+    fn needs_no_name(self, budget: &str) -> bool {
         let is_served = |(node, ask): (&NodeId, &&Ask)| {
             let any = self.budgets.part(*node, ANY_BUDGET);
             any > 0 && ask.wants(budget).is_some_and(|wanted| wanted <= any)
@@ -120,7 +120,7 @@ impl<'a> Sharing<'a> {
     /// `asking` can be granted anything now; the others have their fair share all the same.
     fn changes(self, asking: &BTreeMap<NodeId, &Ask>, budget: &Arc<str>) -> Vec<(NodeId, u32)> {
         let Self { budgets, asks, members, renew } = self;
-        if renew && self.is_calm(budget) {
+        if renew && self.needs_no_name(budget) {
             // The state gives what there is room for, and forgets the name once the two leases are equal.
             let any = asking.keys().map(|node| (*node, budgets.part(*node, ANY_BUDGET)));
             return any.filter(|(node, any)| budgets.part(*node, budget) != *any).collect();

@@ -8,7 +8,8 @@
 //! A member that responds at a new address is known there from then on ([`Admission::relocate`]).
 //!
 //! Invariants: every step is idempotent and is driven by the node that wants in, which asks again through any
-//! change of leader; one change of the members at a time, which adds all who wait with names of their own; a living node is never replaced; who does not understand what the cluster
+//! change of leader; one change of the members at a time, which adds all who wait with names of their own;
+//! a living node is never replaced; who does not understand what the cluster
 //! writes is not added (`compatibility`).
 
 use std::{
@@ -151,7 +152,7 @@ impl Admission {
             return Err(NotYet::Refused(format!("this is cluster `{}`", self.cluster_name())));
         }
         let membership = self.group.core.roles().membership();
-        let waiting = is_stranger(request, &membership).then(|| self.newcomers.add(request)).flatten();
+        let waiting = is_unknown(request, &membership).then(|| self.newcomers.add(request)).flatten();
         let busy = match waiting {
             Some(_) => self.claim_by(Instant::now() + TURN_TIMEOUT).await,
             None => self.claim(),
@@ -183,7 +184,7 @@ impl Admission {
         others.retain(|other| {
             let is_allowed = self.refuse_another_format(other).and(self.refuse_the_removed(other)).is_ok();
             let is_another = other.name != request.name && other.incarnation != request.incarnation;
-            is_allowed && is_another && is_stranger(other, &membership)
+            is_allowed && is_another && is_unknown(other, &membership)
         });
         let requests: Vec<_> = std::iter::once(request).chain(&others).collect();
         let ids = self.admit(&requests, &membership).await?;
@@ -401,7 +402,7 @@ impl Admission {
 }
 
 /// Whether no member has its name or its data.
-fn is_stranger(request: &v1::JoinRequest, membership: &Membership) -> bool {
+fn is_unknown(request: &v1::JoinRequest, membership: &Membership) -> bool {
     membership.nodes.values().all(|node| node.name != request.name && node.incarnation != request.incarnation)
 }
 

@@ -37,7 +37,7 @@ pub(super) type Reply = Result<AppendEntriesResponse<NodeId>, Status>;
 pub(super) struct Feed {
     replica: Arc<Replica>,
     log: LogView,
-    /// One at most. It outlives the library's patience.
+    /// One at most. It goes on after the library's timeout.
     call: JoinSet<(Sent, Reply)>,
     /// The last message, if it succeeded.
     acknowledged: Option<Sent>,

@@ -5,7 +5,8 @@
 //! A timer of the runtime would cost a registration and a cancellation for every step of every request; here a wait writes
 //! a cell, and nothing else while an earlier moment is noted. The worker's tick looks at the deadlines whose turn it is:
 //! each has one valid note in a wheel of ticks, at its time or at most [`SPAN`] ahead; so an idle connection costs a look
-//! every [`SPAN`], not one at every tick. Without any deadline there need be no ticks ([`Deadlines::pause`]). Invariant: a wait never ends early, and at most two ticks late. Neighbours:
+//! every [`SPAN`], not one at every tick. Without any deadline there need be no ticks ([`Deadlines::pause`]).
+//! Invariant: a wait never ends early, and at most two ticks late. Neighbours:
 //! `worker` owns the [`Deadlines`], `thread` ticks.
 
 use std::{
