@@ -187,11 +187,23 @@ async fn serve_call(
     has_refused: Arc<AtomicBool>,
 ) {
     let path = call.uri().path().to_owned();
+    let left = call.headers().get("grpc-timeout").map(|left| left.to_str().unwrap().to_owned());
+    let time_is_over = async || {
+        let left = left.as_ref().unwrap();
+        let (number, unit) = left.split_at(left.len() - 1);
+        let nanoseconds = number.parse::<u64>().unwrap() * if unit == "u" { 1000 } else { 1 };
+        tokio::time::sleep(Duration::from_nanos(nanoseconds)).await;
+    };
     let mut body = call.into_body();
     let first = body.data().await.unwrap().unwrap();
     assert_eq!(first, MESSAGE);
-    let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+    let head = Response::builder().header("content-type", "application/grpc");
+    let head = head.header("left", left.as_deref().unwrap_or("")).body(()).unwrap();
     match &*path {
+        "/at-once/late" => {
+            time_is_over().await;
+            return respond.send_reset(Reason::CANCEL);
+        }
         "/at-once/dies" => return die.send(()).unwrap(),
         "/at-once/ends" => return drop(respond.send_response(head, true).unwrap()),
         "/at-once/resets" => return respond.send_reset(Reason::INTERNAL_ERROR),
@@ -202,6 +214,10 @@ async fn serve_call(
     }
     let mut sending = respond.send_response(head, false).unwrap();
     sending.send_data(first, false).unwrap();
+    if path == "/begun/late" {
+        time_is_over().await;
+        return sending.send_reset(Reason::CANCEL);
+    }
     // The client has seen that.
     assert!(body.data().await.is_none_or(|end| end.unwrap().is_empty()));
     match &*path {
@@ -215,12 +231,46 @@ async fn serve_call(
     }
 }
 
+/// A gateway before [`breaking`], whose route waits so long for the head of a response.
+fn before_breaking(runtime: &Runtime, timeout: Option<Duration>) -> Gateway {
+    let mut document = document(&[breaking(runtime)]);
+    service(&mut document).protocol = ServiceProtocol::Http2;
+    document.routes[0].timeout = timeout;
+    Gateway::start(&document)
+}
+
+fn call_within(client: &mut Client, path: &str, timeout: &str) -> (HeaderMap, Option<HeaderMap>) {
+    let request = Request::post(format!("http://a{path}")).header("content-type", "application/grpc");
+    let response = client.send(request.header("grpc-timeout", timeout), str::from_utf8(MESSAGE).unwrap());
+    let (head, _, trailers) = client.read(response).unwrap();
+    (head.into_parts().0.headers, trailers)
+}
+
+#[test]
+fn a_call_that_its_service_resets_at_the_deadline_ends_with_deadline_exceeded() {
+    let runtime = Runtime::new().unwrap();
+    let gateway = before_breaking(&runtime, None);
+    let mut client = Client::connect(gateway.address());
+    // Whether the service or the gateway notices first depends on when in a tick the call began.
+    for path in ["/at-once/late", "/begun/late"].repeat(10) {
+        let (head, trailers) = call_within(&mut client, path, "60m");
+        assert_eq!(trailers.unwrap_or(head)["grpc-status"], "4", "{path}");
+    }
+}
+
+#[test]
+fn a_service_is_told_the_time_of_the_call_and_not_that_of_the_route() {
+    let runtime = Runtime::new().unwrap();
+    let gateway = before_breaking(&runtime, Some(Duration::from_secs(60)));
+    let (head, _) = call_within(&mut Client::connect(gateway.address()), "/begun/well", "1H");
+    let left = head["left"].to_str().unwrap();
+    assert!(left.strip_suffix('m').is_some_and(|ms| ms.parse::<u32>().unwrap() > 3_500_000), "{left}");
+}
+
 #[test]
 fn a_call_that_its_service_breaks_off_ends_with_a_status() {
     let runtime = Runtime::new().unwrap();
-    let mut document = document(&[breaking(&runtime)]);
-    service(&mut document).protocol = ServiceProtocol::Http2;
-    let gateway = Gateway::start(&document);
+    let gateway = before_breaking(&runtime, None);
     let mut client = Client::connect(gateway.address());
     for (path, expected) in [
         ("/at-once/dies", "14"),

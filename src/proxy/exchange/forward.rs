@@ -203,7 +203,7 @@ pub(crate) async fn forward(
             (attempt, pooled) => {
                 let error = attempt.error();
                 let Some(reason) = retry.classify(&error) else { return Err(error) };
-                if options.is_given_up() {
+                if grpc::is_over(options.call_until) {
                     return Err(error);
                 }
                 record.failed_at(address);
@@ -242,15 +242,6 @@ impl Attempt {
             Self::Refused => ProxyError::PoolOverload,
             Self::Responded(_) | Self::Unsent => ProxyError::UpstreamReset,
         }
-    }
-}
-
-// === impl ForwardOptions ===
-
-impl ForwardOptions<'_> {
-    /// Whether the client waits no longer.
-    fn is_given_up(&self) -> bool {
-        self.call_until.is_some_and(|until| Instant::now() >= until)
     }
 }
 
@@ -493,6 +484,7 @@ async fn send(
             match error {
                 ResponseError::TooLarge => ProxyError::UpstreamHeadTooLarge,
                 ResponseError::Malformed => ProxyError::UpstreamMalformed,
+                _ if grpc::is_over(options.call_until) => ProxyError::UpstreamTimeout,
                 // What speaks HTTP/2 only may end the connection without a word.
                 _ if options.is_grpc && outgoing.is_http1() && !connection.has_received() => {
                     ProxyError::UpstreamProtocol(GRPC_OVER_HTTP1)

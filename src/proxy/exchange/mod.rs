@@ -293,7 +293,7 @@ fn outgoing(
     request: &RoutedRequest<'_>,
     body: RequestBody,
 ) -> Outgoing {
-    if let (Some(_), Some(until)) = (request.call_until, request.until) {
+    if let Some(until) = request.call_until {
         grpc::set_timeout(&mut parts.headers, until.saturating_duration_since(Instant::now()));
     }
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);

@@ -9,7 +9,6 @@ use std::{
     pin::Pin,
     rc::Rc,
     task::{Context, Poll},
-    time::Instant,
 };
 
 use bytes::Bytes;
@@ -146,10 +145,11 @@ impl ResponseBody {
     /// The endpoint does not end what it began.
     fn is_cut<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
         self.ended(record::UPSTREAM_CUT);
-        // The end of the client's patience is no word against the endpoint.
-        if let Content::Endpoint { exchange: Some(exchange), limit, .. } = &self.content
-            && limit.until.is_none_or(|until| Instant::now() < until)
-        {
+        if let Content::Endpoint { exchange: Some(exchange), limit, .. } = &self.content {
+            // The end of the client's patience is no word against the endpoint.
+            if grpc::is_over(limit.until) {
+                return self.break_off(cx, ErrorKind::TimedOut);
+            }
             exchange.selected.failed("it did not end its response");
         }
         self.break_off(cx, kind)

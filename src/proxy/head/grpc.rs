@@ -2,7 +2,7 @@
 //!
 //! Neighbours: `exchange` asks, `worker::error` tells failures in gRPC's words.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header, request::Parts};
 
@@ -32,6 +32,9 @@ pub(crate) fn is_server_error(status: u8) -> bool {
 /// No value has more digits.
 const DIGITS_MAX: usize = 8;
 
+/// How early a service may end a call: gRPC's libraries round deadlines to milliseconds, and count from a cached time.
+const SERVICE_CLOCK_ERROR: Duration = Duration::from_millis(5);
+
 /// Whether it is a gRPC call.
 pub(crate) fn is_call(parts: &Parts) -> bool {
     parts.version == Version::HTTP_2
@@ -59,6 +62,12 @@ pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
     if let Ok(value) = HeaderValue::try_from(text) {
         headers.insert(GRPC_TIMEOUT, value);
     }
+}
+
+/// Whether the time of a call is over, as its service may see it. A service resets the stream then, which is often here before the
+/// gateway's own deadline is looked at.
+pub(crate) fn is_over(until: Option<Instant>) -> bool {
+    until.is_some_and(|until| Instant::now() + SERVICE_CLOCK_ERROR >= until)
 }
 
 /// The status of a call whose response has only an HTTP status (grpc/grpc, doc/http-grpc-status-mapping.md).
