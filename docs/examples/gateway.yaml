@@ -102,7 +102,7 @@ routes:
     allow_encoded_slash: true
     service: api
   - name: carts
-    match: { host: "*.shop.example.com", path_prefix: /cart }
+    match: { host: "*.shop.example.com", one_level: true, path_prefix: /cart }
     service: cart
   - name: cart-calls
     match: { path_prefix: /shop.Cart }
@@ -177,7 +177,7 @@ policies:
       exposed_headers: [X-Total]
       credentials: true
       max_age: 24h
-  web-calls: { grpc_web: true }
+  web-calls: { grpc_web: true, https_only: true }
   fair-use: { rate_limit: { budget: free }, max_in_flight: 1000 }
   uploads: { body_limit: 100MB, buffer: { request: 1MiB } }
   traced: { request_id: { header: X-Correlation-ID, trust: proxies } }

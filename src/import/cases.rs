@@ -20,7 +20,7 @@ const CASES_MAX: usize = 2000;
 /// What a route can ask of a request; all of it must hold.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Match {
-    /// Empty: any. `*.example.com`: every name below this one.
+    /// Empty: any. `*.example.com`: every name below this one. `?.example.com`: those with one more label.
     pub(super) host: String,
     pub(super) path: Path,
     /// Empty: any.
@@ -172,9 +172,15 @@ impl Condition {
         Self::possible(!path_regex::matches_no_path(&path.regex()), Match { path, ..Match::default() })
     }
 
-    /// `example.com` or `*.example.com`
+    /// A host of Traefik or Caddy, whose `*` stands for one label.
+    pub(super) fn host_of_one_level(name: &str) -> Self {
+        Self::host(&name.replacen("*.", "?.", 1))
+    }
+
+    /// As [`Match::host`].
     pub(super) fn host(name: &str) -> Self {
-        let is_name = reach(&format!("{}:1", name.strip_prefix("*.").unwrap_or(name))).is_ok();
+        let domain = name.strip_prefix("*.").or(name.strip_prefix("?.")).unwrap_or(name);
+        let is_name = reach(&format!("{domain}:1")).is_ok();
         Self::possible(is_name, Match { host: name.to_ascii_lowercase(), ..Match::default() })
     }
 
@@ -261,5 +267,13 @@ impl Match {
 
 /// Whether all names of a host are names of the other one.
 pub(super) fn is_within(host: &str, other: &str) -> bool {
-    other.is_empty() || host == other || other.strip_prefix('*').is_some_and(|end| host.ends_with(end))
+    let is_child = |end| host.strip_suffix(end).is_some_and(|label| !label.contains(['.', '*']));
+    other.is_empty()
+        || host == other
+        || other.strip_prefix('*').is_some_and(|end| host.ends_with(end))
+        || other.strip_prefix('?').is_some_and(is_child)
+}
+
+pub(super) fn is_wildcard(host: &str) -> bool {
+    host.starts_with(['*', '?'])
 }

@@ -14,7 +14,7 @@ const WIDTH: usize = 110;
 /// Characters of the original that a comment repeats.
 const SHOWN_MAX: usize = 160;
 /// Keys that come first; the others follow by name.
-const FIRST: &str = "name listeners address match host path path_prefix path_regex service split redirect respond \
+const FIRST: &str = "name listeners address match host one_level path path_prefix path_regex service split redirect respond \
                      to status regex cert_file domains endpoints rate per burst";
 /// Headers that gogate manages itself.
 pub(super) const MANAGED: &str = "connection content-length expect keep-alive te transfer-encoding upgrade";

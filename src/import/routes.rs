@@ -218,8 +218,11 @@ fn route(document: &mut Document, listeners: &Json, path: Written, Case { when, 
     let usual = format!("{} {}", when.host, label.replace('\\', ""));
     let hint = then.action["name"].as_str().unwrap_or(&usual);
     let name = unique(hint, document.routes.iter().filter_map(|(_, route)| route["name"].as_str()));
-    let mut matches =
-        json!({ "host": (!when.host.is_empty()).then_some(when.host), "methods": when.methods });
+    let mut matches = json!({
+        "host": (!when.host.is_empty()).then(|| when.host.replace('?', "*")),
+        "one_level": when.host.starts_with('?').then_some(true),
+        "methods": when.methods,
+    });
     path.into_iter().for_each(|(key, text)| matches[key] = text.into());
     when.fields.into_iter().for_each(|(kind, name, value)| matches[kind][name] = value.into());
     let then = refusal(document, &name, &then).map_or(then, Outcome::closed);

@@ -155,15 +155,19 @@ pub(super) fn replacement(text: &str) -> Option<String> {
 
 /// The hosts of a simple expression: `^(www\.)?a\.b$` is a.b and www.a.b, `^.+\.a\.b$` is *.a.b.
 pub(super) fn hosts(regex: &str) -> Option<Vec<String>> {
-    const ANY: [&str; 4] = [".+", ".*", "[^.]+", "[a-z0-9-]+"];
     let inner = regex.strip_prefix('^')?.strip_suffix('$')?;
     let (first, rest) = inner.split_once("\\.").unwrap_or_default();
     // Of a group, also with a name.
     let first = first.trim_matches(['(', ')']).rsplit(['>', ':']).next()?;
-    let is_below = ANY.contains(&first);
+    let wildcard = match first {
+        ".+" | ".*" => "*.",
+        "[^.]+" | "[a-z0-9-]+" => "?.",
+        _ => "",
+    };
+    let is_below = !wildcard.is_empty();
     if !is_below && inner.contains('[') {
         return None;
     }
     let names = path_regex::texts(if is_below { rest } else { inner })?;
-    Some(names.iter().map(|name| format!("{}{name}", if is_below { "*." } else { "" })).collect())
+    Some(names.iter().map(|name| format!("{wildcard}{name}")).collect())
 }

@@ -139,12 +139,12 @@ fn a_router_for_noop_responds_with_418_behind_its_login() {
 }
 
 #[test]
-fn a_wildcard_that_takes_more_than_in_traefik_is_named() {
+fn a_wildcard_stands_for_one_label_as_in_traefik() {
     let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
     engine.run(container("shop", shop.address, "traefik.http.routers.shop.rule=Host(`*.shop.test`)"));
     let cluster = start(&[&engine], "");
     expect(&cluster, 0, "a.shop.test/", "shop");
-    expect_notice(&cluster, "shop", "takes more than in Traefik");
+    expect(&cluster, 0, "b.a.shop.test/", "404");
 }
 
 #[test]

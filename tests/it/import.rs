@@ -219,7 +219,9 @@ fn a_rule_is_a_route_for_each_way_to_satisfy_it() {
     for (rule, expected) in [
         ("Host(`a`) && (Path(`/b`) || Path(`/c`))", ["host: a, path: /b }", "host: a, path: /c }"]),
         ("HostRegexp(`^(www|blog)\\.a\\.b$`)", ["host: www.a.b }", "host: blog.a.b }"]),
-        ("HostRegexp(`{name:[a-z0-9-]+}.a.b`)", ["host: \"*.a.b\" }", "service: s"]),
+        ("HostRegexp(`{name:[a-z0-9-]+}.a.b`)", ["host: \"*.a.b\", one_level: true }", "service: s"]),
+        ("Host(`*.a.b`)", ["host: \"*.a.b\", one_level: true }", "service: s"]),
+        ("HostRegexp(`^.+\\.a\\.b$`)", ["host: \"*.a.b\" }", "service: s"]),
         ("HostRegexp(`^x[0-9]\\.a\\.b$`) && Path(`/a`)", ["host: \"*.a.b\", path: /a }", "status: 503"]),
         (
             "Host(`a`) && !PathPrefix(`/b`)",

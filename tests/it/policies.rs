@@ -36,6 +36,19 @@ fn ask(client: &mut Peer, path: &str, lines: &str) -> Message {
 }
 
 #[test]
+fn a_request_in_clear_text_is_redirected_unless_a_trusted_proxy_received_it_by_https() {
+    let secure = "X-Forwarded-Proto: https\r\n";
+    for (trusted, lines, status) in
+        [("127.0.0.1", "", 308), ("127.0.0.1", secure, 200), ("10.0.0.1", secure, 308)]
+    {
+        let (gateway, _upstream) = gateway("{ https_only: true }", &format!("trusted_proxies: [{trusted}]"));
+        let response = ask(&mut gateway.client(), "/a%20b?c=d", lines);
+        assert_eq!(response.status(), status, "{trusted} {lines}");
+        assert_eq!(response.field("location"), (status == 308).then_some("https://gate.example/a%20b?c=d"));
+    }
+}
+
+#[test]
 fn only_addresses_that_are_let_in_get_a_response() {
     let (gateway, _upstream) =
         gateway("{ ip_allow: [10.0.0.0/8], ip_deny: [10.0.0.13] }", "trusted_proxies: [127.0.0.1]");

@@ -10,8 +10,8 @@ use std::{
 };
 
 use super::{
-    super::{address::HostPattern, field::Field, path_regex},
-    route_match::{Match, PathPattern, Wanted},
+    super::{field::Field, path_regex},
+    route_match::{Hosts, Match, PathPattern, Wanted},
 };
 
 /// Comparisons of two routes, for one document.
@@ -30,7 +30,7 @@ pub(super) struct Route<'a> {
 #[derive(PartialEq, Eq, Hash)]
 struct Key<'a> {
     listeners: Vec<&'a String>,
-    host: &'a HostPattern,
+    hosts: Hosts<'a>,
     path: &'a PathPattern,
     methods: Vec<&'a String>,
     headers: &'a [(String, Wanted)],
@@ -38,14 +38,14 @@ struct Key<'a> {
 }
 
 /// The routes of one host and path, in the order of the document.
-type ByPath<'a> = HashMap<(&'a HostPattern, &'a PathPattern), Vec<usize>>;
+type ByPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
 
 /// Reports them. `listeners`: how many there are for HTTP.
 pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
     let mut same: HashMap<Key<'_>, usize> = HashMap::with_capacity(routes.len());
     let mut by_path = ByPath::new();
     for (place, route) in routes.iter().enumerate() {
-        by_path.entry((&route.matches.host, &route.matches.path)).or_default().push(place);
+        by_path.entry((route.matches.hosts(), &route.matches.path)).or_default().push(place);
     }
     let line = |place: usize| routes[place].field.node.place.line;
     let mut left = COMPARISONS_MAX;
@@ -65,7 +65,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
         let paths = covering(&route.matches.path);
         let mut others = paths
             .iter()
-            .filter_map(|path| by_path.get(&(&route.matches.host, path)))
+            .filter_map(|path| by_path.get(&(route.matches.hosts(), path)))
             .flatten()
             .copied()
             .take(left)
@@ -152,7 +152,7 @@ fn precedes(
         return (rank(one), place) < (rank(other), other_place);
     }
     // An expression that several routes share stands where it is first written.
-    let first = |route: &Route<'_>| by_path[&(&route.matches.host, &route.matches.path)].first().copied();
+    let first = |route: &Route<'_>| by_path[&(route.matches.hosts(), &route.matches.path)].first().copied();
     match (&one.matches.path, &other.matches.path) {
         (PathPattern::Regex(_), PathPattern::Regex(_)) => first(one) < first(other),
         _ => true,
@@ -169,12 +169,12 @@ impl<'a> Key<'a> {
             names.sort_unstable();
             names
         };
-        let Match { host, path, methods, headers, query } = route.matches;
+        let Match { path, methods, headers, query, .. } = route.matches;
         let is_every_path = matches!(path, PathPattern::Prefix(path) if path == "/");
         Self {
             // A list of all listeners is as good as none.
             listeners: if route.listeners.len() == listeners { Vec::new() } else { sorted(route.listeners) },
-            host,
+            hosts: route.matches.hosts(),
             path: if is_every_path { &EVERY_PATH } else { path },
             methods: sorted(methods),
             headers,

@@ -71,6 +71,8 @@ section! {
         response_headers: Option<HeaderEdit> = open(judged(response_edit)),
         /// Compresses responses.
         compress: Option<Compress> = open(judged(compress)),
+        /// Redirects requests in clear text to HTTPS.
+        https_only: bool = open(BOOLEAN).or_empty(),
         /// Accepts gRPC-Web, which browsers speak instead of gRPC.
         grpc_web: bool = open(BOOLEAN).or_empty(),
         /// By status codes, such as `"502"` or `"500-599"`: what browsers see when a request fails.
@@ -218,6 +220,8 @@ pub enum PolicyKind {
     Compress(Compress),
     /// Accepts gRPC-Web, which browsers speak instead of gRPC.
     GrpcWeb,
+    /// Requests in clear text are redirected.
+    HttpsOnly,
     /// What browsers see when a request fails.
     ErrorPages(Vec<ErrorPage>),
 }
@@ -275,6 +279,7 @@ impl PolicyKind {
             Self::ResponseHeaders(_) => "response_headers",
             Self::Compress(_) => "compress",
             Self::GrpcWeb => "grpc_web",
+            Self::HttpsOnly => "https_only",
             Self::ErrorPages(_) => "error_pages",
         }
     }
@@ -351,6 +356,7 @@ impl PolicyKind {
             | Self::AddPrefix(_)
             | Self::Compress(_)
             | Self::GrpcWeb
+            | Self::HttpsOnly
             | Self::ErrorPages(_) => false,
         }
     }
@@ -416,6 +422,7 @@ fn policy(
         keys.response_headers.map(PolicyKind::ResponseHeaders),
         keys.compress.map(PolicyKind::Compress),
         keys.grpc_web.then_some(PolicyKind::GrpcWeb),
+        keys.https_only.then_some(PolicyKind::HttpsOnly),
         Some(keys.error_pages).filter(|pages| !pages.is_empty()).map(PolicyKind::ErrorPages),
     ];
     let kinds: Vec<PolicyKind> = kinds.into_iter().flatten().collect();

@@ -10,7 +10,6 @@ use http::HeaderName;
 
 use super::{
     super::{
-        address::HostPattern,
         field::{Field, Section},
         kind::{BOOLEAN, By, List, NAME, TIMEOUT, inner, judged, later, list},
         path_regex::Automaton,
@@ -22,7 +21,7 @@ use super::{
     ownership::{self, PART},
     policy::Policy,
     retries::Retries,
-    route_match::{Match, MatchKeys, PathPattern, matches},
+    route_match::{Hosts, Match, MatchKeys, PathPattern, matches},
     route_policies::{POLICIES, read_for_route},
     service::Service,
     subset::{self, SUBSET, Subset},
@@ -269,10 +268,10 @@ fn circle(item: &Field<'_>, route: &Route) {
 
 /// Puts the regular expressions of each host together, or reports that they cannot be.
 fn expressions(routes: &mut [Route], places: &[Field<'_>]) {
-    let mut hosts: HashMap<&HostPattern, Vec<(usize, &str)>> = HashMap::new();
+    let mut hosts: HashMap<Hosts<'_>, Vec<(usize, &str)>> = HashMap::new();
     for (place, route) in routes.iter().enumerate() {
         if let PathPattern::Regex(text) = &route.matches.path {
-            hosts.entry(&route.matches.host).or_default().push((place, text));
+            hosts.entry(route.matches.hosts()).or_default().push((place, text));
         }
     }
     let mut built = Vec::new();

@@ -4,7 +4,7 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::Field,
-        kind::{By, accept, by, list, path_schema, text_schema, texts_schema},
+        kind::{BOOLEAN, By, accept, by, list, path_schema, text_schema, texts_schema},
         path_regex,
         problem::{Refusal, shown},
         table::{Table, open, secret_fields, section},
@@ -17,6 +17,8 @@ section! {
     pub(in crate::config) struct MatchKeys: Default {
         /// `api.example.com`, or `*.example.com` for every name below it.
         host: HostPattern = open(by(host, text_schema)).or_empty(),
+        /// The `*` of `host` stands for one label: `a.example.com`, but not `a.b.example.com`.
+        one_level: bool = open(BOOLEAN).or("false"),
         /// Exactly this path.
         path: Option<String> = open(PATH),
         /// This path and everything below it.
@@ -47,6 +49,8 @@ const CONDITION_BYTES_MAX: usize = 4 << 10;
 pub struct Match {
     /// Which host.
     pub host: HostPattern,
+    /// The wildcard of `host` stands for one label.
+    pub one_level: bool,
     /// Which path.
     pub path: PathPattern,
     /// Upper-case method names; empty means any.
@@ -56,6 +60,9 @@ pub struct Match {
     /// Decoded names of parameters and what they must hold; all of them.
     pub query: Vec<(String, Wanted)>,
 }
+
+/// `host` and `one_level` of a [`Match`].
+pub type Hosts<'a> = (&'a HostPattern, bool);
 
 /// What a field or parameter must hold.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,6 +85,14 @@ pub enum PathPattern {
     Prefix(String),
     /// What this regular expression matches from its beginning to its end.
     Regex(String),
+}
+
+impl Match {
+    /// Equal for routes that are selected among by their paths.
+    #[must_use]
+    pub fn hosts(&self) -> Hosts<'_> {
+        (&self.host, self.one_level)
+    }
 }
 
 // === reading ===
@@ -115,8 +130,16 @@ pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Ma
         );
     }
     let path = exact.or(prefix.map(PathPattern::Prefix)).or(keys.path_regex.map(PathPattern::Regex));
+    if let Some(field) = section.get("one_level")
+        && keys.one_level
+        && !matches!(keys.host, HostPattern::Wildcard(_))
+    {
+        let suggestion = "write a host such as \"*.example.com\", or remove `one_level`";
+        field.problem("`one_level` is for a host with a wildcard", Some(suggestion.into()));
+    }
     Some(Match {
         host: keys.host,
+        one_level: keys.one_level,
         path: path.unwrap_or_default(),
         methods: keys.methods,
         headers: keys.headers,

@@ -65,6 +65,9 @@ fn route(route: &Route, document: &Document) -> Value {
         HostPattern::Exact(host) => told["host"] = json!(host),
         HostPattern::Wildcard(parent) => told["host"] = json!(format!("*.{parent}")),
     }
+    if matches.one_level {
+        told["one_level"] = true.into();
+    }
     match &matches.path {
         PathPattern::Any => {}
         PathPattern::Exact(path) => told["path"] = json!(path),

@@ -112,9 +112,6 @@ impl<'a> Resolver<'a> {
         if listeners.is_empty() {
             return None;
         }
-        if written.rule.contains("`*.") {
-            say("takes more than in Traefik: `*.example.com` is also for `a.b.example.com`".to_owned());
-        }
         let action = match is_own {
             true => self.action(entry, written, &listeners, say),
             false => Err(format!("container {} has another router of this name", winner.container())),

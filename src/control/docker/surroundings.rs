@@ -153,7 +153,8 @@ impl Surroundings {
             HostPattern::Wildcard(suffix) => format!("*.{suffix}"),
         };
         let part = written["part"].as_str().unwrap_or("default").to_owned();
-        self.hosts.entry(host).or_insert(Host { part, is_whole: false }).is_whole |= takes_all(route);
+        self.hosts.entry(host).or_insert(Host { part, is_whole: false }).is_whole |=
+            takes_all(route) && !route.matches.one_level;
     }
 
     fn add_used(&mut self, json: &Value) {

@@ -90,7 +90,7 @@ fn one(name: &str, arguments: &[String], line: &Directive) -> Condition {
             regex.map_or_else(unknown, Condition::path)
         }
         _ if arguments.iter().any(|text| text.contains('{')) => unknown(),
-        ("host", _) => Condition::any(arguments, Condition::host),
+        ("host", _) => Condition::any(arguments, Condition::host_of_one_level),
         ("path", _) => Condition::any(arguments, |pattern| path(pattern, &line.note(""))),
         ("method", _) => Condition::methods(arguments),
         ("header", [name]) if name.starts_with('!') => Condition::field("headers", &name[1..], "*").not(),

@@ -149,7 +149,7 @@ impl<'a> Address<'a> {
     }
 
     fn condition(&self, site: &Directive) -> Condition {
-        let host = (!self.host.is_empty()).then(|| Condition::host(self.host));
+        let host = (!self.host.is_empty()).then(|| Condition::host_of_one_level(self.host));
         let path = (!self.path.is_empty()).then(|| matchers::path(self.path, &site.note("")));
         Condition::All(host.into_iter().chain(path).collect())
     }

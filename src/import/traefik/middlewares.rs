@@ -2,7 +2,7 @@
 
 use super::{Traefik, qualified, redirect, rule, to_scheme, tree::Tree};
 use crate::import::{
-    cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed},
+    cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed, is_wildcard},
     changes::{moved, replace_path},
     document::{Edit, Json, Note, added, json},
     paths::Path,
@@ -136,7 +136,7 @@ fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> 
     let build = |text: &str| regex::RegexBuilder::new(text).size_limit(1 << 18).build().ok();
     let origin = build(&format!("^(?:{})$", before.trim_start_matches('^').trim_end_matches('$')));
     let hosts = rule::named_hosts(&rule::condition(user.0));
-    let is_clear = !hosts.is_empty() && !hosts.iter().any(|host| host.starts_with('*'));
+    let is_clear = !hosts.is_empty() && !hosts.iter().any(|host| is_wildcard(host));
     let both = build(text).zip(origin).filter(|_| is_clear);
     let Some((whole, origin)) = both else { return closed(note.clone()) };
     let takes_all = matches!(path.trim_end_matches('$'), "" | "/" | "/(.*)" | "/.*" | "/?(.*)");

@@ -86,7 +86,7 @@ impl Reader<'_> {
 fn matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
     let unknown = || Condition::Unknown(note.clone());
     match name {
-        "host" => Condition::any(arguments, Condition::host),
+        "host" => Condition::any(arguments, Condition::host_of_one_level),
         "hostregexp" => Condition::any(arguments, |regex| host(regex, note)),
         // `/users/{id:[0-9]+}` (version 2)
         "path" | "pathprefix" if arguments.iter().any(|text| text.contains('{')) => unknown(),

@@ -2,6 +2,7 @@
 
 use super::{Traefik, has_tls, rule, tree::Tree};
 use crate::import::{
+    cases::is_wildcard,
     document::{Note, json},
     routes::{BY_DNS, Listener},
 };
@@ -47,7 +48,7 @@ impl Traefik<'_> {
             listed.map(|one| [one.items_at("main"), one.items_at("sans")].concat()).collect();
         if named.is_empty() {
             let hosts = rule::named_hosts(&rule::condition(router)).into_iter();
-            named.extend(hosts.filter(|host| !host.starts_with('*')).map(|host| vec![host]));
+            named.extend(hosts.filter(|host| !is_wildcard(host)).map(|host| vec![host]));
         }
         named.iter().for_each(|domains| listener.order(&mut self.document, domains, acme.clone()));
     }

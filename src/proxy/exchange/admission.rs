@@ -17,15 +17,17 @@ use http::{HeaderMap, HeaderValue, Method, header, request::Parts, response};
 
 use crate::proxy::{
     exchange::{
+        automatic_https::to_https,
         client::Client,
         context::RequestContext,
-        find_route::PreflightDoubt,
+        find_route::{PreflightDoubt, without_port},
         forward::{ForwardOptions, UpstreamExchange, UpstreamResponse, forward},
         record::Record,
         response::{EndpointResponse, Outcome},
         routed::RoutedRequest,
     },
     framing::response::Part,
+    head::headers::is_https,
     policy::{Denied, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::Outgoing, pool::PooledConnection},
@@ -56,6 +58,10 @@ pub(super) async fn admit(
     let RequestContext { request_id, record, policies: response_policies, .. } = context;
     let address = record.client_address(&parts.headers, &view.table.routing.trusted_proxies);
     let response_policies = response_policies.insert(ResponsePolicies::new(policies, parts, &request_id.id));
+    if policies.is_https_only() && !is_https(&parts.headers) {
+        let host = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+        return Ok(Some(Outcome::Fixed(to_https(without_port(host.unwrap_or("")), None, parts))));
+    }
     let mut input = PolicyInput {
         parts,
         uri: &mut request.uri,

@@ -55,6 +55,11 @@ fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Respon
     // A client that came by port 80, which this node does not have, came through a mapping of ports, as into a container.
     let is_mapped = name == written && routing.listeners.keys().all(|other| table.port_of(other) != Some(80));
     let port = table.port_of(secure).filter(|port| *port != 443 && !is_mapped);
+    Some(to_https(&host, port, parts))
+}
+
+/// The redirect to the same target at this host. Without a port, it is 443.
+pub(super) fn to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response<Bytes> {
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let target = parts.uri.path_and_query().map(|target| target.as_str()).filter(|to| to.starts_with('/'));
     let location = HeaderValue::try_from(format!("https://{host}{port}{}", target.unwrap_or("/")));
@@ -62,9 +67,9 @@ fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Respon
     *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
     response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
     match location {
-        Ok(location) => drop(response.headers_mut().insert(header::LOCATION, location)),
+        Ok(location) if !host.is_empty() => drop(response.headers_mut().insert(header::LOCATION, location)),
         // Whatever it is, it is not served in clear text.
-        Err(_) => *response.status_mut() = StatusCode::BAD_REQUEST,
+        _ => *response.status_mut() = StatusCode::BAD_REQUEST,
     }
-    Some(response)
+    response
 }

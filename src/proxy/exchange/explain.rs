@@ -204,14 +204,21 @@ impl Explanation {
                 self.policies.push(step.policy.clone());
             }
         }
+        let host = host.as_ref().and_then(|host| host.to_str().ok()).map_or("", without_port);
+        let scheme = request.uri.scheme_str().unwrap_or("http");
+        if policies.is_some_and(|policies| policies.is_https_only()) && scheme != "https" {
+            let response = automatic_https::to_https(host, None, &parts);
+            let location = text(response.headers(), &header::LOCATION);
+            self.response =
+                Some(OwnResponse { location, ..OwnResponse::new(&response, "https_only redirects it") });
+            return Ok(());
+        }
         if let (Some(policies), Some(_)) = (policies, preflight) {
             let response = policies.preflight(&parts.headers);
             self.response =
                 response.map(|response| OwnResponse::new(&response, "cors answers the preflight"));
             return Ok(());
         }
-        let host = host.as_ref().and_then(|host| host.to_str().ok()).map_or("", without_port);
-        let scheme = request.uri.scheme_str().unwrap_or("http");
         if let Some(policies) = policies {
             policies.rewrite(&mut uri, &readings, &mut HeaderMap::new())?;
         }

@@ -59,7 +59,7 @@ use crate::{
         },
         head::{
             grpc,
-            headers::{self, X_FORWARDED_PROTO},
+            headers::{self, is_https},
         },
         policy::recovery,
         routing::{
@@ -306,9 +306,4 @@ fn repeatable<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Repeatable<'a> {
     let host = headers.get(header::HOST).and_then(|value| value.to_str().ok()).unwrap_or("");
     let scheme = if is_https(headers) { "https" } else { "http" };
     Repeatable { host: without_port(host), uri, scheme }
-}
-
-/// Whether the client speaks HTTPS, as the endpoint is told.
-fn is_https(headers: &HeaderMap) -> bool {
-    headers.get(X_FORWARDED_PROTO).is_some_and(|proto| proto == "https")
 }

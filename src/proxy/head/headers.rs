@@ -167,6 +167,11 @@ pub(crate) fn remove_unvouched(headers: &mut HeaderMap, peer: IpAddr, trusted: &
     });
 }
 
+/// Whether the client speaks HTTPS, as the endpoint is told. For what [`prepare_request`] has made.
+pub(crate) fn is_https(headers: &HeaderMap) -> bool {
+    headers.get(X_FORWARDED_PROTO).is_some_and(|proto| proto == "https")
+}
+
 /// Makes a client's head the endpoint's. `vouched`: the peer is a proxy whose word is believed, and the client's
 /// address is this as far as trusted proxies vouch for it.
 pub(crate) fn prepare_request(

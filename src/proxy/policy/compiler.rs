@@ -198,6 +198,7 @@ impl<'a> Compiler<'a> {
             PolicyKind::ResponseHeaders(edit) => compiled.response_headers.push(Edit::new(edit)),
             PolicyKind::Compress(compress) => compiled.compress = Some(compress.clone()),
             PolicyKind::GrpcWeb => compiled.takes_grpc_web = true,
+            PolicyKind::HttpsOnly => compiled.is_https_only = true,
         }
     }
 

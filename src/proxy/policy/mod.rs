@@ -2,7 +2,7 @@
 //!
 //! The order is fixed, whatever the order in the document:
 //! 0. `recovery` around all of it, on every route;
-//! 1. `request_id`;
+//! 1. `request_id`, `https_only`;
 //! 2. `ip_filter`: `ip_deny`, then `ip_allow`;
 //! 3. `cors` responds to a preflight;
 //! 4. `max_in_flight`;

@@ -9,9 +9,10 @@ use crate::config::document::{Document, PolicyKind, Route};
 
 /// Kinds of policies in the order they run in. `rate_limit` is there twice: budgets that count by who asks wait until that
 /// is known.
-const ORDER: [&str; 22] = [
+const ORDER: [&str; 23] = [
     "grpc_web",
     "request_id",
+    "https_only",
     "ip_deny",
     "ip_allow",
     "cors",

@@ -54,6 +54,7 @@ pub(crate) struct RoutePolicies {
     pub(super) response_headers: Vec<Edit>,
     pub(super) compress: Option<Compress>,
     pub(super) takes_grpc_web: bool,
+    pub(super) is_https_only: bool,
     pub(super) error_pages: Option<Arc<ErrorPages>>,
 }
 
@@ -125,6 +126,11 @@ impl RoutePolicies {
     /// Whether browsers may make calls of gRPC.
     pub(crate) fn takes_grpc_web(&self) -> bool {
         self.takes_grpc_web
+    }
+
+    /// Whether requests in clear text are redirected.
+    pub(crate) fn is_https_only(&self) -> bool {
+        self.is_https_only
     }
 
     /// The longest body that the route takes, where that is not the document's bound.

@@ -39,7 +39,7 @@ pub struct Rejected {
 #[derive(Debug, Clone, Copy)]
 enum Condition<'a> {
     Listeners(&'a Route),
-    Host(&'a HostPattern),
+    Host(&'a HostPattern, bool),
     Path(&'a PathPattern),
     Header(&'a (String, Wanted)),
     Query(&'a (String, Wanted)),
@@ -90,8 +90,9 @@ pub(crate) fn rejected(
 
 /// What a route asks for and the request does not have, the greatest distance first.
 fn unmet<'a>(route: &'a Route, listener: &str, asked: &Asked<'_>) -> Vec<Condition<'a>> {
-    let Match { host, path, methods, headers, query } = &route.matches;
-    let mut conditions = vec![Condition::Listeners(route), Condition::Host(host), Condition::Path(path)];
+    let Match { host, one_level, path, methods, headers, query } = &route.matches;
+    let mut conditions =
+        vec![Condition::Listeners(route), Condition::Host(host, *one_level), Condition::Path(path)];
     conditions.extend(headers.iter().map(Condition::Header));
     conditions.extend(query.iter().map(Condition::Query));
     conditions.push(Condition::Methods(methods));
@@ -103,7 +104,10 @@ fn unmet<'a>(route: &'a Route, listener: &str, asked: &Asked<'_>) -> Vec<Conditi
 fn precedence(first: &Match, second: &Match, asked: &Asked<'_>) -> &'static str {
     type Add = fn(&mut Match, &Match);
     let steps: [(Add, &str); 5] = [
-        (|part, whole| part.host.clone_from(&whole.host), "its host is more specific"),
+        (
+            |part, whole| (part.host, part.one_level) = (whole.host.clone(), whole.one_level),
+            "its host is more specific",
+        ),
         (|part, whole| part.path.clone_from(&whole.path), "its path is more specific"),
         (|part, whole| part.methods.clone_from(&whole.methods), "it asks for a method"),
         (|part, whole| part.headers.clone_from(&whole.headers), "it asks for more headers"),
@@ -151,7 +155,7 @@ impl Condition<'_> {
         let mut alone = Match::default();
         match self {
             Self::Listeners(route) => return route.is_on(listener),
-            Self::Host(host) => alone.host.clone_from(host),
+            Self::Host(host, one_level) => (alone.host, alone.one_level) = ((*host).clone(), *one_level),
             Self::Path(path) => alone.path.clone_from(path),
             Self::Header(header) => alone.headers.push((*header).clone()),
             Self::Query(parameter) => alone.query.push((*parameter).clone()),
@@ -168,7 +172,7 @@ impl Condition<'_> {
             Self::Query(_) => 1,
             Self::Header(_) => 2,
             Self::Path(_) => 3,
-            Self::Host(_) => 4,
+            Self::Host(..) => 4,
             Self::Listeners(_) => 5,
         }
     }
@@ -181,8 +185,13 @@ impl Condition<'_> {
             Self::Listeners(route) => {
                 format!("it is on {}, not on {}", shown(&route.listeners.join(", ")), shown(listener))
             }
-            Self::Host(HostPattern::Wildcard(own)) => format!("its host is *.{}, not {host}", shown(own)),
-            Self::Host(HostPattern::Exact(own)) => format!("its host is {}, not {host}", shown(own)),
+            Self::Host(HostPattern::Wildcard(own), true) => {
+                format!("its host is one level below {}, not {host}", shown(own))
+            }
+            Self::Host(HostPattern::Wildcard(own), false) => {
+                format!("its host is *.{}, not {host}", shown(own))
+            }
+            Self::Host(HostPattern::Exact(own), _) => format!("its host is {}, not {host}", shown(own)),
             Self::Path(PathPattern::Exact(own)) => format!("its path is {}, not {path}", shown(own)),
             Self::Path(PathPattern::Prefix(own)) => {
                 format!("its path_prefix {} does not match {path}", shown(own))
@@ -201,7 +210,7 @@ impl Condition<'_> {
             Self::Methods(methods) => {
                 format!("it takes {}, not {}", shown(&methods.join(", ")), shown(asked.method.as_str()))
             }
-            Self::Host(HostPattern::Any) | Self::Path(PathPattern::Any) => "it takes every request".into(),
+            Self::Host(HostPattern::Any, _) | Self::Path(PathPattern::Any) => "it takes every request".into(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Which route a request takes: precedence, and its index.
 //!
-//! Precedence (docs/configuration.md): an exact host comes before a wildcard (the longest first), and that before no
+//! Precedence (docs/configuration.md): an exact host comes before a wildcard (the longest first, and of two equal ones that for one level), and that before no
 //! host; then an exact path, then the longest prefix, then regular expressions in order, then no path at all; then
 //! routes that ask for a method, then more conditions on header fields, then more on the query; then the document's
 //! order. A route whose method, fields or query do not fit is skipped for the next one, of a less specific host too.
@@ -30,6 +30,8 @@ pub(crate) struct RouteIndex {
     exact_hosts: HashMap<Box<str>, PathIndex>,
     /// Keyed by what follows `*.`.
     wildcard_hosts: HashMap<Box<str>, PathIndex>,
+    /// The same for those with `one_level`.
+    one_level_hosts: HashMap<Box<str>, PathIndex>,
     any_host: PathIndex,
 }
 
@@ -187,6 +189,9 @@ impl RouteIndex {
             let paths = match &matches.host {
                 HostPattern::Any => &mut index.any_host,
                 HostPattern::Exact(host) => index.exact_hosts.entry_ref(host.as_str()).or_default(),
+                HostPattern::Wildcard(suffix) if matches.one_level => {
+                    index.one_level_hosts.entry_ref(suffix.as_str()).or_default()
+                }
                 HostPattern::Wildcard(suffix) => index.wildcard_hosts.entry_ref(suffix.as_str()).or_default(),
             };
             let candidates = match &matches.path {
@@ -197,7 +202,8 @@ impl RouteIndex {
             };
             candidates.list.push(Candidate { route: place, conditions: Conditions::of(matches) });
         }
-        let hosts = index.exact_hosts.values_mut().chain(index.wildcard_hosts.values_mut());
+        let hosts = [&mut index.exact_hosts, &mut index.one_level_hosts, &mut index.wildcard_hosts];
+        let hosts = hosts.into_iter().flat_map(HashMap::values_mut);
         hosts.chain([&mut index.any_host]).try_for_each(PathIndex::finish)?;
         Ok(index)
     }
@@ -237,6 +243,12 @@ impl RouteIndex {
         let host = &*host;
         if !self.exact_hosts.is_empty()
             && let Some(route) = self.exact_hosts.get(host).and_then(|paths| paths.find(search))
+        {
+            return Some(route);
+        }
+        if !self.one_level_hosts.is_empty()
+            && let Some((_, parent)) = host.split_once('.')
+            && let Some(route) = self.one_level_hosts.get(parent).and_then(|paths| paths.find(search))
         {
             return Some(route);
         }

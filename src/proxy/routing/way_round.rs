@@ -178,7 +178,8 @@ fn left_out(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Left> {
         HostPattern::Any => true,
         HostPattern::Exact(_) => false,
         HostPattern::Wildcard(suffix) => {
-            host.strip_suffix(suffix.as_str()).is_some_and(|rest| rest.ends_with('.'))
+            let labels = host.strip_suffix(suffix.as_str()).and_then(|rest| rest.strip_suffix('.'));
+            labels.is_some_and(|labels| !(matches.one_level && labels.contains('.')))
         }
     };
     for host in hosts.iter().filter(|host| is_covered(host)).take(HOSTS_MAX) {

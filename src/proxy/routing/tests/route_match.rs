@@ -33,7 +33,7 @@ struct Sent {
 fn route(written: &Written) -> Route {
     let host = match written.host {
         "" => HostPattern::Any,
-        host => host.strip_prefix("*.").map_or_else(
+        host => host.strip_prefix("*.").or(host.strip_prefix("?.")).map_or_else(
             || HostPattern::Exact(host.to_owned()),
             |suffix| HostPattern::Wildcard(suffix.to_owned()),
         ),
@@ -56,6 +56,7 @@ fn route(written: &Written) -> Route {
         listeners: Vec::new(),
         matches: Match {
             host,
+            one_level: written.host.starts_with('?'),
             path,
             methods: written.methods.iter().map(|&name| name.to_owned()).collect(),
             headers: conditions(written.headers),
@@ -127,6 +128,20 @@ fn an_exact_host_beats_a_wildcard_beats_none() {
             ("GET x.b.example.com/a", Some(2)),
             ("GET example.com/a", Some(0)),
             ("GET x.example.com/b", None),
+        ],
+    );
+}
+
+#[test]
+fn a_wildcard_for_one_level_takes_no_deeper_name_and_beats_one_that_does() {
+    let written = &[at("*.example.com", "/a"), at("?.example.com", "")];
+    check(
+        written,
+        &[
+            ("GET x.example.com/a", Some(1)),
+            ("GET x.y.example.com/a", Some(0)),
+            ("GET x.y.example.com/b", None),
+            ("GET example.com/a", None),
         ],
     );
 }
@@ -332,8 +347,7 @@ fn naive(routes: &[Route], sent: &Sent) -> Found {
     let mut best: Option<(Rank, usize)> = None;
     let mut methods: Vec<Method> = Vec::new();
     for (place, route) in routes.iter().enumerate() {
-        let Some((host, path)) = naive_host(&route.matches.host, sent).zip(naive_path(routes, route, sent))
-        else {
+        let Some((host, path)) = naive_host(&route.matches, sent).zip(naive_path(routes, route, sent)) else {
             continue;
         };
         let matches = &route.matches;
@@ -374,15 +388,18 @@ fn naive(routes: &[Route], sent: &Sent) -> Found {
     }
 }
 
-fn naive_host(pattern: &HostPattern, sent: &Sent) -> Option<(u8, usize)> {
+fn naive_host(matches: &Match, sent: &Sent) -> Option<(u8, usize)> {
     let host = sent.host.to_lowercase();
-    match pattern {
+    match &matches.host {
         HostPattern::Any => Some((0, 0)),
-        HostPattern::Wildcard(suffix) => host
-            .strip_suffix(suffix.as_str())
-            .is_some_and(|rest| rest.ends_with('.'))
-            .then_some((1, suffix.len())),
-        HostPattern::Exact(name) => (host == *name).then_some((2, 0)),
+        HostPattern::Wildcard(suffix) => {
+            let labels = host.strip_suffix(suffix.as_str())?.strip_suffix('.')?;
+            match matches.one_level {
+                true => (!labels.contains('.')).then_some((2, 0)),
+                false => Some((1, suffix.len())),
+            }
+        }
+        HostPattern::Exact(name) => (host == *name).then_some((3, 0)),
     }
 }
 
@@ -392,7 +409,7 @@ fn naive_path(routes: &[Route], route: &Route, sent: &Sent) -> Option<(u8, usize
         PathPattern::Any => Some((0, 0, first)),
         PathPattern::Regex(text) => {
             let written = routes.iter().position(|other| {
-                other.matches.host == route.matches.host && other.matches.path == route.matches.path
+                other.matches.hosts() == route.matches.hosts() && other.matches.path == route.matches.path
             });
             let whole = &WHOLE.iter().find(|(known, _)| known == text).unwrap().1;
             whole.is_match(&sent.path).then_some((1, 0, Reverse(written.unwrap())))
@@ -434,7 +451,7 @@ const QUERIES: &[Pairs] = &[&[], &[], &[("a", "1")], &[("a", "a")], &[("a", "*")
 
 prop_compose! {
     fn any_route()(
-        host in any_of(&["", "", "a.b.c", "x.b.c", "*.b.c", "*.c"]),
+        host in any_of(&["", "", "a.b.c", "x.b.c", "*.b.c", "*.c", "?.b.c", "?.c"]),
         path in any_of(PATHS),
         methods in any_of(METHODS),
         headers in any_of(HEADERS),
@@ -480,7 +497,7 @@ proptest! {
 /// The same, chosen by bytes: what a fuzzer can follow.
 #[test]
 fn the_index_agrees_whatever_is_asked() {
-    const HOSTS: [&str; 6] = ["", "a.b.c", "x.b.c", "*.b.c", "*.c", "*.x.b.c"];
+    const HOSTS: [&str; 7] = ["", "a.b.c", "x.b.c", "*.b.c", "*.c", "*.x.b.c", "?.b.c"];
     const ASKED: [&str; 8] = ["", "a.b.c", "A.B.C", "x.b.c", "y.x.b.c", "b.c", "c", "z"];
     const SENT: [&str; 12] =
         ["/", "/a", "/a/", "/a/b", "/a/b/", "/a/b/c", "/a/bc", "/ab", "/b", "/b/a", "/a/c/b", "/c/c"];
