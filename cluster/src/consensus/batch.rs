@@ -48,10 +48,10 @@ const PENDING_MAX: usize = 8192;
 /// Commands of one entry. What another node gathered is not split, so an entry may hold up to twice as many.
 pub(crate) const BATCH_COMMANDS_MAX: usize = 512;
 
-/// Bytes of one entry, unless a single command is larger.
-const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Bytes of one entry, unless a single command is larger: the leader's heartbeats wait behind it.
+const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Bytes of one command: it must reach a follower within a heartbeat.
+/// Bytes of one command.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 
 /// Batches on their way at once. An entry costs far more than a command (barriers on every node, one entry
@@ -168,7 +168,7 @@ impl Proposer {
             return Err(not_done(refused));
         }
         let bytes = commands.iter().map(weight).sum();
-        if bytes > COMMAND_BYTES_MAX.max(2 * BATCH_BYTES_MAX) {
+        if bytes > COMMAND_BYTES_MAX {
             return Err(not_done(format!(
                 "a write of {bytes} bytes exceeds the maximum of {COMMAND_BYTES_MAX}"
             )));

@@ -7,6 +7,7 @@
 
 mod calls;
 mod convert;
+mod large_entry;
 mod learner;
 mod log_store;
 mod network;

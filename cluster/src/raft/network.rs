@@ -35,6 +35,7 @@ use tonic::{
 
 use super::{
     Replica, convert,
+    large_entry::LargeEntry,
     learner::{Feed, Reply},
     log_store::{Durable, LogView, RaftLog},
     stream::{CONNECT_TIMEOUT, Connector, Proof, Way},
@@ -73,8 +74,8 @@ const LARGE_CALLS_MAX: usize = 4;
 const LARGE_BYTES: usize = 64 << 10;
 const TURN_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a learner may take for a message.
-const LEARNER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a message may take that goes on after the library's timeout.
+const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// All ways to peers. Cheap to clone.
 #[derive(Clone)]
@@ -126,6 +127,8 @@ pub(super) struct Replicated {
     large_calls: Arc<Semaphore>,
     /// Used while the peer is a learner.
     feed: Feed,
+    /// Used while it is a voter.
+    large_entry: LargeEntry,
     is_temporary: bool,
 }
 
@@ -274,6 +277,7 @@ impl RaftNetworkFactory<TypeConfig> for Replication {
             replica: self.replica.clone(),
             large_calls: self.large_calls.clone(),
             feed: Feed::new(self.replica.clone(), self.view.clone()),
+            large_entry: LargeEntry::default(),
             is_temporary: Identity::is_temporary(node.incarnation),
         }
     }
@@ -387,6 +391,11 @@ async fn append(link: &Link, rpc: &AppendEntriesRequest<TypeConfig>) -> Reply {
     })
 }
 
+async fn append_slowly(link: Link, rpc: AppendEntriesRequest<TypeConfig>) -> Reply {
+    let reply = tokio::time::timeout(SLOW_CALL_TIMEOUT, append(&link, &rpc)).await;
+    reply.unwrap_or_else(|_| Err(Status::unavailable("no response in time")))
+}
+
 /// Whether the entries take much longer to send than a tick.
 fn is_large(entries: &[Entry<TypeConfig>]) -> bool {
     let bytes = entries.iter().map(|entry| match &entry.payload {
@@ -415,24 +424,27 @@ impl RaftNetwork<TypeConfig> for Replicated {
         }
         let (link, large_calls) = (&self.link, &self.large_calls);
         let entries = rpc.entries.len() as u64;
+        // Calls are boxed: most attempts for learners make none, and the library moves this future for each.
         let reply = if self.replica.is_learner(link.id()) {
             let call = |rpc: AppendEntriesRequest<TypeConfig>| {
                 let (link, large_calls) = (link.clone(), large_calls.clone());
                 async move {
                     let _turn = if is_large(&rpc.entries) { turn(&large_calls).await } else { None };
-                    let reply = tokio::time::timeout(LEARNER_TIMEOUT, append(&link, &rpc)).await;
-                    reply.unwrap_or_else(|_| Err(Status::unavailable("no response in time")))
+                    append_slowly(link, rpc).await
                 }
             };
             // After its own timeout the library would read the entries again at once, and again. After this it pauses.
             let timely = tokio::time::timeout(option.soft_ttl(), self.feed.send(rpc, call)).await;
             timely.unwrap_or_else(|_| Err(Status::unavailable("the call goes on")))
+        } else if rpc.entries.get(..1).is_some_and(is_large) {
+            let call = |rpc| append_slowly(link.clone(), rpc);
+            Box::pin(self.large_entry.send(rpc, option.hard_ttl() / 3, call)).await
         } else if entries < 2 {
-            append(link, &rpc).await
+            Box::pin(append(link, &rpc)).await
         } else {
             // The library gives a call up after a heartbeat, and would repeat the same one for ever: what cannot
             // arrive in that time is sent in smaller parts.
-            let timely = tokio::time::timeout(option.soft_ttl(), append(link, &rpc)).await;
+            let timely = tokio::time::timeout(option.soft_ttl(), Box::pin(append(link, &rpc))).await;
             timely.map_err(|_| PayloadTooLarge::new_entries_hint(entries / 2))?
         };
         reply.map_err(|status| rpc_error(&self.link, &status))

@@ -1,6 +1,6 @@
 //! Values that are larger than one log entry may be: written in parts, then used by one command.
 //!
-//! An entry has to reach a follower within a heartbeat, so what is larger goes ahead in parts that nobody sees, and the
+//! The leader's heartbeats wait behind an entry, so what is large goes ahead in parts that nobody sees, and the
 //! command that uses it names the upload. Invariants: an upload that is not used within [`KEPT_MS`] of its last part, on
 //! the log clock, is forgotten; all together have at most [`BYTES_MAX`], and the oldest goes first; what is not
 //! whole is never used. Neighbours: `Cluster::propose` divides, `State::apply` puts together.

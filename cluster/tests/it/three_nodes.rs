@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::FutureExt;
 use gogate_cluster::{
-    Cluster, PeerSecret, ProposeError, StartError,
+    Cluster, ClusterConfig, PeerSecret, ProposeError, StartError,
     state::{Command, Registration},
 };
 use tokio::{
@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::harness::{
-    Gate, STRANGERS, TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all,
+    Gate, Place, STRANGERS, TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all,
     start_all,
 };
 
@@ -376,4 +376,61 @@ async fn a_learner_stays_one_whatever_its_file_says_later() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     shutdown_all(vec![learner, voter]).await;
+}
+
+/// Passes connections on to `target`, at about 25 Mbit/s in that direction.
+async fn narrow_way(listener: tokio::net::TcpListener, target: String) {
+    let mut connections = tokio::task::JoinSet::new();
+    while let Ok((mut near, _)) = listener.accept().await {
+        let Ok(mut far) = TcpStream::connect(&target).await else { continue };
+        connections.spawn(async move {
+            let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
+            let there = async {
+                let mut piece = vec![0; 32 << 10];
+                while let length @ 1.. = from_near.read(&mut piece).await? {
+                    to_far.write_all(&piece[..length]).await?;
+                    if length > 1 << 10 {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                }
+                std::io::Result::Ok(())
+            };
+            tokio::select! {
+                _ = there => {}
+                _ = tokio::io::copy(&mut from_far, &mut to_near) => {}
+            }
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
+    let (places, mut ways) = (places(3), tokio::task::JoinSet::new());
+    let mut addresses = Vec::new();
+    for place in &places {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        addresses.push(listener.local_addr().unwrap().to_string());
+        ways.spawn(narrow_way(listener, place.address.clone()));
+    }
+    let start = |(place, address): (&Place, &String)| {
+        Cluster::start(ClusterConfig {
+            advertise: address.clone(),
+            peers: addresses.clone(),
+            ..place.config(&places)
+        })
+    };
+    let nodes = futures_util::future::try_join_all(places.iter().zip(&addresses).map(start)).await.unwrap();
+    for id in ["a", "b", "c"] {
+        let large = Registration { tags: vec!["x".repeat(500 << 10)], ..registration(id) };
+        let mut is_written = false;
+        // A busy machine may elect another leader.
+        for _ in 0..3 {
+            let leader = &nodes[leader(&nodes).await];
+            is_written =
+                is_written || leader.propose(Command::Register(large.clone()), TIMEOUT).await.is_ok();
+        }
+        assert!(is_written, "{id}");
+        eventually("all have it", || nodes.iter().all(|node| has(node, id)).then_some(())).await;
+    }
+    shutdown_all(nodes).await;
 }
