@@ -51,7 +51,7 @@ impl Ask {
 }
 
 /// What to propose. With `renew` every node that asked gets its leases for another while; without, only those
-/// whose leases change because somebody lacks a good deal, or because all of the `members` ask for a new budget.
+/// whose leases change because somebody lacks a good deal or has no lease yet, or because all of the `members` ask for a new budget.
 #[must_use]
 pub fn grants(
     budgets: &Budgets,
@@ -128,10 +128,20 @@ impl<'a> Sharing<'a> {
         let sharing = asks.iter().filter_map(|(node, ask)| Some((*node, ask.wants(budget)?, ask.weight)));
         let sharing: Vec<(NodeId, u32, u32)> = sharing.collect();
         let wants: Vec<(u32, u32)> = sharing.iter().map(|(_, wanted, weight)| (*wanted, *weight)).collect();
-        let fair = divide(LEASED, &wants);
+        let is_any = **budget == *ANY_BUDGET;
+        // Members that have not asked yet keep their part of it free, or they would wait until the others have given it back.
+        let whole =
+            if is_any { LEASED / count(members.max(sharing.len())) * count(sharing.len()) } else { LEASED };
+        let fair = divide(whole, &wants);
         let held: Vec<u32> = sharing.iter().map(|(node, ..)| budgets.part(*node, budget)).collect();
         let still = |ask: &Ask| ask.held.get(budget).copied().unwrap_or(0);
         let mut free = budgets.free(budget, |node| asking.get(&node).map(|ask| still(ask)));
+        if is_any && !renew {
+            let first =
+                (0..sharing.len()).filter(|at| held[*at] == 0 && asking.contains_key(&sharing[*at].0));
+            let fitting = first.filter(|at| free.checked_sub(fair[*at]).map(|left| free = left).is_some());
+            return fitting.map(|at| (sharing[at].0, fair[at])).collect();
+        }
         // Were the first who asks given all of it, the others would begin with nothing.
         let is_new = free == LEASED && (renew || sharing.len() >= members);
         let slack = if renew { SLACK_RENEWED } else { SLACK_AT_ONCE };
@@ -143,8 +153,8 @@ impl<'a> Sharing<'a> {
             return Vec::new();
         }
         // Of many nodes each gives next to nothing to a new one, which needs it all the same.
-        let slack = if **budget == *ANY_BUDGET && is_uneven() { 0 } else { slack };
-        let slack_each = slack / u32::try_from(sharing.len()).unwrap_or(u32::MAX).max(1);
+        let slack = if is_any && is_uneven() { 0 } else { slack };
+        let slack_each = slack / count(sharing.len());
         let mut changes = Vec::new();
         for (at, (node, ..)) in sharing.iter().enumerate().filter(|(_, (node, ..))| asking.contains_key(node))
         {
@@ -159,6 +169,11 @@ impl<'a> Sharing<'a> {
         }
         changes
     }
+}
+
+/// To divide by.
+fn count(nodes: usize) -> u32 {
+    u32::try_from(nodes).unwrap_or(u32::MAX).max(1)
 }
 
 /// Divides `whole` among those who want so much, each with its weight.
@@ -187,7 +202,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::state::WHOLE;
+    use crate::state::{Command, NewNode, State, WHOLE};
 
     fn ask(turn: u64, wanted: u32) -> Ask {
         Ask { turn, number: turn, weight: 1, wanted: [("b".into(), wanted)].into(), ..Ask::default() }
@@ -214,6 +229,23 @@ mod tests {
             [],
             "it has not seen its last grant"
         );
+    }
+
+    #[test]
+    fn each_member_gets_its_first_lease_at_once_whoever_asked_before_and_whenever_a_tick_came() {
+        let mut state = State::default();
+        let mut asks = BTreeMap::new();
+        for node in 1..=5 {
+            let member = NewNode { name: format!("n{node}"), incarnation: node, id: Some(node) };
+            state.apply(Command::AdmitNode(member), 0, &mut Vec::new());
+            asks.insert(node, Ask { weight: 1, wanted: [(ANY_BUDGET.into(), 0)].into(), ..Ask::default() });
+            for renew in [false, true] {
+                asks.iter_mut().for_each(|(node, ask)| ask.turn = state.budgets().turn(*node));
+                let granted = grants(state.budgets(), &asks, 5, renew);
+                state.apply(Command::Lease(granted), 0, &mut Vec::new());
+                assert_eq!(state.budgets().part(node, "b"), LEASED / 5, "node {node}");
+            }
+        }
     }
 
     proptest! {
