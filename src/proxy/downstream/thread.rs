@@ -270,7 +270,7 @@ impl Thread {
         memory::report();
         self.server.worker.metrics.sweep(now);
         for upstream in &self.server.view().upstreams {
-            for pool in upstream.pools() {
+            for pool in upstream.endpoints().iter().filter_map(|endpoint| endpoint.pool()) {
                 pool.sweep(&upstream.plan.service.pool, now, is_short);
             }
         }
@@ -301,20 +301,21 @@ impl Thread {
         for metrics in &view.metrics {
             metrics.copy_to(&mut traffic);
         }
-        let mut place = 0;
+        // By the plans, so that all workers show the same endpoints.
+        let mut first = 0;
         for upstream in &view.upstreams {
             let name = &upstream.plan.name;
             upstream.metrics.copy_to(name, &mut traffic);
             let sum = traffic.upstream_connections.entry(Arc::clone(name)).or_default();
-            for endpoint in &upstream.endpoints {
-                place += 1;
+            for (place, endpoint) in (first..).zip(&*upstream.endpoints()) {
                 let Some(own) = endpoint.traffic() else { continue };
                 sum.add(own.connections);
-                if place <= SERIES_MAX {
+                if place < SERIES_MAX {
                     let address = Arc::clone(&endpoint.address);
                     traffic.endpoints.insert((Arc::clone(name), address), own);
                 }
             }
+            first += upstream.plan.endpoints.len();
         }
         for listener in self.listeners.borrow().values() {
             let (total, active) = listener.state.counts();

@@ -29,8 +29,9 @@ impl OwnConnections {
     pub(super) fn take(&self, upstream: &LocalUpstream) -> Option<(Rc<LocalEndpoint>, PooledConnection)> {
         let mut all = self.0.borrow_mut();
         all.retain(|(_, pooled)| pooled.is_usable());
-        let leads_there =
-            |endpoint: &Rc<LocalEndpoint>| upstream.endpoints.iter().any(|known| Rc::ptr_eq(known, endpoint));
+        let leads_there = |endpoint: &Rc<LocalEndpoint>| {
+            upstream.endpoints().iter().any(|known| Rc::ptr_eq(known, endpoint))
+        };
         let place = all.iter().position(|(endpoint, _)| leads_there(endpoint))?;
         Some(all.remove(place))
     }

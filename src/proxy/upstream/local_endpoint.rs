@@ -134,12 +134,17 @@ impl LocalEndpoint {
         self.successes.get_or_init(|| self.state.breaker.add_worker())
     }
 
-    /// Its service has it no longer, since then. What is under way goes on, and is counted.
-    pub(crate) fn leave(&self, service: &Arc<str>, metrics: &WorkerMetrics, since: Instant) {
+    /// From now on it keeps no connection.
+    pub(crate) fn close(&self) {
         self.has_left.set(true);
         if let Some(pool) = self.pool() {
             pool.close();
         }
+    }
+
+    /// Its service has it no longer, since then. What is under way goes on, and is counted.
+    pub(crate) fn leave(&self, service: &Arc<str>, metrics: &WorkerMetrics, since: Instant) {
+        self.close();
         if self.metrics.get().is_some() || self.load.in_flight.get() > 0 {
             metrics.keep_endpoint(service, &self.address, self.metrics(), since);
         }

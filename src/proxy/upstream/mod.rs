@@ -63,8 +63,6 @@ const SILENT_MAX: u32 = 3;
 #[derive(Debug)]
 pub(crate) struct LocalUpstream {
     pub(crate) plan: Arc<Upstream>,
-    /// By the plan's endpoints.
-    pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,
     /// Goes on when a reload replaces the rest.
     choice: Rc<RefCell<Choice>>,
     pub(crate) budget: Rc<Budget>,
@@ -102,7 +100,8 @@ pub(crate) struct SelectedEndpoint {
 #[derive(Debug)]
 struct Choice {
     plan: Arc<Upstream>,
-    endpoints: Vec<Rc<LocalEndpoint>>,
+    /// By the plan's endpoints; empty until `is_used`.
+    endpoints: Rc<[Rc<LocalEndpoint>]>,
     candidates: Vec<Candidate>,
     balancer: Balancer,
     dice: Dice,
@@ -117,8 +116,10 @@ struct Choice {
     /// Breakers keep requests from some.
     broken: bool,
     ramping: bool,
-    /// It has selected an endpoint.
+    /// It has made its endpoints. Most workers of a large registry get no request for most of its services.
     is_used: bool,
+    /// The table has the service no longer, or with another protocol.
+    has_left: bool,
     /// When the latest request came that an endpoint has responded to.
     served: Instant,
 }
@@ -135,49 +136,29 @@ impl LocalUpstream {
     ) -> Self {
         // Who still has the old plan has written its requests for the old protocol.
         let continued = previous.filter(|previous| previous.plan.transport == plan.transport);
-        let mut kept = vec![None; plan.endpoints.len()];
-        let before =
-            previous.iter().flat_map(|previous| previous.endpoints.iter().zip(&previous.plan.endpoints));
-        for (endpoint, was) in before {
-            let is_same = |place: &usize| {
-                let PlannedEndpoint { target, state, .. } = &plan.endpoints[*place];
-                continued.is_some() && *target == was.target && Arc::ptr_eq(state, &endpoint.state)
-            };
-            match plan.place_at(&endpoint.address).filter(is_same) {
-                Some(place) => kept[place] = Some(Rc::clone(endpoint)),
-                None => endpoint.leave(&plan.name, &worker.metrics, since),
-            }
-        }
-        let new = |planned: &PlannedEndpoint| {
-            let metrics = worker.metrics.take_endpoint(&plan.name, &planned.target.address);
-            Rc::new(LocalEndpoint::new(&planned.target, Arc::clone(&planned.state), metrics))
-        };
-        let endpoints = kept.into_iter().zip(&plan.endpoints);
-        let endpoints: Vec<_> =
-            endpoints.map(|(kept, planned)| kept.unwrap_or_else(|| new(planned))).collect();
         let choice = match continued {
-            Some(previous) => {
-                previous.choice.borrow_mut().change(&plan, &endpoints);
-                Rc::clone(&previous.choice)
+            Some(previous) => Rc::clone(&previous.choice),
+            None => {
+                previous.inspect(|previous| previous.choice.borrow_mut().leave(&worker.metrics, since));
+                Rc::new(RefCell::new(Choice::new(&plan, worker.number)))
             }
-            None => Rc::new(RefCell::new(Choice::new(&plan, &endpoints, worker.number))),
         };
+        choice.borrow_mut().change(&plan, &worker.metrics, since);
         let (budget, metrics) = match previous {
             Some(previous) => (Rc::clone(&previous.budget), Rc::clone(&previous.metrics)),
             None => (Rc::default(), worker.metrics.take_service(&plan.name)),
         };
-        Self { plan, endpoints, choice, budget, metrics }
+        Self { plan, choice, budget, metrics }
     }
 
-    /// The pools that its endpoints have.
-    pub(crate) fn pools(&self) -> impl Iterator<Item = &Rc<Pool>> {
-        let endpoints = if self.choice.borrow().is_used { self.endpoints.as_slice() } else { &[] };
-        endpoints.iter().filter_map(|endpoint| endpoint.pool())
+    /// In the order of the newest plan; none before the worker has use for them.
+    pub(crate) fn endpoints(&self) -> Rc<[Rc<LocalEndpoint>]> {
+        Rc::clone(&self.choice.borrow().endpoints)
     }
 
     /// The table has the service no longer, since then.
     pub(crate) fn leave(&self, metrics: &WorkerMetrics, since: Instant) {
-        self.endpoints.iter().for_each(|endpoint| endpoint.leave(&self.plan.name, metrics, since));
+        self.choice.borrow_mut().leave(metrics, since);
         metrics.keep_service(&self.plan.name, &self.metrics, since);
     }
 
@@ -319,10 +300,10 @@ impl Drop for SelectedEndpoint {
 // === impl Choice ===
 
 impl Choice {
-    fn new(plan: &Arc<Upstream>, endpoints: &[Rc<LocalEndpoint>], start: usize) -> Self {
-        let mut choice = Self {
+    fn new(plan: &Arc<Upstream>, start: usize) -> Self {
+        Self {
             plan: Arc::clone(plan),
-            endpoints: Vec::new(),
+            endpoints: Rc::default(),
             candidates: Vec::new(),
             spares: Vec::new(),
             balancer: Balancer::new(&plan.service.balance, &[], 0),
@@ -333,22 +314,64 @@ impl Choice {
             broken: false,
             ramping: false,
             is_used: false,
+            has_left: false,
             served: Instant::now(),
-        };
-        // Whoever is there from the beginning has its full share at once.
-        endpoints.iter().for_each(|endpoint| endpoint.was_up.set(true));
-        choice.change(plan, endpoints);
-        choice
+        }
     }
 
-    /// Goes on with another plan.
-    fn change(&mut self, plan: &Arc<Upstream>, endpoints: &[Rc<LocalEndpoint>]) {
-        for endpoint in &self.endpoints {
-            endpoint.load.set_candidate(None);
+    /// Goes on with another plan, which is in force `since` then.
+    fn change(&mut self, plan: &Arc<Upstream>, metrics: &WorkerMetrics, since: Instant) {
+        let before = std::mem::replace(&mut self.plan, Arc::clone(plan));
+        if !self.is_used {
+            // Slow start has to see who comes later, and the counters of an endpoint that returns go on.
+            if plan.service.slow_start.is_some() || metrics.keeps_endpoints_of(&plan.name) {
+                self.make_endpoints(Some(metrics));
+            }
+            return;
         }
-        self.plan = Arc::clone(plan);
-        self.endpoints = endpoints.to_vec();
+        let mut kept = vec![None; plan.endpoints.len()];
+        for (endpoint, was) in self.endpoints.iter().zip(&before.endpoints) {
+            endpoint.load.set_candidate(None);
+            let is_same = |place: &usize| {
+                let PlannedEndpoint { target, state, .. } = &plan.endpoints[*place];
+                *target == was.target && Arc::ptr_eq(state, &endpoint.state)
+            };
+            match plan.place_at(&endpoint.address).filter(is_same) {
+                Some(place) => kept[place] = Some(Rc::clone(endpoint)),
+                None => endpoint.leave(&plan.name, metrics, since),
+            }
+        }
+        let all = kept.into_iter().zip(&plan.endpoints);
+        self.endpoints = all
+            .map(|(kept, planned)| kept.unwrap_or_else(|| self.endpoint(planned, Some(metrics))))
+            .collect();
         self.refresh(Instant::now());
+    }
+
+    #[cold]
+    fn make_endpoints(&mut self, metrics: Option<&WorkerMetrics>) {
+        self.endpoints = self.plan.endpoints.iter().map(|planned| self.endpoint(planned, metrics)).collect();
+        for endpoint in &*self.endpoints {
+            // Whoever is there from the beginning has its full share at once.
+            endpoint.was_up.set(true);
+            // A request may select from the plan that it began with.
+            if self.has_left {
+                endpoint.close();
+            }
+        }
+        self.is_used = true;
+        self.refresh(Instant::now());
+    }
+
+    fn endpoint(&self, planned: &PlannedEndpoint, metrics: Option<&WorkerMetrics>) -> Rc<LocalEndpoint> {
+        let counted =
+            metrics.and_then(|metrics| metrics.take_endpoint(&self.plan.name, &planned.target.address));
+        Rc::new(LocalEndpoint::new(&planned.target, Arc::clone(&planned.state), counted))
+    }
+
+    fn leave(&mut self, metrics: &WorkerMetrics, since: Instant) {
+        self.has_left = true;
+        self.endpoints.iter().for_each(|endpoint| endpoint.leave(&self.plan.name, metrics, since));
     }
 
     /// Finds out who may have requests.
@@ -439,7 +462,11 @@ impl Choice {
 
     /// An endpoint, and whether the request is the one that its half-open breaker lets through.
     fn choose(&mut self, query: &EndpointQuery<'_>) -> Result<(Rc<LocalEndpoint>, bool), ProxyError> {
-        if self.plan.state.version() != self.version || self.until.is_some_and(|until| query.now >= until) {
+        if !self.is_used {
+            self.make_endpoints(None);
+        } else if self.plan.state.version() != self.version
+            || self.until.is_some_and(|until| query.now >= until)
+        {
             self.refresh(query.now);
         }
         let mut probe = false;
@@ -465,7 +492,6 @@ impl Choice {
                 plan.place_at(&endpoint.address).expect("an endpoint is first selected from its plan");
             Pool::new(plan.endpoints[place].target.clone(), plan.transport.clone())
         });
-        self.is_used = true;
         endpoint.load.add_request(now);
         if let Some(place) = endpoint.load.candidate() {
             self.balancer.began(place, &self.candidates);

@@ -51,6 +51,11 @@ impl<T> Gone<T> {
         self.0.get(subject).map(|(_, counters)| counters)
     }
 
+    pub(crate) fn has_endpoints_of(&self, service: &Arc<str>) -> bool {
+        let first = self.0.range(Subject::Endpoint(Arc::clone(service), Arc::default())..).next();
+        matches!(first, Some((Subject::Endpoint(name, _), _)) if name == service)
+    }
+
     /// The counters of a subject that is there again.
     pub(crate) fn take(&mut self, subject: &Subject) -> Option<T> {
         self.0.remove(subject).map(|(_, counters)| counters)

@@ -182,6 +182,10 @@ impl WorkerMetrics {
         self.gone.borrow_mut().put(subject, since, Counters::Endpoint(Rc::clone(metrics)));
     }
 
+    pub(crate) fn keeps_endpoints_of(&self, service: &Arc<str>) -> bool {
+        self.gone.borrow().has_endpoints_of(service)
+    }
+
     pub(crate) fn take_endpoint(
         &self,
         service: &Arc<str>,
