@@ -292,6 +292,19 @@ fn a_reader_that_stands_still_stops_the_writer_and_loses_nothing() {
 }
 
 #[test]
+fn an_endpoint_that_speaks_first_does_not_wait_for_a_delayed_acknowledgement() {
+    /// The kernel's delay is 200 ms. On a busy machine, too, one of many streams is faster.
+    const SOONER: Duration = Duration::from_millis(150);
+    let line = Line::start("");
+    let is_soon = |_| {
+        let began = Instant::now();
+        let _ends = line.stream();
+        began.elapsed() < SOONER
+    };
+    assert!((0..50).any(is_soon));
+}
+
+#[test]
 fn another_endpoint_is_tried_before_the_first_byte() {
     let good = Upstream::start(|mut peer| {
         let mut byte = [0];

@@ -24,14 +24,14 @@ use crate::{
     proxy::{
         downstream::{http2, large::pin_large, linger::Linger, permit::Permit},
         exchange::{
-            client::{Client, ClientTls},
+            client::Client,
             reader::{ClientBody, Reader},
             record, respond,
             server::Server,
             upgrade::{self, Tunnel},
         },
         framing::{proxy_protocol::Addresses, request::RequestHead},
-        head::headers,
+        head::headers::{self, ClientTls},
         worker::{
             buffers::Date,
             deadline::Wait,

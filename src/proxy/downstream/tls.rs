@@ -16,7 +16,8 @@ use crate::{
     config::certificates,
     proxy::{
         downstream::postgres,
-        exchange::{client::ClientTls, record},
+        exchange::record,
+        head::headers::ClientTls,
         routing::{
             listener_tls::ListenerTls,
             managed::{ACME_TLS, ChallengeResponses},

@@ -17,7 +17,7 @@ use crate::{
     proxy::{
         exchange::{own_connections::OwnConnections, server::Server},
         framing::proxy_protocol::Addresses,
-        head::headers::{self, HTTP, HTTPS, Peer},
+        head::headers::{self, ClientTls, Peer},
         worker::{Worker, deadline::Deadline, listener_state::ListenerState},
     },
 };
@@ -42,17 +42,16 @@ pub(crate) struct Client {
     pub(crate) keep_alive: Duration,
     /// When its client is told to open a new one. None: never.
     pub(crate) retires_at: Option<Instant>,
-    /// What the endpoint says before its response. None: clients of HTTP/1 are not told, of which some take it for the response.
-    hints: Option<RefCell<Vec<response::Parts>>>,
-    /// None: the connection carries the requests of several users at a time, as one of HTTP/2 may.
-    pub(super) own_connections: Option<OwnConnections>,
+    kept: Kept,
 }
 
-/// What a client's TLS handshake has told.
+/// What is kept for a client, by its protocol.
 #[derive(Debug)]
-pub(crate) struct ClientTls {
-    /// The certificate that it showed, as endpoints are told.
-    pub(crate) certificate: Option<HeaderValue>,
+enum Kept {
+    /// Of HTTP/1, whose requests are all of one user.
+    Connections(OwnConnections),
+    /// Of a stream of HTTP/2: what the endpoint says before its response. Some clients of HTTP/1 would take it for the response.
+    Hints(RefCell<Vec<response::Parts>>),
 }
 
 impl Client {
@@ -64,23 +63,20 @@ impl Client {
         limits: &Limits,
     ) -> Rc<Self> {
         let (address, worker) = (ends.source.ip().to_canonical(), Rc::clone(&server.worker));
-        let (scheme, certificate) = tls.map_or((HTTP, None), |tls| (HTTPS, tls.certificate));
         Rc::new(Self {
             deadline: worker.deadlines.add(),
             address,
             ends,
             peer: Peer {
                 ip: HeaderValue::try_from(address.to_string()).unwrap_or(HeaderValue::from_static("unknown")),
-                scheme,
-                certificate,
+                tls: tls.map(Rc::new),
             },
             keep_alive: limits.keep_alive,
             retires_at: limits.connection_age.map(|age| {
                 let earlier = age / AGE_SPREAD * (worker.random() % 1024) as u32 / 1024;
                 worker.deadlines.coarse_now() + age - earlier
             }),
-            hints: None,
-            own_connections: Some(OwnConnections::default()),
+            kept: Kept::Connections(OwnConnections::default()),
             listener,
             worker,
             server,
@@ -99,8 +95,7 @@ impl Client {
             peer: self.peer.clone(),
             keep_alive: self.keep_alive,
             retires_at: None,
-            hints: Some(RefCell::default()),
-            own_connections: None,
+            kept: Kept::Hints(RefCell::default()),
         })
     }
 
@@ -111,7 +106,7 @@ impl Client {
 
     /// Has the client told what the endpoint said before its response.
     pub(crate) fn hint(&self, mut head: response::Parts) {
-        let Some(hints) = &self.hints else { return };
+        let Kept::Hints(hints) = &self.kept else { return };
         let mut hints = hints.borrow_mut();
         if hints.len() < HINTS_MAX {
             headers::prepare_response(&mut head.headers, head.version);
@@ -121,6 +116,11 @@ impl Client {
 
     /// What is to be told now.
     pub(crate) fn take_hints(&self) -> Vec<response::Parts> {
-        self.hints.as_ref().map(RefCell::take).unwrap_or_default()
+        if let Kept::Hints(hints) = &self.kept { hints.take() } else { Vec::new() }
+    }
+
+    /// None: its connection carries the requests of several users at a time, as one of HTTP/2 may.
+    pub(super) fn own_connections(&self) -> Option<&OwnConnections> {
+        if let Kept::Connections(own) = &self.kept { Some(own) } else { None }
     }
 }

@@ -274,7 +274,7 @@ impl<'a> RetryState<'a> {
 
     /// The connection that the client has logged in on, with its endpoint.
     fn take_own_connection(&self) -> Option<(SelectedEndpoint, PooledConnection)> {
-        let (endpoint, pooled) = self.client.own_connections.as_ref()?.take(self.upstream)?;
+        let (endpoint, pooled) = self.client.own_connections()?.take(self.upstream)?;
         Some((self.upstream.select(endpoint, self.now), pooled))
     }
 
@@ -345,7 +345,7 @@ impl<'a> RetryState<'a> {
     ) -> Option<Duration> {
         let may_go = RetryReason::of(error) == Some(RetryReason::Connect)
             && self.unreachable < OTHERS_MAX
-            && self.upstream.endpoints.len() > self.tried.len() + 1
+            && self.upstream.plan.endpoints.len() > self.tried.len() + 1
             && Instant::now() < self.ends();
         may_go.then(|| {
             self.unreachable += 1;

@@ -25,7 +25,7 @@ use crate::{
         head::{
             client_address::{TrustedProxies, client_address},
             grpc,
-            headers::{HTTPS, RequestId},
+            headers::RequestId,
         },
         policy::Credentials,
         routing::view::View,
@@ -505,7 +505,7 @@ impl LogFields {
                 // As metrics name it: a client may invent methods.
                 entry: &Entry { method: Some(record.method), ..entry },
                 started: record.started,
-                scheme: if client.peer.scheme == HTTPS { "https" } else { "http" },
+                scheme: if client.peer.tls.is_some() { "https" } else { "http" },
                 grpc_status: record.grpc_status.filter(|_| record.is_call),
                 error: record.error(),
             }));

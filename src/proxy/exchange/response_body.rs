@@ -183,7 +183,7 @@ impl ResponseBody {
         if let Content::Endpoint { exchange, .. } = &mut self.content
             && let Some(UpstreamExchange { pooled, selected }) = exchange.take()
         {
-            match &self.client.own_connections {
+            match self.client.own_connections() {
                 Some(own) => {
                     if let Some(private) = pooled.keep_private() {
                         own.put(selected.endpoint(), private);

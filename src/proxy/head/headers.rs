@@ -4,7 +4,7 @@
 //! (X-Forwarded-*, X-Real-IP), and give every request an id and a trace. Invariant: what an untrusted peer
 //! says about itself is dropped before anything is added. Neighbours: `exchange` calls it in both directions.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, rc::Rc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
@@ -37,8 +37,8 @@ const VIA_1_1: HeaderValue = HeaderValue::from_static("1.1 gogate");
 const VIA_2: HeaderValue = HeaderValue::from_static("2 gogate");
 const PORT_HTTP: HeaderValue = HeaderValue::from_static("80");
 const PORT_HTTPS: HeaderValue = HeaderValue::from_static("443");
-pub(crate) const HTTP: HeaderValue = HeaderValue::from_static("http");
-pub(crate) const HTTPS: HeaderValue = HeaderValue::from_static("https");
+const HTTP: HeaderValue = HeaderValue::from_static("http");
+const HTTPS: HeaderValue = HeaderValue::from_static("https");
 const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 const TE: HeaderValue = HeaderValue::from_static("TE");
@@ -53,9 +53,14 @@ const REQUEST_ID_MAX: usize = 128;
 pub(crate) struct Peer {
     /// The client's address.
     pub(crate) ip: HeaderValue,
-    /// `http` or `https`.
-    pub(crate) scheme: HeaderValue,
-    /// The certificate that it showed.
+    /// None: it speaks in clear text.
+    pub(crate) tls: Option<Rc<ClientTls>>,
+}
+
+/// What a client's TLS handshake has told.
+#[derive(Debug)]
+pub(crate) struct ClientTls {
+    /// The certificate that it showed, as endpoints are told.
     pub(crate) certificate: Option<HeaderValue>,
 }
 
@@ -66,6 +71,14 @@ pub(crate) struct RequestId {
     traceparent: Option<HeaderValue>,
     /// The client's trace is one of a later version, and `traceparent` says the same in this one.
     is_translated: bool,
+}
+
+// === impl Peer ===
+
+impl Peer {
+    fn scheme(&self) -> HeaderValue {
+        if self.tls.is_some() { HTTPS } else { HTTP }
+    }
 }
 
 // === impl RequestId ===
@@ -202,13 +215,13 @@ pub(crate) fn prepare_request(
         remove_if(headers, |name| name.starts_with(X_FORWARDED));
         headers.insert(X_FORWARDED_FOR, peer.ip.clone());
         headers.insert(X_REAL_IP, peer.ip.clone());
-        headers.insert(X_FORWARDED_PROTO, peer.scheme.clone());
-        headers.insert(X_FORWARDED_PORT, client_port(host, &peer.scheme));
+        headers.insert(X_FORWARDED_PROTO, peer.scheme());
+        headers.insert(X_FORWARDED_PORT, client_port(host, &peer.scheme()));
         if let Some(host) = host {
             headers.insert(X_FORWARDED_HOST, host.clone());
         }
     }
-    if let Some(certificate) = &peer.certificate {
+    if let Some(certificate) = peer.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
         headers.append(X_FORWARDED_CLIENT_CERT, certificate.clone());
     }
     headers.insert(X_REQUEST_ID, request_id.id.clone());
@@ -246,7 +259,7 @@ fn forward_as_trusted(headers: &mut HeaderMap, peer: &Peer, client: IpAddr, host
     // Never the list's first address: whoever is not trusted may have begun the list. Nor what the field said: many proxies add to
     // X-Forwarded-For alone, and pass on whatever their client wrote here.
     headers.insert(X_REAL_IP, HeaderValue::try_from(client.to_string()).unwrap_or_else(|_| peer.ip.clone()));
-    let scheme = headers.entry(X_FORWARDED_PROTO).or_insert_with(|| peer.scheme.clone()).clone();
+    let scheme = headers.entry(X_FORWARDED_PROTO).or_insert_with(|| peer.scheme()).clone();
     if let Some(host) = host {
         headers.entry(X_FORWARDED_HOST).or_insert(host.clone());
     }
@@ -286,7 +299,7 @@ pub(crate) fn add_forwarded(headers: &mut HeaderMap, peer: &Peer, host: Option<&
         }
     }
     text.extend_from_slice(b";proto=");
-    text.extend_from_slice(peer.scheme.as_bytes());
+    text.extend_from_slice(peer.scheme().as_bytes());
     if let Ok(value) = HeaderValue::from_maybe_shared(Bytes::from(text)) {
         headers.append(FORWARDED, value);
     }
@@ -456,7 +469,7 @@ mod tests {
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
         }
-        let peer = Peer { ip: HeaderValue::from_static("192.0.2.7"), scheme: HTTP, certificate: None };
+        let peer = Peer { ip: HeaderValue::from_static("192.0.2.7"), tls: None };
         let id = RequestId::of(&headers, || 0xabc, |_| true);
         let host = headers.get(header::HOST).cloned();
         prepare_request(&mut headers, &peer, &id, vouched.map(IpAddr::from), host.as_ref());
@@ -573,7 +586,7 @@ mod tests {
             ("192.0.2.7", "for=192.0.2.7;host=\"a:80\";proto=http"),
             ("2001:db8::1", "for=\"[2001:db8::1]\";host=\"a:80\";proto=http"),
         ] {
-            let peer = Peer { ip: HeaderValue::from_static(ip), scheme: HTTP, certificate: None };
+            let peer = Peer { ip: HeaderValue::from_static(ip), tls: None };
             let mut headers = HeaderMap::new();
             add_forwarded(&mut headers, &peer, Some(&HeaderValue::from_static("a:80")));
             assert_eq!(all(&headers, "forwarded"), [expected]);

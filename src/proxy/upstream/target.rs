@@ -11,14 +11,18 @@ use std::{
 };
 
 use socket2::SockRef;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tracing::debug;
 
 use crate::{
     config::document::Endpoint,
     proxy::{
         upstream::{balance::ring::hash_of, forbidden::Forbidden, names::Found},
-        worker::{descriptors::Descriptors, error::ProxyError, socket::KEEPALIVE},
+        worker::{
+            descriptors::Descriptors,
+            error::ProxyError,
+            socket::{self, KEEPALIVE},
+        },
     },
 };
 
@@ -111,7 +115,8 @@ impl Target {
         })
     }
 
-    /// Opens a connection; the caller minds the time. Each of a name's addresses is tried in turn.
+    /// Opens a connection; the caller minds the time. Each of a name's addresses is tried in turn. Whoever does not write
+    /// at once calls [`socket::finish_handshake`].
     pub(crate) async fn connect(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
         let tcp = match self.location {
             Location::Address(address) if !self.is_checked => dial(address).await?,
@@ -147,7 +152,9 @@ impl Target {
 }
 
 async fn dial(address: SocketAddr) -> Result<TcpStream, ConnectError> {
-    TcpStream::connect(address).await.map_err(|error| match error.kind() {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket::defer_handshake(&socket);
+    socket.connect(address).await.map_err(|error| match error.kind() {
         io::ErrorKind::AddrNotAvailable if has_way_to(address) => ConnectError::NoLocalPort,
         _ => ConnectError::Connection(error),
     })

@@ -154,7 +154,15 @@ impl Relay {
         let ways = &mut self.ways;
         let mut client = (&self.client, Watch::new(self.client.tcp()));
         let mut endpoint = (&self.endpoint, Watch::new(self.endpoint.tcp()));
-        std::future::poll_fn(|cx| ways.poll(cx, &mut client, &mut endpoint)).await
+        let mut is_first = true;
+        std::future::poll_fn(|cx| {
+            let polled = ways.poll(cx, &mut client, &mut endpoint);
+            if std::mem::take(&mut is_first) && ways.up.carried == 0 {
+                socket::finish_handshake(endpoint.0.tcp());
+            }
+            polled
+        })
+        .await
     }
 }
 

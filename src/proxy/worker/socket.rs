@@ -16,8 +16,11 @@ use std::{
 use bytes::BufMut;
 use futures_util::FutureExt;
 use rustix::net::{SendFlags, Shutdown, send, shutdown};
-use socket2::TcpKeepalive;
-use tokio::{io::Interest, net::TcpStream};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    io::Interest,
+    net::{TcpSocket, TcpStream},
+};
 
 /// Several pieces of so many bytes together are copied into one: a copy of a few kilobytes costs less than the
 /// kernel's work for a list of pieces.
@@ -68,6 +71,19 @@ impl<'a> Watch<'a> {
     }
 }
 
+// === opening ===
+
+/// Has the last packet of the handshake wait for the first bytes, up to 200 ms: a tenth of what a short connection costs.
+pub(crate) fn defer_handshake(socket: &TcpSocket) {
+    // Where the system does not know the option, the packet leaves at once.
+    let _ = SockRef::from(socket).set_tcp_quickack(false);
+}
+
+/// Sends that packet now, for a server that speaks first.
+pub(crate) fn finish_handshake(tcp: &TcpStream) {
+    let _ = tcp.set_quickack(true);
+}
+
 // === reading and writing ===
 
 /// Reads some of what is there; 0: the other side has ended.
@@ -94,19 +110,7 @@ pub(crate) fn poll_read(
 
 /// Writes some of these bytes.
 pub(crate) fn poll_write(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-    loop {
-        ready!(tcp.poll_write_ready(cx))?;
-        match tcp.try_write(bytes) {
-            Ok(written) => {
-                if (1..bytes.len()).contains(&written) {
-                    is_spent(tcp, Interest::WRITABLE);
-                }
-                return Poll::Ready(Ok(written));
-            }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Err(error) => return Poll::Ready(Err(error)),
-        }
-    }
+    poll_send(tcp, cx, bytes, SendFlags::empty())
 }
 
 /// Writes some of these pieces; a few small ones are put together in `scratch`.
@@ -160,12 +164,26 @@ pub(crate) fn poll_write_before_end(
     cx: &mut Context<'_>,
     bytes: &[u8],
 ) -> Poll<io::Result<usize>> {
+    poll_send(tcp, cx, bytes, SendFlags::MORE)
+}
+
+fn poll_send(
+    tcp: &TcpStream,
+    cx: &mut Context<'_>,
+    bytes: &[u8],
+    flags: SendFlags,
+) -> Poll<io::Result<usize>> {
     loop {
         ready!(tcp.poll_write_ready(cx))?;
-        match tcp.try_io(Interest::WRITABLE, || Ok(send(tcp, bytes, SendFlags::MORE | SendFlags::NOSIGNAL)?))
-        {
+        match tcp.try_io(Interest::WRITABLE, || Ok(send(tcp, bytes, flags | SendFlags::NOSIGNAL)?)) {
+            Ok(written) => {
+                if (1..bytes.len()).contains(&written) {
+                    is_spent(tcp, Interest::WRITABLE);
+                }
+                return Poll::Ready(Ok(written));
+            }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            written => return Poll::Ready(written),
+            Err(error) => return Poll::Ready(Err(error)),
         }
     }
 }
