@@ -12,7 +12,7 @@ use gogate_cluster::{
 };
 use tokio::time::Instant;
 
-use super::{compile, reload::wall_clock_ms};
+use super::{compile, publish::Published, reload::wall_clock_ms};
 use crate::config::{
     Problem,
     document::Document,
@@ -98,6 +98,7 @@ pub fn merged(
 /// See [`ReplaceError`].
 pub async fn replace(
     cluster: &Cluster,
+    published: &Published,
     part: &str,
     by: &str,
     deadline: Instant,
@@ -112,9 +113,10 @@ pub async fn replace(
             merged(current, &name, &make(current), &Rights::All)
         });
         let made = made.await.map_err(unavailable)?.map_err(ReplaceError::Invalid)?;
-        let Some(Merged { content, .. }) = made else {
+        let Some(Merged { content, document }) = made else {
             return Ok(Replaced { version: base.version(), changed: false });
         };
+        published.will_run(content.clone(), document);
         let document = NewDocument {
             expected: Some(base.version()),
             content,

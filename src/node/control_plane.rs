@@ -108,7 +108,7 @@ impl ControlPlane {
         let changes = cluster.changes();
         let watches = Arc::new(Watches::new(cluster.read(State::index)));
         parts.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
-        let containers = start_docker(&config, &cluster, &secrets, parts);
+        let containers = start_docker(&config, &cluster, &published, &secrets, parts);
         parts.start("history", Observer::start(proxy.clone(), containers, &cluster).keep_history());
         parts.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
@@ -175,6 +175,7 @@ impl ControlPlane {
 fn start_docker(
     config: &NodeConfig,
     cluster: &Cluster,
+    published: &Arc<Published>,
     secrets: &Secrets,
     parts: &mut Parts,
 ) -> Arc<docker::status::Status> {
@@ -182,7 +183,12 @@ fn start_docker(
     if let Some(reporter) = Reporter::new(config, cluster.clone(), secrets.clone(), status.clone()) {
         parts.start("containers", reporter.run());
     }
-    let writer = Writer { cluster: cluster.clone(), secrets: secrets.clone(), status: status.clone() };
+    let writer = Writer {
+        cluster: cluster.clone(),
+        published: published.clone(),
+        secrets: secrets.clone(),
+        status: status.clone(),
+    };
     parts.start("labels", writer.run());
     parts.start("orphans", docker::orphans::run(cluster.clone(), secrets.clone()));
     status

@@ -327,6 +327,38 @@ fn traefiks_redirects_keep_the_method() {
 }
 
 #[test]
+fn a_redirect_for_some_paths_is_translated_or_closed_but_never_left_out() {
+    for (regex, with, expected) in [
+        (r"(^.*\/app$)", "$1/", ["path_regex: \".*/app\"", "{path}/?{query}"]),
+        (
+            "https?://([^/]*)(/.well-known[^#]*)",
+            "http://${1}/index.php${2}",
+            ["well-known", "http://a/index.php{uri}"],
+        ),
+        (
+            "https?://([^/]*)/.well-known/(card|cal)dav",
+            "http://${1}/dav/",
+            ["(card|cal)dav", "http://a/dav/"],
+        ),
+        ("https?://a/old/([0-9]+)", "http://a/new/$1", ["/old/", "status: 503"]),
+        ("^(.*/old)/(x|y)$", "$1", ["!service: s", "status: 503"]),
+    ] {
+        let router = "routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
+        let rest = format!(
+            "middlewares: {{ m: {{ redirectRegex: {{ regex: '{regex}', replacement: '{with}' }} }} }}, {router}"
+        );
+        check(Format::Traefik, &traefik(&rest), &expected);
+    }
+}
+
+#[test]
+fn a_prefix_is_removed_by_an_expression() {
+    let rest = "middlewares: { m: { stripPrefixRegex: { regex: ['/v[0-9]+/'] } } }, \
+        routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
+    check(Format::Traefik, &traefik(rest), &["replace_path", "^/(?:v[0-9]+)(/|$)", "service: s"]);
+}
+
+#[test]
 fn a_router_without_a_service_of_its_own_still_redirects() {
     let rest = "middlewares: { m: { redirectScheme: { scheme: https } } }, routers: { \
         a: { rule: 'Host(`a`)', service: noop@internal, middlewares: [m] }, \

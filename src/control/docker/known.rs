@@ -64,6 +64,7 @@ const MIDDLEWARES: &[(&str, Options)] = &[
     ("replacepathregex", ("regex replacement", "")),
     ("retry", ("", "*")),
     ("stripprefix", ("prefixes", "forceslash")),
+    ("stripprefixregex", ("regex", "")),
 ];
 
 /// The middlewares of which nothing is translated.

@@ -4,7 +4,10 @@
 //! next best route does not get them; no router leads to a service without the logins that another route to it has, unless it
 //! is of the service's own container or compose project.
 
-use std::collections::BTreeSet;
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use super::{
     catalog::{Catalog, Entry, Kind, local},
@@ -54,7 +57,12 @@ pub(super) enum Step<'a> {
 struct Resolver<'a> {
     catalog: &'a Catalog,
     surroundings: &'a Surroundings,
+    /// Each is looked for once: a thousand containers may define one middleware.
+    winners: RefCell<BTreeMap<Key, Option<&'a Entry>>>,
 }
+
+/// A kind and a name, and whether it is asked for by those who only use it.
+type Key = (Kind, String, bool);
 
 /// All routers, the oldest first.
 pub(super) fn resolve<'a>(
@@ -62,9 +70,9 @@ pub(super) fn resolve<'a>(
     surroundings: &'a Surroundings,
     notices: &mut BTreeSet<Notice>,
 ) -> Vec<Router<'a>> {
-    let resolver = Resolver { catalog, surroundings };
+    let resolver = Resolver { catalog, surroundings, winners: RefCell::default() };
     let mut entries: Vec<&Entry> = catalog.entries().collect();
-    entries.sort_by_key(|entry| entry.since_ms());
+    entries.sort_by_cached_key(|entry| entry.since_ms());
     let mut routers = Vec::new();
     for entry in entries {
         let mut said: Vec<String> = entry.labels.notices.iter().cloned().collect();
@@ -95,6 +103,18 @@ impl Step<'_> {
 // === impl Resolver ===
 
 impl<'a> Resolver<'a> {
+    fn winner(&self, kind: Kind, name: &str) -> Option<&'a Entry> {
+        self.remembered((kind, name.to_owned(), false), || self.catalog.winner(kind, name))
+    }
+
+    fn first_holder(&self, name: &str) -> Option<&'a Entry> {
+        self.remembered((Kind::Middleware, name.to_owned(), true), || self.catalog.first_holder(name))
+    }
+
+    fn remembered(&self, key: Key, find: impl FnOnce() -> Option<&'a Entry>) -> Option<&'a Entry> {
+        *self.winners.borrow_mut().entry(key).or_insert_with(find)
+    }
+
     fn router(
         &self,
         entry: &'a Entry,
@@ -102,7 +122,7 @@ impl<'a> Resolver<'a> {
         written: &'a labels::Router,
         say: &mut dyn FnMut(String),
     ) -> Option<Router<'a>> {
-        let winner = self.catalog.winner(Kind::Router, name)?;
+        let winner = self.winner(Kind::Router, name)?;
         let is_own = winner.digest == entry.digest;
         let is_rival = !winner.is_kin(entry) && winner.labels.routers.get(name) != Some(written);
         if !(is_own || is_rival && entry.is_present()) || self.is_replaced(entry, written) {
@@ -166,6 +186,13 @@ impl<'a> Resolver<'a> {
         if asked.is_empty() && unknown.is_empty() && written.tls == Tls::Only {
             say("is not served: it needs a listener with `tls`".to_owned());
         }
+        if written.tls == Tls::Unsaid
+            && names_none
+            && has_plain
+            && all.values().any(|listener| listener.is_tls)
+        {
+            say("is served without TLS only: name its `entrypoints`, or add the label `tls`".to_owned());
+        }
         let open = asked.into_iter().filter(|(_, listener)| !listener.redirects);
         open.map(|(name, listener)| (name.as_str(), listener.is_tls)).collect()
     }
@@ -194,7 +221,7 @@ impl<'a> Resolver<'a> {
             return Ok(Action::NotFound);
         }
         let of_labels =
-            local(&written.service).and_then(|name| Some((self.catalog.winner(Kind::Service, &name)?, name)));
+            local(&written.service).and_then(|name| Some((self.winner(Kind::Service, &name)?, name)));
         let (service, declared) = match of_labels {
             // The containers that have its service now do not have this router.
             Some((owner, name))
@@ -309,8 +336,8 @@ impl<'a> Resolver<'a> {
             || format!("no container has the middleware `{reference}`, and no part a policy for it");
         let name = name.ok_or_else(missing)?;
         let holder = match own {
-            Some(_) => self.catalog.winner(Kind::Middleware, &name),
-            None => self.catalog.first_holder(&name),
+            Some(_) => self.winner(Kind::Middleware, &name),
+            None => self.first_holder(&name),
         };
         let holder = holder.ok_or_else(missing)?;
         let middleware = holder.labels.middlewares.get(&name).ok_or_else(missing)?;

@@ -34,6 +34,7 @@ use crate::{
     },
     control::{
         named_parts::{self, ReplaceError},
+        publish::Published,
         secrets::Secrets,
     },
 };
@@ -54,6 +55,8 @@ const REMOVALS: usize = 256;
 pub struct Writer {
     /// Whose document it is.
     pub cluster: Cluster,
+    /// Need not read again what was checked here.
+    pub published: Arc<Published>,
     /// Has the labels.
     pub secrets: Secrets,
     /// Gets the notices.
@@ -213,8 +216,15 @@ impl Writer {
             text_of_part(current, PART).map(|own| own.into_owned()).unwrap_or_default()
         };
         let deadline = Instant::now() + TIMEOUT;
-        let replaced =
-            named_parts::replace(&self.cluster, PART, "labels of containers", deadline, make).await;
+        let replaced = named_parts::replace(
+            &self.cluster,
+            &self.published,
+            PART,
+            "labels of containers",
+            deadline,
+            make,
+        )
+        .await;
         match replaced {
             _ if *is_stale.borrow() => {}
             Ok(replaced) if replaced.changed => {

@@ -3,11 +3,11 @@
 use super::{Traefik, qualified, redirect, rule, to_scheme, tree::Tree};
 use crate::import::{
     cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed, is_wildcard},
-    changes::{moved, replace_path},
+    changes::{Change, moved, replace_path},
     document::{Edit, Json, Note, added, json},
     paths::Path,
     services::forward_auth,
-    values::{duration, escaped, login, networks, whole_path},
+    values::{duration, escaped, login, networks, substitute, whole_path},
 };
 
 /// Middlewares that chains lead to.
@@ -51,6 +51,7 @@ impl Traefik<'_> {
                     Some(replace_path(&format!("^(?:{})(/|$)", all.join("|")), "/"))
                 }
             },
+            "stripprefixregex" => strip_by_regex(&options.items_at("regex")),
             "addprefix" => Some(("add_prefix", text("prefix").trim_end_matches('/').into())),
             "replacepath" => Some(replace_path("^.*$", text("path"))),
             "replacepathregex" => Some(replace_path(text("regex"), text("replacement"))),
@@ -114,32 +115,40 @@ impl Traefik<'_> {
     }
 }
 
+/// None: an expression does not begin with a slash.
+fn strip_by_regex(all: &[String]) -> Option<Change> {
+    let all =
+        all.iter().map(|one| Some(one.trim_start_matches('^').strip_prefix('/')?.trim_end_matches('/')));
+    match all.collect::<Option<Vec<_>>>()?.as_slice() {
+        [] => None,
+        // With `X-Forwarded-Prefix`.
+        [only] if escaped(only) == *only => Some(("strip_prefix", format!("/{only}").into())),
+        all => Some(replace_path(&format!("^/(?:{})(/|$)", all.join("|")), "/")),
+    }
+}
+
 /// The expression is for the whole URL. For each host of the router, that is one for the path.
 fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> Cases {
     /// The rest of a URL, to see what an expression makes of it.
     const REST: &str = "/the-rest";
     let [text, with] = ["regex", "replacement"].map(|key| options.text_at(key).unwrap_or_default());
     let is_permanent = options.is_true("permanent");
-    // The usual recipe that adds a slash is for every host.
-    let bare = text.strip_prefix("^(https?://[^/]+/").filter(|_| matches!(with, "${1}/" | "$1/"));
-    if let Some(path) = bare.and_then(|bare| whole_path(&format!("^/{}$", bare.strip_suffix(")$")?), false)) {
+    let text = &text.replace("\\/", "/");
+    if let Some(path) = gets_a_slash(text, with) {
         return choose(&Condition::path(Path::Regex(path)), redirect("{path}/?{query}", is_permanent), cases);
     }
-    // Where the path begins: at the first slash after the host that is not within a group.
-    let start = text.find("://").map_or(0, |start| start + 3);
-    let mut depth = 0_i32;
-    let slash = text[start..].find(|c: char| {
-        depth += i32::from(matches!(c, '(' | '[')) - i32::from(matches!(c, ')' | ']'));
-        c == '/' && depth == 0
-    });
-    let (before, path) = text.split_at(slash.map_or(text.len(), |slash| start + slash));
+    let (before, path) = text.split_at(path_start(text));
     let build = |text: &str| regex::RegexBuilder::new(text).size_limit(1 << 18).build().ok();
     let origin = build(&format!("^(?:{})$", before.trim_start_matches('^').trim_end_matches('$')));
     let hosts = rule::named_hosts(&rule::condition(user.0));
-    let is_clear = !hosts.is_empty() && !hosts.iter().any(|host| is_wildcard(host));
+    let has_path = before.replace("://", "").replace("[^/]", "").contains('/');
+    let is_clear = !has_path && !hosts.is_empty() && !hosts.iter().any(|host| is_wildcard(host));
     let both = build(text).zip(origin).filter(|_| is_clear);
     let Some((whole, origin)) = both else { return closed(note.clone()) };
-    let takes_all = matches!(path.trim_end_matches('$'), "" | "/" | "/(.*)" | "/.*" | "/?(.*)");
+    let takes_all = matches!(path.trim_end_matches('$'), "" | "/" | "/(.*)" | "/.*" | "/?(.*)" | "(/.*)");
+    let is_one_group = path.strip_prefix('(').is_some_and(|rest| {
+        rest.trim_end_matches('$').strip_suffix(')').is_some_and(|inner| !inner.contains(['(', ')']))
+    });
     hosts.iter().fold(cases, |cases, host| {
         let here = format!("{}://{host}", if user.1 { "https" } else { "http" });
         let url = format!("{here}{REST}");
@@ -153,15 +162,40 @@ fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> 
             rest.or_else(|| (!with.contains('$')).then(|| changed.to_string()))
         } else {
             let regex = whole_path(&format!("^{path}"), false);
-            // What groups of the path have is not known here.
-            let has_groups = path.replace("\\(", "").replace("(?:", "").contains('(') && with.contains('$');
-            let to = regex.as_ref().filter(|_| !has_groups).map(|_| origin.replace(&here, with).to_string());
+            // What other groups of the path have is not known here.
+            let mut group = |name: &str| match name.parse::<usize>().ok().filter(|number| *number > 0)? {
+                number if number < origin.captures_len() => {
+                    Some(origin.captures(&here)?.get(number).map_or("", |found| found.as_str()).to_owned())
+                }
+                number => (number == origin.captures_len() && is_one_group).then(|| "{uri}".to_owned()),
+            };
+            let to = regex.as_ref().and_then(|_| substitute(with, &mut group));
             when.path = regex.map_or(Path::Any, Path::Regex);
             to
         };
         let then = to.map_or_else(|| closed(note.clone()), |to| redirect(&to, is_permanent));
         choose(&Condition::Is(when), then, cases)
     })
+}
+
+/// The paths of the usual recipes that add a slash, which are for every host.
+fn gets_a_slash(text: &str, with: &str) -> Option<String> {
+    let inner = text.trim_start_matches('^').strip_prefix('(').filter(|_| matches!(with, "${1}/" | "$1/"))?;
+    let inner = inner.strip_suffix(")$").or(inner.strip_suffix("$)"))?.trim_start_matches('^');
+    let path = inner.strip_prefix("https?://[^/]+").filter(|path| path.starts_with('/'));
+    whole_path(&format!("^{}$", path.or(inner.starts_with(".*/").then_some(inner))?), false)
+}
+
+/// Where the path begins in an expression for a URL: at the first slash after the host that begins a group, or is within none.
+fn path_start(text: &str) -> usize {
+    let start = text.find("://").map_or(0, |start| start + 3);
+    let mut depth = 0_i32;
+    let slash = text[start..].char_indices().find(|(at, c)| {
+        let begins = depth == 0 && text[start + at..].trim_start_matches('(').starts_with('/');
+        depth += i32::from(matches!(c, '(' | '[')) - i32::from(matches!(c, ')' | ']'));
+        begins
+    });
+    slash.map_or(text.len(), |(at, _)| start + at)
 }
 
 /// With any setting for CORS, Traefik responds to preflight requests itself. With origins, so does the policy `cors`.
