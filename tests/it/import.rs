@@ -327,7 +327,7 @@ fn traefiks_redirects_keep_the_method() {
 }
 
 #[test]
-fn a_redirect_for_some_paths_is_translated_or_closed_but_never_left_out() {
+fn a_redirect_for_some_paths_is_translated_or_closed() {
     for (regex, with, expected) in [
         (r"(^.*\/app$)", "$1/", ["path_regex: \".*/app\"", "{path}/?{query}"]),
         (
@@ -341,6 +341,8 @@ fn a_redirect_for_some_paths_is_translated_or_closed_but_never_left_out() {
             ["(card|cal)dav", "http://a/dav/"],
         ),
         ("https?://a/old/([0-9]+)", "http://a/new/$1", ["/old/", "status: 503"]),
+        ("^http://a/$", "http://a/start", ["http://a/start", "service: s"]),
+        ("/old/(.*)", "/new/$1", ["!service: s", "status: 503"]),
         ("^(.*/old)/(x|y)$", "$1", ["!service: s", "status: 503"]),
     ] {
         let router = "routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
@@ -355,7 +357,7 @@ fn a_redirect_for_some_paths_is_translated_or_closed_but_never_left_out() {
 fn a_prefix_is_removed_by_an_expression() {
     let rest = "middlewares: { m: { stripPrefixRegex: { regex: ['/v[0-9]+/'] } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
-    check(Format::Traefik, &traefik(rest), &["replace_path", "^/(?:v[0-9]+)(/|$)", "service: s"]);
+    check(Format::Traefik, &traefik(rest), &["replace_path", "^/(?:v[0-9]+/)", "service: s"]);
 }
 
 #[test]

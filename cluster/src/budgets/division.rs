@@ -3,7 +3,7 @@
 //! Job: [`grants`] makes of the nodes' questions what the leader proposes. Weighted max-min fairness (Bertsekas and
 //! Gallager, Data Networks, 6.5.2): nobody who wants less than its fair share gets less than it wants, so no node's
 //! burst takes anything from a node that keeps below its own; what nobody wants is spread over all, so that whoever
-//! needs it next has it at once. Pure: it may change from one build to the next, since `state::budget` alone decides
+//! needs it next has it at once (of [`ANY_BUDGET`] also over members that do not ask). Pure: it may change from one build to the next, since `state::budget` alone decides
 //! what is granted. A node that asks for [`ANY_BUDGET`] wants nothing of those that it does not name; a budget of which that
 //! lease is enough for all goes back to it. Neighbours: `asks` gathers the questions, `leader` proposes the grants.
 
@@ -139,8 +139,14 @@ impl<'a> Sharing<'a> {
         if is_any && !renew {
             let first =
                 (0..sharing.len()).filter(|at| held[*at] == 0 && asking.contains_key(&sharing[*at].0));
-            let fitting = first.filter(|at| free.checked_sub(fair[*at]).map(|left| free = left).is_some());
-            return fitting.map(|at| (sharing[at].0, fair[at])).collect();
+            let mut grant = |at: usize| {
+                // With unequal weights, those who asked before may have more than their part. Crumbs are no lease.
+                let part = Some(fair[at].min(free))
+                    .filter(|part| *part > 0 && *part >= fair[at].min(LEASED / count(members)) / 2)?;
+                free -= part;
+                Some((sharing[at].0, part))
+            };
+            return first.filter_map(&mut grant).collect();
         }
         // Were the first who asks given all of it, the others would begin with nothing.
         let is_new = free == LEASED && (renew || sharing.len() >= members);
@@ -238,12 +244,19 @@ mod tests {
         for node in 1..=5 {
             let member = NewNode { name: format!("n{node}"), incarnation: node, id: Some(node) };
             state.apply(Command::AdmitNode(member), 0, &mut Vec::new());
-            asks.insert(node, Ask { weight: 1, wanted: [(ANY_BUDGET.into(), 0)].into(), ..Ask::default() });
+            asks.insert(
+                node,
+                Ask {
+                    weight: if node == 5 { 8 } else { 1 },
+                    wanted: [(ANY_BUDGET.into(), 0)].into(),
+                    ..Ask::default()
+                },
+            );
             for renew in [false, true] {
                 asks.iter_mut().for_each(|(node, ask)| ask.turn = state.budgets().turn(*node));
                 let granted = grants(state.budgets(), &asks, 5, renew);
                 state.apply(Command::Lease(granted), 0, &mut Vec::new());
-                assert_eq!(state.budgets().part(node, "b"), LEASED / 5, "node {node}");
+                assert!(state.budgets().part(node, "b") >= LEASED / 5, "node {node}");
             }
         }
     }

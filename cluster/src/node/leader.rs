@@ -32,7 +32,7 @@ const SILENCE_PERIOD: Duration = Duration::from_millis(50);
 /// A tick that is not agreed on by then is given up; the next one carries its time and its heartbeats.
 const TICK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Heartbeats of one tick: well within an entry.
+/// Heartbeats of one tick: well within a command.
 const TICK_BYTES_MAX: usize = 768 << 10;
 
 /// Instances that expired at one tick and have a line in the log each; of more it has the number.

@@ -1,7 +1,8 @@
 //! How the leader sends a voter an entry that may take longer than a heartbeat.
 //!
 //! The library gives a call up after a heartbeat and sends it again, so over a slow link such an entry would never arrive, and
-//! none behind it. [`LargeEntry`] lets its call go on, and sends heartbeats beside it. Invariant: the library takes a response for
+//! none behind it. [`LargeEntry`] lets its call go on, and sends heartbeats meanwhile; they share its connection, so one that
+//! takes as long as an election timeout may cost an election. Invariant: the library takes a response for
 //! a sign of life at the time of its attempt, so it only gets responses to calls of that attempt. Neighbours: `network` makes
 //! the calls; `learner` does the same for learners.
 

@@ -83,7 +83,7 @@ const HINT_PERIOD: Duration = Duration::from_millis(100);
 /// Purged entries that are removed between two writes: an entry may have a MiB, and appends wait meanwhile.
 const PURGED_AT_ONCE: u64 = 8;
 
-/// One AppendEntries carries at most this, or one entry: it must arrive within a heartbeat.
+/// One AppendEntries carries at most this, or one entry.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The log, its votes and its hints. Clones share everything: the library reads through them.

@@ -1,6 +1,7 @@
 //! Traefik's middlewares, from the last one back: each turns the cases of those after it into its own.
 
 use super::{Traefik, qualified, redirect, rule, to_scheme, tree::Tree};
+use crate::config::path_regex::is_grouped;
 use crate::import::{
     cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed, is_wildcard},
     changes::{Change, moved, replace_path},
@@ -115,15 +116,22 @@ impl Traefik<'_> {
     }
 }
 
-/// None: an expression does not begin with a slash.
+/// None: an expression does not begin with a slash, or has alternatives that may not.
 fn strip_by_regex(all: &[String]) -> Option<Change> {
     let all =
-        all.iter().map(|one| Some(one.trim_start_matches('^').strip_prefix('/')?.trim_end_matches('/')));
+        all.iter().map(|one| one.trim_start_matches('^').strip_prefix('/').filter(|rest| is_grouped(rest)));
     match all.collect::<Option<Vec<_>>>()?.as_slice() {
         [] => None,
         // With `X-Forwarded-Prefix`.
-        [only] if escaped(only) == *only => Some(("strip_prefix", format!("/{only}").into())),
-        all => Some(replace_path(&format!("^/(?:{})(/|$)", all.join("|")), "/")),
+        [only] if escaped(only) == *only && !only.ends_with('/') => {
+            Some(("strip_prefix", format!("/{only}").into()))
+        }
+        all => {
+            let all = all
+                .iter()
+                .map(|one| if one.ends_with('/') { (*one).to_owned() } else { format!("{one}(?:/|$)") });
+            Some(replace_path(&format!("^/(?:{})", all.collect::<Vec<_>>().join("|")), "/"))
+        }
     }
 }
 
@@ -135,17 +143,27 @@ fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> 
     let is_permanent = options.is_true("permanent");
     let text = &text.replace("\\/", "/");
     if let Some(path) = gets_a_slash(text, with) {
-        return choose(&Condition::path(Path::Regex(path)), redirect("{path}/?{query}", is_permanent), cases);
+        // A route has one path: beside the router's own prefix, only that is redirected.
+        let rule = user.0.text_at("rule").unwrap_or_default();
+        let own = path.strip_prefix(".*").filter(|own| rule.contains(&format!("`{own}`")));
+        let path = own.map_or_else(|| Path::Regex(path.clone()), |own| Path::Exact(own.to_owned()));
+        return choose(&Condition::path(path), redirect("{path}/?{query}", is_permanent), cases);
     }
     let (before, path) = text.split_at(path_start(text));
     let build = |text: &str| regex::RegexBuilder::new(text).size_limit(1 << 18).build().ok();
     let origin = build(&format!("^(?:{})$", before.trim_start_matches('^').trim_end_matches('$')));
     let hosts = rule::named_hosts(&rule::condition(user.0));
     let has_path = before.replace("://", "").replace("[^/]", "").contains('/');
-    let is_clear = !has_path && !hosts.is_empty() && !hosts.iter().any(|host| is_wildcard(host));
+    let takes_all =
+        path == "/" || matches!(path.trim_end_matches('$'), "" | "/(.*)" | "/.*" | "/?(.*)" | "(/.*)");
+    let start = before.trim_start_matches('(');
+    let has_start = ["^", "http", ".*", ".+"].iter().any(|known| start.starts_with(known));
+    let is_clear = !has_path
+        && (takes_all || has_start)
+        && !hosts.is_empty()
+        && !hosts.iter().any(|host| is_wildcard(host));
     let both = build(text).zip(origin).filter(|_| is_clear);
     let Some((whole, origin)) = both else { return closed(note.clone()) };
-    let takes_all = matches!(path.trim_end_matches('$'), "" | "/" | "/(.*)" | "/.*" | "/?(.*)" | "(/.*)");
     let is_one_group = path.strip_prefix('(').is_some_and(|rest| {
         rest.trim_end_matches('$').strip_suffix(')').is_some_and(|inner| !inner.contains(['(', ')']))
     });

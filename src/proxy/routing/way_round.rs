@@ -186,6 +186,17 @@ fn left_out(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Left> {
         let remedy = format!("a route with a host comes first: add the same route with `host: {host}`");
         all.push(left(host, path, &method, remedy));
     }
+    if matches.one_level {
+        all.push(left(
+            &format!("below.{own}"),
+            path,
+            &method,
+            "leave `one_level` out to guard deeper names".into(),
+        ));
+    } else if matches!(matches.host, HostPattern::Wildcard(_)) {
+        let remedy = "a route with `one_level` comes first: add the same route with `one_level: true`";
+        all.push(left(&own, path, &method, remedy.into()));
+    }
     all
 }
 
@@ -219,6 +230,22 @@ routes:
             crate::config::check::document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"));
         let said: Vec<String> = ways_round(&document).iter().map(Problem::message).collect();
         assert_eq!(said, expected, "{routes}");
+    }
+
+    #[test]
+    fn a_guard_for_another_depth_of_hosts_than_the_open_route_is_named() {
+        let routes = |guard, open| {
+            format!(
+                "  - {{ name: admin, match: {{ host: '*.a.com', one_level: {guard}, path_prefix: /admin }}, service: shop, policies: [office] }}
+  - {{ name: shop, match: {{ host: '*.a.com', one_level: {open} }}, service: shop }}"
+            )
+        };
+        let deeper = "routes[0]: GET below.any.a.com/admin goes to route `shop`, without office (leave `one_level` out to guard deeper names)";
+        check(&routes(true, false), &[deeper]);
+        let first = "routes[0]: GET any.a.com/admin goes to route `shop`, without office (a route with `one_level` comes first: add the same route with `one_level: true`)";
+        check(&routes(false, true), &[first]);
+        check(&routes(true, true), &[]);
+        check(&routes(false, false), &[]);
     }
 
     #[test]

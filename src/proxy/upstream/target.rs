@@ -115,7 +115,7 @@ impl Target {
         })
     }
 
-    /// Opens a connection; the caller minds the time. Each of a name's addresses is tried in turn. Whoever does not write
+    /// Opens a connection; the caller minds the time. Each of a name's addresses is tried in turn. Whoever may not write
     /// at once calls [`socket::finish_handshake`].
     pub(crate) async fn connect(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
         let tcp = match self.location {

@@ -157,7 +157,7 @@ impl Relay {
         let mut is_first = true;
         std::future::poll_fn(|cx| {
             let polled = ways.poll(cx, &mut client, &mut endpoint);
-            if std::mem::take(&mut is_first) && ways.up.carried == 0 {
+            if std::mem::take(&mut is_first) {
                 socket::finish_handshake(endpoint.0.tcp());
             }
             polled

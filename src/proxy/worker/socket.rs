@@ -79,7 +79,7 @@ pub(crate) fn defer_handshake(socket: &TcpSocket) {
     let _ = SockRef::from(socket).set_tcp_quickack(false);
 }
 
-/// Sends that packet now, for a server that speaks first.
+/// Sends that packet now, unless bytes have taken it along: the server may speak first. Its first response is acknowledged at once.
 pub(crate) fn finish_handshake(tcp: &TcpStream) {
     let _ = tcp.set_quickack(true);
 }
