@@ -30,7 +30,7 @@ use rustix::net::RecvFlags;
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest},
     net::{TcpListener, TcpStream},
-    sync::watch::Receiver,
+    sync::{Notify, watch::Receiver},
     task::{self, JoinSet},
 };
 use tokio_rustls::{TlsAcceptor, rustls::ServerConfig};
@@ -106,6 +106,8 @@ struct Connection {
     /// Why what arrived over HTTP/1.1 can be read in two ways.
     ambiguous: OnceLock<&'static str>,
     serves: Serves,
+    /// Has a permit once there was a call.
+    called: Notify,
 }
 
 /// Which calls a listener takes.
@@ -216,6 +218,7 @@ impl Connection {
             slot: Arc::new(Slot::new()),
             ambiguous: OnceLock::new(),
             serves: Serves::All,
+            called: Notify::new(),
         }
     }
 
@@ -274,9 +277,16 @@ impl Connection {
         let service = service_fn(move |request| served.clone().respond(request));
         let mut serving =
             pin!(PROTOCOLS[usize::from(is_http2)].serve_connection(TokioIo::new(stream), service));
+        let may_stop = async {
+            let _ = stop.wait_for(|stopped| *stopped).await;
+            // Before the first call of HTTP/1.1, hyper would close at once, and its client does not try again.
+            if !is_http2 {
+                connection.called.notified().await;
+            }
+        };
         let ended = tokio::select! {
             ended = serving.as_mut() => ended,
-            () = async { let _ = stop.wait_for(|stopped| *stopped).await; } => {
+            () = may_stop => {
                 serving.as_mut().graceful_shutdown();
                 serving.await
             }
@@ -303,6 +313,7 @@ impl Connection {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> Result<http::Response<TrackedBody>, Infallible> {
+        self.called.notify_one();
         let call = Tracked::new(&self.slot, !request.body().is_end_stream());
         let is_http2 = request.version() == Version::HTTP_2;
         let is_head = request.method() == Method::HEAD;
@@ -398,6 +409,20 @@ mod tests {
         std::fs::write(&cert, pair.cert.pem()).unwrap();
         std::fs::write(&key, pair.signing_key.serialize_pem()).unwrap();
         certificates::server(&cert, &key, certificates::Clients::Unasked, &[]).unwrap().into()
+    }
+
+    #[tokio::test]
+    async fn the_first_call_of_a_connection_gets_its_response_though_the_server_stops_meanwhile() {
+        let (_stop, stopped) = tokio::sync::watch::channel(true);
+        // Which of both is noticed first is left to chance.
+        for _ in 0..20 {
+            let mut connections = Connections::default();
+            let mut client = connected(&mut connections, None, &stopped).await;
+            client.write_all(b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert!(response.starts_with("HTTP/1.1 "), "{response:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
