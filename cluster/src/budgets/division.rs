@@ -140,7 +140,7 @@ impl<'a> Sharing<'a> {
             let first =
                 (0..sharing.len()).filter(|at| held[*at] == 0 && asking.contains_key(&sharing[*at].0));
             let mut grant = |at: usize| {
-                // With unequal weights, those who asked before may have more than their part. Crumbs are no lease.
+                // With unequal weights, those who asked before may have more than their part. A tiny rest is not granted.
                 let part = Some(fair[at].min(free))
                     .filter(|part| *part > 0 && *part >= fair[at].min(LEASED / count(members)) / 2)?;
                 free -= part;
