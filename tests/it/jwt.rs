@@ -400,8 +400,11 @@ fn a_failed_fetch_keeps_the_keys_that_are_known() {
             |key_id: &str| ask(&mut client, "/", &bearer(&eddsa(key_id, &good_claims()))).status();
         assert_eq!(status("one"), 200);
         issuer.says(response);
-        assert_eq!(status("two"), 401, "{response}");
-        assert_eq!((status("one"), issuer.fetches()), (200, 2), "{response}");
+        let began = Instant::now();
+        assert_eq!([status("two"), status("one")], [401, 200], "{response}");
+        // A fetch that has failed is tried again, after half a second at the earliest.
+        let fetches = issuer.fetches() as u128;
+        assert!((2..=2 + began.elapsed().as_millis() / 500).contains(&fetches), "{fetches}: {response}");
     }
 }
 

@@ -117,8 +117,10 @@ impl Jwks {
 
     /// The keys after the fetch that a token waits for whose key is not at hand, if there is one.
     pub(super) async fn fetched_for(&self, key_id: Option<&str>) -> Option<Arc<KeySet>> {
-        let fetch = match key_id {
-            Some(id) if self.keys.load().is_some() => self.ask_for(id, Instant::now()),
+        let fetch = match (key_id, self.keys()) {
+            // A fetch has brought it since the caller looked.
+            (Some(id), Some(keys)) if keys.has(id) => return Some(keys),
+            (Some(id), Some(_)) => self.ask_for(id, Instant::now()),
             // The first one, or the one that is under way.
             _ => self.begun.load(Ordering::Acquire).max(1),
         };
@@ -285,11 +287,26 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_new_key_asks_at_once_and_a_stale_one_once_in_a_while() {
+    fn jwks() -> Arc<Jwks> {
         let url =
             HttpUrl { is_secure: false, address: "127.0.0.1:1".into(), host: "h".into(), target: "/".into() };
-        let (jwks, now) = (Jwks::new(url, None, Vec::new()).unwrap(), Instant::now());
+        Jwks::new(url, None, Vec::new()).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_has_just_come_is_not_fetched_again() {
+        let set = br#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "one", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}"#;
+        let jwks = jwks();
+        jwks.keys.store(Some(Arc::new(KeySet::of_jwks(set, &[Algorithm::EdDSA]).unwrap())));
+        for (id, fetches) in [("one", 0), ("two", 1)] {
+            assert!(jwks.fetched_for(Some(id)).await.is_some());
+            assert_eq!(jwks.unknown.lock().unwrap().ids.len(), fetches, "{id}");
+        }
+    }
+
+    #[test]
+    fn a_new_key_asks_at_once_and_a_stale_one_once_in_a_while() {
+        let (jwks, now) = (jwks(), Instant::now());
         let fetch = || jwks.begun.fetch_add(1, Ordering::AcqRel);
         assert_eq!([jwks.ask_for("stale", now), jwks.ask_for("stale", now)], [1, 1]);
         fetch();
