@@ -149,6 +149,42 @@ fn bodies_are_as_long_as_they_are() {
     }
 }
 
+/// The client is a library with tables and a Huffman code of its own.
+#[test]
+fn fields_pass_in_both_directions_however_often_and_however_large() {
+    let upstream = Upstream::start(|mut peer| {
+        while let Some(request) = peer.request() {
+            let [same, other] = ["x-same", "x-other"].map(|name| request.field(name).unwrap());
+            peer.send(&format!(
+                "HTTP/1.1 204 No Content\r\nX-Same: {same}\r\nX-Other: {other}\r\nLink: {other}\r\n\r\n"
+            ));
+        }
+    });
+    let gateway = Gateway::start(&document(&[upstream.address]));
+    let mut client = Client::connect(gateway.address());
+    for length in (0..100).map(|number| number % 30 * 20).chain([2_000, 4_096, 16_384, 30_000, 20]) {
+        let other: String = ('!'..='~').cycle().skip(length).take(length).collect();
+        let response = client.send(get("/").header("x-same", "same").header("x-other", &other), "");
+        let head = client.read(response).unwrap().0;
+        assert_eq!(["x-same", "x-other", "link"].map(|name| &head.headers()[name]), ["same", &other, &other]);
+    }
+}
+
+#[test]
+fn large_bodies_pass_in_both_directions_at_once() {
+    let upstream = Upstream::echo();
+    let gateway = Gateway::start(&document(&[upstream.address]));
+    let mut client = Client::connect(gateway.address());
+    let bodies: Vec<String> = (0..12).map(|number| format!("{number}-").repeat(40_000 * number)).collect();
+    for _ in 0..2 {
+        let under_way: Vec<_> =
+            bodies.iter().map(|body| client.send(Request::post("http://a.example/"), body)).collect();
+        for (response, body) in under_way.into_iter().zip(&bodies).rev() {
+            assert!(client.read(response).unwrap().1.ends_with(body));
+        }
+    }
+}
+
 #[test]
 fn trailers_pass_in_both_directions() {
     let upstream = Upstream::start(|mut peer| {
@@ -258,6 +294,37 @@ fn a_new_document_and_a_drain_lose_no_stream() {
         }
     }
     gateway.runtime.block_on(drained).unwrap();
+}
+
+#[test]
+fn the_last_response_of_a_connection_reaches_a_client_that_writes_while_it_reads() {
+    const LENGTH: usize = 300_000;
+    let upstream = Upstream::start(|mut peer| {
+        peer.request();
+        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n{}", "x".repeat(LENGTH)));
+    });
+    let gateway = Gateway::start(&document(&[upstream.address]));
+    let mut tcp = gateway.client().0.into_inner();
+    let frame = |kind, flags, id, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, id], payload].concat()
+    };
+    let window_update = frame(8, 0, 0, &[0, 0x10, 0, 0]);
+    // SETTINGS with a large window, the same for the connection, a request, and GOAWAY.
+    let frames = [
+        frame(4, 0, 0, &[0, 4, 0, 0x10, 0, 0]),
+        window_update.clone(),
+        frame(1, 5, 1, b"\x82\x86\x84\x01\x01a"),
+        frame(7, 0, 0, &[0; 8]),
+    ];
+    tcp.write_all(&[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &*frames.concat()].concat()).unwrap();
+    gateway.await_metric(r#"gogate_requests_total{route="all",service="service",method="GET",code="200"} 1"#);
+    let (mut received, mut bytes) = (0, [0; 4096]);
+    while tcp.write_all(&window_update).is_ok()
+        && let Ok(read @ 1..) = tcp.read(&mut bytes)
+    {
+        received += read;
+    }
+    assert!(received > LENGTH, "{received}");
 }
 
 #[test]

@@ -13,19 +13,25 @@ use std::{
 use crate::proxy::{exchange::client::Client, worker::deadline::Wait};
 
 const BYTES_MAX: usize = 1 << 30;
+const SECOND: Duration = Duration::from_secs(1);
 
 /// For how long it is read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Linger {
     time: Duration,
+    /// The same when the node stops.
+    drain_time: Duration,
     silence: Duration,
 }
 
 impl Linger {
     /// For what was on its way already.
-    pub(super) const BRIEF: Self = Self { time: Duration::from_secs(1), silence: Duration::from_secs(1) };
-    /// For an upload that was refused; as long as nginx does.
-    pub(super) const UPLOAD: Self = Self { time: Duration::from_secs(30), silence: Duration::from_secs(5) };
+    pub(super) const BRIEF: Self = Self { time: SECOND, drain_time: SECOND, silence: SECOND };
+    /// For an upload that was refused; as long as nginx does. A node that stops does not wait for what nobody needs.
+    pub(super) const UPLOAD: Self =
+        Self { time: Duration::from_secs(30), drain_time: SECOND, silence: Duration::from_secs(5) };
+    /// For a client of HTTP/2, which writes as long as it reads the last response.
+    pub(super) const DOWNLOAD: Self = Self { drain_time: Self::UPLOAD.time, ..Self::UPLOAD };
 
     /// `read` drops some bytes and says how many; none at the end.
     pub(super) async fn run(
@@ -43,9 +49,12 @@ impl Linger {
                 left = rest;
                 wait.restart();
             }
-            // A node that stops does not wait for what nobody needs.
-            let time = if client.worker.is_draining() { Self::BRIEF.time } else { self.time };
-            let is_over = deadline.has_come(began + time, cx) || wait.is_over(deadline, cx, self.silence);
+            let (time, silence) = if client.worker.is_draining() {
+                (self.drain_time, SECOND)
+            } else {
+                (self.time, self.silence)
+            };
+            let is_over = deadline.has_come(began + time, cx) || wait.is_over(deadline, cx, silence);
             if is_over || deadline.is_evicted() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;

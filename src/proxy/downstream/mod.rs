@@ -2,6 +2,7 @@
 
 pub(super) mod http1;
 pub(super) mod http2;
+mod http2_stream;
 mod large;
 mod linger;
 pub(super) mod listener;

@@ -3,7 +3,7 @@
 //! Job: a [`Permit`] is the right to one of them, counted for the node and for its listener. Invariants: nobody is
 //! beyond the bounds of the document and of the process's descriptors and memory; when there is no more room, a client that waits
 //! for a request is evicted for a new one. Neighbours: `listener` asks, `http1` and `tcp` hold it to the connection's
-//! end, `http2` asks for one more for each tunnel.
+//! end, `http2_stream` asks for one more for each tunnel.
 
 use std::{
     net::SocketAddr,

@@ -21,16 +21,16 @@ use crate::{
     config::document::Limits,
     proxy::{
         exchange::stream::ClientStream,
-        framing::request::{RequestFraming, RequestHead},
+        framing::{
+            http2::frame::PREFACE,
+            request::{RequestFraming, RequestHead},
+        },
         worker::{buffers::Buffers, error::ProxyError, io::Io, socket::Watch},
     },
 };
 
 /// What is read of a client whose request is under way, to notice that it is gone.
 const AHEAD_MAX: usize = 4 << 10;
-
-/// How a connection begins that speaks HTTP/2 without having asked (RFC 9113, section 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 

@@ -6,29 +6,28 @@
 
 use std::{
     cell::{Cell, RefCell},
+    rc::Rc,
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
-use h2::{Reason, RecvStream, SendStream, server::SendResponse};
-use http::{Response, StatusCode, response};
+use http::{HeaderMap, StatusCode, response};
 use http_body::Frame;
 
 use crate::proxy::{
-    framing::http2,
-    worker::{error::ProxyError, gathering::Gathering},
+    framing::http2::{
+        frame::Code,
+        session::{Reset, Session},
+    },
+    worker::error::ProxyError,
 };
-
-/// What stands before the data of a frame.
-const FRAME_HEAD: usize = 9;
 
 /// One request's stream.
 #[derive(Debug)]
 pub(crate) struct ClientStream {
-    body: RefCell<RecvStream>,
-    respond: RefCell<SendResponse<Bytes>>,
-    wire: Gathering,
-    /// What Content-Length has promised and has not come.
+    session: Rc<RefCell<Session>>,
+    id: u32,
+    /// What Content-Length has promised and has not been taken.
     left: Cell<Option<u64>>,
     /// The client waits for a word before it sends the body.
     waits: Cell<bool>,
@@ -39,88 +38,67 @@ pub(crate) struct ClientStream {
 
 impl ClientStream {
     pub(crate) fn new(
-        body: RecvStream,
-        respond: SendResponse<Bytes>,
-        wire: Gathering,
+        session: Rc<RefCell<Session>>,
+        id: u32,
         length: Option<u64>,
         expects_continue: bool,
     ) -> Self {
-        let has_ended = body.is_end_stream();
-        Self {
-            body: RefCell::new(body),
-            respond: RefCell::new(respond),
-            wire,
-            left: Cell::new(length),
-            waits: Cell::new(expects_continue),
-            has_ended: Cell::new(has_ended),
-        }
+        let has_ended = Cell::new(session.borrow().is_read(id));
+        Self { session, id, left: Cell::new(length), waits: Cell::new(expects_continue), has_ended }
     }
 
-    /// Whether the client has given up this request.
-    pub(crate) fn poll_left(&self, cx: &mut Context<'_>) -> bool {
-        self.respond.borrow_mut().poll_reset(cx).is_ready()
+    /// How much of the response's last piece is still to be sent. The task is woken when that changes, or the stream is reset.
+    pub(crate) fn watch(&self, cx: &Context<'_>) -> Result<usize, Reset> {
+        self.session.borrow_mut().watch(self.id, cx)
     }
 
-    /// Begins the response; its body goes by what is given back.
-    pub(crate) fn respond(&self, head: Response<()>, is_all: bool) -> Result<SendStream<Bytes>, h2::Error> {
+    /// Begins the response.
+    pub(crate) fn respond(&self, head: &response::Parts, is_all: bool) -> Result<(), Reset> {
         // Nobody is told to go on after the last word.
         self.waits.set(false);
-        self.respond.borrow_mut().send_response(head, is_all)
+        self.session.borrow_mut().send_fields(self.id, Some(head.status), &head.headers, is_all)
     }
 
     /// Says something before the response.
-    pub(crate) fn hint(&self, head: response::Parts) {
+    pub(crate) fn hint(&self, status: StatusCode, fields: &HeaderMap) {
         // A stream that takes it no more tells by its body.
-        let _ = self.respond.borrow_mut().send_informational(Response::from_parts(head, ()));
+        let _ = self.session.borrow_mut().send_fields(self.id, Some(status), fields, false);
     }
 
-    /// A frame with so much of a body was carried for the client: what it sends beside bodies is measured by that. Many small
-    /// messages are no flood, so their frames count as well.
-    pub(crate) fn credit(&self, bytes: usize) {
-        if bytes > 0 {
-            self.wire.credit((FRAME_HEAD + bytes) as u64);
+    /// Sends a piece of the response, and says how much of it has to wait. Nothing else may be sent until that is none.
+    pub(crate) fn send_data(&self, data: Bytes, is_last: bool) -> Result<usize, Reset> {
+        self.session.borrow_mut().send_data(self.id, data, is_last)
+    }
+
+    /// Ends the response.
+    pub(crate) fn send_trailers(&self, trailers: &HeaderMap) -> Result<(), Reset> {
+        if trailers.is_empty() {
+            // Some clients take an empty field block for a malformed frame.
+            return self.send_data(Bytes::new(), true).map(drop);
         }
+        self.session.borrow_mut().send_fields(self.id, None, trailers, true)
     }
 
-    /// Ends the stream without a response.
-    pub(crate) fn reset(&self, reason: Reason) {
-        self.respond.borrow_mut().send_reset(reason);
+    /// Ends the stream without a whole response.
+    pub(crate) fn reset(&self, code: Code) {
+        self.session.borrow_mut().reset(self.id, code);
     }
 
     /// The next piece of the body, none at the end.
-    pub(crate) fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
+    pub(crate) fn poll_frame(&self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
         const BROKEN: ProxyError = ProxyError::Malformed("the request body is broken or ended early");
         if self.waits.replace(false) {
-            let mut go_on = Response::new(());
-            *go_on.status_mut() = StatusCode::CONTINUE;
-            // A stream that takes it no more tells by its body.
-            let _ = self.respond.borrow_mut().send_informational(go_on);
+            self.hint(StatusCode::CONTINUE, &HeaderMap::new());
         }
         if self.has_ended.get() {
             return Poll::Ready(None);
         }
-        let mut body = self.body.borrow_mut();
-        match ready!(body.poll_data(cx)) {
-            Some(Ok(data)) => {
-                // It is on its way to the endpoint before the next piece is asked for.
-                let _ = body.flow_control().release_capacity(data.len());
-                self.credit(data.len());
-                self.wire.count_upload(data.len());
-                self.left.set(self.left.get().map(|left| left.saturating_sub(data.len() as u64)));
-                self.has_ended.set(body.is_end_stream());
-                Poll::Ready(Some(Ok(Frame::data(data))))
-            }
-            Some(Err(_)) => Poll::Ready(Some(Err(BROKEN))),
-            None => {
-                let trailers = ready!(body.poll_trailers(cx));
-                self.has_ended.set(true);
-                Poll::Ready(match trailers {
-                    Ok(Some(trailers)) if !http2::are_plain(&trailers) => Some(Err(BROKEN)),
-                    Ok(trailers) => trailers.map(|trailers| Ok(Frame::trailers(trailers))),
-                    Err(_) => Some(Err(BROKEN)),
-                })
-            }
-        }
+        let mut session = self.session.borrow_mut();
+        let frame = ready!(session.poll_body(self.id, cx)).map_err(|Reset| BROKEN)?;
+        let bytes = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
+        self.left.set(self.left.get().map(|left| left.saturating_sub(bytes as u64)));
+        self.has_ended.set(session.is_read(self.id));
+        Poll::Ready(frame.map(Ok))
     }
 
     /// How long what is still to come of the body is, where that is known.

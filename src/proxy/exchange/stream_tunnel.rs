@@ -14,10 +14,10 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use h2::{Reason, SendStream};
 
 use crate::proxy::{
     exchange::{client::Client, stream::ClientStream},
+    framing::http2::{frame::Code, session::Reset},
     worker::{deadline::Wait, error::ProxyError, io::Io, relay::Carried, socket::Watch},
 };
 
@@ -25,10 +25,11 @@ use crate::proxy::{
 pub(crate) struct StreamRelay<'a> {
     client: &'a Client,
     stream: &'a ClientStream,
-    sending: SendStream<Bytes>,
     endpoint: &'a Io,
     up: Way,
     down: Way,
+    /// What the stream has of the last piece, and has not sent.
+    unsent: usize,
     pub(crate) carried: Rc<Carried>,
 }
 
@@ -43,15 +44,9 @@ struct Way {
 
 impl<'a> StreamRelay<'a> {
     /// `early`: what the endpoint has sent already.
-    pub(crate) fn new(
-        client: &'a Client,
-        stream: &'a ClientStream,
-        sending: SendStream<Bytes>,
-        endpoint: &'a Io,
-        early: Bytes,
-    ) -> Self {
+    pub(crate) fn new(client: &'a Client, stream: &'a ClientStream, endpoint: &'a Io, early: Bytes) -> Self {
         let down = Way { held: early, has_ended: false };
-        Self { client, stream, sending, endpoint, up: Way::default(), down, carried: Rc::default() }
+        Self { client, stream, endpoint, up: Way::default(), down, unsent: 0, carried: Rc::default() }
     }
 
     /// Carries until both ways have ended, or nothing moves for `idle`.
@@ -78,7 +73,7 @@ impl<'a> StreamRelay<'a> {
         .await;
         let Err(error) = ended else { return Ok(()) };
         // Who is left is to know that this was no end.
-        self.sending.send_reset(Reason::CANCEL);
+        self.stream.reset(Code::Cancel);
         let _ = self.endpoint.tcp().set_zero_linger();
         if error.kind() == io::ErrorKind::TimedOut {
             return Err(ProxyError::StreamIdle);
@@ -94,19 +89,17 @@ impl<'a> StreamRelay<'a> {
     /// Moves what can be moved; ready when both ways have ended. An error: one side is gone.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // First: what an endpoint sent before it closed can still be read when writing to it fails.
-        if !self.down.has_ended {
-            self.down.has_ended = self.poll_down(cx)?.is_ready();
-        }
+        let down = if self.down.has_ended { Poll::Ready(Ok(())) } else { self.poll_down(cx) };
+        // Even if that has failed: a client's last message may come with its reset.
         if !self.up.has_ended {
             self.up.has_ended = self.poll_up(cx)?.is_ready();
         }
+        self.down.has_ended = down?.is_ready();
         if self.up.has_ended && self.down.has_ended {
             return Poll::Ready(Ok(()));
         }
-        match self.sending.poll_reset(cx) {
-            Poll::Ready(_) => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
-            Poll::Pending => Poll::Pending,
-        }
+        self.stream.watch(cx).map_err(gone)?;
+        Poll::Pending
     }
 
     /// From the client to the endpoint.
@@ -138,27 +131,27 @@ impl<'a> StreamRelay<'a> {
 
     /// From the endpoint to the client.
     fn poll_down(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        const GONE: io::ErrorKind = io::ErrorKind::ConnectionReset;
         loop {
-            while !self.down.held.is_empty() {
-                self.sending.reserve_capacity(self.down.held.len());
-                while self.sending.capacity() == 0 {
-                    if !matches!(ready!(self.sending.poll_capacity(cx)), Some(Ok(_))) {
-                        return Poll::Ready(Err(GONE.into()));
-                    }
-                }
-                let piece = self.down.held.split_to(self.sending.capacity().min(self.down.held.len()));
-                let bytes = piece.len();
-                self.stream.credit(bytes);
-                self.sending.send_data(piece, false).map_err(|_| GONE)?;
-                self.client.listener.bytes_out.add(bytes as u64);
-                self.carried.down.set(self.carried.down.get() + bytes as u64);
+            if !self.down.held.is_empty() {
+                self.unsent = self.down.held.len();
+                self.stream.send_data(std::mem::take(&mut self.down.held), false).map_err(gone)?;
+            }
+            let unsent = self.stream.watch(cx).map_err(gone)?;
+            let sent = (std::mem::replace(&mut self.unsent, unsent) - unsent) as u64;
+            self.client.listener.bytes_out.add(sent);
+            self.carried.down.set(self.carried.down.get() + sent);
+            if unsent > 0 {
+                return Poll::Pending;
             }
             let buffers = &self.client.worker.buffers;
             if ready!(buffers.poll_read(self.endpoint, cx, &mut self.down.held, usize::MAX))? == 0 {
-                self.sending.send_data(Bytes::new(), true).map_err(|_| GONE)?;
+                self.stream.send_data(Bytes::new(), true).map_err(gone)?;
                 return Poll::Ready(Ok(()));
             }
         }
     }
+}
+
+fn gone(_: Reset) -> io::Error {
+    io::ErrorKind::ConnectionReset.into()
 }

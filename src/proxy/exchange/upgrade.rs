@@ -11,7 +11,6 @@ use std::{rc::Rc, time::Duration};
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use h2::SendStream;
 use http::{HeaderMap, HeaderValue, StatusCode, Version, header, request::Parts, response};
 
 use crate::proxy::{
@@ -172,15 +171,10 @@ pub(crate) async fn carry(client: &Client, io: Io, first: Bytes, tunnel: Box<Tun
 }
 
 /// The same on a stream of HTTP/2.
-pub(crate) async fn carry_on_stream(
-    client: &Client,
-    stream: &ClientStream,
-    sending: SendStream<Bytes>,
-    tunnel: Box<Tunnel>,
-) {
+pub(crate) async fn carry_on_stream(client: &Client, stream: &ClientStream, tunnel: Box<Tunnel>) {
     let Tunnel { opened, mut record, policies: _policies } = *tunnel;
     let Opened { endpoint, early, exchange, idle, .. } = opened;
-    let relay = StreamRelay::new(client, stream, sending, &endpoint, early);
+    let relay = StreamRelay::new(client, stream, &endpoint, early);
     let carried = Rc::clone(&relay.carried);
     let ended = relay.run(idle).await;
     if let Err(error) = &ended {

@@ -4,7 +4,8 @@
 //! out of an endpoint's. Both refuse what two parsers could read in two ways (RFC 9112, section 11.2): Content-Length
 //! with Transfer-Encoding, two Content-Lengths, obs-fold, a bare LF, space before the colon, a broken chunk, more than
 //! one Host, a target that names another host. They also hold the bounds on a head. [`Framing`] checks the same for a
-//! server that reads its requests itself; `line`, `body` and `target` are what all of them are made of. Invariant: the
+//! server that reads its requests itself; `line`, `body` and `target` are what all of them are made of. `http2` holds its
+//! requests to the same rules. Invariant: the
 //! cost is linear in the bytes, however they are cut into pieces. Neighbours: `reader` and `connection` feed them,
 //! `control::admin` has its own calls checked; docs/security.md has the rules for users.
 

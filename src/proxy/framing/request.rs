@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Room for what requests usually have, and for what is added on the way.
-const FIELDS_USUAL: usize = 24;
+pub(super) const FIELDS_USUAL: usize = 24;
 
 /// The place in a client's stream of bytes.
 #[derive(Debug)]

@@ -65,7 +65,7 @@ pub(super) fn is_host(host: &[u8]) -> bool {
         _ => false,
     };
     // An empty label is no name's, and readers differ in how many dots at the end they take off.
-    let has_empty_label = memchr::memmem::find(name, b"..").is_some();
+    let has_empty_label = name.windows(2).any(|pair| pair == b"..");
     !name.is_empty() && port && !has_empty_label && name.iter().all(|byte| is_host_byte(*byte))
 }
 

@@ -114,7 +114,7 @@ impl Session {
         let _ =
             socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_EVERY).with_interval(PROBE_EVERY));
         let _ = socket.set_tcp_user_timeout(Some(GONE_AFTER));
-        let wire = Gathering::new(io, Bytes::new());
+        let wire = Gathering::new(io);
         let mut greeting = pin!(
             Builder::new()
                 .enable_push(false)

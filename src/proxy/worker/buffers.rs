@@ -1,11 +1,11 @@
 //! What a worker reads and writes with.
 //!
-//! Job: one block to read into and one buffer to put small writes together in, for all of a worker's HTTP/1
+//! Job: one block to read into and one buffer to put small writes together in, for all of a worker's HTTP
 //! connections, so that a connection holds memory only for what is on its way. Invariant: both are empty between two
-//! calls. Neighbours: `reader` and `connection` read, `sending` writes.
+//! calls. Neighbours: `reader`, `http2` and `connection` read, `sending` writes.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, RefCell, RefMut},
     io,
     task::{Context, Poll, ready},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -75,11 +75,7 @@ impl Buffers {
     ) -> Poll<io::Result<usize>> {
         // Even empty it would hold the block that it was read with.
         *read = Bytes::new();
-        let mut block = self.block.borrow_mut();
-        // It is this worker's again once everything that was passed on with it is gone.
-        if block.capacity() < READ_MIN && !block.try_reclaim(READ_MIN) {
-            *block = BytesMut::with_capacity(BLOCK);
-        }
+        let mut block = self.block();
         let bytes_max = bytes_max.min(memory::read_max());
         let taken = ready!(io.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
         *read = if taken >= SHARED_MIN { block.split().freeze() } else { Bytes::copy_from_slice(&block) };
@@ -89,6 +85,30 @@ impl Buffers {
         }
         block.clear();
         Poll::Ready(Ok(taken))
+    }
+
+    /// The same for somebody who keeps nothing of it.
+    pub(crate) fn poll_look(
+        &self,
+        io: &Io,
+        cx: &mut Context<'_>,
+        bytes_max: usize,
+        look: impl FnOnce(&[u8]),
+    ) -> Poll<io::Result<usize>> {
+        let mut block = self.block();
+        let taken = ready!(io.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
+        look(&block);
+        block.clear();
+        Poll::Ready(Ok(taken))
+    }
+
+    fn block(&self) -> RefMut<'_, BytesMut> {
+        let mut block = self.block.borrow_mut();
+        // It is this worker's again once everything that was passed on with it is gone.
+        if block.capacity() < READ_MIN && !block.try_reclaim(READ_MIN) {
+            *block = BytesMut::with_capacity(BLOCK);
+        }
+        block
     }
 }
 

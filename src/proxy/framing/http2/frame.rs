@@ -1,0 +1,167 @@
+//! The frames of HTTP/2 (RFC 9113, sections 4 and 6).
+//!
+//! Job: [`read`] judges what a frame says by itself, and [`write()`] makes one. Neighbours: `receive` knows whether it may come now.
+
+/// How a client begins (section 3.4).
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// What stands before a payload.
+pub(super) const HEAD: usize = 9;
+/// In both directions: the size that everybody takes.
+pub(super) const PAYLOAD_MAX: usize = 16 << 10;
+/// Every window, until it is changed.
+pub(super) const WINDOW_DEFAULT: u32 = 65_535;
+/// The largest window, and the last stream.
+pub(super) const NUMBER_MAX: u32 = u32::MAX >> 1;
+
+pub(super) const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const PRIORITY: u8 = 2;
+pub(super) const RST_STREAM: u8 = 3;
+pub(super) const SETTINGS: u8 = 4;
+pub(super) const PING: u8 = 6;
+pub(super) const GOAWAY: u8 = 7;
+pub(super) const WINDOW_UPDATE: u8 = 8;
+pub(super) const CONTINUATION: u8 = 9;
+
+pub(super) const END_STREAM: u8 = 0x1;
+pub(super) const ACK: u8 = 0x1;
+pub(super) const END_HEADERS: u8 = 0x4;
+const PADDED: u8 = 0x8;
+const HAS_PRIORITY: u8 = 0x20;
+
+pub(super) const HEADER_TABLE_SIZE: u16 = 1;
+pub(super) const ENABLE_PUSH: u16 = 2;
+pub(super) const MAX_CONCURRENT_STREAMS: u16 = 3;
+pub(super) const INITIAL_WINDOW_SIZE: u16 = 4;
+pub(super) const MAX_FRAME_SIZE: u16 = 5;
+pub(super) const MAX_HEADER_LIST_SIZE: u16 = 6;
+/// RFC 8441, section 3.
+pub(super) const ENABLE_CONNECT_PROTOCOL: u16 = 8;
+
+/// Why a stream or a connection ends (section 7).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Code {
+    NoError = 0,
+    Protocol = 1,
+    Internal = 2,
+    FlowControl = 3,
+    StreamClosed = 5,
+    FrameSize = 6,
+    RefusedStream = 7,
+    Cancel = 8,
+    EnhanceYourCalm = 11,
+}
+
+/// A frame of a client.
+#[derive(Debug)]
+pub(super) enum Frame<'a> {
+    /// `length`: what it takes of the windows, padding included.
+    Data {
+        id: u32,
+        data: &'a [u8],
+        length: u32,
+        is_last: bool,
+    },
+    Headers {
+        begun: Begun,
+        piece: &'a [u8],
+        is_whole: bool,
+    },
+    Continuation {
+        id: u32,
+        piece: &'a [u8],
+        is_whole: bool,
+    },
+    Priority {
+        id: u32,
+        depends_on_itself: bool,
+    },
+    Reset {
+        id: u32,
+    },
+    Settings(&'a [[u8; 6]]),
+    SettingsAck,
+    Ping {
+        payload: &'a [u8],
+        is_ack: bool,
+    },
+    GoAway,
+    WindowUpdate {
+        id: u32,
+        increment: u32,
+    },
+    /// Of an extension.
+    Unknown,
+}
+
+/// What the first frame of a field block says.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Begun {
+    pub(super) id: u32,
+    /// The client sends nothing more on this stream.
+    pub(super) is_last: bool,
+    pub(super) depends_on_itself: bool,
+}
+
+/// How long the frame is that begins like this; at least, as long as these bytes do not tell.
+pub(super) fn length(begin: &[u8]) -> Result<usize, Code> {
+    let [high, middle, low, ..] = *begin else { return Ok(HEAD) };
+    let payload = u32::from_be_bytes([0, high, middle, low]) as usize;
+    if payload > PAYLOAD_MAX { Err(Code::FrameSize) } else { Ok(HEAD + payload) }
+}
+
+/// Reads a whole frame. None: it is malformed.
+pub(super) fn read(frame: &[u8]) -> Option<Frame<'_>> {
+    let (&[_, _, _, kind, flags, id @ ..], payload) = frame.split_first_chunk::<HEAD>()?;
+    let (id, has) = (number(id), |flag: u8| flags & flag != 0);
+    let unpadded = || match payload {
+        _ if !has(PADDED) => Some(payload),
+        [padding, rest @ ..] => Some(&rest[..rest.len().checked_sub(usize::from(*padding))?]),
+        [] => None,
+    };
+    let depends_on_itself = |&[other @ .., _weight]: &[u8; 5]| number(other) == id;
+    Some(match (kind, id, payload.len()) {
+        (DATA, 1.., length) => {
+            Frame::Data { id, data: unpadded()?, length: length as u32, is_last: has(END_STREAM) }
+        }
+        (HEADERS, 1.., _) => {
+            let (priority, piece) = unpadded()?.split_at_checked(if has(HAS_PRIORITY) { 5 } else { 0 })?;
+            let depends_on_itself = priority.try_into().is_ok_and(depends_on_itself);
+            let begun = Begun { id, is_last: has(END_STREAM), depends_on_itself };
+            Frame::Headers { begun, piece, is_whole: has(END_HEADERS) }
+        }
+        (CONTINUATION, 1.., _) => Frame::Continuation { id, piece: payload, is_whole: has(END_HEADERS) },
+        (PRIORITY, 1.., _) => {
+            Frame::Priority { id, depends_on_itself: depends_on_itself(payload.try_into().ok()?) }
+        }
+        (RST_STREAM, 1.., 4) => Frame::Reset { id },
+        (SETTINGS, 0, 0) if has(ACK) => Frame::SettingsAck,
+        (SETTINGS, 0, length) if !has(ACK) && length % 6 == 0 => Frame::Settings(payload.as_chunks().0),
+        (PING, 0, 8) => Frame::Ping { payload, is_ack: has(ACK) },
+        (GOAWAY, 0, 8..) => Frame::GoAway,
+        (WINDOW_UPDATE, ..) => {
+            let increment = Some(number(payload.try_into().ok()?)).filter(|increment| *increment > 0)?;
+            Frame::WindowUpdate { id, increment }
+        }
+        // PUSH_PROMISE among them, which only servers send.
+        (..=CONTINUATION, ..) => return None,
+        _ => Frame::Unknown,
+    })
+}
+
+/// A number behind a reserved bit.
+fn number(bytes: [u8; 4]) -> u32 {
+    u32::from_be_bytes(bytes) & NUMBER_MAX
+}
+
+/// What stands before a payload of at most [`PAYLOAD_MAX`] bytes.
+pub(super) fn head(kind: u8, flags: u8, id: u32, length: usize) -> [u8; HEAD] {
+    let ([high, low], [a, b, c, d]) = ((length as u16).to_be_bytes(), id.to_be_bytes());
+    [0, high, low, kind, flags, a, b, c, d]
+}
+
+pub(super) fn write(out: &mut Vec<u8>, kind: u8, flags: u8, id: u32, payload: &[u8]) {
+    out.extend_from_slice(&head(kind, flags, id, payload.len()));
+    out.extend_from_slice(payload);
+}

@@ -1,0 +1,432 @@
+//! Fields as HTTP/2 compresses them (RFC 7541).
+//!
+//! Job: [`Decoder`] reads the field blocks of a client, and [`Encoder`] writes ours. Invariant: each has a table of at most
+//! [`TABLE_MAX`] bytes, and in it only valid fields with bytes of their own. Neighbours: `head` judges what is read, `output` frames what is written.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use http::{HeaderName, HeaderValue, Method, StatusCode, header};
+
+use crate::proxy::framing::{http2::huffman, line::is_token};
+
+/// What a table holds unless somebody asks for less.
+const TABLE_MAX: usize = 4096;
+/// What a field counts for beside its name and value (section 4.1).
+const OVERHEAD: usize = 32;
+
+/// How a field's first byte begins, and the bits that are left there for a number (section 6).
+type Form = (u8, u32);
+const INDEXED: Form = (0x80, 7);
+const REMEMBERED: Form = (0x40, 6);
+const TABLE_SIZE: Form = (0x20, 5);
+const NEVER_INDEXED: Form = (0x10, 4);
+const LITERAL: Form = (0x00, 4);
+/// The same for a string.
+const HUFFMAN: Form = (0x80, 7);
+const PLAIN: Form = (0x00, 7);
+
+/// What seldom comes twice would push out of the table what does.
+static NOT_REMEMBERED: [HeaderName; 6] = [
+    header::CONTENT_LENGTH,
+    header::ETAG,
+    header::LAST_MODIFIED,
+    header::AGE,
+    header::CONTENT_RANGE,
+    header::LOCATION,
+];
+
+/// Appendix A.
+static STATIC: [Field; 61] = [
+    pseudo(Pseudo::Authority, ""),
+    pseudo(Pseudo::Method, "GET"),
+    pseudo(Pseudo::Method, "POST"),
+    pseudo(Pseudo::Path, "/"),
+    pseudo(Pseudo::Path, "/index.html"),
+    pseudo(Pseudo::Scheme, "http"),
+    pseudo(Pseudo::Scheme, "https"),
+    pseudo(Pseudo::Status, "200"),
+    pseudo(Pseudo::Status, "204"),
+    pseudo(Pseudo::Status, "206"),
+    pseudo(Pseudo::Status, "304"),
+    pseudo(Pseudo::Status, "400"),
+    pseudo(Pseudo::Status, "404"),
+    pseudo(Pseudo::Status, "500"),
+    regular("accept-charset", ""),
+    regular("accept-encoding", "gzip, deflate"),
+    regular("accept-language", ""),
+    regular("accept-ranges", ""),
+    regular("accept", ""),
+    regular("access-control-allow-origin", ""),
+    regular("age", ""),
+    regular("allow", ""),
+    regular("authorization", ""),
+    regular("cache-control", ""),
+    regular("content-disposition", ""),
+    regular("content-encoding", ""),
+    regular("content-language", ""),
+    regular("content-length", ""),
+    regular("content-location", ""),
+    regular("content-range", ""),
+    regular("content-type", ""),
+    regular("cookie", ""),
+    regular("date", ""),
+    regular("etag", ""),
+    regular("expect", ""),
+    regular("expires", ""),
+    regular("from", ""),
+    regular("host", ""),
+    regular("if-match", ""),
+    regular("if-modified-since", ""),
+    regular("if-none-match", ""),
+    regular("if-range", ""),
+    regular("if-unmodified-since", ""),
+    regular("last-modified", ""),
+    regular("link", ""),
+    regular("location", ""),
+    regular("max-forwards", ""),
+    regular("proxy-authenticate", ""),
+    regular("proxy-authorization", ""),
+    regular("range", ""),
+    regular("referer", ""),
+    regular("refresh", ""),
+    regular("retry-after", ""),
+    regular("server", ""),
+    regular("set-cookie", ""),
+    regular("strict-transport-security", ""),
+    regular("transfer-encoding", ""),
+    regular("user-agent", ""),
+    regular("vary", ""),
+    regular("via", ""),
+    regular("www-authenticate", ""),
+];
+/// The index of the first `:status` there.
+const STATUS: usize = 8;
+
+/// A field whose name and value are valid by themselves.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Field {
+    Pseudo(Pseudo, Bytes),
+    Regular(HeaderName, HeaderValue),
+}
+
+/// The names that begin with a colon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pseudo {
+    Method,
+    Scheme,
+    Authority,
+    Path,
+    Protocol,
+    Status,
+}
+
+/// The fields that both sides remember, the newest first.
+#[derive(Debug)]
+struct Table {
+    fields: VecDeque<Field>,
+    size: usize,
+    size_max: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Decoder(Table);
+
+#[derive(Debug, Default)]
+pub(super) struct Encoder {
+    table: Table,
+    /// The client has changed the table's size, and the next block has to say so.
+    is_resized: bool,
+}
+
+const fn pseudo(name: Pseudo, value: &'static str) -> Field {
+    Field::Pseudo(name, Bytes::from_static(value.as_bytes()))
+}
+
+const fn regular(name: &'static str, value: &'static str) -> Field {
+    Field::Regular(HeaderName::from_static(name), HeaderValue::from_static(value))
+}
+
+// === impl Field ===
+
+impl Pseudo {
+    pub(super) const ALL: [Self; 6] =
+        [Self::Method, Self::Scheme, Self::Authority, Self::Path, Self::Protocol, Self::Status];
+
+    fn name(self) -> &'static str {
+        [":method", ":scheme", ":authority", ":path", ":protocol", ":status"][self as usize]
+    }
+}
+
+impl Field {
+    /// One of this name without a value.
+    pub(super) fn named(name: &[u8]) -> Option<Self> {
+        if name.iter().all(|byte| is_token(*byte) && !byte.is_ascii_uppercase()) {
+            return Some(Self::Regular(HeaderName::from_bytes(name).ok()?, HeaderValue::from_static("")));
+        }
+        Pseudo::ALL.into_iter().find(|known| known.name().as_bytes() == name).map(|name| pseudo(name, ""))
+    }
+
+    /// One of the same name with this value.
+    pub(super) fn with(&self, value: &[u8]) -> Option<Self> {
+        match self {
+            Self::Regular(name, _) => Some(Self::Regular(name.clone(), HeaderValue::from_bytes(value).ok()?)),
+            Self::Pseudo(Pseudo::Method, _) if Method::from_bytes(value).is_err() => None,
+            Self::Pseudo(name, _) => {
+                str::from_utf8(value).ok().map(|_| Self::Pseudo(*name, Bytes::copy_from_slice(value)))
+            }
+        }
+    }
+
+    /// What it counts for, in a table and in a head.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Self::Pseudo(name, value) => OVERHEAD + name.name().len() + value.len(),
+            Self::Regular(name, value) => OVERHEAD + name.as_str().len() + value.len(),
+        }
+    }
+}
+
+// === impl Table ===
+
+impl Default for Table {
+    fn default() -> Self {
+        Self { fields: VecDeque::new(), size: 0, size_max: TABLE_MAX }
+    }
+}
+
+impl Table {
+    fn get(&self, index: usize) -> Option<&Field> {
+        let place = index.checked_sub(1)?;
+        STATIC.get(place).or_else(|| self.fields.get(place - STATIC.len()))
+    }
+
+    /// One that is larger than the table empties it (section 4.4).
+    fn add(&mut self, field: Field) {
+        self.size += field.size();
+        self.fields.push_front(field);
+        self.resize(self.size_max);
+    }
+
+    fn resize(&mut self, size_max: usize) {
+        self.size_max = size_max;
+        while self.size > size_max
+            && let Some(oldest) = self.fields.pop_back()
+        {
+            self.size -= oldest.size();
+        }
+    }
+}
+
+// === impl Decoder ===
+
+impl Decoder {
+    /// Hands each field of a whole block to `take`, as long as that wants more. None: the block is broken or not read to its end, and so
+    /// the table is not the client's any more.
+    pub(super) fn read(&mut self, mut block: &[u8], mut take: impl FnMut(Field) -> bool) -> Option<()> {
+        let (table, block, mut scratch) = (&mut self.0, &mut block, Vec::new());
+        while begins_with(block, TABLE_SIZE) {
+            table.resize(number(block, TABLE_SIZE).filter(|size| *size <= TABLE_MAX)?);
+        }
+        while !block.is_empty() {
+            let forms = [INDEXED, REMEMBERED, LITERAL, NEVER_INDEXED];
+            let form = forms.into_iter().find(|form| begins_with(block, *form))?;
+            let field = match number(block, form)? {
+                index if form == INDEXED => table.get(index)?.clone(),
+                0 => Field::named(string(block, &mut scratch)?)?.with(string(block, &mut scratch)?)?,
+                index => table.get(index)?.with(string(block, &mut scratch)?)?,
+            };
+            if form == REMEMBERED {
+                table.add(field.clone());
+            }
+            take(field).then_some(())?;
+        }
+        Some(())
+    }
+}
+
+fn begins_with(block: &[u8], (mark, bits): Form) -> bool {
+    block.first().is_some_and(|first| first >> bits == mark >> bits)
+}
+
+/// Section 5.1. No block has room for what a longer one would count.
+fn number(block: &mut &[u8], (_, bits): Form) -> Option<usize> {
+    let most = (1 << bits) - 1;
+    let mut value = usize::from(*block.split_off_first()?) & most;
+    if value < most {
+        return Some(value);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = *block.split_off_first()?;
+        value += usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// Section 5.2.
+fn string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    let is_coded = begins_with(block, HUFFMAN);
+    let length = number(block, PLAIN)?;
+    let bytes = block.split_off(..length)?;
+    if !is_coded {
+        return Some(bytes);
+    }
+    scratch.clear();
+    scratch.reserve(2 * length);
+    huffman::decode(bytes, scratch)?;
+    Some(scratch)
+}
+
+// === impl Encoder ===
+
+impl Encoder {
+    /// The client keeps no larger table than this.
+    pub(super) fn allow(&mut self, size: usize) {
+        let size_max = size.min(TABLE_MAX);
+        if size_max != self.table.size_max {
+            (self.table, self.is_resized) = (Table { size_max, ..Table::default() }, true);
+        }
+    }
+
+    /// Begins a block: of a response, or of trailers.
+    pub(super) fn begin(&mut self, out: &mut Vec<u8>, status: Option<StatusCode>) {
+        if std::mem::take(&mut self.is_resized) {
+            // The smallest size since the last block has to come first (section 4.2), and none is smaller than this.
+            write_number(out, TABLE_SIZE, 0);
+            write_number(out, TABLE_SIZE, self.table.size_max);
+        }
+        match status {
+            Some(StatusCode::OK) => write_number(out, INDEXED, STATUS),
+            Some(status) => {
+                write_number(out, LITERAL, STATUS);
+                write_string(out, status.as_str().as_bytes());
+            }
+            None => {}
+        }
+    }
+
+    pub(super) fn write(&mut self, out: &mut Vec<u8>, name: &HeaderName, value: &HeaderValue) {
+        let form = match name {
+            // Who shares the connection could guess at it by the sizes of responses (section 7.1).
+            _ if value.is_sensitive() || name == header::SET_COOKIE || name == header::AUTHORIZATION => {
+                NEVER_INDEXED
+            }
+            _ if NOT_REMEMBERED.contains(name) => LITERAL,
+            _ if OVERHEAD + name.as_str().len() + value.len() > self.table.size_max / 4 * 3 => LITERAL,
+            _ => REMEMBERED,
+        };
+        let is_same =
+            |field: &Field| matches!(field, Field::Regular(known, said) if known == name && said == value);
+        if form == REMEMBERED
+            && let Some(place) = self.table.fields.iter().position(is_same)
+        {
+            return write_number(out, INDEXED, 1 + STATIC.len() + place);
+        }
+        let has_name = |field: &Field| matches!(field, Field::Regular(known, _) if known == name);
+        let index = STATIC.iter().chain(&self.table.fields).position(has_name).map_or(0, |place| 1 + place);
+        write_number(out, form, index);
+        if index == 0 {
+            write_string(out, name.as_str().as_bytes());
+        }
+        write_string(out, value.as_bytes());
+        if form == REMEMBERED {
+            // A copy: the value holds all that was read with it.
+            let copy = HeaderValue::from_bytes(value.as_bytes()).unwrap_or_else(|_| value.clone());
+            self.table.add(Field::Regular(name.clone(), copy));
+        }
+    }
+}
+
+fn write_number(out: &mut Vec<u8>, (mark, bits): Form, value: usize) {
+    let most = (1 << bits) - 1;
+    out.push(mark | value.min(most) as u8);
+    let Some(mut rest) = value.checked_sub(most) else { return };
+    while rest >= 0x80 {
+        out.push(0x80 | rest as u8);
+        rest >>= 7;
+    }
+    out.push(rest as u8);
+}
+
+/// Without the Huffman code: what repeats is in the table, and the rest costs more time to compress than to send.
+fn write_string(out: &mut Vec<u8>, text: &[u8]) {
+    write_number(out, PLAIN, text.len());
+    out.extend_from_slice(text);
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn read(decoder: &mut Decoder, block: &[u8]) -> Option<Vec<Field>> {
+        let mut fields = Vec::new();
+        let read = decoder.read(block, |field| {
+            fields.push(field);
+            true
+        });
+        read.map(|()| fields)
+    }
+
+    /// RFC 7541, appendix C.4.
+    #[test]
+    fn the_requests_of_the_standard_are_read() {
+        let mut decoder = Decoder::default();
+        let first = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
+        let mut expected = vec![
+            pseudo(Pseudo::Method, "GET"),
+            pseudo(Pseudo::Scheme, "http"),
+            pseudo(Pseudo::Path, "/"),
+            pseudo(Pseudo::Authority, "www.example.com"),
+        ];
+        assert_eq!(read(&mut decoder, first).unwrap(), expected);
+        expected.push(regular("cache-control", "no-cache"));
+        assert_eq!(
+            read(&mut decoder, b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf").unwrap(),
+            expected
+        );
+        assert_eq!(decoder.0.size, 110);
+    }
+
+    #[test]
+    fn a_field_that_repeats_takes_one_byte_unless_it_is_a_secret() {
+        for (name, length) in [("server", 1), ("x-own", 1), ("set-cookie", 8)] {
+            let (mut encoder, mut block) = (Encoder::default(), Vec::new());
+            for _ in 0..2 {
+                block.clear();
+                encoder.write(&mut block, &HeaderName::from_static(name), &HeaderValue::from_static("value"));
+            }
+            assert_eq!(block.len(), length, "{name}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_written_is_read_whatever_the_tables_size(
+            blocks in prop::collection::vec(
+                (prop::option::weighted(0.2, 0..5000_usize), prop::collection::vec((0..4_usize, 0..12_usize), 0..20)),
+                0..20,
+            ),
+        ) {
+            let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
+            for (size, choices) in blocks {
+                size.into_iter().for_each(|size| encoder.allow(size));
+                let (mut block, mut expected) = (Vec::new(), vec![pseudo(Pseudo::Status, "404")]);
+                encoder.begin(&mut block, Some(StatusCode::NOT_FOUND));
+                for (name, length) in choices {
+                    let name = HeaderName::from_static(["server", "etag", "x-a", "x-b"][name]);
+                    let value = HeaderValue::try_from("v".repeat((1 << length) - 1)).unwrap();
+                    encoder.write(&mut block, &name, &value);
+                    expected.push(Field::Regular(name, value));
+                }
+                prop_assert_eq!(read(&mut decoder, &block), Some(expected));
+                prop_assert_eq!(&decoder.0.fields, &encoder.table.fields);
+                prop_assert!(decoder.0.size <= decoder.0.size_max);
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The Huffman code of HPACK (RFC 7541, section 5.2).
+//!
+//! Job: [`decode`]. The code is canonical, so the lengths say all of it: shorter codes come first, and those of one length are in the
+//! order of their symbols.
+
+/// The bits of each byte's code, and of the symbol that no string may have (appendix B).
+const LENGTHS: [u8; 257] = [
+    13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28,
+    28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6,
+    6, 6, 7, 8, 15, 6, 12, 10, 13, 6, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 8, 7,
+    8, 13, 19, 13, 14, 6, 15, 5, 6, 5, 6, 5, 6, 6, 6, 5, 7, 7, 6, 6, 6, 5, 6, 7, 6, 5, 5, 6, 7, 7, 7, 7, 7,
+    15, 11, 14, 13, 28, 20, 22, 20, 20, 22, 22, 22, 23, 22, 23, 23, 23, 23, 23, 24, 23, 24, 24, 22, 23, 24,
+    23, 23, 23, 23, 21, 22, 23, 22, 23, 23, 24, 22, 21, 20, 22, 22, 23, 23, 21, 23, 22, 22, 24, 21, 22, 23,
+    23, 21, 21, 22, 21, 23, 22, 23, 23, 20, 22, 22, 22, 23, 22, 22, 23, 26, 26, 20, 19, 22, 23, 22, 25, 26,
+    26, 26, 27, 27, 26, 24, 25, 19, 21, 26, 27, 27, 26, 27, 24, 21, 21, 26, 26, 28, 27, 27, 27, 20, 24, 20,
+    21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27,
+    27, 27, 26, 30,
+];
+const LONGEST: usize = 30;
+/// That symbol's code. Strings are padded with its beginning.
+const END: u32 = (1 << LONGEST) - 1;
+
+/// Codes are compared by their beginnings, as numbers of [`LONGEST`] bits.
+struct Codes {
+    /// In the order of their codes.
+    symbols: [u16; 257],
+    /// By length: the first code, and the place of its symbol.
+    firsts: [(u32, usize); LONGEST + 2],
+    /// By the first eight bits: the shortest code that begins with them.
+    shortest: [u8; 256],
+}
+
+static CODES: Codes = {
+    let mut codes = Codes { symbols: [0; 257], firsts: [(END + 1, 0); LONGEST + 2], shortest: [0; 256] };
+    let (mut code, mut place, mut length, mut begin) = (0, 0, 1, 0);
+    while length <= LONGEST {
+        codes.firsts[length] = (code, place);
+        let mut symbol = 0;
+        while symbol < LENGTHS.len() {
+            if LENGTHS[symbol] as usize == length {
+                codes.symbols[place] = symbol as u16;
+                place += 1;
+                code += 1 << (LONGEST - length);
+            }
+            symbol += 1;
+        }
+        while begin << (LONGEST - 8) < code {
+            codes.shortest[begin as usize] = length as u8;
+            begin += 1;
+        }
+        length += 1;
+    }
+    codes
+};
+
+/// Appends what these bytes stand for. None: they are no string of this code.
+pub(super) fn decode(mut coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    // The next `count` bits, from the highest one down.
+    let (mut bits, mut count) = (0_u64, 0);
+    loop {
+        while count < 56
+            && let [byte, rest @ ..] = coded
+        {
+            bits |= u64::from(*byte) << (56 - count);
+            (count, coded) = (count + 8, rest);
+        }
+        let next = ((bits | (u64::MAX >> count)) >> (64 - LONGEST)) as u32;
+        let mut length = usize::from(CODES.shortest[(next >> (LONGEST - 8)) as usize]);
+        while next >= CODES.firsts[length + 1].0 {
+            length += 1;
+        }
+        if length > count {
+            return (count < 8 && next == END).then_some(());
+        }
+        let (first, place) = CODES.firsts[length];
+        let symbol = CODES.symbols[place + ((next - first) >> (LONGEST - length)) as usize];
+        out.push(u8::try_from(symbol).ok()?);
+        (bits, count) = (bits << length, count - length);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decoded(coded: &[u8]) -> Option<Vec<u8>> {
+        let mut text = Vec::new();
+        decode(coded, &mut text).map(|()| text)
+    }
+
+    /// Bit by bit, and without the tables of `decode`.
+    fn encoded(text: &[u8]) -> Vec<u8> {
+        let mut bits = Vec::new();
+        for symbol in text.iter().map(|byte| usize::from(*byte)) {
+            let before =
+                (0..LENGTHS.len()).filter(|other| (LENGTHS[*other], *other) < (LENGTHS[symbol], symbol));
+            let code: u32 = before.map(|other| 1 << (LENGTHS[symbol] - LENGTHS[other])).sum();
+            bits.extend((0..LENGTHS[symbol]).rev().map(|bit| (code >> bit) as u8 & 1));
+        }
+        bits.resize(bits.len().next_multiple_of(8), 1);
+        bits.chunks(8).map(|bits| bits.iter().fold(0, |byte, bit| (byte << 1) | bit)).collect()
+    }
+
+    #[test]
+    fn every_byte_is_read_as_the_standard_writes_it() {
+        // RFC 7541, appendix C.4.1.
+        let example = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
+        assert_eq!(decoded(example).unwrap(), b"www.example.com");
+        let all: Vec<u8> = (0..=255).collect();
+        for text in all.chunks(1).chain(all.chunks(7)).chain([&all[..], b""]) {
+            assert_eq!(decoded(&encoded(text)).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn no_input_is_read_that_would_be_written_otherwise() {
+        for wrong in [&b"\xff"[..], b"\xff\xff\xff\xff", b"\x18", b"\x1f\xff"] {
+            assert_eq!(decoded(wrong), None, "{wrong:x?}");
+        }
+        bolero::check!().for_each(|coded: &[u8]| {
+            if let Some(text) = decoded(coded) {
+                assert_eq!(encoded(&text), coded);
+            }
+        });
+    }
+}

@@ -1,0 +1,148 @@
+//! The frames that wait to be sent to a client.
+//!
+//! Job: [`Output`] puts all that a turn has to say into one buffer, for one system call. Invariants: data is added only while less than
+//! its bound waits, and within both windows; an idle connection holds no buffer. Neighbours: `session` and `receive` write.
+
+use bytes::Buf;
+use http::{HeaderMap, StatusCode};
+
+use crate::proxy::{
+    framing::http2::{
+        frame::{self, Code},
+        head::is_of_connection,
+        hpack::Encoder,
+        stream::Stream,
+    },
+    worker::memory,
+};
+
+/// What may wait of bodies, beside what the system holds.
+const DATA_MAX: usize = 64 << 10;
+/// With so much beyond that, a client has to read before more is read of it.
+const OTHERS_MAX: usize = 64 << 10;
+/// Room for what a turn usually writes.
+const USUAL: usize = 16 << 10;
+
+#[derive(Debug)]
+pub(super) struct Output {
+    bytes: Vec<u8>,
+    sent: usize,
+    data_max: usize,
+    pub(super) encoder: Encoder,
+    /// What the client takes of all streams together.
+    pub(super) window: u32,
+}
+
+impl Output {
+    pub(super) fn new() -> Self {
+        Self {
+            bytes: Vec::new(),
+            sent: 0,
+            data_max: DATA_MAX.min(memory::waiting_max() as usize),
+            encoder: Encoder::default(),
+            window: frame::WINDOW_DEFAULT,
+        }
+    }
+
+    /// What the client has not taken. It only grows at its end.
+    pub(super) fn unsent(&self) -> &[u8] {
+        &self.bytes[self.sent..]
+    }
+
+    /// The client has taken so much of it.
+    pub(super) fn advance(&mut self, bytes: usize) {
+        self.sent += bytes;
+        if self.sent == self.bytes.len() {
+            self.bytes.clear();
+            self.sent = 0;
+        }
+    }
+
+    /// Gives the buffer back if nothing waits there, and says how large it is then.
+    pub(super) fn shrink(&mut self) -> usize {
+        if self.bytes.is_empty() {
+            self.bytes = Vec::new();
+        }
+        self.bytes.capacity()
+    }
+
+    pub(super) fn takes_data(&self) -> bool {
+        self.bytes.len() < self.data_max && self.window > 0
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes.len() >= self.data_max + OTHERS_MAX
+    }
+
+    pub(super) fn write(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) {
+        frame::write(&mut self.bytes, kind, flags, id, payload);
+    }
+
+    pub(super) fn write_reset(&mut self, id: u32, code: Code) {
+        self.write(frame::RST_STREAM, 0, id, &(code as u32).to_be_bytes());
+    }
+
+    pub(super) fn write_go_away(&mut self, last_id: u32, code: Code) {
+        self.write(frame::GOAWAY, 0, 0, [last_id, code as u32].map(u32::to_be_bytes).as_flattened());
+    }
+
+    pub(super) fn write_window_update(&mut self, id: u32, increment: u32) {
+        self.write(frame::WINDOW_UPDATE, 0, id, &increment.to_be_bytes());
+    }
+
+    pub(super) fn write_settings(&mut self, settings: &[(u16, u32)]) {
+        let pairs = settings
+            .iter()
+            .flat_map(|(name, value)| name.to_be_bytes().into_iter().chain(value.to_be_bytes()));
+        self.write(frame::SETTINGS, 0, 0, &pairs.collect::<Vec<_>>());
+    }
+
+    /// A head or, without a status, trailers.
+    pub(super) fn write_fields(
+        &mut self,
+        id: u32,
+        status: Option<StatusCode>,
+        fields: &HeaderMap,
+        is_last: bool,
+    ) {
+        let Self { bytes, encoder, data_max, .. } = self;
+        if bytes.capacity() == 0 {
+            bytes.reserve(USUAL.min(*data_max));
+        }
+        let begin = bytes.len();
+        bytes.extend_from_slice(&[0; frame::HEAD]);
+        encoder.begin(bytes, status);
+        for (name, value) in fields.iter().filter(|(name, value)| !is_of_connection(name, value)) {
+            encoder.write(bytes, name, value);
+        }
+        let payload = begin + frame::HEAD;
+        let rest = bytes.split_off(bytes.len().min(payload + frame::PAYLOAD_MAX));
+        let flags = flag(frame::END_STREAM, is_last) | flag(frame::END_HEADERS, rest.is_empty());
+        let head = frame::head(frame::HEADERS, flags, id, bytes.len() - payload);
+        bytes[begin..payload].copy_from_slice(&head);
+        let mut pieces = rest.chunks(frame::PAYLOAD_MAX);
+        while let Some(piece) = pieces.next() {
+            frame::write(bytes, frame::CONTINUATION, flag(frame::END_HEADERS, pieces.len() == 0), id, piece);
+        }
+    }
+
+    /// One frame of what a stream has to send, as large as the windows allow; its bytes.
+    pub(super) fn write_data(&mut self, id: u32, stream: &mut Stream) -> usize {
+        let room = stream.window.clamp(0, self.window.into()) as usize;
+        let length = stream.unsent.len().min(room).min(frame::PAYLOAD_MAX);
+        stream.has_sent_all = stream.is_last && length == stream.unsent.len();
+        self.write(frame::DATA, flag(frame::END_STREAM, stream.has_sent_all), id, &stream.unsent[..length]);
+        stream.unsent.advance(length);
+        if stream.unsent.is_empty() {
+            // Even empty it would hold the block that it was read with.
+            stream.unsent = bytes::Bytes::new();
+        }
+        stream.window -= length as i64;
+        self.window -= length as u32;
+        length
+    }
+}
+
+fn flag(flag: u8, is_set: bool) -> u8 {
+    if is_set { flag } else { 0 }
+}

@@ -1,0 +1,220 @@
+//! What a client of HTTP/2 sends, frame by frame.
+//!
+//! Job: [`Session::receive`] takes what was read, in pieces of any size. What breaks the framing or the table of fields ends the connection; a
+//! malformed request ends its stream. Invariants: every field block is decoded, also one that is not wanted; every byte of DATA goes back to the
+//! connection's window once. Neighbours: `frame` and `head` judge what stands by itself, `session` has the state.
+
+use std::{mem, time::Instant};
+
+use crate::proxy::framing::http2::{
+    frame::{self, Begun, Code, Frame},
+    head::Fields,
+    session::{LAST_PING, Phase, Request, Session},
+    stream::Stream,
+};
+
+/// A field block of up to so many times `limits.header_bytes` gets 431; a larger one is not worth reading.
+const OVERSIZE_MAX: usize = 4;
+
+impl Session {
+    /// Acts on the client's next bytes. An error: the connection has failed by them.
+    pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) -> Result<(), Code> {
+        if self.has_failed() {
+            return Ok(());
+        }
+        let received = self
+            .take_frames(bytes)
+            .and_then(|()| check(self.credit.spend(bytes.len(), now), Code::EnhanceYourCalm));
+        received.inspect_err(|code| _ = self.fail(Some(*code)))
+    }
+
+    fn take_frames(&mut self, mut bytes: &[u8]) -> Result<(), Code> {
+        let preface = self.input.preface;
+        let length = preface.len().min(bytes.len());
+        check(bytes[..length] == preface[..length], Code::Protocol)?;
+        (bytes, self.input.preface) = (&bytes[length..], &preface[length..]);
+        while !bytes.is_empty() {
+            let partial = &mut self.input.partial;
+            if partial.is_empty()
+                && let Some(whole) = bytes.split_off(..frame::length(bytes)?)
+            {
+                self.take_frame(whole)?;
+                continue;
+            }
+            let (piece, rest) = bytes.split_at(bytes.len().min(frame::length(partial)? - partial.len()));
+            partial.extend_from_slice(piece);
+            bytes = rest;
+            if partial.len() == frame::length(partial)? {
+                let whole = mem::take(partial);
+                self.take_frame(&whole)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn take_frame(&mut self, bytes: &[u8]) -> Result<(), Code> {
+        let frame = frame::read(bytes).ok_or(Code::Protocol)?;
+        check(self.input.has_settings || matches!(frame, Frame::Settings(_)), Code::Protocol)?;
+        if let Some((begun, mut block, size)) = self.input.block.take() {
+            let Frame::Continuation { id, piece, is_whole } = frame else { return Err(Code::Protocol) };
+            check(id == begun.id, Code::Protocol)?;
+            // With the frames' heads, so that empty ones count.
+            let size = size + bytes.len();
+            check(size <= OVERSIZE_MAX * self.limits.header_bytes, Code::EnhanceYourCalm)?;
+            block.extend_from_slice(piece);
+            if is_whole {
+                return self.take_block(begun, &block);
+            }
+            self.input.block = Some((begun, block, size));
+            return Ok(());
+        }
+        match frame {
+            Frame::Data { id, data, length, is_last } => self.take_data(id, data, length, is_last)?,
+            Frame::Headers { begun, piece, is_whole: true } => self.take_block(begun, piece)?,
+            Frame::Headers { begun, piece, .. } => {
+                self.input.block = Some((begun, piece.to_vec(), bytes.len()));
+            }
+            Frame::Continuation { .. } => return Err(Code::Protocol),
+            Frame::Priority { id, depends_on_itself: true } if self.is_idle(id) => {
+                self.refuse(id, Code::Protocol);
+            }
+            Frame::Priority { id, depends_on_itself: true } => self.reset(id, Code::Protocol),
+            Frame::Reset { id } => {
+                check(!self.is_idle(id), Code::Protocol)?;
+                self.give_up(id);
+            }
+            Frame::Settings(settings) => self.take_settings(settings)?,
+            Frame::SettingsAck => self.windows.is_changing = false,
+            Frame::Ping { payload, is_ack: false } => self.output.write(frame::PING, frame::ACK, 0, payload),
+            Frame::Ping { payload: LAST_PING, .. } if self.phase == Phase::Closing => self.accept_no_more(),
+            Frame::GoAway if self.phase == Phase::Open => self.phase = Phase::Leaving,
+            Frame::WindowUpdate { id, increment } => self.open_window(id, increment)?,
+            Frame::Priority { .. } | Frame::Ping { .. } | Frame::GoAway | Frame::Unknown => {}
+        }
+        Ok(())
+    }
+
+    /// Whether the client has not begun this stream. Even ones are a server's.
+    fn is_idle(&self, id: u32) -> bool {
+        id > self.last_id || id.is_multiple_of(2)
+    }
+
+    /// The stream that a part of a request belongs to. None: it has closed.
+    fn receiving(&mut self, id: u32) -> Result<Option<&mut Stream>, Code> {
+        let stream = self.streams.get_mut(&id).filter(|stream| !stream.is_closed());
+        check(stream.as_ref().is_none_or(|stream| !stream.has_received_all), Code::Protocol)?;
+        Ok(stream)
+    }
+
+    fn take_block(&mut self, begun: Begun, block: &[u8]) -> Result<(), Code> {
+        let (id, mut fields) = (begun.id, Fields::default());
+        let size_max = OVERSIZE_MAX * self.limits.header_bytes;
+        let read = self.input.decoder.read(block, |field| {
+            fields.add(field, &self.limits);
+            fields.size <= size_max
+        });
+        check(fields.size <= size_max, Code::EnhanceYourCalm)?;
+        check(read.is_some() && id % 2 == 1, Code::Protocol)?;
+        if id > self.last_id {
+            self.last_id = id;
+            self.begin(begun, fields, block.len());
+            return Ok(());
+        }
+        let Some(stream) = self.receiving(id)? else {
+            return check(self.reset.contains(&id), Code::Protocol);
+        };
+        match fields.into_trailers() {
+            Some(trailers) if begun.is_last && !begun.depends_on_itself && stream.add(&[], true) => {
+                stream.trailers = Some(Box::new(trailers));
+                self.settle(id);
+            }
+            _ => self.reset(id, Code::Protocol),
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, Begun { id, is_last, depends_on_itself }: Begun, fields: Fields, bytes: usize) {
+        // PRIORITY has had it reset before it began.
+        if self.reset.back() == Some(&id) {
+            return;
+        }
+        if depends_on_itself {
+            return self.refuse(id, Code::Protocol);
+        }
+        if self.open >= self.limits.streams as usize || self.phase == Phase::Closed {
+            return self.refuse(id, Code::RefusedStream);
+        }
+        let (is_head, head) = (fields.is_head(), fields.into_request(is_last, &self.limits));
+        let promised = head.as_ref().ok().and_then(|head| head.length);
+        self.streams.insert(id, Stream::new(promised, is_last, self.initial_window));
+        self.requests.push_back(Request { id, is_head, head });
+        (self.open, self.last_accepted) = (self.open + 1, id);
+        self.credit.count_request(bytes);
+    }
+
+    fn take_data(&mut self, id: u32, data: &[u8], length: u32, is_last: bool) -> Result<(), Code> {
+        check(!self.is_idle(id), Code::Protocol)?;
+        self.windows.room = self.windows.room.checked_sub(length).ok_or(Code::FlowControl)?;
+        let window = self.windows.stream_max;
+        let Some(stream) = self.receiving(id)? else {
+            self.windows.taken += length;
+            if !self.reset.contains(&id) {
+                self.refuse(id, Code::StreamClosed);
+            }
+            return Ok(());
+        };
+        stream.received += length;
+        check(length == 0 || stream.received <= window, Code::FlowControl)?;
+        if stream.add(data, is_last) {
+            self.credit.count_data(data.len());
+            self.release(id, length - data.len() as u32);
+            self.settle(id);
+        } else {
+            self.reset(id, Code::Protocol);
+        }
+        Ok(())
+    }
+
+    fn take_settings(&mut self, settings: &[[u8; 6]]) -> Result<(), Code> {
+        let before = self.initial_window;
+        for &[high, low, value @ ..] in settings {
+            match (u16::from_be_bytes([high, low]), u32::from_be_bytes(value)) {
+                (frame::HEADER_TABLE_SIZE, size) => self.output.encoder.allow(size as usize),
+                (frame::INITIAL_WINDOW_SIZE, window @ ..=frame::NUMBER_MAX) => self.initial_window = window,
+                (frame::INITIAL_WINDOW_SIZE, _) | (frame::ENABLE_PUSH, 2..) => return Err(Code::Protocol),
+                (frame::MAX_FRAME_SIZE, size) => {
+                    check((frame::PAYLOAD_MAX..1 << 24).contains(&(size as usize)), Code::Protocol)?;
+                }
+                _ => {}
+            }
+        }
+        self.input.has_settings = true;
+        self.output.write(frame::SETTINGS, frame::ACK, 0, &[]);
+        let change = i64::from(self.initial_window) - i64::from(before);
+        if change != 0 {
+            for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.is_closed()) {
+                check(stream.widen(change), Code::FlowControl)?;
+                stream.join(*id, &mut self.queue);
+            }
+        }
+        Ok(())
+    }
+
+    fn open_window(&mut self, id: u32, increment: u32) -> Result<(), Code> {
+        if id == 0 {
+            self.output.window += increment;
+            return check(self.output.window <= frame::NUMBER_MAX, Code::FlowControl);
+        }
+        check(!self.is_idle(id), Code::Protocol)?;
+        match self.streams.get_mut(&id).map(|stream| stream.widen(increment.into())) {
+            Some(true) => self.settle(id),
+            Some(false) => self.reset(id, Code::FlowControl),
+            None => {}
+        }
+        Ok(())
+    }
+}
+
+fn check(holds: bool, otherwise: Code) -> Result<(), Code> {
+    if holds { Ok(()) } else { Err(otherwise) }
+}

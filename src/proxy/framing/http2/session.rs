@@ -1,0 +1,445 @@
+//! A client's connection of HTTP/2 as a state: its streams, its windows, how it ends.
+//!
+//! Job: [`Session`] hands out requests and their bodies, and takes their responses. Invariants: a stream that stands still holds up no
+//! other, in either direction; streams send in turns, a frame each; a stream is known from its head until [`Session::finish`]; one task
+//! does all this, and asks for [`Session::unsent`] afterwards. Neighbours: `receive` acts on what the client sends.
+
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Instant,
+};
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use http::{HeaderMap, StatusCode};
+use http_body::Frame;
+
+use crate::{
+    config::document::Limits,
+    proxy::{
+        framing::http2::{
+            credit::Credit,
+            frame::{self, Begun, Code},
+            head::RequestHead,
+            hpack::Decoder,
+            output::Output,
+            stream::Stream,
+        },
+        worker::{error::ProxyError, memory::UsedMemory},
+    },
+};
+
+/// What a client may send of a body before somebody takes it, at first.
+pub(super) const STREAM_WINDOW: u32 = 64 << 10;
+/// The same, once some of its bodies were taken.
+const STREAM_WINDOW_MAX: u32 = 4 << 20;
+/// Streams of which it is remembered that this side has reset them.
+const RESET_MAX: usize = 256;
+/// What the tables of fields may take.
+const TABLES_BYTES: usize = 8 << 10;
+/// The PING whose reply says that the client knows of the end.
+pub(super) const LAST_PING: &[u8] = b"last ids";
+
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(super) limits: Arc<Limits>,
+    pub(super) phase: Phase,
+    pub(super) output: Output,
+    pub(super) credit: Credit,
+    pub(super) input: Input,
+
+    pub(super) streams: HashMap<u32, Stream>,
+    /// Those of them that are open for the client, too.
+    pub(super) open: usize,
+    /// Requests that have not been handed out, the oldest first.
+    pub(super) requests: VecDeque<Request>,
+    /// How many were reset before that.
+    cancelled: u32,
+    /// Streams that wait to send.
+    pub(super) queue: VecDeque<u32>,
+    /// Frames for these may be on their way, and are passed over (RFC 9113, section 5.1).
+    pub(super) reset: VecDeque<u32>,
+    /// The last stream that the client has begun, and the last that was not refused.
+    pub(super) last_id: u32,
+    pub(super) last_accepted: u32,
+    /// What the client takes of a new stream.
+    pub(super) initial_window: u32,
+
+    pub(super) windows: Windows,
+    /// Counts what waits here between two turns.
+    memory: (usize, UsedMemory),
+}
+
+/// How near its end a connection is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Open,
+    /// The client has said that it leaves, which it does after its last request.
+    Leaving,
+    /// The client was asked to begin no more requests. Some may be on their way.
+    Closing,
+    /// It was told which one is the last.
+    Closed,
+    /// All streams were given up.
+    Failed,
+}
+
+/// The place in the client's stream of bytes.
+#[derive(Debug, Default)]
+pub(super) struct Input {
+    /// What is still to come of the preface.
+    pub(super) preface: &'static [u8],
+    pub(super) has_settings: bool,
+    /// A frame that has not come whole.
+    pub(super) partial: Vec<u8>,
+    /// The same for a field block, and the bytes of its frames.
+    pub(super) block: Option<(Begun, Vec<u8>, usize)>,
+    pub(super) decoder: Decoder,
+}
+
+/// What the client may send.
+#[derive(Debug)]
+pub(super) struct Windows {
+    /// On all streams together, and what it is to get back.
+    pub(super) room: u32,
+    pub(super) taken: u32,
+    /// On each stream, as it was last told.
+    stream: u32,
+    /// The most that it was ever told: clients send what a window allowed when they asked, even after they have acknowledged a smaller one.
+    pub(super) stream_max: u32,
+    /// It has not acknowledged the last SETTINGS yet.
+    pub(super) is_changing: bool,
+    /// Bytes of bodies that somebody took.
+    uploaded: u64,
+}
+
+/// A stream that the client has begun.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) id: u32,
+    /// Its method is HEAD, even if it is refused.
+    pub(crate) is_head: bool,
+    pub(crate) head: Result<RequestHead, ProxyError>,
+}
+
+/// The stream was reset, or its connection is over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Reset;
+
+// === the connection ===
+
+impl Session {
+    pub(crate) fn new(limits: Arc<Limits>, now: Instant) -> Self {
+        let mut output = Output::new();
+        output.write_settings(&[
+            (frame::MAX_CONCURRENT_STREAMS, limits.streams),
+            (frame::INITIAL_WINDOW_SIZE, STREAM_WINDOW),
+            (frame::MAX_HEADER_LIST_SIZE, u32::try_from(limits.header_bytes).unwrap_or(u32::MAX)),
+            (frame::ENABLE_CONNECT_PROTOCOL, 1),
+        ]);
+        // So much that a stream that nobody reads takes nothing from the others.
+        let room = STREAM_WINDOW * limits.streams;
+        output.write_window_update(0, room - frame::WINDOW_DEFAULT);
+        Self {
+            limits,
+            phase: Phase::Open,
+            output,
+            credit: Credit::new(now),
+            input: Input { preface: frame::PREFACE, ..Input::default() },
+            streams: HashMap::new(),
+            open: 0,
+            requests: VecDeque::new(),
+            cancelled: 0,
+            queue: VecDeque::new(),
+            reset: VecDeque::new(),
+            last_id: 0,
+            last_accepted: 0,
+            initial_window: frame::WINDOW_DEFAULT,
+            windows: Windows {
+                room,
+                taken: 0,
+                stream: STREAM_WINDOW,
+                stream_max: STREAM_WINDOW,
+                is_changing: true,
+                uploaded: 0,
+            },
+            memory: (TABLES_BYTES, UsedMemory::new(TABLES_BYTES)),
+        }
+    }
+
+    /// Whether the client has said that it speaks HTTP/2.
+    pub(crate) fn is_greeted(&self) -> bool {
+        self.input.preface.is_empty()
+    }
+
+    /// False: the client asks faster than it reads, and has to wait.
+    pub(crate) fn takes_input(&self) -> bool {
+        !self.output.is_full() && !self.has_failed()
+    }
+
+    pub(crate) fn next_request(&mut self) -> Option<Request> {
+        self.requests.pop_front()
+    }
+
+    /// How many requests were reset before they were handed out, since the last call.
+    pub(crate) fn take_cancelled(&mut self) -> u32 {
+        mem::take(&mut self.cancelled)
+    }
+
+    /// What is to be sent now. Until [`Session::sent`], the next call begins with the same bytes.
+    pub(crate) fn unsent(&mut self) -> &[u8] {
+        if !self.has_failed() {
+            self.send_in_turns();
+            self.fit_windows();
+        }
+        if self.phase == Phase::Leaving && self.streams.is_empty() {
+            self.accept_no_more();
+        }
+        self.output.unsent()
+    }
+
+    pub(crate) fn sent(&mut self, bytes: usize) {
+        self.output.advance(bytes);
+    }
+
+    /// Ends a turn: gives back what an idle connection does not need, and counts the rest.
+    pub(crate) fn rest(&mut self) {
+        if self.streams.is_empty() {
+            (self.streams, self.requests, self.queue) = Default::default();
+        }
+        let block = self.input.block.as_ref().map_or(0, |(_, block, _)| block.capacity());
+        // Encrypted, what is being sent is there twice.
+        let bytes = TABLES_BYTES + 2 * self.output.shrink() + self.input.partial.capacity() + block;
+        if bytes != self.memory.0 {
+            self.memory = (bytes, UsedMemory::new(bytes));
+        }
+    }
+
+    /// Asks the client to begin no more requests, without losing those that are on their way (RFC 9113, section 6.8).
+    pub(crate) fn close(&mut self) {
+        if matches!(self.phase, Phase::Open | Phase::Leaving) {
+            self.phase = Phase::Closing;
+            self.output.write_go_away(frame::NUMBER_MAX, Code::NoError);
+            self.output.write(frame::PING, 0, 0, LAST_PING);
+        }
+    }
+
+    pub(super) fn accept_no_more(&mut self) {
+        self.phase = Phase::Closed;
+        self.output.write_go_away(self.last_accepted, Code::NoError);
+    }
+
+    /// Gives up all streams, and tells the client why, unless it is gone. False: that has happened before.
+    pub(crate) fn fail(&mut self, code: Option<Code>) -> bool {
+        if self.has_failed() {
+            return false;
+        }
+        self.phase = Phase::Failed;
+        if let Some(code) = code {
+            self.output.write_go_away(self.last_accepted, code);
+        }
+        self.requests.clear();
+        for stream in self.streams.values_mut() {
+            stream.is_reset = true;
+            stream.wake();
+        }
+        true
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.phase == Phase::Failed
+    }
+
+    /// Whether nothing more is to come of it.
+    pub(crate) fn is_over(&self) -> bool {
+        self.has_failed()
+            || (self.phase == Phase::Closed && self.streams.is_empty() && self.output.unsent().is_empty())
+    }
+
+    fn send_in_turns(&mut self) {
+        while self.output.takes_data()
+            && let Some(id) = self.queue.pop_front()
+        {
+            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            stream.is_queued = false;
+            if stream.can_send() {
+                self.credit.count_data(self.output.write_data(id, stream));
+                stream.wake();
+                self.settle(id);
+            }
+        }
+    }
+
+    /// Gives the client back what was taken. Once some of its bodies were, its streams share half of the connection's window, so that uploads
+    /// from afar are as fast as over HTTP/1. The other half is for streams that come.
+    fn fit_windows(&mut self) {
+        let Self { windows, output, .. } = self;
+        if windows.taken > windows.room / 2 {
+            output.write_window_update(0, windows.taken);
+            windows.room += mem::take(&mut windows.taken);
+        }
+        if windows.uploaded < u64::from(STREAM_WINDOW) || windows.is_changing {
+            return;
+        }
+        let share = STREAM_WINDOW * self.limits.streams / 2 / (self.open as u32).next_power_of_two();
+        let window = share.clamp(STREAM_WINDOW, STREAM_WINDOW_MAX);
+        if window != windows.stream {
+            (windows.stream, windows.stream_max, windows.is_changing) =
+                (window, window.max(windows.stream_max), true);
+            output.write_settings(&[(frame::INITIAL_WINDOW_SIZE, window)]);
+            // What was too little to give back may be all of a smaller window.
+            for (id, stream) in &mut self.streams {
+                give_back(output, *id, stream, window);
+            }
+        }
+    }
+}
+
+// === a stream ===
+
+impl Session {
+    /// The next piece of a request's body, none at its end.
+    pub(crate) fn poll_body(
+        &mut self,
+        id: u32,
+        cx: &Context<'_>,
+    ) -> Poll<Result<Option<Frame<Bytes>>, Reset>> {
+        let stream = self.streams.get_mut(&id).ok_or(Reset)?;
+        // What came before a reset counts: it may be the last message of a WebSocket.
+        let Some(piece) = stream.pieces.pop_front() else {
+            if stream.is_reset {
+                return Poll::Ready(Err(Reset));
+            }
+            if stream.has_received_all {
+                return Poll::Ready(Ok(stream.trailers.take().map(|trailers| Frame::trailers(*trailers))));
+            }
+            stream.wait(cx.waker());
+            return Poll::Pending;
+        };
+        self.windows.uploaded += piece.len() as u64;
+        // It is on its way to the endpoint before the next piece is asked for.
+        self.release(id, piece.len() as u32);
+        Poll::Ready(Ok(Some(Frame::data(piece.into()))))
+    }
+
+    /// Whether all of a request's body was given back.
+    pub(crate) fn is_read(&self, id: u32) -> bool {
+        self.streams.get(&id).is_some_and(Stream::is_read)
+    }
+
+    /// How much of its last piece a response has still to send. Its task is woken when that changes, or the stream is reset.
+    pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<usize, Reset> {
+        let stream = live(&mut self.streams, id)?;
+        stream.wait(cx.waker());
+        Ok(stream.unsent.len())
+    }
+
+    /// Sends a head or, without a status, trailers. All data before them must have been sent.
+    pub(crate) fn send_fields(
+        &mut self,
+        id: u32,
+        status: Option<StatusCode>,
+        fields: &HeaderMap,
+        is_last: bool,
+    ) -> Result<(), Reset> {
+        live(&mut self.streams, id)?.has_sent_all = is_last;
+        self.output.write_fields(id, status, fields, is_last);
+        if is_last {
+            self.settle(id);
+        }
+        Ok(())
+    }
+
+    /// Sends the next piece of a response, and says how much of it has to wait.
+    pub(crate) fn send_data(&mut self, id: u32, data: Bytes, is_last: bool) -> Result<usize, Reset> {
+        let stream = live(&mut self.streams, id)?;
+        (stream.unsent, stream.is_last) = (data, is_last);
+        if is_last && stream.unsent.is_empty() {
+            self.output.write_data(id, stream);
+        }
+        while self.queue.is_empty() && self.output.takes_data() && stream.can_send() {
+            self.credit.count_data(self.output.write_data(id, stream));
+        }
+        let unsent = stream.unsent.len();
+        self.settle(id);
+        Ok(unsent)
+    }
+
+    /// Ends a stream before its time, unless it is over.
+    pub(crate) fn reset(&mut self, id: u32, code: Code) {
+        if let Some(stream) = self.streams.get(&id).filter(|stream| !stream.is_closed()) {
+            self.credit.count_reset(stream, self.windows.stream_max);
+            self.refuse(id, code);
+            self.give_up(id);
+        }
+    }
+
+    /// Forgets a stream that was handed out. A client that has its response is asked to send no more (RFC 9113, section 8.1).
+    pub(crate) fn finish(&mut self, id: u32) {
+        let Some(stream) = self.streams.remove(&id) else { return };
+        if !stream.is_closed() {
+            self.credit.count_reset(&stream, self.windows.stream_max);
+            self.refuse(id, if stream.has_sent_all { Code::NoError } else { Code::Cancel });
+        }
+        self.open -= usize::from(stream.is_open);
+        self.windows.taken += stream.received - stream.taken;
+        if stream.is_queued {
+            self.queue.retain(|queued| *queued != id);
+        }
+    }
+
+    /// Tells the client that nothing more is taken on a stream.
+    pub(super) fn refuse(&mut self, id: u32, code: Code) {
+        self.output.write_reset(id, code);
+        if self.reset.len() == RESET_MAX {
+            self.reset.pop_front();
+        }
+        self.reset.push_back(id);
+    }
+
+    /// A stream was reset, by either side.
+    pub(super) fn give_up(&mut self, id: u32) {
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed()) else { return };
+        (stream.is_reset, stream.unsent) = (true, Bytes::new());
+        stream.wake();
+        self.settle(id);
+        if let Ok(place) = self.requests.binary_search_by_key(&id, |request| request.id) {
+            self.requests.remove(place);
+            self.cancelled += 1;
+            self.finish(id);
+        }
+    }
+
+    /// So many bytes that came on a stream are gone from here.
+    pub(super) fn release(&mut self, id: u32, bytes: u32) {
+        self.windows.taken += bytes;
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.taken += bytes;
+            give_back(&mut self.output, id, stream, self.windows.stream);
+        }
+    }
+
+    /// After a stream has changed: it may wait for its turn now, or have closed.
+    pub(super) fn settle(&mut self, id: u32) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.join(id, &mut self.queue);
+        if stream.is_closed() && mem::take(&mut stream.is_open) {
+            self.open -= 1;
+        }
+    }
+}
+
+fn live(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, Reset> {
+    streams.get_mut(&id).filter(|stream| !stream.is_reset).ok_or(Reset)
+}
+
+/// Opens a stream's window again once half of it is used up.
+fn give_back(output: &mut Output, id: u32, stream: &mut Stream, window: u32) {
+    if stream.taken >= window / 2 && !stream.has_received_all && !stream.is_reset {
+        output.write_window_update(id, stream.taken);
+        stream.received -= mem::take(&mut stream.taken);
+    }
+}

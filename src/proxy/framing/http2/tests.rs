@@ -1,0 +1,371 @@
+//! A session as its client and its requests meet it.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Instant,
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, StatusCode};
+
+use super::{
+    credit,
+    frame::{
+        self, ACK, Code, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, RST_STREAM, SETTINGS,
+        WINDOW_UPDATE,
+    },
+    session::{Reset, STREAM_WINDOW, Session},
+};
+use crate::config::document::Limits;
+
+/// `POST /` of the host `a`.
+const POST: &[u8] = b"\x83\x86\x84\x01\x01a";
+
+/// Kind, flags, stream and payload.
+type Frame = (u8, u8, u32, Vec<u8>);
+
+/// A client that keeps to its windows, and a session with it.
+struct Pair {
+    session: Session,
+    now: Instant,
+    /// What it may send: by stream, 0 being the connection; and on a new one.
+    windows: BTreeMap<u32, i64>,
+    initial: i64,
+}
+
+fn bytes_of(kind: u8, flags: u8, id: u32, payload: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    frame::write(&mut bytes, kind, flags, id, payload);
+    bytes
+}
+
+fn number(bytes: &[u8]) -> u32 {
+    u32::from_be_bytes(bytes[..4].try_into().unwrap())
+}
+
+fn initial_window(window: u32) -> Vec<u8> {
+    [&frame::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window.to_be_bytes()].concat()
+}
+
+fn cx() -> Context<'static> {
+    Context::from_waker(Waker::noop())
+}
+
+impl Pair {
+    fn new(streams: u32) -> Self {
+        let now = Instant::now();
+        let mut session = Session::new(Arc::new(Limits { streams, ..Limits::default() }), now);
+        session.receive(&[frame::PREFACE, &bytes_of(SETTINGS, 0, 0, &[])].concat(), now).unwrap();
+        let initial = frame::WINDOW_DEFAULT.into();
+        let mut pair = Self { session, now, windows: BTreeMap::from([(0, initial)]), initial };
+        pair.read();
+        pair
+    }
+
+    fn send(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) -> Result<(), Code> {
+        self.session.receive(&bytes_of(kind, flags, id, payload), self.now)
+    }
+
+    /// Begins a request, and has it handed out.
+    fn begin(&mut self, id: u32, flags: u8) {
+        self.send(HEADERS, END_HEADERS | flags, id, POST).unwrap();
+        self.windows.insert(id, self.initial);
+        assert_eq!(self.session.next_request().map(|request| request.id), Some(id));
+    }
+
+    /// Begins a response with so many bytes.
+    fn respond(&mut self, id: u32, bytes: usize) {
+        self.session.send_fields(id, Some(StatusCode::OK), &HeaderMap::new(), false).unwrap();
+        self.session.send_data(id, vec![0; bytes].into(), true).unwrap();
+    }
+
+    /// All that the session has to say, of which what concerns windows is also acted on.
+    fn read(&mut self) -> Vec<Frame> {
+        let mut frames = Vec::new();
+        while let bytes @ [_, ..] = self.session.unsent() {
+            let length = frame::length(bytes).unwrap();
+            let (kind, flags, id, payload) =
+                (bytes[3], bytes[4], number(&bytes[5..]), bytes[frame::HEAD..length].to_vec());
+            self.session.sent(length);
+            if kind == WINDOW_UPDATE {
+                assert!(number(&payload) > 0);
+                *self.windows.entry(id).or_default() += i64::from(number(&payload));
+            } else if kind == SETTINGS && flags != ACK {
+                let setting =
+                    payload.chunks(6).find(|setting| setting[1] == frame::INITIAL_WINDOW_SIZE as u8);
+                let window = i64::from(number(&setting.unwrap()[2..]));
+                self.windows.range_mut(1..).for_each(|(_, left)| *left += window - self.initial);
+                self.initial = window;
+                let _ = self.send(SETTINGS, ACK, 0, &[]);
+            }
+            frames.push((kind, flags, id, payload));
+        }
+        self.session.rest();
+        frames
+    }
+
+    /// The streams and lengths of the DATA that comes.
+    fn data(&mut self) -> Vec<(u32, usize)> {
+        self.read()
+            .into_iter()
+            .filter(|frame| frame.0 == DATA)
+            .map(|(_, _, id, payload)| (id, payload.len()))
+            .collect()
+    }
+
+    /// Sends as much of so many bytes as the windows allow, and says how much that was.
+    fn upload(&mut self, id: u32, bytes: usize) -> usize {
+        self.read();
+        let bytes = bytes.min(self.windows[&0].min(self.windows[&id]).max(0) as usize);
+        vec![0; bytes].chunks(frame::PAYLOAD_MAX).for_each(|piece| self.send(DATA, 0, id, piece).unwrap());
+        for window in [0, id] {
+            *self.windows.get_mut(&window).unwrap() -= bytes as i64;
+        }
+        bytes
+    }
+
+    /// Takes what is there of a body, and says how much that was.
+    fn take(&mut self, id: u32) -> usize {
+        let mut bytes = 0;
+        while let Poll::Ready(Ok(Some(frame))) = self.session.poll_body(id, &cx()) {
+            bytes += frame.data_ref().map_or(0, Bytes::len);
+        }
+        bytes
+    }
+}
+
+#[test]
+fn responses_are_sent_in_turns_and_within_the_windows() {
+    let mut pair = Pair::new(10);
+    pair.send(SETTINGS, 0, 0, &initial_window(0)).unwrap();
+    for id in [1, 3, 5] {
+        pair.begin(id, END_STREAM);
+        pair.respond(id, 40_000);
+    }
+    assert_eq!(pair.data(), []);
+    for (id, increment) in [(1, 40_000_u32), (3, 100), (5, 40_000)] {
+        pair.send(WINDOW_UPDATE, 0, id, &increment.to_be_bytes()).unwrap();
+    }
+    assert_eq!(pair.data(), [(1, 16_384), (3, 100), (5, 16_384), (1, 16_384), (5, 16_283)]);
+    pair.send(WINDOW_UPDATE, 0, 0, &100_000_u32.to_be_bytes()).unwrap();
+    assert_eq!(pair.data(), [(1, 7_232), (5, 7_333)]);
+    assert_eq!([1, 3, 5].map(|id| pair.session.watch(id, &cx())), [Ok(0), Ok(39_900), Ok(0)]);
+    pair.send(SETTINGS, 0, 0, &initial_window(50)).unwrap();
+    assert_eq!(pair.data(), [(3, 50)]);
+}
+
+#[test]
+fn bodies_that_nobody_takes_hold_up_no_other() {
+    let mut pair = Pair::new(4);
+    for id in [1, 3, 5] {
+        pair.begin(id, 0);
+        assert_eq!(pair.upload(id, 1 << 20), STREAM_WINDOW as usize);
+    }
+    for id in (7..100).step_by(2) {
+        pair.begin(id, 0);
+        for _ in 0..5 {
+            let sent = pair.upload(id, 1 << 20);
+            assert!(sent > 0 && pair.take(id) == sent, "{id}: {sent}");
+        }
+        // What is left of a stream goes back to the connection.
+        pair.upload(id, 30_000);
+        pair.session.finish(id);
+    }
+}
+
+#[test]
+fn windows_grow_with_uploads_and_shrink_with_streams_and_nobody_is_left_without_one() {
+    let mut pair = Pair::new(128);
+    pair.begin(1, 0);
+    pair.upload(1, 1 << 20);
+    pair.take(1);
+    // Less than half of the new window, and more than all of the next.
+    assert_eq!(pair.upload(1, 1 << 20), 1 << 20);
+    pair.take(1);
+    (3..40).step_by(2).for_each(|id| pair.begin(id, 0));
+    assert_eq!(pair.upload(1, 1 << 20), 128 << 10);
+    assert_eq!(pair.send(DATA, 0, 1, b"allowed before"), Ok(()));
+}
+
+#[test]
+fn who_sends_more_than_a_window_allows_is_sent_away() {
+    let mut pair = Pair::new(2);
+    pair.begin(1, 0);
+    pair.upload(1, 1 << 20);
+    assert_eq!(pair.send(DATA, 0, 1, b"x"), Err(Code::FlowControl));
+}
+
+#[test]
+fn an_upload_that_was_on_its_way_when_it_was_refused_is_no_flood() {
+    let mut pair = Pair::new(128);
+    pair.begin(1, 0);
+    pair.upload(1, 1 << 20);
+    pair.take(1);
+    pair.session.finish(1);
+    for id in [3, 5] {
+        pair.read();
+        pair.begin(id, 0);
+        if id == 3 {
+            pair.session.reset(id, Code::Internal);
+        }
+        pair.session.finish(id);
+        assert_eq!(pair.upload(id, 8 << 20), 4 << 20);
+    }
+}
+
+#[test]
+fn what_came_before_a_reset_is_given_back_and_is_no_whole_body() {
+    let mut pair = Pair::new(1);
+    pair.begin(1, 0);
+    pair.send(DATA, END_STREAM, 1, b"bye").unwrap();
+    pair.send(RST_STREAM, 0, 1, &[0; 4]).unwrap();
+    assert_eq!((pair.take(1), pair.session.is_read(1)), (3, false));
+    assert!(matches!(pair.session.poll_body(1, &cx()), Poll::Ready(Err(Reset))));
+}
+
+#[test]
+fn a_stream_has_its_place_until_the_client_knows_that_it_is_over() {
+    let mut pair = Pair::new(1);
+    pair.begin(1, END_STREAM);
+    pair.send(HEADERS, END_HEADERS, 3, POST).unwrap();
+    pair.send(DATA, 0, 3, b"on its way").unwrap();
+    pair.send(HEADERS, END_HEADERS | END_STREAM, 3, b"").unwrap();
+    assert_eq!(pair.read(), [(RST_STREAM, 0, 3, vec![0, 0, 0, Code::RefusedStream as u8])]);
+    pair.respond(1, 5);
+    pair.begin(5, 0);
+    pair.send(RST_STREAM, 0, 5, &[0; 4]).unwrap();
+    assert_eq!(pair.session.watch(5, &cx()), Err(Reset));
+    pair.begin(7, 0);
+    pair.respond(7, 0);
+    pair.read();
+    [1, 5, 7].into_iter().for_each(|id| pair.session.finish(id));
+    assert_eq!(pair.read(), [(RST_STREAM, 0, 7, vec![0; 4])], "only who still sends is told");
+}
+
+#[test]
+fn a_request_that_is_reset_at_once_is_counted_and_not_handed_out() {
+    let mut pair = Pair::new(2);
+    for id in (1..20).step_by(2) {
+        pair.send(HEADERS, END_HEADERS | END_STREAM, id, POST).unwrap();
+        pair.send(RST_STREAM, 0, id, &[0; 4]).unwrap();
+    }
+    assert!(pair.session.next_request().is_none());
+    assert_eq!((pair.session.take_cancelled(), pair.read()), (10, vec![]));
+}
+
+#[test]
+fn a_connection_that_closes_takes_the_requests_that_were_on_their_way() {
+    let mut pair = Pair::new(10);
+    pair.session.close();
+    let [(GOAWAY, _, _, first), (PING, _, _, ping)] = &pair.read()[..] else {
+        panic!("it says nothing else")
+    };
+    assert_eq!(number(first), frame::NUMBER_MAX);
+    pair.begin(1, END_STREAM);
+    pair.send(PING, ACK, 0, ping).unwrap();
+    pair.send(HEADERS, END_HEADERS | END_STREAM, 3, POST).unwrap();
+    assert!(pair.session.next_request().is_none());
+    assert_eq!(pair.read()[0], (GOAWAY, 0, 0, vec![0, 0, 0, 1, 0, 0, 0, 0]));
+    pair.respond(1, 5);
+    pair.session.finish(1);
+    assert!(!pair.session.is_over(), "the response is not sent yet");
+    assert_eq!(pair.data(), [(1, 5)]);
+    assert!(pair.session.is_over());
+}
+
+#[test]
+fn what_asks_for_nothing_is_a_flood_by_its_rate_not_by_its_total() {
+    let mut pair = Pair::new(10);
+    let start = pair.now;
+    for (periods, expected) in [(1, Ok(())), (2, Ok(())), (3, Ok(())), (3, Err(Code::EnhanceYourCalm))] {
+        pair.now = start + credit::PERIOD * periods;
+        let sent = (0..credit::FREE / 4096).try_for_each(|_| pair.send(0xbb, 0, 0, &[0; 4096 - frame::HEAD]));
+        assert_eq!(sent, expected, "{periods}");
+    }
+}
+
+#[test]
+fn who_asks_and_does_not_read_has_to_wait() {
+    let mut pair = Pair::new(10);
+    while pair.session.takes_input() {
+        pair.send(PING, 0, 0, &[0; 8]).unwrap();
+    }
+    assert!(pair.read().len() < 10_000);
+    assert!(pair.session.takes_input());
+}
+
+#[test]
+fn no_input_panics_and_it_does_not_matter_how_it_is_cut() {
+    bolero::check!().for_each(|input: &[u8]| {
+        // Frames of few kinds, streams and bytes, so that they meet.
+        let mut bytes = Vec::new();
+        for piece in input.split(|byte| *byte == 0xff) {
+            let [kind, flags, id, payload @ ..] = piece else { continue };
+            let payload = &payload[..payload.len().min(100)];
+            let payload =
+                if kind % 11 == HEADERS && *id < 200 { [POST, payload].concat() } else { payload.to_vec() };
+            frame::write(&mut bytes, kind % 11, *flags, u32::from(id % 6), &payload);
+        }
+        let [whole, cut] = [bytes.len().max(1), 1].map(|length| {
+            let mut pair = Pair::new(2);
+            let received = bytes.chunks(length).try_for_each(|piece| pair.session.receive(piece, pair.now));
+            let requests: Vec<_> = std::iter::from_fn(|| pair.session.next_request()).collect();
+            (received, format!("{requests:?}"), pair.read())
+        });
+        assert_eq!(whole, cut);
+    });
+}
+
+#[test]
+fn no_input_in_any_order_loses_a_place_or_a_byte_of_the_window() {
+    const STREAMS: u32 = 4;
+    bolero::check!().for_each(|input: &[u8]| {
+        let (mut pair, mut next, mut responded) = (Pair::new(STREAMS), 1_u32, Vec::new());
+        let (mut allowed, mut sent) = (frame::WINDOW_DEFAULT as usize, 0);
+        for &[step, choice] in input.as_chunks().0 {
+            let (id, size) =
+                (next.saturating_sub(2 + 2 * u32::from(choice % 5)) | 1, 300 * usize::from(choice));
+            let is_handed_out = pair.session.watch(id, &cx()).is_ok();
+            match step % 10 {
+                0 | 1 => {
+                    pair.send(HEADERS, END_HEADERS | (choice & END_STREAM), next, POST).unwrap();
+                    pair.windows.extend((choice & END_STREAM == 0).then_some((next, pair.initial)));
+                    pair.session.next_request();
+                    next += 2;
+                }
+                _ if id >= next => {}
+                2 if is_handed_out
+                    && pair.session.streams[&id].is_open
+                    && !pair.session.streams[&id].has_received_all =>
+                {
+                    pair.upload(id, size);
+                }
+                3 => _ = pair.take(id),
+                4 if is_handed_out && !responded.contains(&id) => {
+                    responded.push(id);
+                    pair.respond(id, size);
+                }
+                5 => pair.send(RST_STREAM, 0, id, &[0; 4]).unwrap(),
+                6 => pair.session.finish(id),
+                7 => {
+                    allowed += size + 1;
+                    for id in [0, id] {
+                        pair.send(WINDOW_UPDATE, 0, id, &(size as u32 + 1).to_be_bytes()).unwrap();
+                    }
+                }
+                8 => pair.send(SETTINGS, 0, 0, &initial_window(size as u32)).unwrap(),
+                _ => pair.session.reset(id, Code::Internal),
+            }
+            sent += pair.data().iter().map(|(_, bytes)| bytes).sum::<usize>();
+            let Session { streams, open, windows, output, .. } = &pair.session;
+            assert_eq!(sent + output.window as usize, allowed);
+            assert!(output.window == 0 || streams.values().all(|stream| !stream.can_send()), "{streams:?}");
+            assert_eq!(*open, streams.values().filter(|stream| !stream.is_closed()).count());
+            let held: u32 = streams.values().map(|stream| stream.received - stream.taken).sum();
+            assert_eq!(windows.room + windows.taken + held, STREAMS * STREAM_WINDOW);
+            assert_eq!(pair.windows[&0], i64::from(windows.room));
+        }
+    });
+}
