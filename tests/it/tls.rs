@@ -119,6 +119,28 @@ fn a_connection_carries_requests_for_every_host_of_its_listener() {
 }
 
 #[test]
+fn what_came_before_a_broken_record_is_no_part_of_another_clients_request() {
+    let site = Site::new();
+    let gateway = Gateway::start_with(1, std::time::Duration::ZERO, &site.document(""));
+    let [mut first, mut second] =
+        [(); 2].map(|()| connect(gateway.address(), &site.trust(None), "a.example"));
+    for client in [&mut first, &mut second] {
+        assert_eq!(get(client, "a.example").0, 200);
+    }
+    let (StreamOwned { conn, sock }, mut records) = (first.0.get_mut(), Vec::new());
+    // The second record is longer than what a session reads at once, so the first one is understood before it.
+    for text in [&b"GET /first HTTP/1.1\r\nX-Rest: "[..], &[0; 6_000]] {
+        conn.writer().write_all(text).unwrap();
+        conn.write_tls(&mut records).unwrap();
+    }
+    *records.last_mut().unwrap() ^= 1;
+    sock.write_all(&records).unwrap();
+    drop(sock.read_to_end(&mut Vec::new()));
+    let (_, seen) = get(&mut second, "a.example");
+    assert!(seen.starts_with("GET / HTTP/1.1\n"), "{seen}");
+}
+
+#[test]
 fn a_postgresql_client_is_told_to_go_on_by_tls() {
     let site = Site::new();
     let mut document = site.document("");

@@ -1,8 +1,8 @@
 //! What a worker reads and writes with.
 //!
 //! Job: one block to read into and one buffer to put small writes together in, for all of a worker's HTTP
-//! connections, so that a connection holds memory only for what is on its way. Invariant: both are empty between two
-//! calls. Neighbours: `reader`, `http2` and `connection` read, `sending` writes.
+//! connections, so that a connection holds memory only for what is on its way. Invariant: no call sees what another
+//! one has left there. Neighbours: `reader`, `http2` and `connection` read, `sending` writes.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -83,7 +83,6 @@ impl Buffers {
             let bytes = std::mem::take(read);
             *read = Bytes::from_owner(Counted { bytes, _memory: UsedMemory::new(taken) });
         }
-        block.clear();
         Poll::Ready(Ok(taken))
     }
 
@@ -98,12 +97,14 @@ impl Buffers {
         let mut block = self.block();
         let taken = ready!(io.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
         look(&block);
-        block.clear();
         Poll::Ready(Ok(taken))
     }
 
+    /// The block, empty.
     fn block(&self) -> RefMut<'_, BytesMut> {
         let mut block = self.block.borrow_mut();
+        // Here and not after a read: one that fails may have brought bytes, too, and they are another connection's.
+        block.clear();
         // It is this worker's again once everything that was passed on with it is gone.
         if block.capacity() < READ_MIN && !block.try_reclaim(READ_MIN) {
             *block = BytesMut::with_capacity(BLOCK);
