@@ -30,7 +30,7 @@ use crate::{
             server::Server,
             upgrade::{self, Tunnel},
         },
-        framing::{proxy_protocol::Addresses, request::RequestHead},
+        framing::{field_lines::FieldLines, proxy_protocol::Addresses, request::RequestHead},
         head::headers::{self, ClientTls},
         worker::{
             buffers::Date,
@@ -172,7 +172,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         .await
     };
     let Some((response, tunnel)) = responded else { return Next::Close };
-    let (head, body) = response.into_parts();
+    let (head, mut body) = response.into_parts();
     let end = End::of(head.status, &asked, body.size_hint().exact());
     let closes = head.headers.get(header::CONNECTION).is_some_and(|value| value == "close");
     let stays = *keep_alive && !closes && end != End::Connection && reader.skip_body();
@@ -181,7 +181,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         let mut out = buffers.scratch.borrow_mut();
         out.clear();
         out.extend_from_slice(reader.take_unsaid());
-        write_head(&mut out, &head, &asked, end, stays, &buffers.date);
+        write_head(&mut out, &head, body.lines.take(), &asked, end, stays, &buffers.date);
         Rc::from(&out[..])
     };
     let patience = body.patience();
@@ -248,19 +248,31 @@ impl End {
 }
 
 /// Writes a head whose framing is this gateway's own word. `stays`: the client may send another request.
-fn write_head(out: &mut Vec<u8>, head: &response::Parts, asked: &Asked, end: End, stays: bool, date: &Date) {
+fn write_head(
+    out: &mut Vec<u8>,
+    head: &response::Parts,
+    lines: Option<FieldLines>,
+    asked: &Asked,
+    end: End,
+    stays: bool,
+    date: &Date,
+) {
     let version: &[u8] = if asked.version == Version::HTTP_10 { b"HTTP/1.0 " } else { b"HTTP/1.1 " };
     let own = head.extensions.get::<ReasonPhrase>().map(ReasonPhrase::as_bytes);
     let reason = own.unwrap_or_else(|| head.status.canonical_reason().unwrap_or_default().as_bytes());
     for piece in [version, head.status.as_str().as_bytes(), b" ", reason, b"\r\n"] {
         out.extend_from_slice(piece);
     }
+    let mut has_date = false;
+    if let Some(lines) = lines {
+        out.extend_from_slice(lines.as_bytes());
+        has_date = lines.has_date;
+    }
     let mut field = |name: &str, value: &[u8]| write_field(out, name, value);
     // A response to HEAD has the length that one to GET would have; 1xx and 204 never have one.
     let may_tell_length =
         end == End::Head && !head.status.is_informational() && head.status != StatusCode::NO_CONTENT;
     let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
-    let mut has_date = false;
     for (name, value) in &head.headers {
         let is_passed_on = match name {
             name if *name == header::CONTENT_LENGTH => may_tell_length,

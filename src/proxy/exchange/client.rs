@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::{HeaderValue, response};
+use http::response;
 
 use crate::{
     config::document::Limits,
@@ -67,10 +67,7 @@ impl Client {
             deadline: worker.deadlines.add(),
             address,
             ends,
-            peer: Peer {
-                ip: HeaderValue::try_from(address.to_string()).unwrap_or(HeaderValue::from_static("unknown")),
-                tls: tls.map(Rc::new),
-            },
+            peer: Peer::new(address, tls),
             keep_alive: limits.keep_alive,
             retires_at: limits.connection_age.map(|age| {
                 let earlier = age / AGE_SPREAD * (worker.random() % 1024) as u32 / 1024;

@@ -117,7 +117,7 @@ impl Copy {
         let request = Outgoing::new(
             self.method.clone(),
             &self.uri,
-            &self.headers,
+            (&self.headers, None),
             body,
             scratch,
             &self.upstream.plan.transport,

@@ -38,7 +38,7 @@ use std::{
     time::Instant,
 };
 
-use http::{HeaderMap, StatusCode, Uri, header, request::Parts};
+use http::{HeaderMap, StatusCode, Uri, Version, header, request::Parts};
 
 use crate::{
     config::document::{Balance, ServiceProtocol},
@@ -59,7 +59,7 @@ use crate::{
         },
         head::{
             grpc,
-            headers::{self, is_https},
+            headers::{self, ClientFields, is_https},
         },
         policy::recovery,
         routing::{
@@ -144,7 +144,7 @@ async fn exchange(
         }
         (Some(upload), _) => RequestBody::Streamed(Rc::clone(upload) as _),
     };
-    let mut outgoing = outgoing(client, upstream, parts, &request, body);
+    let mut outgoing = outgoing(client, upstream, parts, &request, context, body);
     let session =
         upstream.plan.service.sticky.as_ref().map(|sticky| {
             sticky::Session::of(sticky, &upstream.plan, &parts.headers, is_https(&parts.headers))
@@ -291,13 +291,18 @@ fn outgoing(
     upstream: &LocalUpstream,
     parts: &mut Parts,
     request: &RoutedRequest<'_>,
+    context: &RequestContext,
     body: RequestBody,
 ) -> Outgoing {
     if let Some(until) = request.call_until {
         grpc::set_timeout(&mut parts.headers, until.saturating_duration_since(Instant::now()));
     }
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
-    Outgoing::new(parts.method.clone(), &request.uri, &parts.headers, body, scratch, transport)
+    let fields =
+        ClientFields { peer: &client.peer, request_id: &context.request_id, host: request.host.as_ref() };
+    let fields = (&parts.headers, request.is_plain.then_some(fields));
+    let outgoing = Outgoing::new(parts.method.clone(), &request.uri, fields, body, scratch, transport);
+    Outgoing { keeps_lines: request.is_plain && parts.version != Version::HTTP_2, ..outgoing }
 }
 
 /// What a redirect may repeat; `headers` are as the endpoint would see them, so that the scheme is a trusted

@@ -19,7 +19,9 @@ use crate::proxy::{
         upgrade::{self, Opened, Tunnel},
         upload::Upload,
     },
+    framing::field_lines::FieldLines,
     head::headers::{self, X_REQUEST_ID},
+    upstream::connection::Connection,
     worker::{
         deadline::Limit,
         error::{Blame, ProxyError},
@@ -49,9 +51,7 @@ pub(super) struct EndpointResponse {
 }
 
 fn is_event_stream(head: &response::Parts) -> bool {
-    head.headers
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"))
+    head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| headers::is_event_stream(kind.as_bytes()))
 }
 
 // === impl Outcome ===
@@ -94,8 +94,9 @@ impl RequestContext {
     }
 
     fn pass_on(mut self, client: &Rc<Client>, endpoint: EndpointResponse) -> Response<Box<ResponseBody>> {
-        let EndpointResponse { mut head, exchange, limit, upload } = endpoint;
-        self.finish_endpoints_head(&mut head);
+        let EndpointResponse { mut head, mut exchange, limit, upload } = endpoint;
+        let mut lines = exchange.pooled.connection().and_then(Connection::take_lines);
+        self.finish_endpoints_head(&mut head, lines.as_mut());
         let web = self.web.take().filter(|web| web.respond(&mut head.headers));
         let length = exchange.pooled.data_left();
         if length.is_none() && is_event_stream(&head) {
@@ -109,6 +110,7 @@ impl RequestContext {
             _ => None,
         };
         let mut body = ResponseBody::endpoint(exchange, limit, upload, client, self).for_browser(web);
+        body.lines = lines;
         if let Some(compressor) = compressor {
             body = body.compressed(compressor);
         }
@@ -121,17 +123,20 @@ impl RequestContext {
         mut head: response::Parts,
         opened: Opened,
     ) -> Responded {
-        self.finish_endpoints_head(&mut head);
+        self.finish_endpoints_head(&mut head, None);
         upgrade::grant(&mut head.headers, &opened);
         self.record.begin_stream();
         let tunnel = Tunnel { opened, record: self.record, policies: self.policies };
         (Response::from_parts(head, ResponseBody::nothing(client)), Some(Box::new(tunnel)))
     }
 
-    fn finish_endpoints_head(&mut self, head: &mut response::Parts) {
+    fn finish_endpoints_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {
         self.record.responded(head.status);
         self.record.grpc_said(&head.headers);
-        headers::prepare_response(&mut head.headers, head.version);
+        match lines {
+            Some(lines) => headers::prepare_response_in_lines(&mut head.headers, lines),
+            None => headers::prepare_response(&mut head.headers, head.version),
+        }
         if head.status == StatusCode::NO_CONTENT {
             // RFC 9110, section 8.6. Over HTTP/2, some clients take it for a promise that is not kept.
             head.headers.remove(header::CONTENT_LENGTH);

@@ -24,7 +24,7 @@ use crate::proxy::{
         record::{self, Record},
         upload::Upload,
     },
-    framing::response::Part,
+    framing::{field_lines::FieldLines, response::Part},
     head::{grpc, headers},
     policy::{Compressor, ResponsePolicies, recovery},
     upstream::outgoing::ResponseError,
@@ -37,6 +37,8 @@ use crate::proxy::{
 /// What the client is sent. In a box from the beginning: it goes through many hands.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
+    /// Fields of the head that are not in its map; only a client of HTTP/1 has some.
+    pub(crate) lines: Option<FieldLines>,
     content: Content,
     client: Rc<Client>,
     /// A gRPC call ends with trailers, whatever happens.
@@ -74,6 +76,7 @@ impl ResponseBody {
     /// The gateway's own words.
     pub(crate) fn own(content: Bytes, client: &Rc<Client>, context: RequestContext) -> Box<Self> {
         Box::new(Self {
+            lines: None,
             content: Content::Own(Some(content)),
             client: Rc::clone(client),
             is_grpc: false,
@@ -87,6 +90,7 @@ impl ResponseBody {
     /// Nothing, for a response after which something else than HTTP follows.
     pub(crate) fn nothing(client: &Rc<Client>) -> Box<Self> {
         Box::new(Self {
+            lines: None,
             content: Content::Own(None),
             client: Rc::clone(client),
             is_grpc: false,
@@ -108,6 +112,7 @@ impl ResponseBody {
         let wait = Wait::default();
         let content = Content::Endpoint { exchange: Some(exchange), limit, wait, upload };
         let mut body = Box::new(Self {
+            lines: None,
             content,
             client: Rc::clone(client),
             is_grpc: context.is_grpc,

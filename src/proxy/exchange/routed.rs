@@ -7,6 +7,7 @@ use std::{rc::Rc, sync::Arc, time::Instant};
 
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 
+use crate::config::document::Balance;
 use crate::proxy::{
     exchange::{
         client::Client,
@@ -17,12 +18,15 @@ use crate::proxy::{
     },
     head::{
         grpc,
-        headers::{self, RequestId},
+        headers::{self, ClientFields, RequestId},
         origin,
         path::Readings,
     },
     policy::{self, RoutePolicies},
-    routing::{action::CompiledRoute, view::View},
+    routing::{
+        action::{Action, CompiledRoute},
+        view::View,
+    },
     worker::error::ProxyError,
 };
 
@@ -36,7 +40,9 @@ pub(super) struct RoutedRequest<'a> {
     pub(super) uri: Uri,
     /// Of its path, until a policy rewrites it.
     pub(super) readings: Readings,
-    host: Option<HeaderValue>,
+    pub(super) host: Option<HeaderValue>,
+    /// Nothing looks at the fields that the gateway adds, nor at those of the response: neither need be put into a map.
+    pub(super) is_plain: bool,
     pub(super) body_bytes_min: u64,
     pub(super) body_bytes_max: Option<u64>,
     /// The end of the route's time, or of the client's if that is earlier.
@@ -83,6 +89,7 @@ impl<'a> RoutedRequest<'a> {
             uri,
             readings,
             host,
+            is_plain: false,
             body_bytes_min,
             body_bytes_max,
             until: route.timeout.into_iter().chain(call_time).min().map(after),
@@ -101,7 +108,7 @@ impl<'a> RoutedRequest<'a> {
         parts: &mut Parts,
         context: &mut RequestContext,
     ) -> Result<(), ProxyError> {
-        let (trusted, host) = (view.table.trusts(client.address), self.host.take());
+        let (trusted, host) = (view.table.trusts(client.address), self.host.as_ref());
         if let Some(policies) = self.policies {
             let new = || RequestId::of(&HeaderMap::new(), || client.worker.random(), |_| false).id;
             if let Some(id) = policies.request_id(&parts.headers, trusted, context.id(), new) {
@@ -113,18 +120,21 @@ impl<'a> RoutedRequest<'a> {
         if !self.route.reserved_fields.is_empty() {
             policy::strip(&mut parts.headers, &self.route.reserved_fields);
         }
-        headers::prepare_request(
-            &mut parts.headers,
-            &client.peer,
-            &context.request_id,
-            vouched,
-            host.as_ref(),
-        );
+        self.is_plain =
+            !trusted && self.policies.is_none() && self.doubt.is_none() && only_forwards(self.route, view);
+        if self.is_plain {
+            headers::clean_request(&mut parts.headers, &context.request_id, false);
+        } else {
+            let fields = ClientFields { peer: &client.peer, request_id: &context.request_id, host };
+            headers::prepare_request(&mut parts.headers, fields, vouched);
+        }
         if view.table.routing.forwarded {
-            headers::add_forwarded(&mut parts.headers, &client.peer, host.as_ref());
+            headers::add_forwarded(&mut parts.headers, &client.peer, host);
         }
         match host {
-            Some(host) if parts.uri.authority().is_some() => drop(parts.headers.insert(header::HOST, host)),
+            Some(host) if parts.uri.authority().is_some() => {
+                parts.headers.insert(header::HOST, host.clone());
+            }
             Some(_) => {}
             // HTTP/1.0 does without; HTTP/1.1, which the endpoint is spoken to in, does not.
             None => drop(parts.headers.insert(header::HOST, HeaderValue::from_static(""))),
@@ -135,4 +145,13 @@ impl<'a> RoutedRequest<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether a route sends requests to one service, which chooses endpoints without a look at them.
+fn only_forwards(route: &CompiledRoute, view: &View) -> bool {
+    let Action::Send(branch) = &route.action else { return false };
+    let service = &view.upstreams[branch.upstream].plan.service;
+    route.mirror.is_none()
+        && service.sticky.is_none()
+        && !matches!(service.balance, Balance::ConsistentHash(_))
 }

@@ -131,6 +131,11 @@ impl BodyReader {
     /// Takes of `bytes` what belongs to the body, up to the end of its next part. None: it has ended, or needs more
     /// bytes than these.
     pub(super) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, Wrong> {
+        if self.body.left == Left::Length(bytes.len() as u64) {
+            // All that was read goes on as it is: sharing it would cost an allocation.
+            self.begin(Left::Nothing);
+            return Ok(Some(Frame::data(std::mem::take(bytes))));
+        }
         let mut data = None;
         let mut rest = &bytes[..];
         while !rest.is_empty() && !self.body.has_ended() {

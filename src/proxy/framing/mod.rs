@@ -13,6 +13,7 @@ pub(super) mod client_hello;
 pub(super) mod proxy_protocol;
 
 pub(crate) mod body;
+pub(crate) mod field_lines;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod http2;

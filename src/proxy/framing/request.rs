@@ -24,6 +24,8 @@ use crate::{
 
 /// Room for what requests usually have, and for what is added on the way.
 pub(super) const FIELDS_USUAL: usize = 24;
+/// Few lines are shorter, so a short head needs less.
+const FIELD_BYTES: usize = 16;
 
 /// The place in a client's stream of bytes.
 #[derive(Debug)]
@@ -87,7 +89,7 @@ impl RequestFraming {
                     *method = Method::from_bytes(name).map_err(|_| BAD_FIELD)?;
                     *target = Uri::from_maybe_shared(shared(text, bytes))
                         .map_err(|_| Wrong::Malformed("the request target is malformed"))?;
-                    headers.reserve(FIELDS_USUAL);
+                    headers.reserve((bytes.len() / FIELD_BYTES).min(FIELDS_USUAL));
                 }
                 Line::Field { name, value } => {
                     headers.append(name_of(name)?, value_of(shared(value, bytes))?);

@@ -14,6 +14,7 @@ use hyper::ext::ReasonPhrase;
 
 use crate::proxy::framing::{
     body::{BodyReader, Left},
+    field_lines::FieldLines,
     line::{self, Lines, Wrong, name_of, shared, split_field, value_of},
 };
 
@@ -167,6 +168,49 @@ impl ResponseFraming {
                 Ok(None)
             };
         };
+        Ok(Some(Part::Head(self.end_head(head, bytes, due)?)))
+    }
+
+    /// Like [`Self::next`] for a head that is whole, of a success with a body, and written as nearly all are. Only fields that `is_read`
+    /// names, by a name in lower case and a value, are in its map; those that frame it are nowhere. None: it is another one, and nothing is taken.
+    pub(crate) fn next_in_lines(
+        &mut self,
+        bytes: &mut Bytes,
+        is_read: impl Fn(&[u8], &[u8]) -> bool,
+    ) -> Option<Result<(response::Parts, FieldLines), Wrong>> {
+        if self.state != ResponseState::Head(Due::Response) || self.lines.bytes > 0 {
+            return None;
+        }
+        let all = &bytes[..bytes.len().min(HEAD_BYTES_MAX)];
+        let (status_line, mut rest) = all.split_at(memchr::memchr(b'\n', all)? + 1);
+        let mut head = Head::default();
+        head.status_line(status_line.strip_suffix(b"\r\n")?).ok()?;
+        if !head.http_11 || !(200..400).contains(&head.status) || matches!(head.status, 204 | 304) {
+            return None;
+        }
+        let lines = FieldLines::read(&mut rest, |name, value| {
+            match name {
+                b"content-length" if head.content_length.is_none() => {
+                    head.content_length = Some(line::content_length(value).ok()?);
+                }
+                b"transfer-encoding" if !head.chunked && value == b"chunked" => head.chunked = true,
+                b"connection" if value.eq_ignore_ascii_case(b"close") => head.close = true,
+                b"connection" if value.eq_ignore_ascii_case(b"keep-alive") => {}
+                b"content-length" | b"transfer-encoding" | b"connection" => return None,
+                _ if is_read(name, value) => {
+                    let (name, value) = (name_of(name).ok()?, value_of(shared(value, bytes)).ok()?);
+                    head.headers.try_append(name, value).ok()?;
+                }
+                _ => return Some(true),
+            }
+            Some(false)
+        })?;
+        bytes.advance(all.len() - rest.len());
+        Some(self.end_head(head, bytes, Due::Response).map(|head| (head, lines)))
+    }
+
+    /// `bytes`: what has come behind it.
+    fn end_head(&mut self, head: Head, bytes: &[u8], due: Due) -> Result<response::Parts, Wrong> {
         self.body.begin_response(head.left(due)?);
         self.persistent = head.is_persistent();
         self.state = match head.status {
@@ -177,7 +221,7 @@ impl ResponseFraming {
         if self.state == ResponseState::Body {
             self.body.judge(bytes)?;
         }
-        Ok(Some(Part::Head(head.into_parts()?)))
+        head.into_parts()
     }
 
     /// A response ends with its body.

@@ -9,6 +9,7 @@ use std::{net::IpAddr, rc::Rc, time::Duration};
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
 
+use crate::proxy::framing::field_lines::FieldLines;
 use crate::proxy::head::{
     client_address::{FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_for, parameter},
     trace_context::{self, TRACEPARENT, TraceContext},
@@ -28,8 +29,6 @@ const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
-/// No honest client sends it: CGI makes `HTTP_PROXY` of it, by which programs choose their own proxy (CVE-2016-5385).
-const PROXY: HeaderName = HeaderName::from_static("proxy");
 
 /// By the version in which a response came.
 const VIA_1_0: HeaderValue = HeaderValue::from_static("1.0 gogate");
@@ -73,9 +72,59 @@ pub(crate) struct RequestId {
     is_translated: bool,
 }
 
+/// What an endpoint is told of a client that no proxy speaks for, and of its request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClientFields<'a> {
+    pub(crate) peer: &'a Peer,
+    pub(crate) request_id: &'a RequestId,
+    pub(crate) host: Option<&'a HeaderValue>,
+}
+
+// === impl ClientFields ===
+
+impl ClientFields<'_> {
+    pub(crate) fn each(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
+        let Self { peer, host, .. } = *self;
+        put(X_FORWARDED_FOR, &peer.ip);
+        put(X_REAL_IP, &peer.ip);
+        put(X_FORWARDED_PROTO, &peer.scheme());
+        put(X_FORWARDED_PORT, &client_port(host, &peer.scheme()));
+        host.inspect(|host| put(X_FORWARDED_HOST, host));
+        self.each_own(put);
+    }
+
+    /// Those of them that no proxy can speak for.
+    fn each_own(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
+        if let Some(certificate) = self.peer.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
+            put(X_FORWARDED_CLIENT_CERT, certificate);
+        }
+        put(X_REQUEST_ID, &self.request_id.id);
+    }
+
+    pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
+        self.each(|name, value| _ = headers.append(name, value.clone()));
+    }
+}
+
 // === impl Peer ===
 
 impl Peer {
+    pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
+        let ip = match address {
+            // `Display` takes five times as long, for every connection.
+            IpAddr::V4(address) => {
+                let mut text = Vec::with_capacity(16);
+                for number in address.octets() {
+                    text.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+                    text.push(b'.');
+                }
+                HeaderValue::from_bytes(&text[..text.len() - 1])
+            }
+            IpAddr::V6(address) => HeaderValue::try_from(address.to_string()),
+        };
+        Self { ip: ip.unwrap_or(HeaderValue::from_static("unknown")), tls: tls.map(Rc::new) }
+    }
+
     fn scheme(&self) -> HeaderValue {
         if self.tls.is_some() { HTTPS } else { HTTP }
     }
@@ -187,15 +236,17 @@ pub(crate) fn is_https(headers: &HeaderMap) -> bool {
 
 /// Makes a client's head the endpoint's. `vouched`: the peer is a proxy whose word is believed, and the client's
 /// address is this as far as trusted proxies vouch for it.
-pub(crate) fn prepare_request(
-    headers: &mut HeaderMap,
-    peer: &Peer,
-    request_id: &RequestId,
-    vouched: Option<IpAddr>,
-    host: Option<&HeaderValue>,
-) {
+pub(crate) fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>, vouched: Option<IpAddr>) {
     // Once, not by doubling again and again.
     headers.reserve(FIELDS_ADDED);
+    clean_request(headers, fields.request_id, vouched.is_some());
+    let Some(client) = vouched else { return fields.add_to(headers) };
+    forward_as_trusted(headers, fields.peer, client, fields.host);
+    fields.each_own(|name, value| _ = headers.append(name, value.clone()));
+}
+
+/// The same, but for the [`ClientFields`]: there is none of them afterwards, unless a trusted proxy has written it.
+pub(crate) fn clean_request(headers: &mut HeaderMap, request_id: &RequestId, is_trusted: bool) {
     let chunked = headers.contains_key(header::TRANSFER_ENCODING);
     let takes_trailers = takes_trailers(headers);
     remove_hop_by_hop(headers);
@@ -207,24 +258,11 @@ pub(crate) fn prepare_request(
         // RFC 9110, section 10.1.4.
         headers.insert(header::CONNECTION, TE);
     }
-    if let Some(client) = vouched {
-        forward_as_trusted(headers, peer, client, host);
-    } else {
-        headers.remove(FORWARDED);
-        // Endpoints believe more of them than what is written anew here, `X-Forwarded-User` for one.
-        remove_if(headers, |name| name.starts_with(X_FORWARDED));
-        headers.insert(X_FORWARDED_FOR, peer.ip.clone());
-        headers.insert(X_REAL_IP, peer.ip.clone());
-        headers.insert(X_FORWARDED_PROTO, peer.scheme());
-        headers.insert(X_FORWARDED_PORT, client_port(host, &peer.scheme()));
-        if let Some(host) = host {
-            headers.insert(X_FORWARDED_HOST, host.clone());
-        }
-    }
-    if let Some(certificate) = peer.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
-        headers.append(X_FORWARDED_CLIENT_CERT, certificate.clone());
-    }
-    headers.insert(X_REQUEST_ID, request_id.id.clone());
+    // Endpoints believe more of them than what is written anew here, `X-Forwarded-User` for one.
+    let is_of_proxy = |name: &str| {
+        name.starts_with(X_FORWARDED) || name == FORWARDED.as_str() || name == X_REAL_IP.as_str()
+    };
+    remove_if(headers, |name| name == X_REQUEST_ID.as_str() || (!is_trusted && is_of_proxy(name)));
     if let Some(traceparent) = &request_id.traceparent {
         headers.insert(TRACEPARENT, traceparent.clone());
         if !request_id.is_translated {
@@ -390,42 +428,49 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
     headers.append(header::VIA, via);
 }
 
+/// The same for one of HTTP/1.1 whose other fields have stayed lines.
+pub(crate) fn prepare_response_in_lines(headers: &mut HeaderMap, lines: &mut FieldLines) {
+    remove_hop_by_hop(headers);
+    lines.add(header::VIA.as_str(), VIA_1_1.as_bytes());
+}
+
+/// Whether the gateway acts on a field of a successful response where the route has no policy.
+pub(crate) fn is_read_in_response(name: &[u8], value: &[u8]) -> bool {
+    is_hop_by_hop(name) || name == b"trailer" || (name == b"content-type" && is_event_stream(value))
+}
+
+/// Whether a Content-Type is that of server-sent events.
+pub(crate) fn is_event_stream(kind: &[u8]) -> bool {
+    kind.starts_with(b"text/event-stream")
+}
+
 // === both ===
 
 /// Fields that Connection may not name away: they address the message and frame it.
 static END_TO_END: [HeaderName; 2] = [header::HOST, header::CONTENT_LENGTH];
 
-/// What concerns one hop only, beside Connection and what it names. Expect is handled by the gateway itself.
-static HOP_BY_HOP: [HeaderName; 9] = [
-    KEEP_ALIVE,
-    PROXY,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-    PROXY_CONNECTION,
-    header::PROXY_AUTHENTICATE,
-    header::PROXY_AUTHORIZATION,
-    header::TE,
-    header::EXPECT,
-];
+/// What concerns one hop only, beside Connection and what it names. Expect is handled by the gateway itself. No honest client sends Proxy:
+/// CGI makes `HTTP_PROXY` of it, by which programs choose their own proxy (CVE-2016-5385).
+fn is_hop_by_hop(name: &[u8]) -> bool {
+    matches!(
+        name,
+        b"keep-alive"
+            | b"proxy"
+            | b"transfer-encoding"
+            | b"upgrade"
+            | b"proxy-connection"
+            | b"proxy-authenticate"
+            | b"proxy-authorization"
+            | b"te"
+            | b"expect"
+    )
+}
 
-/// Most heads hold none of them or only Connection: one look at each name costs less than a lookup for each of these.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let (mut connection, mut others) = (false, false);
-    for name in headers.keys() {
-        if *name == header::CONNECTION {
-            connection = true;
-        } else if HOP_BY_HOP.contains(name) {
-            others = true;
-        }
-    }
-    if connection {
+    if headers.contains_key(header::CONNECTION) {
         remove_named_in_connection(headers);
     }
-    if others {
-        for name in &HOP_BY_HOP {
-            headers.remove(name);
-        }
-    }
+    remove_if(headers, |name| is_hop_by_hop(name.as_bytes()));
 }
 
 fn remove_named_in_connection(headers: &mut HeaderMap) {
@@ -472,7 +517,11 @@ mod tests {
         let peer = Peer { ip: HeaderValue::from_static("192.0.2.7"), tls: None };
         let id = RequestId::of(&headers, || 0xabc, |_| true);
         let host = headers.get(header::HOST).cloned();
-        prepare_request(&mut headers, &peer, &id, vouched.map(IpAddr::from), host.as_ref());
+        prepare_request(
+            &mut headers,
+            ClientFields { peer: &peer, request_id: &id, host: host.as_ref() },
+            vouched.map(IpAddr::from),
+        );
         headers
     }
 

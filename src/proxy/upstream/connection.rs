@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::response;
 
 use crate::proxy::{
-    framing::response::Part,
+    framing::{field_lines::FieldLines, response::Part},
     upstream::{
         http1::Http1,
         http2::Http2,
@@ -144,6 +144,11 @@ impl Connection {
                 Err(failure) => Err(failure),
             });
         }
+    }
+
+    /// The fields of that head which are not in its map.
+    pub(crate) fn take_lines(&mut self) -> Option<FieldLines> {
+        if let Self::Http1(connection) = self { connection.lines.take() } else { None }
     }
 
     /// The next part of the response, none at its end. What is left of the request is sent meanwhile.

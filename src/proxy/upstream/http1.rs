@@ -18,10 +18,14 @@ use socket2::SockRef;
 
 use crate::proxy::{
     framing::{
+        field_lines::FieldLines,
         line::Wrong,
         response::{Due, Part, ResponseFraming},
     },
-    head::{connection_login, headers::keep_alive_timeout},
+    head::{
+        connection_login,
+        headers::{is_read_in_response, keep_alive_timeout},
+    },
     upstream::{
         body::RequestBody,
         outgoing::{Outgoing, ResponseError},
@@ -41,6 +45,9 @@ pub(crate) struct Http1 {
     /// Was read, and not taken by `responses` yet.
     read: Bytes,
     request: Sending<RequestBody>,
+    /// The response's fields may stay lines; and those that have, until somebody takes them.
+    keeps_lines: bool,
+    pub(crate) lines: Option<FieldLines>,
     /// Whether the endpoint has sent anything since the request began.
     received: bool,
     /// The endpoint takes no more. What it said before that is still to be read, often why it takes no more.
@@ -66,6 +73,8 @@ impl Http1 {
             responses: ResponseFraming::default(),
             read: Bytes::new(),
             request: Sending::nothing(),
+            keeps_lines: false,
+            lines: None,
             received: false,
             write_closed: false,
             over: false,
@@ -86,7 +95,7 @@ impl Http1 {
     pub(crate) fn begin(&mut self, request: &Outgoing, head: &Rc<[u8]>) {
         let body = (!request.body.is_none()).then(|| (request.body.clone(), request.framing.clone()));
         self.request = Sending::new(Rc::clone(head), body);
-        self.received = false;
+        (self.received, self.keeps_lines, self.lines) = (false, request.keeps_lines, None);
         self.is_private |= request.logs_in;
         self.responses.begin(if request.method == Method::HEAD {
             Due::ResponseToHead
@@ -136,7 +145,7 @@ impl Http1 {
             Poll::Ready(Ok(())) | Poll::Pending => {}
         }
         loop {
-            match self.responses.next(&mut self.read) {
+            match self.next_part() {
                 Ok(None) if !self.responses.has_ended() && !self.responses.has_switched() => {}
                 Ok(part) => {
                     if let Some(Part::Head(head)) = &part {
@@ -169,6 +178,19 @@ impl Http1 {
                 }
             }
         }
+    }
+
+    /// The next part of what was read.
+    fn next_part(&mut self) -> Result<Option<Part>, Wrong> {
+        if self.keeps_lines
+            && !self.read.is_empty()
+            && let Some(read) = self.responses.next_in_lines(&mut self.read, is_read_in_response)
+        {
+            let (head, lines) = read?;
+            self.lines = Some(lines);
+            return Ok(Some(Part::Head(head)));
+        }
+        self.responses.next(&mut self.read)
     }
 
     /// The socket, after a response of 101, and what came behind that response.

@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 use crate::proxy::{
     head::{
         connection_login,
+        headers::ClientFields,
         trace_context::{TRACEPARENT, TraceContext, is_well_formed},
     },
     upstream::{body::RequestBody, transport::Transport},
@@ -26,6 +27,8 @@ pub(crate) struct Outgoing {
     pub(crate) framing: Framing,
     /// It logs in the connection that it is sent on.
     pub(crate) logs_in: bool,
+    /// Its response goes on over HTTP/1, and no policy looks at it: see `field_lines`.
+    pub(crate) keeps_lines: bool,
 }
 
 /// A request's head as its endpoint reads it.
@@ -57,20 +60,22 @@ impl Outgoing {
     pub(crate) fn new(
         method: Method,
         target: &Uri,
-        headers: &HeaderMap,
+        (headers, client): (&HeaderMap, Option<ClientFields<'_>>),
         body: RequestBody,
         scratch: &RefCell<Vec<u8>>,
         transport: &Transport,
     ) -> Self {
-        let logs_in = connection_login::is_sent(headers);
+        let (logs_in, keeps_lines) = (connection_login::is_sent(headers), false);
         if transport.is_http2 {
-            let head = http2_head(&method, target, headers, body.length(), transport.tls.is_some());
+            let mut head = http2_head(&method, target, headers, body.length(), transport.tls.is_some());
+            client.inspect(|client| client.add_to(head.headers_mut()));
             return Self {
                 method,
                 head: Head::Http2(Box::new(head)),
                 body,
                 framing: Framing::Plain,
                 logs_in,
+                keeps_lines,
             };
         }
         let mut head = scratch.borrow_mut();
@@ -85,6 +90,7 @@ impl Outgoing {
                 field(name.as_str(), value.as_bytes());
             }
         }
+        client.inspect(|client| client.each(|name, value| field(name.as_str(), value.as_bytes())));
         let length = body.length();
         match length {
             Some(0) if says_nothing_follows(headers) => field("content-length", b"0"),
@@ -94,7 +100,7 @@ impl Outgoing {
         }
         head.extend_from_slice(b"\r\n");
         let framing = if length.is_none() { Framing::chunks(headers) } else { Framing::Plain };
-        Self { method, head: Head::Http1(Rc::from(&head[..])), body, framing, logs_in }
+        Self { method, head: Head::Http1(Rc::from(&head[..])), body, framing, logs_in, keeps_lines }
     }
 
     /// Says to which trace it belongs, unless a policy has taken the field away or written something else there.
@@ -206,7 +212,8 @@ mod tests {
         }
         let body = RequestBody::whole(Bytes::from_static(body.as_bytes()));
         let (target, scratch) = (Uri::from_static("/a?b"), RefCell::default());
-        let outgoing = Outgoing::new(method, &target, &headers, body, &scratch, &Transport::default());
+        let outgoing =
+            Outgoing::new(method, &target, (&headers, None), body, &scratch, &Transport::default());
         let Head::Http1(head) = outgoing.head else { panic!("it is HTTP/1") };
         String::from_utf8(head.to_vec()).unwrap()
     }

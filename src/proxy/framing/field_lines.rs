@@ -1,0 +1,182 @@
+//! Fields that nobody looks at, kept as the lines that they came in.
+//!
+//! Job: [`FieldLines`] spares a response's fields the way through a map, which is a third of what a request costs outside the kernel.
+//! Invariant: the lines are valid, and as `sending` would write them. Neighbours: `response` reads them, `downstream::http1` sends them.
+
+use crate::proxy::{framing::line::is_token, worker::sending::write_field};
+
+/// Room for what responses usually have.
+const BYTES_USUAL: usize = 512;
+
+/// Lines with names in lower case, each with its end.
+#[derive(Debug)]
+pub(crate) struct FieldLines {
+    bytes: Vec<u8>,
+    pub(crate) has_date: bool,
+}
+
+impl FieldLines {
+    /// Takes the fields of a head up to its empty line, and keeps those that `keeps` wants, by name and value. None: it has said so, the
+    /// head is not whole, or some line is not `name: value` and CRLF.
+    pub(super) fn read<'a>(
+        bytes: &mut &'a [u8],
+        mut keeps: impl FnMut(&[u8], &'a [u8]) -> Option<bool>,
+    ) -> Option<Self> {
+        let (mut lines, mut has_date) = (Vec::with_capacity(BYTES_USUAL), false);
+        loop {
+            let colon = bytes.iter().position(|byte| !is_token(*byte))?;
+            if colon == 0 {
+                *bytes = bytes.strip_prefix(b"\r\n")?;
+                return Some(Self { bytes: lines, has_date });
+            }
+            let rest = bytes[colon..].strip_prefix(b": ")?;
+            let (value, rest) = rest.split_at(first_control(rest)?);
+            let rest = rest.strip_prefix(b"\r\n")?;
+            if matches!(value, [b' ', ..] | [.., b' ']) {
+                return None;
+            }
+            let begin = lines.len();
+            lines.extend_from_slice(&bytes[..bytes.len() - rest.len()]);
+            let name = &mut lines[begin..begin + colon];
+            name.make_ascii_lowercase();
+            has_date |= name == b"date";
+            if !keeps(name, value)? {
+                lines.truncate(begin);
+            }
+            *bytes = rest;
+        }
+    }
+
+    pub(crate) fn add(&mut self, name: &str, value: &[u8]) {
+        write_field(&mut self.bytes, name, value);
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Where the first control character is, looked for in eight bytes at a time.
+fn first_control(bytes: &[u8]) -> Option<usize> {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    // The lowest byte that is less than `bound` borrows, and so gets its highest bit.
+    let below = |word: u64, bound: u64| word.wrapping_sub(ONES * bound) & !word & (ONES << 7);
+    let (words, rest) = bytes.as_chunks();
+    for (place, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {
+        let found = below(word, 0x20) | below(word ^ (ONES * 0x7f), 1);
+        if found != 0 {
+            return Some(8 * place + found.trailing_zeros() as usize / 8);
+        }
+    }
+    Some(8 * words.len() + rest.iter().position(u8::is_ascii_control)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use http::{HeaderMap, HeaderName, header};
+
+    use super::*;
+    use crate::proxy::framing::response::{Due, Part, ResponseFraming};
+
+    #[test]
+    fn every_control_character_is_found_at_every_place() {
+        for (byte, place) in (0..=255).flat_map(|byte| (0..20).map(move |place| (byte, place))) {
+            for others in [b' ', b'~', 0x80, 0xff] {
+                let mut bytes = [others; 20];
+                bytes[place] = byte;
+                assert_eq!(first_control(&bytes), byte.is_ascii_control().then_some(place), "{bytes:?}");
+            }
+        }
+    }
+
+    /// Whether it is read in lines. If so, it is read as it would have been otherwise.
+    fn is_read_alike(response: &[u8]) -> bool {
+        let [(mut quick, mut rest), (mut usual, mut usual_rest)] = [(); 2].map(|()| {
+            let mut framing = ResponseFraming::default();
+            framing.begin(Due::Response);
+            (framing, Bytes::copy_from_slice(response))
+        });
+        let Some(read) = quick.next_in_lines(&mut rest, |name, _| name == b"x-read") else {
+            assert_eq!(rest, response);
+            return false;
+        };
+        let ((mut head, lines), mut expected) = match (read, usual.next(&mut usual_rest)) {
+            (Ok(read), Ok(Some(Part::Head(expected)))) => (read, expected),
+            (read, expected) => {
+                assert_eq!(read.unwrap_err(), expected.unwrap_err());
+                return true;
+            }
+        };
+        assert_eq!(lines.has_date, expected.headers.contains_key(header::DATE));
+        let mut kept = HeaderMap::new();
+        for line in lines.as_bytes().split_inclusive(|byte| *byte == b'\n') {
+            let (name, value) = line.split_at(memchr::memchr(b':', line).unwrap());
+            kept.append(
+                HeaderName::from_lowercase(name).unwrap(),
+                value[2..value.len() - 2].try_into().unwrap(),
+            );
+        }
+        assert!(!kept.contains_key("x-read"));
+        head.headers.extend(kept);
+        for name in [header::CONNECTION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING] {
+            expected.headers.remove(name);
+        }
+        assert_eq!(
+            (head.status, head.version, head.headers),
+            (expected.status, expected.version, expected.headers)
+        );
+        assert_eq!(
+            (rest, quick.data_left(), quick.is_persistent()),
+            (usual_rest, usual.data_left(), usual.is_persistent())
+        );
+        true
+    }
+
+    #[test]
+    fn a_usual_head_is_kept_in_lines_and_any_other_is_left_alone() {
+        for (fields, expected) in [
+            (
+                "Date: now\r\nSet-Cookie: a\r\nX-Read: 1\r\nset-cookie: b\r\nContent-Length: 1\r\nConnection: keep-alive\r\n\r\nx",
+                true,
+            ),
+            ("Transfer-Encoding: chunked\r\nConnection: Close\r\nX: \r\n\r\n", true),
+            ("Connection: x\r\n\r\n", false),
+            ("Content-Length: 1\r\nContent-Length: 1\r\n\r\n", false),
+            ("X:1\r\n\r\n", false),
+            ("X: 1\n\n", false),
+            ("X: 1\r\n", false),
+        ] {
+            assert_eq!(
+                is_read_alike(format!("HTTP/1.1 200 OK\r\n{fields}").as_bytes()),
+                expected,
+                "{fields:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn no_input_is_read_otherwise_in_lines() {
+        const STATUS: [&str; 5] = ["1.1 200 OK", "1.1 302 ", "1.1 304 No", "1.0 200 OK", "1.1 103 Hints"];
+        const NAMES: [&str; 8] =
+            ["Content-Length", "transfer-encoding", "Connection", "Date", "X-Read", "X", "x", ""];
+        const VALUES: [&str; 8] =
+            ["1", "01", "chunked", "close", "Keep-Alive", "x, close", "", "a longer \u{e4} value"];
+        bolero::check!().for_each(|choices: &[u8]| {
+            let [status, place, byte, fields @ ..] = choices else { return };
+            let mut response = format!("HTTP/{}\r\n", STATUS[usize::from(status % 5)]);
+            for choice in fields.iter().take(usize::from(status / 40)) {
+                response += &format!(
+                    "{}: {}\r\n",
+                    NAMES[usize::from(choice % 8)],
+                    VALUES[usize::from(choice / 8 % 8)]
+                );
+            }
+            let mut response = (response + "\r\n1\r\nx").into_bytes();
+            is_read_alike(&response);
+            let place = usize::from(*place) % response.len();
+            response[place] = *byte;
+            is_read_alike(&response);
+        });
+    }
+}
