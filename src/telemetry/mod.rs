@@ -27,7 +27,7 @@ use crate::config::node::LogConfig;
 /// What the libraries below say only when something is wrong: their INFO is not an operator's. The consensus
 /// says nothing at all: while a peer is lost it has dozens of errors a second, and what an operator must know
 /// of them this process says itself, once. `log.level: openraft=error` brings them back. What `h2` warns of is what
-/// clients send: a line for each of their frames.
+/// others send: a line for each of their frames.
 const QUIET: &str = "openraft=off,sled=warn,hyper=warn,h2=error,tower=warn,tonic=warn";
 
 /// Starts the log of this process, whose last lines are written by [`LogWriter::flush`].
