@@ -31,7 +31,7 @@ use crate::{
             frame::Code,
             session::{Request, Session},
         },
-        worker::{deadline::Wait, io::Io},
+        worker::{deadline::Wait, io::Io, socket},
     },
 };
 
@@ -99,17 +99,23 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     };
     let begin = |request| exchange(client.exchange(), &session, &permit, request);
     poll_fn(|cx| streams.poll(cx, &begin)).await;
-    if io.end().is_ok() && !session.borrow().has_failed() {
-        // A WINDOW_UPDATE that meets a closed socket would reset it, with what the system has not delivered.
-        let read = |cx: &mut Context<'_>| {
-            client
-                .worker
-                .buffers
-                .poll_look(&io, cx, TURN_BYTES, |_| {})
-                .map(|read| read.ok().filter(|bytes| *bytes > 0))
-        };
-        client.deadline.mark_idle();
-        Box::pin(Linger::DOWNLOAD.run(&client, read)).await;
+    if session.borrow().has_failed() {
+        let _ = io.end();
+    } else {
+        Box::pin(end(&client, &io)).await;
+    }
+}
+
+/// Closes once the client has had everything: a WINDOW_UPDATE that meets a closed socket resets it, with all that was still to be sent.
+async fn end(client: &Client, io: &Io) {
+    client.deadline.mark_idle();
+    client.deadline.within(client.keep_alive, socket::all_sent(io.tcp())).await;
+    let read = |cx: &mut Context<'_>| {
+        let read = client.worker.buffers.poll_look(io, cx, TURN_BYTES, |_| {});
+        read.map(|read| read.ok().filter(|bytes| *bytes > 0))
+    };
+    if io.end().is_ok() {
+        Linger::DOWNLOAD.run(client, read).await;
     }
 }
 
@@ -172,6 +178,10 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
         let Wire { client, session, .. } = self.wire;
         let deadline = &client.deadline;
         deadline.belongs_to(cx.waker());
+        // Before another request is begun; the client is told which were, so that it can send the others again.
+        if deadline.is_evicted() {
+            session.borrow_mut().fail(Some(Code::NoError));
+        }
         let has_more = self.wire.read(cx);
         let has_worked = self.accept(begin) | self.advance(cx);
         if client.worker.is_draining() || client.retires_at.is_some_and(|at| deadline.has_come(at, cx)) {
@@ -180,7 +190,7 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
         let mut has_moved = false;
         // The end of a response may still be on its way to a slow client.
         let is_sending = self.wire.poll_send(cx, &mut has_moved).is_pending();
-        if session.borrow().is_over() || deadline.is_evicted() {
+        if session.borrow().is_over() {
             // Each request of a connection that has failed says what became of it.
             self.advance(cx);
             return Poll::Ready(());

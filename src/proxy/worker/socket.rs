@@ -8,6 +8,7 @@
 use std::{
     future::Future,
     io::{self, ErrorKind, IoSlice},
+    os::fd::AsFd,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
@@ -188,6 +189,15 @@ fn poll_send(
     }
 }
 
+/// Waits until the system has sent all that was written, or cannot. For the end of a connection: writing is slow afterwards.
+pub(crate) async fn all_sent(tcp: &TcpStream) {
+    // It is writable only then. A second descriptor, because the runtime believes the first one is already.
+    let second = SockRef::from(tcp).set_tcp_notsent_lowat(1).and_then(|()| tcp.as_fd().try_clone_to_owned());
+    if let Ok(second) = second.and_then(|second| TcpStream::from_std(second.into())) {
+        drop(second.writable().await);
+    }
+}
+
 /// Whether the other side is known to have ended in good order, behind what is still to be read. No system call.
 pub(crate) fn has_ended(tcp: &TcpStream) -> bool {
     let ready = tcp.ready(Interest::READABLE | Interest::ERROR).now_or_never();
@@ -197,4 +207,32 @@ pub(crate) fn has_ended(tcp: &TcpStream) -> bool {
 /// Notes that the system must tell of more before it is worth asking it.
 fn is_spent(tcp: &TcpStream, interest: Interest) {
     let _ = tcp.try_io(interest, || io::Result::<()>::Err(ErrorKind::WouldBlock.into()));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::{io::AsyncReadExt, net::TcpListener};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn not_all_is_sent_until_the_other_side_has_room_for_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let receiver = TcpSocket::new_v4().unwrap();
+        receiver.set_recv_buffer_size(4 << 10).unwrap();
+        let mut receiver = receiver.connect(listener.local_addr().unwrap()).await.unwrap();
+        let (sender, _) = listener.accept().await.unwrap();
+        sender.writable().await.unwrap();
+        // More than the receiver has room for, and less than the sender has.
+        let written = sender.try_write(&[0; 64 << 10]).unwrap();
+        let mut all_sent = pin!(all_sent(&sender));
+        for _ in 0..10 {
+            assert!(all_sent.as_mut().now_or_never().is_none());
+            tokio::task::yield_now().await;
+        }
+        receiver.read_exact(&mut vec![0; written]).await.unwrap();
+        all_sent.await;
+    }
 }
