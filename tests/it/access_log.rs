@@ -198,6 +198,20 @@ routes: [{ name: dead, match: { path_prefix: /dead, methods: [GET] }, service: d
 }
 
 #[test]
+fn a_request_that_is_refused_over_http_2_has_a_line_that_says_so() {
+    let logged = Logged::start(&document(&[refused_address()]));
+    let mut client = crate::http2::Client::connect(logged.gateway.address());
+    let response = client.send(http::Request::get("http://a.example/").header("x", "x".repeat(40_000)), "");
+    assert_eq!(client.read(response).unwrap().0.status(), 431);
+    drop(client);
+    let lines = logged.lines();
+    assert_eq!(
+        (lines.len(), &lines[0]["status"], &lines[0]["protocol"]),
+        (1, &json!(431), &json!("HTTP/2.0"))
+    );
+}
+
+#[test]
 fn a_line_says_who_ended_a_response_early() {
     let cuts = Upstream::says("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
     let logged = Logged::start(&document(&[cuts.address]));

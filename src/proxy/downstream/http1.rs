@@ -307,7 +307,13 @@ fn write_head(
 /// Tells the client why it was read no further, and lets what it still sends run out.
 async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyError>) {
     if let Some(refusal) = &refusal {
-        let id = record::refuse(&client.worker, &client.listener, client.peer.ip.as_bytes(), refusal);
+        let id = record::refuse(
+            &client.worker,
+            &client.listener,
+            client.peer.ip.as_bytes(),
+            Version::HTTP_11,
+            refusal,
+        );
         client.worker.unrouted.count(OTHER, refusal.row().status.as_u16(), Duration::ZERO);
         let response = refusal.raw_response(&id);
         let mut written = 0;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header, response};
+use http::{HeaderValue, Response, StatusCode, Version, header, response};
 use http_body::Body;
 
 use crate::{
@@ -150,7 +150,8 @@ async fn pass_over(client: &Client, stream: &ClientStream, linger: Linger) {
 
 /// A head that breaks the rules ends its stream; one that only asks for too much is told so.
 async fn refuse(client: &Client, stream: &ClientStream, refusal: &ProxyError, is_head: bool) {
-    let id = record::refuse(&client.worker, &client.listener, client.peer.ip.as_bytes(), refusal);
+    let id =
+        record::refuse(&client.worker, &client.listener, client.peer.ip.as_bytes(), Version::HTTP_2, refusal);
     client.worker.unrouted.count(OTHER, refusal.row().status.as_u16(), Duration::ZERO);
     if matches!(refusal, ProxyError::Malformed(_)) {
         return stream.reset(Code::Protocol);

@@ -18,6 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use http::Version;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{
     io::AsyncReadExt,
@@ -356,7 +357,7 @@ fn turn_away(
         return worker.metrics.reject(error.row().reason);
     }
     let client = client.ip().to_canonical().to_string();
-    let id = record::refuse(worker, state, client.as_bytes(), error);
+    let id = record::refuse(worker, state, client.as_bytes(), Version::HTTP_11, error);
     // Past the runtime, which has not heard yet that one may write. A client whose socket takes not even this is closed
     // all the same.
     let _ = SockRef::from(tcp).send(&error.raw_response(&id));

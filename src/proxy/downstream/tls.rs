@@ -7,7 +7,7 @@
 
 use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 
-use http::HeaderValue;
+use http::{HeaderValue, Version};
 use rustix::net::{Shutdown, shutdown};
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{self, Connection, ServerConfig, ServerConnection, server::Acceptor};
@@ -95,7 +95,13 @@ pub(crate) async fn accept(
         }
         if error.kind() == io::ErrorKind::Unsupported {
             // In its own language it understands why.
-            let id = record::refuse(worker, listener, client.to_string().as_bytes(), &ProxyError::ClearText);
+            let id = record::refuse(
+                worker,
+                listener,
+                client.to_string().as_bytes(),
+                Version::HTTP_11,
+                &ProxyError::ClearText,
+            );
             let _ = stream.tcp.try_write(&ProxyError::ClearText.raw_response(&id));
         }
         let _ = tokio::time::timeout(LINGER, let_go(&stream.tcp)).await;

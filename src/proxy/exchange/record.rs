@@ -471,11 +471,7 @@ impl LogFields {
             listener: &listener,
             method: Some(self.method.as_str()),
             target: Some(target.as_bytes()),
-            protocol: match self.version {
-                Version::HTTP_10 => "HTTP/1.0",
-                Version::HTTP_2 => "HTTP/2.0",
-                _ => "HTTP/1.1",
-            },
+            protocol: protocol(self.version),
             host: self.host.as_ref().map(HeaderValue::as_bytes),
             user: user.as_deref(),
             status: Some(record.status),
@@ -605,6 +601,15 @@ fn reason_of(carried: &Carried, ended: &Result<(), ProxyError>) -> &'static str 
     }
 }
 
+/// As the access log names it.
+fn protocol(version: Version) -> &'static str {
+    match version {
+        Version::HTTP_10 => "HTTP/1.0",
+        Version::HTTP_2 => "HTTP/2.0",
+        _ => "HTTP/1.1",
+    }
+}
+
 // === refusals without a request ===
 
 /// Counts and logs what was refused before there was a request to respond to; the id that its client is told.
@@ -612,6 +617,7 @@ pub(crate) fn refuse(
     worker: &Worker,
     listener: &ListenerState,
     client: &[u8],
+    version: Version,
     refusal: &ProxyError,
 ) -> HeaderValue {
     let row = refusal.row();
@@ -638,7 +644,7 @@ pub(crate) fn refuse(
         lines.add(&Entry {
             client,
             listener: &listener.name.borrow(),
-            protocol: "HTTP/1.1",
+            protocol: protocol(version),
             status: Some(row.status.as_u16()),
             reason: row.reason,
             request_id: Some(id.as_bytes()),
