@@ -26,7 +26,7 @@ use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
-    sync::{mpsc, oneshot},
+    sync::{mpsc, watch},
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
@@ -98,7 +98,7 @@ enum Transport {
 
 /// The strangers that are connected, the longest first.
 #[derive(Default)]
-struct Strangers(VecDeque<(Instant, oneshot::Sender<Infallible>)>);
+struct Strangers(VecDeque<(Instant, watch::Sender<()>)>);
 
 /// What is known of who made it.
 #[derive(Clone, Default)]
@@ -198,13 +198,15 @@ impl Strangers {
             && let Some((since, stays)) = self.0.pop_front()
         {
             sleep_until(since + STRANGER_GRACE).await;
-            drop(stays);
+            stays.send_replace(());
+            // Its descriptor is free only once its task has run; else a flood would have twice its share.
+            let _ = timeout(STRANGER_GRACE, stays.closed()).await;
         }
-        let (stays, replaced) = oneshot::channel();
+        let (stays, mut replaced) = watch::channel(());
         self.0.push_back((Instant::now(), stays));
-        Box::pin(async {
+        Box::pin(async move {
             // Either way it is time.
-            let _ = timeout(STRANGER_TIMEOUT, replaced).await;
+            let _ = timeout(STRANGER_TIMEOUT, replaced.changed()).await;
         })
     }
 }
@@ -444,4 +446,26 @@ fn refused(error: transport::Error) -> BoxError {
         source = error.source();
     }
     error.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stranger_has_left_before_another_one_takes_its_place() {
+        let (mut strangers, connected) = (Strangers::default(), Arc::new(()));
+        for number in 0..20 {
+            if number == 4 {
+                // Nobody has to be waited for any more.
+                sleep(2 * STRANGER_GRACE).await;
+            }
+            let (end, connection) = (strangers.add(4).await, Arc::clone(&connected));
+            tokio::spawn(async move {
+                end.await;
+                drop(connection);
+            });
+            assert!(Arc::strong_count(&connected) <= 1 + 4, "{number}");
+        }
+    }
 }
