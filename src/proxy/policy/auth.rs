@@ -158,7 +158,7 @@ mod tests {
         };
         assert_eq!(compiled(FILES_MAX).unwrap(), FILES_MAX);
         let Unusable { policy, reason, .. } = compiled(FILES_MAX + 1).unwrap_err();
-        assert_eq!(policy, "p1000");
+        assert_eq!(policy, "p1000", "{reason}");
         assert!(reason.contains("name 1001 files"), "{reason}");
     }
 }
