@@ -1,7 +1,7 @@
 //! Files that a gateway document names: whoever may write one chooses what this node opens.
 //!
 //! Invariants: only regular files are opened, and without blocking, so that a pipe or a device holds up nothing; a
-//! caller waits no longer than [`READ_TIMEOUT`], whatever the file system does; no more than [`READS_MAX`] reads are
+//! caller waits no longer than [`READ_TIMEOUT`] for its turn, and as long for its file, whatever the file system does; no more than [`READS_MAX`] reads are
 //! under way. Neighbours: `proxy::policy::refresher` reads files of keys and users with it. Files of the node's own
 //! settings are the operator's, who may use a pipe: `yaml` and `certificates` read those.
 
@@ -10,10 +10,7 @@ use std::{
     io::{self, Read},
     os::unix::fs::MetadataExt,
     path::Path,
-    sync::{
-        atomic::{AtomicUsize, Ordering},
-        mpsc::sync_channel,
-    },
+    sync::{Condvar, Mutex, PoisonError, mpsc::sync_channel},
     thread,
     time::Duration,
 };
@@ -28,7 +25,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const READS_MAX: usize = 64;
 
 /// Reads under way in this process.
-static READS: AtomicUsize = AtomicUsize::new(0);
+static READS: Mutex<usize> = Mutex::new(0);
+static READ_ENDED: Condvar = Condvar::new();
 
 /// What is said of a file for which [`Stamp::lost_its_name`] is true.
 pub const LOST_ITS_NAME: &str = "the file was replaced outside, and its mount still shows the old one: restart the container, or mount the folder instead";
@@ -144,18 +142,26 @@ impl Changing {
 // === impl Reading ===
 
 impl Reading {
+    /// Waits for its turn: files that change together take all places for a moment.
     fn begin() -> io::Result<Self> {
-        let reading = Self;
-        if READS.fetch_add(1, Ordering::Relaxed) < READS_MAX {
-            return Ok(reading);
+        let reads = READS.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = READ_ENDED.wait_timeout_while(reads, READ_TIMEOUT, |reads| *reads >= READS_MAX);
+        let (mut reads, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if *reads >= READS_MAX {
+            return Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "too many files are being read: try again",
+            ));
         }
-        Err(io::Error::new(io::ErrorKind::ResourceBusy, "too many files are being read: try again"))
+        *reads += 1;
+        Ok(Self)
     }
 }
 
 impl Drop for Reading {
     fn drop(&mut self) {
-        READS.fetch_sub(1, Ordering::Relaxed);
+        *READS.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+        READ_ENDED.notify_one();
     }
 }
 

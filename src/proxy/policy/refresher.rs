@@ -290,8 +290,6 @@ mod tests {
                 });
             }
         });
-        // A second later.
-        all.iter().for_each(|watched| watched.look());
         assert_eq!(all.iter().filter(|watched| **watched.value() == 22).count(), FILES);
     }
 }
