@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// Requests that a client may give up within [`RESETS_WINDOW`] beyond those that it let end: a client that goes on costs, and
-/// gets nothing. One whose calls wait for a service that hangs gives up any number of them, but slowly.
+/// gets nothing. Deadlines count, too: a busy client of a service that hangs can reach it.
 const RESETS_MAX: u32 = 200;
 const RESETS_WINDOW: Duration = Duration::from_secs(1);
 

@@ -1,6 +1,6 @@
 //! Fields that nobody looks at, kept as the lines that they came in.
 //!
-//! Job: [`FieldLines`] spares a response's fields the way through a map, which is a third of what a request costs outside the kernel.
+//! Job: [`FieldLines`] spares a response's fields the way through a map, which is a third of a request's instructions.
 //! Invariant: the lines are valid, and as `sending` would write them. Neighbours: `response` reads them, `downstream::http1` sends them.
 
 use crate::proxy::{framing::line::is_token, worker::sending::write_field};

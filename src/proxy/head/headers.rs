@@ -111,7 +111,7 @@ impl ClientFields<'_> {
 impl Peer {
     pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
         let ip = match address {
-            // `Display` takes five times as long, for every connection.
+            // Without `Display`, whose formatting would run for every connection.
             IpAddr::V4(address) => {
                 let mut text = Vec::with_capacity(16);
                 for number in address.octets() {

@@ -351,7 +351,7 @@ fn write_number(out: &mut Vec<u8>, (mark, bits): Form, value: usize) {
     out.push(rest as u8);
 }
 
-/// Without the Huffman code: what repeats is in the table, and the rest costs more time to compress than to send.
+/// Without the Huffman code: what repeats is in the table, and the rest is sent a little larger to save CPU time.
 fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     write_number(out, PLAIN, text.len());
     out.extend_from_slice(text);

@@ -1,7 +1,7 @@
 //! What a connection of HTTP/2 knows of one stream.
 //!
 //! Job: [`Stream`] has a request's body until somebody takes it, and one piece of the response until the client does. Invariant: the
-//! first is no larger than the stream's window. Neighbours: `receive` fills it, `session` and `output` empty it.
+//! first is no larger than the largest window that was announced. Neighbours: `receive` fills it, `session` and `output` empty it.
 
 use std::{collections::VecDeque, task::Waker};
 
