@@ -104,6 +104,30 @@ fn is_closed(stream: &mut TcpStream) -> bool {
     }
 }
 
+/// Whether the system has a keep-alive timer for the other end of this connection.
+fn is_probed_by_its_peer(stream: &TcpStream) -> Result<(), String> {
+    let ports = [stream.peer_addr(), stream.local_addr()].map(|end| format!(":{:04X}", end.unwrap().port()));
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let mut rows = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
+    let row = rows.find(|row| row[1].ends_with(&ports[0]) && row[2].ends_with(&ports[1]));
+    row.as_ref().filter(|row| row[5].starts_with("02:")).map(drop).ok_or_else(|| format!("{row:?}"))
+}
+
+#[test]
+fn quiet_connections_have_keep_alive_probes_on_both_sides() {
+    let line = Line::start("");
+    let (client, endpoint) = line.stream();
+    let (service, address) = listen();
+    let gateway = Gateway::start(&crate::upstream::document(&[address]));
+    let mut browser = TcpStream::connect(gateway.address()).unwrap();
+    browser.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
+    SockRef::from(&service).set_read_timeout(Some(PATIENCE)).unwrap();
+    let (pooled, _) = service.accept().unwrap();
+    for stream in [&client, &endpoint, &browser, &pooled] {
+        eventually("the gateway probes", || is_probed_by_its_peer(stream));
+    }
+}
+
 #[test]
 fn each_direction_ends_by_itself_whoever_ends_first() {
     let line = Line::start("");

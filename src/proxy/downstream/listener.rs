@@ -9,7 +9,7 @@
 use std::{
     io,
     net::{SocketAddr, TcpListener as StdListener},
-    os::fd::{AsFd, OwnedFd},
+    os::fd::OwnedFd,
     pin::pin,
     rc::Rc,
     sync::Arc,
@@ -17,17 +17,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use http::Version;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
-use tokio::{
-    io::AsyncReadExt,
-    net::{TcpListener, TcpStream},
-    sync::oneshot,
-};
+use tokio::{io::AsyncReadExt, net::TcpStream, sync::oneshot};
 
 use crate::proxy::{
     downstream::{
+        accept_queue::AcceptQueue,
         http1, http2,
         permit::{Listener, Permit},
         tcp, tls,
@@ -150,16 +146,16 @@ fn guard(address: SocketAddr) -> Option<Socket> {
 // === accepting ===
 
 /// Accepts until `stop` is sent or dropped, and then what has queued already.
-pub(crate) async fn accept(
+pub(super) async fn accept(
     server: Rc<Server>,
     listener: Listener,
-    socket: Rc<TcpListener>,
+    socket: Rc<AcceptQueue>,
     stop: oneshot::Receiver<()>,
 ) {
     let mut stop = pin!(stop);
     let (mut spare, mut is_told) = (None, false);
     loop {
-        spare = spare.or_else(|| socket.as_fd().try_clone_to_owned().ok());
+        spare = spare.or_else(|| socket.duplicate());
         let accepted = tokio::select! {
             biased;
             _ = &mut stop => break,
@@ -188,21 +184,22 @@ pub(crate) async fn accept(
             }
         }
     }
-    while let Some(Ok((tcp, peer))) = socket.accept().now_or_never() {
+    // No more than can have waited: where another process goes on with the socket, clients keep coming.
+    for (tcp, peer) in (0..=BACKLOG).map_while(|_| socket.try_accept().ok()) {
         hand_over(&server, &listener, tcp, peer);
     }
 }
 
 /// Tells the clients that wait that there is no descriptor for them: each has the place of `spare` for a moment.
-fn refuse_waiting(server: &Server, state: &ListenerState, socket: &TcpListener, spare: &mut Option<OwnedFd>) {
+fn refuse_waiting(server: &Server, state: &ListenerState, socket: &AcceptQueue, spare: &mut Option<OwnedFd>) {
     drop(spare.take());
     for _ in 0..REFUSED_AT_ONCE {
-        let Some(Ok((tcp, peer))) = socket.accept().now_or_never() else { break };
+        let Ok((tcp, peer)) = socket.try_accept() else { break };
         let view = server.view();
         let Some(settings) = view.table.listener(state.id) else { break };
         turn_away(&server.worker, state, settings, &tcp, peer, &ProxyError::TooManyConnections);
     }
-    *spare = socket.as_fd().try_clone_to_owned().ok();
+    *spare = socket.duplicate();
 }
 
 fn hand_over(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, client: SocketAddr) {

@@ -9,14 +9,12 @@ use std::{
     collections::BTreeMap,
     io,
     net::TcpListener as StdListener,
-    os::fd::AsFd,
     rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::{
-    net::TcpListener,
     runtime::{Builder, Handle, LocalOptions, LocalRuntime},
     sync::{mpsc, oneshot},
 };
@@ -24,6 +22,7 @@ use tokio::{
 use crate::{
     proxy::{
         downstream::{
+            accept_queue::AcceptQueue,
             listener,
             permit::{Listener, NodeListener},
         },
@@ -57,7 +56,7 @@ struct Accepting {
 /// Dropped, the listener stops accepting.
 struct Open {
     _stop: oneshot::Sender<()>,
-    socket: Rc<TcpListener>,
+    socket: Rc<AcceptQueue>,
 }
 
 /// What a worker is told. Listeners are numbered, for their names may change.
@@ -230,7 +229,7 @@ impl Thread {
     }
 
     fn open(&self, id: u64, name: Arc<str>, node: Arc<NodeListener>, socket: StdListener) {
-        let socket = match TcpListener::from_std(socket) {
+        let socket = match AcceptQueue::new(socket) {
             Ok(socket) => Rc::new(socket),
             // The other workers' sockets share the port.
             Err(error) => {
@@ -249,7 +248,7 @@ impl Thread {
         let listeners = self.listeners.borrow();
         let open = listeners.values().filter_map(|listener| listener.open.as_ref());
         // Without a descriptor left, a successor opens a socket of its own.
-        open.filter_map(|open| open.socket.as_fd().try_clone_to_owned().ok()).map(StdListener::from).collect()
+        open.filter_map(|open| open.socket.duplicate()).map(StdListener::from).collect()
     }
 
     fn drain(&self) {

@@ -27,8 +27,8 @@ use tokio::task::AbortHandle;
 
 use crate::proxy::{
     framing::response::Part,
-    upstream::{body::RequestBody, outgoing::ResponseError},
-    worker::{gathering::Gathering, io::Io, memory},
+    upstream::{body::RequestBody, gathering::Gathering, outgoing::ResponseError},
+    worker::{io::Io, memory},
 };
 
 /// After so long in silence an endpoint is asked whether it is still there, and again as often. By TCP: servers of gRPC

@@ -13,6 +13,7 @@ pub(super) mod breaker;
 pub(super) mod connection;
 pub(super) mod endpoint;
 pub(super) mod forbidden;
+mod gathering;
 pub(super) mod health;
 pub(super) mod http1;
 pub(super) mod http2;

@@ -35,6 +35,7 @@ use crate::{
             descriptors::{Descriptors, Used},
             error::ProxyError,
             io::Io,
+            socket,
         },
     },
 };
@@ -357,6 +358,7 @@ impl PooledConnection {
         forbidden: &Forbidden,
     ) -> Result<(), ProxyError> {
         let io = self.pool.dial(header, worker, forbidden).await?;
+        socket::keep_alive(io.tcp());
         if !self.pool.transport.is_http2 {
             self.connection = Some(Box::new(Connection::Http1(Http1::new(io, &worker.buffers))));
             return Ok(());

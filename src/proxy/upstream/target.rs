@@ -10,7 +10,6 @@ use std::{
     sync::Arc,
 };
 
-use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tracing::debug;
 
@@ -18,11 +17,7 @@ use crate::{
     config::document::Endpoint,
     proxy::{
         upstream::{balance::ring::hash_of, forbidden::Forbidden, names::Found},
-        worker::{
-            descriptors::Descriptors,
-            error::ProxyError,
-            socket::{self, KEEPALIVE},
-        },
+        worker::{descriptors::Descriptors, error::ProxyError, socket},
     },
 };
 
@@ -125,7 +120,6 @@ impl Target {
             _ => Box::pin(self.connect_any(forbidden)).await?,
         };
         tcp.set_nodelay(true)?;
-        SockRef::from(&tcp).set_tcp_keepalive(&KEEPALIVE)?;
         Ok(tcp)
     }
 

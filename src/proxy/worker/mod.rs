@@ -11,7 +11,6 @@ pub(super) mod deadline;
 pub(super) mod descriptors;
 pub(super) mod error;
 pub(super) mod failures;
-pub(super) mod gathering;
 pub(super) mod gone;
 pub(super) mod handshakes;
 pub(super) mod html;

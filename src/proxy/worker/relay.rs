@@ -13,7 +13,7 @@ use std::{
     io::{self, ErrorKind},
     rc::Rc,
     task::{Context, Poll, ready},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rustix::pipe::{SpliceFlags, splice};
@@ -38,6 +38,8 @@ use crate::proxy::worker::{
 const FULL_READS_MAX: u8 = 2;
 /// Rounds of one direction before other tasks get their turn.
 const ROUNDS_MAX: usize = 16;
+/// A stream that ends earlier saves the two system calls for keep-alive probes.
+const KEEP_ALIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// What a stream has carried so far.
 #[derive(Debug, Default)]
@@ -67,6 +69,8 @@ struct Ways {
     /// For anything to move.
     wait: Wait,
     idle: Duration,
+    /// None: the endpoint's connection has keep-alive probes by now.
+    keep_alive_at: Option<Instant>,
     up: Direction,
     down: Direction,
     /// Where it is told what was carried, if anybody wants to know.
@@ -129,7 +133,8 @@ impl Relay {
     ) -> Self {
         let (up, down) = (Direction::new(), Direction::new());
         let wait = Wait::default();
-        let ways = Ways { worker, listener, deadline, wait, idle, up, down, carried: None };
+        let keep_alive_at = Some(worker.deadlines.coarse_now() + KEEP_ALIVE_AFTER);
+        let ways = Ways { worker, listener, deadline, wait, idle, keep_alive_at, up, down, carried: None };
         Self { client, endpoint, ways }
     }
 
@@ -176,8 +181,8 @@ impl Ways {
         (endpoint, endpoint_watch): &mut (&Io, Watch<'_>),
     ) -> Poll<Result<(), ProxyError>> {
         let (copying, listener) = (&self.worker.copying, &*self.listener);
-        let up = self.up.advance(cx, client, endpoint, copying, &listener.bytes_in);
-        let down = self.down.advance(cx, endpoint, client, copying, &listener.bytes_out);
+        let up = self.up.advance(cx, client, endpoint, self.down.state, copying, &listener.bytes_in);
+        let down = self.down.advance(cx, endpoint, client, self.up.state, copying, &listener.bytes_out);
         if let Some(carried) = &self.carried {
             carried.up.set(self.up.carried);
             carried.down.set(self.down.carried);
@@ -205,6 +210,9 @@ impl Ways {
         if self.up.is_over() && self.down.is_over() {
             let was_reset = [&self.up, &self.down].iter().any(|way| way.state == DirectionState::Reset);
             return if was_reset { self.reset([client, endpoint]) } else { Poll::Ready(Ok(())) };
+        }
+        if self.keep_alive_at.take_if(|at| self.deadline.has_come(*at, cx)).is_some() {
+            socket::keep_alive(endpoint.tcp());
         }
         if self.wait.is_over(&self.deadline, cx, self.idle) {
             return Poll::Ready(Err(ProxyError::StreamIdle));
@@ -269,12 +277,13 @@ impl Direction {
             if reason == ErrorKind::BrokenPipe { DirectionState::WriteClosed } else { DirectionState::Reset };
     }
 
-    /// Moves what can be moved now; whether anything was. An error: `from` is gone.
+    /// Moves what can be moved now; whether anything was. `other`: the opposite direction. An error: `from` is gone.
     fn advance(
         &mut self,
         cx: &mut Context<'_>,
         from: &Io,
         to: &Io,
+        other: DirectionState,
         copying: &Copying,
         count: &Counter,
     ) -> io::Result<bool> {
@@ -286,8 +295,13 @@ impl Direction {
                 }
                 (Held::Bytes { .. } | Held::Pipe { .. }, _) => self.flush(cx, to, copying),
                 (Held::Nothing, DirectionState::Ending) => {
-                    // A receiver that is gone needs no end.
-                    let _ = to.end();
+                    if other == DirectionState::Ended {
+                        // The relay ends with this poll, and closing the socket sends the end.
+                        to.say_end();
+                    } else {
+                        // A receiver that is gone needs no end.
+                        let _ = to.end();
+                    }
                     self.state = DirectionState::Ended;
                     return Ok(true);
                 }

@@ -23,6 +23,8 @@ use tokio::{
     net::{TcpSocket, TcpStream},
 };
 
+use crate::proxy::worker::descriptors::{Descriptors, Used};
+
 /// Several pieces of so many bytes together are copied into one: a copy of a few kilobytes costs less than the
 /// kernel's work for a list of pieces.
 const COPIED_MAX: usize = 4 << 10;
@@ -85,6 +87,12 @@ pub(crate) fn finish_handshake(tcp: &TcpStream) {
     let _ = tcp.set_quickack(true);
 }
 
+/// Has the system probe a connection that this side has opened, see [`KEEPALIVE`].
+pub(crate) fn keep_alive(tcp: &TcpStream) {
+    // It fails for a connection that is gone, which its next use finds out.
+    let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
+}
+
 // === reading and writing ===
 
 /// Reads some of what is there; 0: the other side has ended.
@@ -99,7 +107,7 @@ pub(crate) fn poll_read(
         match tcp.try_read_buf(buffer) {
             Ok(read) => {
                 if (1..room).contains(&read) {
-                    is_spent(tcp, Interest::READABLE);
+                    mark_spent(tcp, Interest::READABLE);
                 }
                 return Poll::Ready(Ok(read));
             }
@@ -179,7 +187,7 @@ fn poll_send(
         match tcp.try_io(Interest::WRITABLE, || Ok(send(tcp, bytes, flags | SendFlags::NOSIGNAL)?)) {
             Ok(written) => {
                 if (1..bytes.len()).contains(&written) {
-                    is_spent(tcp, Interest::WRITABLE);
+                    mark_spent(tcp, Interest::WRITABLE);
                 }
                 return Poll::Ready(Ok(written));
             }
@@ -189,8 +197,13 @@ fn poll_send(
     }
 }
 
-/// Waits until the system has sent all that was written, or cannot. For the end of a connection: writing is slow afterwards.
+/// Waits until the system has sent all that was written, or cannot; not while descriptors are scarce. For the end of a connection:
+/// writing is slow afterwards.
 pub(crate) async fn all_sent(tcp: &TcpStream) {
+    if Descriptors::are_scarce() {
+        return;
+    }
+    let _counted = Used::new(1);
     // It is writable only then. A second descriptor, because the runtime believes the first one is already.
     let second = SockRef::from(tcp).set_tcp_notsent_lowat(1).and_then(|()| tcp.as_fd().try_clone_to_owned());
     if let Ok(second) = second.and_then(|second| TcpStream::from_std(second.into())) {
@@ -205,7 +218,7 @@ pub(crate) fn has_ended(tcp: &TcpStream) -> bool {
 }
 
 /// Notes that the system must tell of more before it is worth asking it.
-fn is_spent(tcp: &TcpStream, interest: Interest) {
+pub(crate) fn mark_spent(tcp: &TcpStream, interest: Interest) {
     let _ = tcp.try_io(interest, || io::Result::<()>::Err(ErrorKind::WouldBlock.into()));
 }
 
