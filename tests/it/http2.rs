@@ -20,7 +20,7 @@ use socket2::SockRef;
 
 use gogate::config::document::ServiceProtocol;
 
-use crate::upstream::{Gateway, Upstream, document, eventually, service, yaml};
+use crate::upstream::{Gateway, PATIENCE, Upstream, document, eventually, service, yaml};
 
 /// A client with prior knowledge, and the runtime that it lives on.
 pub struct Client {
@@ -260,6 +260,56 @@ fn a_client_that_only_resets_is_sent_away() {
         None
     });
     assert_eq!(reason, Some(Reason::ENHANCE_YOUR_CALM));
+}
+
+#[test]
+fn a_client_whose_deadlines_pass_keeps_its_connection() {
+    const STREAMS: usize = 120;
+    let upstream = Upstream::start(|mut peer| {
+        while let Some(request) = peer.request() {
+            if !request.start.contains("/slow") {
+                peer.send("HTTP/1.1 204 No Content\r\n\r\n");
+            }
+        }
+    });
+    let mut document = document(&[upstream.address]);
+    service(&mut document).timeouts.connect = Duration::from_secs(60);
+    let gateway = Gateway::start(&document);
+    let mut client = Client::connect(gateway.address());
+    for round in 1..=4 {
+        let slow: Vec<_> = (0..STREAMS).map(|_| client.send(get("/slow"), "")).collect();
+        assert_eq!(client.ask(get("/"), "").0, 204, "all of them have arrived");
+        // The client's deadline.
+        std::thread::sleep(Duration::from_millis(200));
+        assert_eq!(client.ask(get("/"), "").0, 204);
+        drop(slow);
+        gateway.await_metric(&format!("code=\"499\"}} {}", round * STREAMS));
+    }
+    assert_eq!(client.ask(get("/"), "").0, 204);
+}
+
+#[test]
+fn an_upload_that_its_client_gives_up_is_no_malformed_request() {
+    let (arrived, arrivals) = std::sync::mpsc::channel();
+    let upstream = Upstream::start(move |mut peer| {
+        let _ = peer.0.read(&mut [0]);
+        arrived.send(()).unwrap();
+        let _ = peer.0.read_to_end(&mut Vec::new());
+    });
+    let gateway = Gateway::start(&document(&[upstream.address]));
+    for (count, leaves) in (1..).zip([false, true, false]) {
+        let mut client = Client::connect(gateway.address());
+        let request = Request::post("http://a.example/").body(()).unwrap();
+        let (_response, mut sending) = client.requests.send_request(request, false).unwrap();
+        sending.send_data(Bytes::from_static(b"half"), false).unwrap();
+        arrivals.recv_timeout(PATIENCE).unwrap();
+        if leaves {
+            drop(client);
+        } else {
+            sending.send_reset(Reason::CANCEL);
+        }
+        gateway.await_metric(&format!("method=\"POST\",code=\"499\"}} {count}"));
+    }
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::{
     pin::pin,
     rc::Rc,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Poll, ready},
     time::Duration,
 };
 
@@ -47,7 +47,6 @@ use crate::{
 
 /// For how long a client may take to read why its head is refused.
 const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
-const LINGER_BUFFER: usize = 16 << 10;
 
 /// For how long an idle connection stays open after the drain began.
 const LAST_REQUEST: Duration = Duration::from_secs(1);
@@ -327,16 +326,8 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
             return;
         }
     }
-    if io.end().is_err() {
-        return;
-    }
-    let mut buffer = Vec::with_capacity(LINGER_BUFFER);
-    let read = |cx: &mut Context<'_>| {
-        buffer.clear();
-        io.poll_read(cx, &mut buffer).map(|read| read.ok().filter(|bytes| *bytes > 0))
-    };
     // Its place may go to a new client.
     client.deadline.mark_idle();
     let linger = if refusal.is_some() { Linger::BRIEF } else { Linger::UPLOAD };
-    linger.run(client, read).await;
+    linger.close(client, io).await;
 }

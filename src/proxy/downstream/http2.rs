@@ -35,8 +35,8 @@ use crate::{
     },
 };
 
-/// Requests that a client may give up within [`RESETS_WINDOW`] beyond those that it let end: a client that goes on costs, and
-/// gets nothing. Deadlines count, too: a busy client of a service that hangs can reach it.
+/// Requests that a client may give up at once within [`RESETS_WINDOW`] beyond those that it let end: a client that goes on costs, and
+/// gets nothing.
 const RESETS_MAX: u32 = 200;
 const RESETS_WINDOW: Duration = Duration::from_secs(1);
 
@@ -107,16 +107,11 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
 }
 
 /// Closes once the client has had everything: a WINDOW_UPDATE that meets a closed socket resets it, with all that was still to be sent.
+/// While descriptors are scarce, it only waits until the client is silent.
 async fn end(client: &Client, io: &Io) {
     client.deadline.mark_idle();
     client.deadline.within(client.keep_alive, socket::all_sent(io.tcp())).await;
-    let read = |cx: &mut Context<'_>| {
-        let read = client.worker.buffers.poll_look(io, cx, TURN_BYTES, |_| {});
-        read.map(|read| read.ok().filter(|bytes| *bytes > 0))
-    };
-    if io.end().is_ok() {
-        Linger::DOWNLOAD.run(client, read).await;
-    }
+    Linger::DOWNLOAD.close(client, io).await;
 }
 
 // === impl Wire ===
@@ -136,7 +131,7 @@ impl Wire<'_> {
     fn read(self, cx: &mut Context<'_>) -> bool {
         let mut left = TURN_BYTES;
         while left > 0 && self.session.borrow().takes_input() {
-            match self.client.worker.buffers.poll_look(self.io, cx, left, |bytes| self.receive(bytes)) {
+            match self.client.worker.buffers.poll_read_with(self.io, cx, left, |bytes| self.receive(bytes)) {
                 Poll::Ready(Ok(read @ 1..)) => left -= read,
                 Poll::Ready(_) => _ = self.session.borrow_mut().fail(None),
                 Poll::Pending => return false,
@@ -198,7 +193,7 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
         if has_more && session.borrow().takes_input() {
             cx.waker().wake_by_ref();
         }
-        session.borrow_mut().rest();
+        session.borrow_mut().end_turn();
         if !self.under_way.is_empty() {
             deadline.mark_busy();
             self.is_at_work = true;
@@ -225,8 +220,8 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
     /// Begins with the requests that have come; whether there were any.
     fn accept(&mut self, begin: &impl Fn(Request) -> F) -> bool {
         let Wire { client, session, .. } = self.wire;
-        let cancelled = session.borrow_mut().take_cancelled();
-        (0..cancelled).for_each(|_| self.count(Ended::Reset));
+        let early_resets = session.borrow_mut().take_early_resets();
+        (0..early_resets).for_each(|_| self.count_reset());
         let before = self.under_way.len();
         while let Some(request) = session.borrow_mut().next_request() {
             self.under_way.push(pin_large(|| begin(request)));
@@ -247,10 +242,14 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
     }
 
     fn count(&mut self, ended: Ended) {
-        if ended == Ended::Responded {
-            self.resets = self.resets.saturating_sub(1);
-            return;
+        match ended {
+            Ended::Responded => self.resets = self.resets.saturating_sub(1),
+            Ended::Cancelled => {}
+            Ended::Reset => self.count_reset(),
         }
+    }
+
+    fn count_reset(&mut self) {
         let Wire { client, session, .. } = self.wire;
         let now = client.worker.deadlines.ticked();
         if now.saturating_duration_since(self.resets_since) >= RESETS_WINDOW {

@@ -41,9 +41,14 @@ use crate::{
 pub(super) enum Ended {
     /// With a response, whole or not.
     Responded,
-    /// The client gave it up.
+    /// The client gave it up after it had waited for it: a deadline, or a user who left the page.
+    Cancelled,
+    /// The client gave it up at once, or broke a rule.
     Reset,
 }
+
+/// Who waits so long before it cancels can give up no more than ten times `limits.streams` requests a second.
+const WAITED_MIN: Duration = Duration::from_millis(100);
 
 /// Has a session forget a stream when it is dropped.
 struct Finish<'a>(&'a RefCell<Session>, u32);
@@ -62,6 +67,11 @@ pub(super) async fn exchange(
 ) -> Ended {
     let Request { id, is_head, ref mut head } = request;
     let _open = (OpenStream::new(&client.listener), Finish(session, id));
+    let began = client.worker.deadlines.coarse_now();
+    let given_up = || {
+        let has_waited = client.worker.deadlines.ticked() >= began + WAITED_MIN;
+        if has_waited && session.borrow().is_cancelled(id) { Ended::Cancelled } else { Ended::Reset }
+    };
     let (length, expects) = head.as_ref().map_or((None, false), |head| (head.length, head.expects_continue));
     let stream = Rc::new(ClientStream::new(Rc::clone(session), id, length, expects));
     let admitted = head.as_mut().map_err(|refusal| refusal.clone()).and_then(|head| {
@@ -86,6 +96,10 @@ pub(super) async fn exchange(
     let responded = {
         let mut respond = pin!(respond(&client, parts, body));
         poll_fn(|cx| {
+            // Before its body is found to end early, which would be logged as a malformed request.
+            if stream.is_upload_cancelled() {
+                return Poll::Ready(None);
+            }
             let responded = respond.as_mut().poll(cx);
             client.take_hints().into_iter().for_each(|head| stream.hint(head.status, &head.headers));
             match responded {
@@ -96,7 +110,7 @@ pub(super) async fn exchange(
         })
         .await
     };
-    let Some((response, tunnel)) = responded else { return Ended::Reset };
+    let Some((response, tunnel)) = responded else { return given_up() };
     if let Some(tunnel) = tunnel {
         Box::pin(switch(&client, &stream, response, tunnel)).await;
         return Ended::Responded;
@@ -109,7 +123,7 @@ pub(super) async fn exchange(
     let is_all = has_no_body || length == Some(0);
     complete(&client, &mut head, length.filter(|_| !has_no_body));
     if stream.respond(&head, is_all).is_err() {
-        return Ended::Reset;
+        return given_up();
     }
     drop(head);
     if !is_all && send_body(&client, &stream, &mut body).await.is_none() {

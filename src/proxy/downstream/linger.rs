@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use crate::proxy::{exchange::client::Client, worker::deadline::Wait};
+use crate::proxy::{
+    exchange::client::Client,
+    worker::{deadline::Wait, io::Io},
+};
 
 const BYTES_MAX: usize = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,6 +35,17 @@ impl Linger {
         Self { time: Duration::from_secs(30), drain_time: SECOND, silence: Duration::from_secs(5) };
     /// For a client of HTTP/2, which writes as long as it reads the last response.
     pub(super) const DOWNLOAD: Self = Self { drain_time: Self::UPLOAD.time, ..Self::UPLOAD };
+
+    /// Ends this direction of a connection, and reads the other to its end.
+    pub(super) async fn close(self, client: &Client, io: &Io) {
+        let read = |cx: &mut Context<'_>| {
+            let read = client.worker.buffers.poll_read_with(io, cx, usize::MAX, |_| {});
+            read.map(|read| read.ok().filter(|bytes| *bytes > 0))
+        };
+        if io.end().is_ok() {
+            self.run(client, read).await;
+        }
+    }
 
     /// `read` drops some bytes and says how many; none at the end.
     pub(super) async fn run(

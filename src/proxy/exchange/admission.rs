@@ -132,7 +132,7 @@ async fn ask_service(
     let upstream = &view.upstreams[policy.upstream];
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
     let mut question =
-        Outgoing::new(Method::GET, &policy.target, (question, None), RequestBody::None, scratch, transport);
+        Outgoing::new(Method::GET, &policy.target, question, None, RequestBody::None, scratch, transport);
     let end = Instant::now() + policy.timeout();
     let options = ForwardOptions {
         hash: None,

@@ -117,7 +117,8 @@ impl Copy {
         let request = Outgoing::new(
             self.method.clone(),
             &self.uri,
-            (&self.headers, None),
+            &self.headers,
+            None,
             body,
             scratch,
             &self.upstream.plan.transport,

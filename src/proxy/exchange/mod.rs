@@ -300,8 +300,9 @@ fn outgoing(
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
     let fields =
         ClientFields { peer: &client.peer, request_id: &context.request_id, host: request.host.as_ref() };
-    let fields = (&parts.headers, request.is_plain.then_some(fields));
-    let outgoing = Outgoing::new(parts.method.clone(), &request.uri, fields, body, scratch, transport);
+    let fields = request.is_plain.then_some(fields);
+    let outgoing =
+        Outgoing::new(parts.method.clone(), &request.uri, &parts.headers, fields, body, scratch, transport);
     Outgoing { keeps_lines: request.is_plain && parts.version != Version::HTTP_2, ..outgoing }
 }
 

@@ -52,6 +52,11 @@ impl ClientStream {
         self.session.borrow_mut().watch(self.id, cx)
     }
 
+    /// Whether the client has given up before all of its body was taken.
+    pub(crate) fn is_upload_cancelled(&self) -> bool {
+        !self.has_ended.get() && self.session.borrow().is_cancelled(self.id)
+    }
+
     /// Begins the response.
     pub(crate) fn respond(&self, head: &response::Parts, is_all: bool) -> Result<(), Reset> {
         // Nobody is told to go on after the last word.

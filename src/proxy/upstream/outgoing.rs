@@ -60,7 +60,8 @@ impl Outgoing {
     pub(crate) fn new(
         method: Method,
         target: &Uri,
-        (headers, client): (&HeaderMap, Option<ClientFields<'_>>),
+        headers: &HeaderMap,
+        client: Option<ClientFields<'_>>,
         body: RequestBody,
         scratch: &RefCell<Vec<u8>>,
         transport: &Transport,
@@ -95,7 +96,7 @@ impl Outgoing {
         match length {
             Some(0) if says_nothing_follows(headers) => field("content-length", b"0"),
             Some(0) => {}
-            Some(length) => field("content-length", length.to_string().as_bytes()),
+            Some(length) => field("content-length", itoa::Buffer::new().format(length).as_bytes()),
             None => field("transfer-encoding", b"chunked"),
         }
         head.extend_from_slice(b"\r\n");
@@ -212,8 +213,7 @@ mod tests {
         }
         let body = RequestBody::whole(Bytes::from_static(body.as_bytes()));
         let (target, scratch) = (Uri::from_static("/a?b"), RefCell::default());
-        let outgoing =
-            Outgoing::new(method, &target, (&headers, None), body, &scratch, &Transport::default());
+        let outgoing = Outgoing::new(method, &target, &headers, None, body, &scratch, &Transport::default());
         let Head::Http1(head) = outgoing.head else { panic!("it is HTTP/1") };
         String::from_utf8(head.to_vec()).unwrap()
     }

@@ -87,16 +87,16 @@ impl Buffers {
     }
 
     /// The same for somebody who keeps nothing of it.
-    pub(crate) fn poll_look(
+    pub(crate) fn poll_read_with(
         &self,
         io: &Io,
         cx: &mut Context<'_>,
         bytes_max: usize,
-        look: impl FnOnce(&[u8]),
+        consume: impl FnOnce(&[u8]),
     ) -> Poll<io::Result<usize>> {
         let mut block = self.block();
         let taken = ready!(io.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
-        look(&block);
+        consume(&block);
         Poll::Ready(Ok(taken))
     }
 

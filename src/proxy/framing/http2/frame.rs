@@ -64,7 +64,7 @@ pub(super) enum Frame<'a> {
         is_last: bool,
     },
     Headers {
-        begun: Begun,
+        start: BlockStart,
         piece: &'a [u8],
         is_whole: bool,
     },
@@ -97,7 +97,7 @@ pub(super) enum Frame<'a> {
 
 /// What the first frame of a field block says.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Begun {
+pub(super) struct BlockStart {
     pub(super) id: u32,
     /// The client sends nothing more on this stream.
     pub(super) is_last: bool,
@@ -128,8 +128,8 @@ pub(super) fn read(frame: &[u8]) -> Option<Frame<'_>> {
         (HEADERS, 1.., _) => {
             let (priority, piece) = unpadded()?.split_at_checked(if has(HAS_PRIORITY) { 5 } else { 0 })?;
             let depends_on_itself = priority.try_into().is_ok_and(depends_on_itself);
-            let begun = Begun { id, is_last: has(END_STREAM), depends_on_itself };
-            Frame::Headers { begun, piece, is_whole: has(END_HEADERS) }
+            let start = BlockStart { id, is_last: has(END_STREAM), depends_on_itself };
+            Frame::Headers { start, piece, is_whole: has(END_HEADERS) }
         }
         (CONTINUATION, 1.., _) => Frame::Continuation { id, piece: payload, is_whole: has(END_HEADERS) },
         (PRIORITY, 1.., _) => {

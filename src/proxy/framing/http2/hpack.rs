@@ -18,7 +18,7 @@ const OVERHEAD: usize = 32;
 /// How a field's first byte begins, and the bits that are left there for a number (section 6).
 type Form = (u8, u32);
 const INDEXED: Form = (0x80, 7);
-const REMEMBERED: Form = (0x40, 6);
+const INCREMENTAL_INDEXING: Form = (0x40, 6);
 const TABLE_SIZE: Form = (0x20, 5);
 const NEVER_INDEXED: Form = (0x10, 4);
 const LITERAL: Form = (0x00, 4);
@@ -27,7 +27,7 @@ const HUFFMAN: Form = (0x80, 7);
 const PLAIN: Form = (0x00, 7);
 
 /// What seldom comes twice would push out of the table what does.
-static NOT_REMEMBERED: [HeaderName; 6] = [
+static NOT_INDEXED: [HeaderName; 6] = [
     header::CONTENT_LENGTH,
     header::ETAG,
     header::LAST_MODIFIED,
@@ -229,14 +229,14 @@ impl Decoder {
             table.resize(number(block, TABLE_SIZE).filter(|size| *size <= TABLE_MAX)?);
         }
         while !block.is_empty() {
-            let forms = [INDEXED, REMEMBERED, LITERAL, NEVER_INDEXED];
+            let forms = [INDEXED, INCREMENTAL_INDEXING, LITERAL, NEVER_INDEXED];
             let form = forms.into_iter().find(|form| begins_with(block, *form))?;
             let field = match number(block, form)? {
                 index if form == INDEXED => table.get(index)?.clone(),
                 0 => Field::named(string(block, &mut scratch)?)?.with(string(block, &mut scratch)?)?,
                 index => table.get(index)?.with(string(block, &mut scratch)?)?,
             };
-            if form == REMEMBERED {
+            if form == INCREMENTAL_INDEXING {
                 table.add(field.clone());
             }
             take(field).then_some(())?;
@@ -314,13 +314,13 @@ impl Encoder {
             _ if value.is_sensitive() || name == header::SET_COOKIE || name == header::AUTHORIZATION => {
                 NEVER_INDEXED
             }
-            _ if NOT_REMEMBERED.contains(name) => LITERAL,
+            _ if NOT_INDEXED.contains(name) => LITERAL,
             _ if OVERHEAD + name.as_str().len() + value.len() > self.table.size_max / 4 * 3 => LITERAL,
-            _ => REMEMBERED,
+            _ => INCREMENTAL_INDEXING,
         };
         let is_same =
             |field: &Field| matches!(field, Field::Regular(known, said) if known == name && said == value);
-        if form == REMEMBERED
+        if form == INCREMENTAL_INDEXING
             && let Some(place) = self.table.fields.iter().position(is_same)
         {
             return write_number(out, INDEXED, 1 + STATIC.len() + place);
@@ -332,7 +332,7 @@ impl Encoder {
             write_string(out, name.as_str().as_bytes());
         }
         write_string(out, value.as_bytes());
-        if form == REMEMBERED {
+        if form == INCREMENTAL_INDEXING {
             // A copy: the value holds all that was read with it.
             let copy = HeaderValue::from_bytes(value.as_bytes()).unwrap_or_else(|_| value.clone());
             self.table.add(Field::Regular(name.clone(), copy));

@@ -7,7 +7,7 @@
 use std::{mem, time::Instant};
 
 use crate::proxy::framing::http2::{
-    frame::{self, Begun, Code, Frame},
+    frame::{self, BlockStart, Code, Frame},
     head::Fields,
     session::{LAST_PING, Phase, Request, Session},
     stream::Stream,
@@ -55,24 +55,24 @@ impl Session {
     fn take_frame(&mut self, bytes: &[u8]) -> Result<(), Code> {
         let frame = frame::read(bytes).ok_or(Code::Protocol)?;
         check(self.input.has_settings || matches!(frame, Frame::Settings(_)), Code::Protocol)?;
-        if let Some((begun, mut block, size)) = self.input.block.take() {
+        if let Some((start, mut block, size)) = self.input.block.take() {
             let Frame::Continuation { id, piece, is_whole } = frame else { return Err(Code::Protocol) };
-            check(id == begun.id, Code::Protocol)?;
+            check(id == start.id, Code::Protocol)?;
             // With the frames' heads, so that empty ones count.
             let size = size + bytes.len();
             check(size <= OVERSIZE_MAX * self.limits.header_bytes, Code::EnhanceYourCalm)?;
             block.extend_from_slice(piece);
             if is_whole {
-                return self.take_block(begun, &block);
+                return self.take_block(start, &block);
             }
-            self.input.block = Some((begun, block, size));
+            self.input.block = Some((start, block, size));
             return Ok(());
         }
         match frame {
             Frame::Data { id, data, length, is_last } => self.take_data(id, data, length, is_last)?,
-            Frame::Headers { begun, piece, is_whole: true } => self.take_block(begun, piece)?,
-            Frame::Headers { begun, piece, .. } => {
-                self.input.block = Some((begun, piece.to_vec(), bytes.len()));
+            Frame::Headers { start, piece, is_whole: true } => self.take_block(start, piece)?,
+            Frame::Headers { start, piece, .. } => {
+                self.input.block = Some((start, piece.to_vec(), bytes.len()));
             }
             Frame::Continuation { .. } => return Err(Code::Protocol),
             Frame::Priority { id, depends_on_itself: true } if self.is_idle(id) => {
@@ -81,6 +81,9 @@ impl Session {
             Frame::Priority { id, depends_on_itself: true } => self.reset(id, Code::Protocol),
             Frame::Reset { id } => {
                 check(!self.is_idle(id), Code::Protocol)?;
+                if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed()) {
+                    stream.is_cancelled = true;
+                }
                 self.give_up(id);
             }
             Frame::Settings(settings) => self.take_settings(settings)?,
@@ -106,8 +109,8 @@ impl Session {
         Ok(stream)
     }
 
-    fn take_block(&mut self, begun: Begun, block: &[u8]) -> Result<(), Code> {
-        let (id, mut fields) = (begun.id, Fields::default());
+    fn take_block(&mut self, start: BlockStart, block: &[u8]) -> Result<(), Code> {
+        let (id, mut fields) = (start.id, Fields::default());
         let size_max = OVERSIZE_MAX * self.limits.header_bytes;
         let read = self.input.decoder.read(block, |field| {
             fields.add(field, &self.limits);
@@ -117,14 +120,14 @@ impl Session {
         check(read.is_some() && id % 2 == 1, Code::Protocol)?;
         if id > self.last_id {
             self.last_id = id;
-            self.begin(begun, fields, block.len());
+            self.begin(start, fields, block.len());
             return Ok(());
         }
         let Some(stream) = self.receiving(id)? else {
             return check(self.reset.contains(&id), Code::Protocol);
         };
         match fields.into_trailers() {
-            Some(trailers) if begun.is_last && !begun.depends_on_itself && stream.add(&[], true) => {
+            Some(trailers) if start.is_last && !start.depends_on_itself && stream.add(&[], true) => {
                 stream.trailers = Some(Box::new(trailers));
                 self.settle(id);
             }
@@ -133,7 +136,12 @@ impl Session {
         Ok(())
     }
 
-    fn begin(&mut self, Begun { id, is_last, depends_on_itself }: Begun, fields: Fields, bytes: usize) {
+    fn begin(
+        &mut self,
+        BlockStart { id, is_last, depends_on_itself }: BlockStart,
+        fields: Fields,
+        bytes: usize,
+    ) {
         // PRIORITY has had it reset before it began.
         if self.reset.back() == Some(&id) {
             return;

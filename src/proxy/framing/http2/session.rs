@@ -22,7 +22,7 @@ use crate::{
     proxy::{
         framing::http2::{
             credit::Credit,
-            frame::{self, Begun, Code},
+            frame::{self, BlockStart, Code},
             head::RequestHead,
             hpack::Decoder,
             output::Output,
@@ -57,7 +57,7 @@ pub(crate) struct Session {
     /// Requests that have not been handed out, the oldest first.
     pub(super) requests: VecDeque<Request>,
     /// How many were reset before that.
-    cancelled: u32,
+    early_resets: u32,
     /// Streams that wait to send.
     pub(super) queue: VecDeque<u32>,
     /// Frames for these may be on their way, and are passed over (RFC 9113, section 5.1).
@@ -96,7 +96,7 @@ pub(super) struct Input {
     /// A frame that has not come whole.
     pub(super) partial: Vec<u8>,
     /// The same for a field block, and the bytes of its frames.
-    pub(super) block: Option<(Begun, Vec<u8>, usize)>,
+    pub(super) block: Option<(BlockStart, Vec<u8>, usize)>,
     pub(super) decoder: Decoder,
 }
 
@@ -152,7 +152,7 @@ impl Session {
             streams: HashMap::new(),
             open: 0,
             requests: VecDeque::new(),
-            cancelled: 0,
+            early_resets: 0,
             queue: VecDeque::new(),
             reset: VecDeque::new(),
             last_id: 0,
@@ -185,8 +185,8 @@ impl Session {
     }
 
     /// How many requests were reset before they were handed out, since the last call.
-    pub(crate) fn take_cancelled(&mut self) -> u32 {
-        mem::take(&mut self.cancelled)
+    pub(crate) fn take_early_resets(&mut self) -> u32 {
+        mem::take(&mut self.early_resets)
     }
 
     /// What is to be sent now. Until [`Session::sent`], the next call begins with the same bytes.
@@ -205,8 +205,8 @@ impl Session {
         self.output.advance(bytes);
     }
 
-    /// Ends a turn: gives back what an idle connection does not need, and counts the rest.
-    pub(crate) fn rest(&mut self) {
+    /// Gives back what an idle connection does not need, and counts the rest.
+    pub(crate) fn end_turn(&mut self) {
         if self.streams.is_empty() {
             (self.streams, self.requests, self.queue) = Default::default();
         }
@@ -243,6 +243,7 @@ impl Session {
         }
         self.requests.clear();
         for stream in self.streams.values_mut() {
+            stream.is_cancelled |= code.is_none() && !stream.is_reset;
             stream.is_reset = true;
             stream.wake();
         }
@@ -330,6 +331,11 @@ impl Session {
         self.streams.get(&id).is_some_and(Stream::is_read)
     }
 
+    /// Whether the client has reset a stream, or has left.
+    pub(crate) fn is_cancelled(&self, id: u32) -> bool {
+        self.streams.get(&id).is_some_and(|stream| stream.is_cancelled)
+    }
+
     /// How much of its last piece a response has still to send. Its task is woken when that changes, or the stream is reset.
     pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<usize, Reset> {
         let stream = live(&mut self.streams, id)?;
@@ -408,7 +414,7 @@ impl Session {
         self.settle(id);
         if let Ok(place) = self.requests.binary_search_by_key(&id, |request| request.id) {
             self.requests.remove(place);
-            self.cancelled += 1;
+            self.early_resets += 1;
             self.finish(id);
         }
     }

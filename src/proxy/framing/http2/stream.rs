@@ -17,6 +17,8 @@ const PIECE_MAX: usize = 32 << 10;
 pub(super) struct Stream {
     /// By either side, or with its connection.
     pub(super) is_reset: bool,
+    /// By the client, which has broken no rule.
+    pub(super) is_cancelled: bool,
     /// It counts towards `limits.streams`.
     pub(super) is_open: bool,
     /// Of the request's future, whatever that waits for.

@@ -102,7 +102,7 @@ impl Pair {
             }
             frames.push((kind, flags, id, payload));
         }
-        self.session.rest();
+        self.session.end_turn();
         frames
     }
 
@@ -252,7 +252,7 @@ fn a_request_that_is_reset_at_once_is_counted_and_not_handed_out() {
         pair.send(RST_STREAM, 0, id, &[0; 4]).unwrap();
     }
     assert!(pair.session.next_request().is_none());
-    assert_eq!((pair.session.take_cancelled(), pair.read()), (10, vec![]));
+    assert_eq!((pair.session.take_early_resets(), pair.read()), (10, vec![]));
 }
 
 #[test]
