@@ -358,6 +358,31 @@ fn without_descriptors_open_connections_go_on_and_new_ones_are_refused() {
 }
 
 #[test]
+fn a_node_that_stops_right_after_it_had_no_descriptors_responds_to_who_has_queued() {
+    let mut cluster = TestCluster::start(1);
+    cluster
+        .apply(0, "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: all, respond: {} }]\n");
+    let web = cluster.web(0);
+    let mut idle = cluster.take_free_descriptors(0, web);
+    // One may find a descriptor that the node needed for a moment.
+    let refused = (0..10).find(|_| {
+        let mut client = Peer::connect(web);
+        let is_refused = client.get("/").status() == 503;
+        idle.push(client.0.into_inner());
+        is_refused
+    });
+    assert!(refused.is_some());
+    drop(idle);
+    cluster.limit_descriptors(0, 1024);
+    let mut queued: Vec<_> = (0..10).map(|_| Peer::connect(web)).collect();
+    queued.iter_mut().for_each(|client| client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n"));
+    cluster.stop(0);
+    for client in &mut queued {
+        assert!(matches!(client.response().status(), 200 | 503));
+    }
+}
+
+#[test]
 fn idle_clients_leave_descriptors_to_everyone_else() {
     const DESCRIPTORS: usize = 512;
     const TOGETHER: usize = 80;

@@ -180,7 +180,10 @@ pub(super) async fn accept(
                 if Descriptors::are_lacking(&error) {
                     refuse_waiting(&server, &listener.state, &socket, &mut spare);
                 }
-                tokio::time::sleep(OUT_OF_DESCRIPTORS_REST).await;
+                // A worker that is told to stop may end within the pause, and who has queued would be reset.
+                if tokio::time::timeout(OUT_OF_DESCRIPTORS_REST, &mut stop).await.is_ok() {
+                    break;
+                }
             }
         }
     }
