@@ -288,7 +288,16 @@ impl TestCluster {
     /// Applies a document at `node`; panics unless all nodes run it and the schema of documents takes it.
     #[track_caller]
     pub fn apply(&self, node: usize, document: &str) -> Value {
-        let (status, response) = json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
+        let put = || json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
+        let (mut status, mut response) = put();
+        // On a busy machine megabytes take longer than a node waits. The same document makes no second version.
+        if response["type"] == "urn:gogate:problem:unknown-outcome" {
+            (status, response) =
+                eventually(Duration::from_secs(120), "the outcome is known", || match put() {
+                    (503 | 504, response) => Err(response.to_string()),
+                    known => Ok(known),
+                });
+        }
         assert_eq!(status, 200, "{response}");
         assert_eq!(refusal(document), None, "{document:.1000}");
         response
