@@ -102,6 +102,8 @@ async fn two_disks_are_put_back(led: usize, leads: usize, format: u8) {
     let nodes = start_led_by(&places, 3, led, format).await;
     register_all(&nodes[0], "old", ENTRIES_AHEAD).await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
+    // It sets aside the state that it starts with.
+    nodes[2].keep_applied().await;
     shutdown_all(nodes).await;
 
     copies.iter().zip(&places).for_each(|(copy, place)| copy.put_back(place));
@@ -117,7 +119,9 @@ async fn two_disks_are_put_back(led: usize, leads: usize, format: u8) {
     .await;
     assert_eq!([0, 1, 2].map(|node: usize| nodes[node].metrics().differences), [0, 0, 1]);
     let kept = set_aside(&places[2]);
-    assert!(kept.len() == 1 && kept[0].instances.iter().any(|instance| &*instance.id == "old-19"));
+    assert_eq!(kept.len(), 1);
+    let old = kept[0].instances.iter().filter(|instance| instance.id.starts_with("old-"));
+    assert_eq!(old.count(), ENTRIES_AHEAD, "all that it held is kept");
     let reports = nodes[0].member_reports(TIMEOUT).await;
     for (member, report) in reports {
         let told = report.unwrap().difference;
