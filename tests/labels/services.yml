@@ -13,6 +13,8 @@ services:
     labels:
       - traefik.http.routers.assets.rule=Host(`site.test`) && PathPrefix(`/assets`)
       - traefik.http.routers.assets.service=data@docker
+      # Both rules are equally long, and Traefik would choose by chance.
+      - traefik.http.routers.assets.priority=100
       - traefik.http.routers.site.rule=Host(`site.test`) || Host(`www.site.test`)
       - traefik.http.routers.site.middlewares=bare
       - traefik.http.middlewares.bare.redirectregex.regex=^http://www\.site\.test/(.*)
