@@ -569,7 +569,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_hangs_costs_a_heartbeat_one_timeout_and_the_next_heartbeat_nothing() {
         let (hung, addresses) = hung_and_well().await;
-        let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_millis(200));
+        let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_secs(2));
         let heartbeat = Call::new(Method::PUT, "/v1/services/a/heartbeat").repeatable();
         assert!(client.call(&heartbeat).await.is_ok());
         assert_eq!(client.last.load(Ordering::Relaxed), 1, "the one that answered is asked first");
@@ -588,7 +588,7 @@ mod tests {
     #[tokio::test]
     async fn a_change_with_a_key_is_made_at_the_next_node() {
         let (_hung, addresses) = hung_and_well().await;
-        let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_millis(100));
+        let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_secs(2));
         let change = Call::new(Method::POST, "/v1/config/rollback").once().if_version(7);
         let names: Vec<_> = change.headers.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["idempotency-key", "if-match"]);

@@ -2,7 +2,6 @@
 
 use std::{
     io::{Read, Write},
-    net::TcpListener,
     time::Duration,
 };
 
@@ -15,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::{
     auth::{BCRYPT, ask, basic, sha256},
-    harness::{TestCluster, eventually as wait_for, get, gogate, has_metric, run},
+    harness::{TestCluster, eventually as wait_for, free_address, get, gogate, has_metric, run},
     jwt::{SECRET, bearer, hs256, in_seconds},
     upstream::{Gateway, Peer, Upstream, document, eventually, service, yaml},
 };
@@ -46,10 +45,6 @@ impl Logged {
         let text = std::fs::read_to_string(self.folder.path().join("access.log")).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
-}
-
-fn refused_address() -> std::net::SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 #[test]
@@ -143,7 +138,7 @@ policies:
 #[test]
 fn an_endpoint_that_was_tried_in_vain_counts_as_an_attempt() {
     let upstream = Upstream::echo();
-    let logged = Logged::start(&document(&[refused_address(), upstream.address]));
+    let logged = Logged::start(&document(&[free_address(), upstream.address]));
     // In turn: at least one of two requests meets the dead endpoint first.
     for _ in 0..2 {
         assert_eq!(logged.gateway.client().get("/").status(), 200);
@@ -162,7 +157,7 @@ fn a_response_of_the_gateway_itself_has_its_reason() {
         "listeners: { web: { address: '127.0.0.1:0' } }
 services: { dead: { endpoints: [{ address: 'REFUSED' }] } }
 routes: [{ name: dead, match: { path_prefix: /dead, methods: [GET] }, service: dead }]"
-            .replace("REFUSED", &refused_address().to_string())
+            .replace("REFUSED", &free_address().to_string())
             .as_str(),
     );
     let logged = Logged::start(&document);
@@ -199,7 +194,7 @@ routes: [{ name: dead, match: { path_prefix: /dead, methods: [GET] }, service: d
 
 #[test]
 fn a_request_that_is_refused_over_http_2_has_a_line_that_says_so() {
-    let logged = Logged::start(&document(&[refused_address()]));
+    let logged = Logged::start(&document(&[free_address()]));
     let mut client = crate::http2::Client::connect(logged.gateway.address());
     let response = client.send(http::Request::get("http://a.example/").header("x", "x".repeat(40_000)), "");
     assert_eq!(client.read(response).unwrap().0.status(), 431);

@@ -13,6 +13,7 @@ use gogate::config::node::AccessTarget;
 use serde_json::json;
 
 use crate::{
+    harness::free_address,
     jwt::{SECRET, bearer, good_claims, hs256, in_seconds},
     upstream::{Gateway, Message, Peer, Upstream, eventually, yaml},
 };
@@ -428,10 +429,7 @@ fn conditions_on_the_requested_resource_do_not_reach_the_other_service() {
 
 #[test]
 fn nobody_passes_unasked() {
-    let gone = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap()
-    };
+    let gone = free_address();
     let silent = Upstream::start(|mut peer| {
         peer.request();
         // Until the gateway gives up.

@@ -72,7 +72,10 @@ fn each_node_says_what_it_makes_of_its_own_file() {
             "n3": { "not_after": day(2088) },
         },
     });
-    assert_eq!(shop(&cluster), expected);
+    eventually(WITHIN, "all nodes report in time", || match shop(&cluster) {
+        shown if shown == expected => Ok(()),
+        shown => Err(shown.to_string()),
+    });
 
     // The old one stays in use.
     std::fs::write(cluster.dir.path().join("files-1/shop.pem"), "nothing").unwrap();

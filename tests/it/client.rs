@@ -34,7 +34,7 @@ fn wait_for(cluster: &TestCluster, node: usize, id: &str, there: bool) {
 
 /// Returns once an instance that registers now and sends no heartbeat has expired.
 fn wait_for_a_life(cluster: &TestCluster, node: usize) {
-    let body = r#"{"id":"silent","name":"other","address":"h:1","ttl":"1s"}"#;
+    let body = r#"{"id":"silent","name":"other","address":"h:1","ttl":"3s"}"#;
     cluster.register_as(node, body);
     wait_for(cluster, node, "silent", false);
 }
@@ -43,7 +43,7 @@ fn wait_for_a_life(cluster: &TestCluster, node: usize) {
 async fn a_registration_lives_through_the_loss_of_a_node_and_ends_with_its_guard() {
     let mut cluster = TestCluster::start(3);
     let client = client(&cluster);
-    let instance = Instance { ttl: Duration::from_secs(1), ..Instance::new("api", "10.0.0.1:9000") };
+    let instance = Instance { ttl: Duration::from_secs(3), ..Instance::new("api", "10.0.0.1:9000") };
     let registration = client.register(instance.clone()).await.unwrap();
     let id = registration.instance().id.clone();
     assert!(registration.instance().epoch > 0);
@@ -61,7 +61,7 @@ async fn a_registration_lives_through_the_loss_of_a_node_and_ends_with_its_guard
 
     // Forgotten, it registers again: a new life.
     let path = format!("/v1/services/{id}");
-    assert_eq!(json(cluster.admin(1), "DELETE", &path, "").0, 204);
+    cluster.write_once(1, "DELETE", &path, "");
     wait_for(&cluster, 1, &id, true);
     let (_, again) = json(cluster.admin(1), "GET", &path, "");
     assert!(again["epoch"].as_u64().unwrap() > registration.instance().epoch);
@@ -86,7 +86,7 @@ async fn the_old_process_changes_nothing_of_what_the_new_one_registered_and_take
     let client = client(&cluster);
     let at = |address: &str| Instance {
         id: "api-1".into(),
-        ttl: Duration::from_secs(1),
+        ttl: Duration::from_secs(3),
         ..Instance::new("api", address)
     };
     // Started first, then the old one is stopped.

@@ -202,7 +202,14 @@ fn the_largest_document_is_written_through_a_follower_and_a_larger_one_is_too_la
         largest.push_str(&format!("#{}\n", "x".repeat(missing.min(1000).saturating_sub(2))));
     }
     largest.truncate(8 << 20);
-    assert_eq!(cluster.apply(follower, &largest)["version"], 1);
+    // On a busy machine megabytes take longer than a node waits. The same document makes no second version.
+    let (status, response) = eventually(Duration::from_secs(150), "the outcome is known", || {
+        match json(cluster.admin(follower), "PUT", "/v1/config?timeout=20s", &largest) {
+            (503 | 504, response) => Err(response.to_string()),
+            known => Ok(known),
+        }
+    });
+    assert_eq!((status, &response["version"]), (200, &1.into()), "{response}");
     largest.push('\n');
     assert_eq!(json(cluster.admin(follower), "PUT", "/v1/config", &largest).0, 413);
 }

@@ -63,6 +63,11 @@ fn fill_and_empty(cluster: &TestCluster, service: &TestService, victim: usize, w
     }
     let found = cluster.instances(victim).unwrap();
     assert!(expected.is_subset(&found), "{expected:?} are not all in {found:?}");
+    // Else it would expire between two lists that are compared.
+    eventually(NOTICES, "what has no more heartbeats expires", || {
+        let ids = cluster.instances(victim)?;
+        if ids.contains(&name("beats")) { Err(format!("{ids:?}")) } else { Ok(()) }
+    });
 }
 
 /// An instance that only knows `victim`, which has left the consensus, lives on for all.

@@ -45,7 +45,7 @@ async fn a_call_does_what_its_line_of_the_admin_api_does() {
     let admin = cluster.admin(0);
     let mut client = client(&cluster, 0).await;
     let request = RegisterRequest {
-        ttl_ms: Some(1500),
+        ttl_ms: Some(600_500),
         weight: Some(3),
         metadata: HashMap::from([("zone".to_owned(), "x".to_owned())]),
         tags: vec!["blue".to_owned()],
@@ -54,11 +54,11 @@ async fn a_call_does_what_its_line_of_the_admin_api_does() {
     let reply = client.register(request.clone()).await.unwrap().into_inner();
     let registered = reply.instance.unwrap();
     assert!(reply.created && registered.epoch == reply.index);
-    assert_eq!((registered.ttl_ms, registered.expires_in_ms), (1500, Some(1500)));
+    assert_eq!((registered.ttl_ms, registered.expires_in_ms), (600_500, Some(600_500)));
     let (_, seen) = json(admin, "GET", "/v1/services/a%2F1", "");
     assert_eq!(
         (&seen["weight"], &seen["metadata"]["zone"], &seen["ttl"]),
-        (&3.into(), &"x".into(), &"1500ms".into())
+        (&3.into(), &"x".into(), &"600500ms".into())
     );
     assert!(!client.register(request).await.unwrap().into_inner().created, "the same id replaces");
 
@@ -66,9 +66,9 @@ async fn a_call_does_what_its_line_of_the_admin_api_does() {
     let replaced = client.heartbeat(heartbeat(Some(registered.epoch))).await.unwrap_err();
     assert_eq!(replaced.code(), Code::FailedPrecondition, "{}", replaced.message());
     let heartbeat = client.heartbeat(heartbeat(None)).await.unwrap().into_inner();
-    assert_eq!(heartbeat.expires_in_ms, Some(1500));
+    assert_eq!(heartbeat.expires_in_ms, Some(600_500));
     let as_before = client.beat(BeatRequest { id: "a/1".to_owned() }).await.unwrap().into_inner();
-    assert_eq!((as_before.epoch, as_before.expires_in_ms), (heartbeat.epoch, Some(1500)));
+    assert_eq!((as_before.epoch, as_before.expires_in_ms), (heartbeat.epoch, Some(600_500)));
     let list =
         |tag: &str| ListRequest { name: "api".to_owned(), tag: tag.to_owned(), ..ListRequest::default() };
     let listed = client.list(list("blue")).await.unwrap().into_inner();

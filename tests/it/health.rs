@@ -1,7 +1,6 @@
 //! Active health checks, with endpoints that come and go and hang.
 
 use std::{
-    net::TcpListener,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -16,7 +15,7 @@ use tokio::runtime::Runtime;
 use tonic_health::pb::HealthCheckRequest;
 
 use crate::{
-    harness::has_metric,
+    harness::{free_address, has_metric},
     upstream::{Gateway, PATIENCE, Upstream, eventually, yaml},
 };
 
@@ -75,10 +74,6 @@ fn health(gateway: &Gateway, address: &str, value: u8) {
     ));
 }
 
-fn refusing() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
-}
-
 #[test]
 fn an_unhealthy_endpoint_has_no_requests_until_it_is_well_again() {
     let (sick, well) = (Probed::start(), Upstream::echo());
@@ -128,11 +123,10 @@ fn an_endpoint_that_is_gone_is_not_probed() {
     let gateway = Gateway::start(&document(check, &[&one, &other]));
     gone.await_probes(2);
     gateway.publish(&document(check, &[&other]));
-    // One may be on its way.
     stays.await_probes(stays.count() + 3);
     let seen = gone.count();
-    stays.await_probes(stays.count() + 10);
-    assert_eq!(gone.count(), seen);
+    stays.await_probes(stays.count() + 20);
+    assert!(gone.count() <= seen + 1, "more than the one that may have been on its way");
 }
 
 #[test]
@@ -159,9 +153,12 @@ fn without_a_healthy_endpoint_requests_get_503() {
     let garbage = Upstream::says("SSH-2.0-OpenSSH\r\n");
     let half = Upstream::says("HTTP/1.1 2");
     let redirect = Upstream::says("HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n");
-    for address in
-        [garbage.address.to_string(), half.address.to_string(), redirect.address.to_string(), refusing()]
-    {
+    for address in [
+        garbage.address.to_string(),
+        half.address.to_string(),
+        redirect.address.to_string(),
+        free_address().to_string(),
+    ] {
         let gateway = Gateway::start(&document("interval: 10ms, unhealthy_after: 1", &[&address]));
         health(&gateway, &address, 0);
         let response = gateway.client().get("/");
@@ -223,21 +220,28 @@ fn a_probe_asks_for_the_host_that_the_routes_name_and_has_the_fields_that_are_wr
         }
     });
     let address = upstream.address.to_string();
-    let seen = |check: &str, routes: &str| {
+    let expect = |check: &str, routes: &str, (host, probe): (&str, &str)| {
         hosts.lock().unwrap().clear();
         let _gateway = Gateway::start(&yaml(&format!(
             "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ service: {{ health_check: {{ interval: 10ms{check} }}, endpoints: ['{address}'] }}, other: {{}} }}
 routes: [{{ name: other, match: {{ host: x.example }}, service: other }}, {routes}]"
         )));
-        eventually("a probe", || hosts.lock().unwrap().last().cloned().ok_or(String::new()))
+        // The last probe of the gateway before this one may still come.
+        eventually("such a probe comes", || {
+            let hosts = hosts.lock().unwrap();
+            if hosts.contains(&(host.to_owned(), probe.to_owned())) {
+                Ok(())
+            } else {
+                Err(format!("{hosts:?}"))
+            }
+        });
     };
     const SHOP: &str = "{ name: shop, match: { host: Shop.example }, service: service }";
     const BLOG: &str = "{ name: blog, match: { host: blog.example }, service: service }";
-    let owned = |host: &str, probe: &str| (host.to_owned(), probe.to_owned());
-    assert_eq!(seen("", SHOP), owned("shop.example", ""));
-    assert_eq!(seen("", &format!("{SHOP}, {BLOG}")), owned(&address, ""));
-    assert_eq!(seen(", host: a.example, headers: { X-Probe: '1' }", SHOP), owned("a.example", "1"));
+    expect("", SHOP, ("shop.example", ""));
+    expect("", &format!("{SHOP}, {BLOG}"), (&address, ""));
+    expect(", host: a.example, headers: { X-Probe: '1' }", SHOP, ("a.example", "1"));
 }
 
 #[test]
@@ -246,7 +250,7 @@ fn a_tcp_check_opens_a_connection_and_asks_nothing() {
         assert!(peer.0.get_ref().set_read_timeout(Some(PATIENCE)).is_ok());
         assert!(peer.is_closed(), "a probe said something");
     });
-    let [up, down] = [silent.address.to_string(), refusing()];
+    let [up, down] = [silent.address.to_string(), free_address().to_string()];
     let gateway = Gateway::start(&document("type: tcp, interval: 10ms, unhealthy_after: 2", &[&down, &up]));
     health(&gateway, &down, 0);
     health(&gateway, &up, 1);

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{Read, Write},
-    net::TcpListener,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,7 +11,10 @@ use std::{
 
 use regex::Regex;
 
-use crate::upstream::{Gateway, Peer, Upstream, yaml};
+use crate::{
+    harness::free_address,
+    upstream::{Gateway, Peer, Upstream, yaml},
+};
 
 const PAGE: &str = include_str!("../../docs/metrics.md");
 
@@ -82,7 +84,7 @@ fn every_metric_and_every_reason_is_documented_and_no_other() {
 #[test]
 fn every_figure_has_the_value_that_the_traffic_gave_it() {
     let alive = Upstream::echo();
-    let dead = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let dead = free_address();
     let echo = Upstream::start(|mut peer| {
         let mut bytes = [0; 5];
         while peer.0.read_exact(&mut bytes).is_ok() {

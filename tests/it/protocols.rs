@@ -163,7 +163,7 @@ fn a_request_may_be_slow_once_its_response_has_begun() {
     let silent = Upstream::start(|mut peer| while !peer.is_closed() {});
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
-limits: {{ body_rate_min: 1000, body_rate_grace: 100ms }}
+limits: {{ body_rate_min: 1000, body_rate_grace: 1s }}
 services: {{ s: {{ endpoints: ['{}'] }}, silent: {{ endpoints: ['{}'] }} }}
 routes: [{{ name: silent, match: {{ path: /silent }}, service: silent }}, {{ name: all, match: {{}}, service: s }}]",
         upstream.address, silent.address

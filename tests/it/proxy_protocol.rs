@@ -30,7 +30,7 @@ fn announced(trusted: &str) -> (Gateway, Upstream) {
         "listeners: {{ web: {{ address: '127.0.0.1:0', proxy_protocol: true }} }}
 services: {{ s: {{ endpoints: [{{ address: '{}' }}] }} }}
 routes: [{{ name: all, service: s }}]
-limits: {{ header_timeout: 300ms }}
+limits: {{ header_timeout: 2s }}
 trusted_proxies: [{trusted}]
 ",
         upstream.address

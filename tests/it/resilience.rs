@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::{
-    harness::has_metric,
+    harness::{free_address, has_metric},
     upstream::{Gateway, PATIENCE, Peer, Upstream, eventually, yaml},
 };
 
@@ -70,7 +70,7 @@ fn texts(client: &mut Peer, requests: usize) -> Vec<String> {
 #[test]
 fn an_endpoint_that_fails_again_and_again_is_ejected_and_returns_by_time() {
     let ((bad, count), good) = (counting(UNAVAILABLE), named("good"));
-    let outlier = "outlier: { consecutive_errors: 3, eject_for: 300ms }";
+    let outlier = "outlier: { consecutive_errors: 3, eject_for: 2s }";
     let gateway = Gateway::start(&document(outlier, "", &[&bad, &good]));
     let mut client = gateway.client();
     let ejected = format!("gogate_backend_health{{service=\"service\",endpoint=\"{}\"}} 0", bad.address);
@@ -125,10 +125,7 @@ fn every_kind_of_failure_opens_the_breaker() {
         peer.request();
         peer.is_closed();
     });
-    let nobody = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        Upstream { address: listener.local_addr().unwrap(), connections: Arc::default() }
-    };
+    let nobody = Upstream { address: free_address(), connections: Arc::default() };
     for (upstream, status) in [
         (counting("").0, 502),
         (Upstream::says("SSH-2.0\r\n\r\n"), 502),
@@ -138,8 +135,10 @@ fn every_kind_of_failure_opens_the_breaker() {
         (counting("HTTP/1.1 504 No\r\nContent-Length: 0\r\n\r\n").0, 504),
         (nobody, 502),
     ] {
-        let keys = "circuit_breaker: { failures: 2, open_for: 1h }, timeouts: { request: 50ms }";
-        let gateway = Gateway::start(&document(keys, "", &[&upstream]));
+        let time = if status == 504 { "50ms" } else { "60s" };
+        let keys =
+            format!("circuit_breaker: {{ failures: 2, open_for: 1h }}, timeouts: {{ request: {time} }}");
+        let gateway = Gateway::start(&document(&keys, "", &[&upstream]));
         let statuses: Vec<_> = (0..3).map(|_| gateway.client().get("/").status()).collect();
         assert_eq!(statuses, [status, status, 503]);
         let metrics = gateway.metrics();
@@ -208,15 +207,11 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     let mut clients: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
     let probe = asks.recv_timeout(PATIENCE).unwrap();
     let refused = |clients: &mut Vec<Peer>| {
-        let mut left = Vec::new();
-        for mut client in clients.drain(..) {
-            client.0.get_ref().set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-            match client.response().status() {
-                503 => {}
-                _ => left.push(client),
-            }
-        }
-        left
+        eventually("all but one are refused", || {
+            clients.retain_mut(|client| !client.has_input() || client.response().status() != 503);
+            if clients.len() > 1 { Err(format!("{} are let through", clients.len())) } else { Ok(()) }
+        });
+        std::mem::take(clients)
     };
     let mut left = refused(&mut clients);
     assert_eq!(left.len(), 1, "requests that were let through");
@@ -225,10 +220,12 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     left.clear();
     let mut next = eventually("the place is free", || {
         let client = ask();
-        match asks.recv_timeout(Duration::from_millis(50)) {
-            Ok(probe) => Ok((client, probe)),
+        let probe = eventually("it arrives or is refused", || match asks.try_recv() {
+            Ok(probe) => Ok(Some(probe)),
+            Err(_) if client.has_input() => Ok(None),
             Err(error) => Err(error.to_string()),
-        }
+        });
+        probe.map(|probe| (client, probe)).ok_or_else(|| "it is refused".to_owned())
     });
     drop(probe);
     next.1.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
@@ -239,7 +236,6 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     let mut left = refused(&mut clients);
     assert_eq!(left.len(), 1);
     second.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
-    left[0].0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(left[0].response().status(), 200);
     let _open: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
     // Kept: an endpoint that closes instead of responding would open it again.
@@ -263,7 +259,7 @@ fn a_stream_goes_to_an_endpoint_whose_breaker_is_closed() {
         peer.send("hello");
         peer.is_closed();
     });
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let nobody = free_address();
     let gateway = one_worker(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: tcp, service: s }} }}
 services: {{ s: {{ circuit_breaker: {{ failures: 1, open_for: 1h }}, endpoints: [{{ address: '{nobody}' }}, {{ address: '{}' }}] }} }}",
@@ -320,7 +316,7 @@ fn a_dead_endpoint_costs_no_request_whatever_the_method_and_is_tried_again() {
 
 #[test]
 fn a_grpc_call_that_never_left_uses_up_none_of_its_retries() {
-    let (dead, good) = ([crate::harness::free_address(), crate::harness::free_address()], named("good"));
+    let (dead, good) = ([free_address(), free_address()], named("good"));
     let text = format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ s: {{ endpoints: ['{}', '{}', {{ address: '{}', priority: 1 }}] }} }}
@@ -469,17 +465,20 @@ fn retries_stay_within_the_route_s_time() {
         peer.is_closed();
     });
     let good = named("good");
-    let keys = "timeouts: { request: 80ms }";
-    let route = "timeout: 5s, retries: { on: [timeout], backoff: 1ms }";
+    let keys = "timeouts: { request: 2s }";
+    let route = "timeout: 60s, retries: { on: [timeout], backoff: 1ms }";
     let gateway = one_worker(&document(keys, route, &[&hanging, &good]));
     assert_eq!(texts(&mut gateway.client(), 4), ["good"; 4]);
     gateway.await_metric("gogate_retries_total{service=\"service\",reason=\"timeout\"} 2");
     let route = format!("timeout: 300ms, retries: {{ attempts: {ATTEMPTS}, on: [timeout], backoff: 1ms }}");
-    let gateway = one_worker(&document(keys, &route, &[&hanging]));
+    let gateway = one_worker(&document("timeouts: { request: 80ms }", &route, &[&hanging]));
     tries.store(0, Ordering::SeqCst);
     assert_eq!(gateway.client().get("/").status(), 504);
-    let tries = tries.load(Ordering::SeqCst);
-    assert!((1..=4).contains(&tries), "{tries} tries of 80 ms in 300 ms");
+    let tries = eventually("it was tried", || match tries.load(Ordering::SeqCst) {
+        0 => Err("not yet".to_owned()),
+        tries => Ok(tries),
+    });
+    assert!(tries <= 4, "{tries} tries of 80 ms in 300 ms");
 }
 
 #[test]

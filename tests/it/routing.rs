@@ -1,7 +1,7 @@
 //! Which route takes a request, and what it does with it.
 
 use std::{
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
     sync::{
         Mutex,
         mpsc::{self, Receiver},
@@ -11,7 +11,10 @@ use std::{
 
 use gogate::config::document::Document;
 
-use crate::upstream::{Gateway, Message, PATIENCE, Peer, Upstream, yaml};
+use crate::{
+    harness::free_address,
+    upstream::{Gateway, Message, PATIENCE, Peer, Upstream, yaml},
+};
 
 /// An endpoint that responds with this name and the request's line.
 fn named(name: &'static str) -> Upstream {
@@ -374,7 +377,7 @@ fn a_shadow_that_is_silent_dead_overrun_or_speaks_another_protocol_changes_nothi
     assert_eq!((client.get("/").status(), client.get("/").status()), (200, 200));
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"sent\"} 2");
 
-    let dead = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let dead = free_address();
     let gateway = mirroring(dead, 100);
     assert_eq!(gateway.client().get("/").status(), 200);
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"failed\"} 1");

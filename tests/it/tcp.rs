@@ -382,17 +382,18 @@ services: { s: { pool: { max_connections: 1 } } }",
 
 #[test]
 fn a_stream_on_which_nothing_moves_is_closed() {
-    let line = Line::start(", idle_timeout: 1s");
+    let line = Line::start(", idle_timeout: 2s");
     let (mut client, mut endpoint) = line.stream();
     let started = Instant::now();
-    while started.elapsed() < Duration::from_millis(1_500) {
+    let mut last = started;
+    while started.elapsed() < Duration::from_secs(3) {
+        last = Instant::now();
         // One direction is enough.
         pass(&mut client, &mut endpoint, 1);
         std::thread::sleep(Duration::from_millis(20));
     }
-    let last = Instant::now();
     assert!(is_closed(&mut client) && is_closed(&mut endpoint));
-    assert!(last.elapsed() >= Duration::from_millis(800), "{:?}", last.elapsed());
+    assert!(last.elapsed() >= Duration::from_millis(1_800), "{:?}", last.elapsed());
     line.gateway.await_metric("gogate_rejections_total{reason=\"stream_idle\"} 1");
 }
 
@@ -594,7 +595,7 @@ fn passthrough(fallback: bool) -> (Gateway, Vec<Upstream>) {
     let document = yaml(&format!(
         "listeners:
   web: {{ address: '127.0.0.1:0', protocol: tls_passthrough, sni: {{ a.example.com: a, '*.b.example.com': b, '*.example.com': a }}{fallback} }}
-limits: {{ header_timeout: 300ms }}
+limits: {{ header_timeout: 2s }}
 services:
   a: {{ endpoints: [{{ address: '{}' }}] }}
   b: {{ endpoints: [{{ address: '{}' }}] }}

@@ -39,14 +39,13 @@ fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() 
     // Half a service that is due at once would expire over several ticks: these are too small for that.
     std::thread::scope(|scope| {
         for service in 0..EACH {
-            let admin = cluster.admin(service % NODES);
+            let cluster = &cluster;
             scope.spawn(move || {
                 for number in 0..EACH {
                     let id = format!("s{service}-{number}");
                     let body =
                         format!(r#"{{"id":"{id}","name":"s{service}","address":"10.0.0.1:80","ttl":"1s"}}"#);
-                    let (status, response) = json(admin, "POST", "/v1/services", &body);
-                    assert_eq!(status, 201, "{response}");
+                    cluster.write_once(service % NODES, "POST", "/v1/services", &body);
                 }
             });
         }
@@ -266,7 +265,7 @@ fn a_node_that_slept_takes_no_heartbeat_of_what_expired_meanwhile() {
     let cluster = TestCluster::start(NODES);
     let leader = cluster.leader();
     let (sleeper, awake) = ((leader + 1) % NODES, (leader + 2) % NODES);
-    let body = r#"{"id":"mortal","name":"s","address":"127.0.0.1:9","ttl":"1s"}"#;
+    let body = r#"{"id":"mortal","name":"s","address":"127.0.0.1:9","ttl":"4s"}"#;
     assert_eq!(json(cluster.admin(sleeper), "POST", "/v1/services", body).0, 201);
     assert_eq!(json(cluster.admin(sleeper), "PUT", "/v1/services/mortal/heartbeat", "").0, 200);
     cluster.signal(sleeper, rustix::process::Signal::STOP);

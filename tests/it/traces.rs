@@ -21,7 +21,10 @@ use opentelemetry_proto::tonic::{
 };
 use prost::Message as _;
 
-use crate::upstream::{Gateway, Upstream, document, yaml};
+use crate::{
+    harness::free_address,
+    upstream::{Gateway, Upstream, document, yaml},
+};
 
 const CLIENTS: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -278,7 +281,7 @@ async fn a_collector_that_nobody_can_verify_is_an_error_and_no_panic() {
 fn requests_do_not_notice_that_the_collector_is_dead() {
     let upstream = Upstream::echo();
     for is_grpc in [false, true] {
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let nobody = free_address();
         let config = TracesConfig {
             endpoint: format!("http://{nobody}").parse().unwrap(),
             is_grpc,

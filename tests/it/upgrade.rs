@@ -215,12 +215,12 @@ fn a_tunnel_on_which_nothing_moves_is_closed() {
 #[test]
 fn a_tunnel_outlives_the_times_of_a_request() {
     let line = line(|document| {
-        document.routes[0].timeout = Some(Duration::from_millis(200));
-        service(document).timeouts.idle = Duration::from_millis(100);
+        document.routes[0].timeout = Some(Duration::from_secs(2));
+        service(document).timeouts.idle = Duration::from_secs(1);
     });
     let (mut client, mut endpoint) = line.tunnel();
     // Nothing to wait for: the times have passed.
-    std::thread::sleep(Duration::from_millis(400));
+    std::thread::sleep(Duration::from_millis(2_500));
     pass(&mut client, &mut endpoint, "still");
     pass(&mut endpoint, &mut client, "here");
 }

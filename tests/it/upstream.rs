@@ -131,6 +131,15 @@ impl Peer {
         Peer::new(TcpStream::connect(address).unwrap())
     }
 
+    /// Whether something has come, without waiting for it.
+    pub fn has_input(&self) -> bool {
+        let stream = self.0.get_ref();
+        stream.set_nonblocking(true).unwrap();
+        let has_input = !self.0.buffer().is_empty() || stream.peek(&mut [0]).is_ok();
+        stream.set_nonblocking(false).unwrap();
+        has_input
+    }
+
     /// Goes without an end.
     pub fn reset(self) {
         SockRef::from(self.0.get_ref()).set_linger(Some(Duration::ZERO)).unwrap();

@@ -24,7 +24,8 @@ fn at() -> SocketAddr {
 
 /// Registers `id`; the index of the change.
 fn register(cluster: &TestCluster, node: usize, id: &str, name: &str) -> u64 {
-    cluster.register(node, id, name, at())["index"].as_u64().unwrap()
+    let body = format!(r#"{{"id":"{id}","name":"{name}","address":"{}","ttl":"0s"}}"#, at());
+    cluster.write_once(node, "POST", "/v1/services", &body)["index"].as_u64().unwrap()
 }
 
 fn deregister(admin: SocketAddr, id: &str) {
@@ -52,7 +53,7 @@ fn a_watcher_begins_with_a_snapshot_and_sees_every_kind_of_change() {
     assert_eq!((&snapshot.data["index"], &snapshot.data["config_version"]), (&first.into(), &0.into()));
     assert_eq!(snapshot.data["instances"][0]["address"], at().to_string());
 
-    let body = r#"{"id":"b","name":"api","address":"h:1","ttl":"1s","tags":["x"],"metadata":{"zone":"1"}}"#;
+    let body = r#"{"id":"b","name":"api","address":"h:1","ttl":"4s","tags":["x"],"metadata":{"zone":"1"}}"#;
     let (_, response) = json(admin, "POST", "/v1/services", body);
     let registered = events.expect();
     assert_eq!(registered.name, "registered");

@@ -8,7 +8,7 @@ use gogate_cluster::{
 };
 
 use crate::harness::{
-    TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all, start_all,
+    TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all, start_all, start_steady,
 };
 
 const INSTANCES: usize = 40;
@@ -65,7 +65,7 @@ async fn a_new_cluster_has_all_that_the_old_one_had_at_one_index() {
     old.shutdown().await;
 
     let places = places(3);
-    let nodes = start_all(&places).await;
+    let nodes = start_steady(&places).await;
     let follower = &nodes[(leader(&nodes).await + 1) % 3];
     let uuid = follower.status().cluster_uuid;
     newest_format(&nodes).await;

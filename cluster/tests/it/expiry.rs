@@ -7,7 +7,9 @@ use gogate_cluster::{
     state::{ChangeKind, Command, Heartbeat, Outcome, Registration},
 };
 
-use crate::harness::{TIMEOUT, eventually, has, leader, places, registration, shutdown_all, start_all};
+use crate::harness::{
+    TIMEOUT, eventually, has, leader, places, register_as, registration, shutdown_all, start_all,
+};
 
 const TTL: Duration = Duration::from_secs(4);
 
@@ -30,12 +32,8 @@ async fn register_mortal(node: &Cluster) -> Heartbeat {
 async fn register_for(node: &Cluster, ttl: Duration) -> Heartbeat {
     let mut registration = registration("mortal");
     registration.ttl_ms = u64::try_from(ttl.as_millis()).unwrap();
-    match node.propose(Command::Register(registration), TIMEOUT).await {
-        Ok(Outcome::Registered { instance, .. }) => {
-            Heartbeat { id: instance.id.clone(), epoch: instance.epoch, age_ms: 0 }
-        }
-        other => panic!("{other:?}"),
-    }
+    let instance = register_as(node, registration).await;
+    Heartbeat { id: instance.id.clone(), epoch: instance.epoch, age_ms: 0 }
 }
 
 /// The places of those that are not there, once the leader was sure in time, on a busy machine.
@@ -55,7 +53,7 @@ async fn a_silent_instance_expires_once_everywhere_and_not_early() {
     let mut nodes = start_all(&places).await;
     let leads = leader(&nodes).await;
     let silent = Registration { ttl_ms: 3_600_000, ..registration("silent") };
-    nodes[leads].propose(Command::Register(silent), TIMEOUT).await.unwrap();
+    register_as(&nodes[leads], silent).await;
     let log_clock = |node: &Cluster| node.read(|state| state.expires_in_ms("silent"));
     let heartbeat = register_mortal(&nodes[(leads + 1) % 3]).await;
     let (begun, mut last_heartbeat, mut leader_is_there) = (Instant::now(), Instant::now(), true);
@@ -91,12 +89,12 @@ async fn more_heartbeats_than_one_entry_holds_stop_no_tick() {
     let mortal = register_mortal(&node).await;
     let mut changes = node.changes();
     // Above what one write may hold; nobody knows these ids, and a heartbeat of theirs renews nothing.
-    let unknown = |at| Heartbeat { id: format!("{at:0>250}").into(), epoch: 1, age_ms: 0 };
-    let mut heartbeats: Vec<_> = (0..20_000).map(unknown).collect();
+    let stranger = |at| Heartbeat { id: format!("{at:0>250}").into(), epoch: 1, age_ms: 0 };
+    let mut heartbeats: Vec<_> = (0..20_000).map(stranger).collect();
     // The last of them all, in the last of the ticks.
     heartbeats.push(mortal);
     let heard = Instant::now();
-    node.forward_heartbeats(heartbeats).await.unwrap();
+    unknown(&node, &heartbeats).await;
     let lived = expired(&mut changes).await.1.duration_since(heard);
     assert!(lived >= TTL, "{lived:?}");
     node.shutdown().await;
@@ -157,7 +155,7 @@ async fn a_beat_that_was_taken_outlives_the_leader_wherever_it_arrived() {
         let leads = leader(&nodes).await;
         let heartbeat = register_for(&nodes[leads], LIFE).await;
         let silent = Registration { ttl_ms: 60_000, ..registration("silent") };
-        nodes[leads].propose(Command::Register(silent), TIMEOUT).await.unwrap();
+        register_as(&nodes[leads], silent).await;
         eventually("some of its life is over everywhere", || {
             let over = |node: &Cluster| {
                 node.read(|state| state.expires_in_ms("silent")).is_some_and(|left| left <= 60_000 - SPENT_MS)

@@ -107,6 +107,17 @@ pub async fn start_all(places: &[Place]) -> Vec<Cluster> {
     started.into_iter().map(|started| started.unwrap()).collect()
 }
 
+/// The same, for a test in which the leader has to stay: no pause of a busy machine starts an election.
+pub async fn start_steady(places: &[Place]) -> Vec<Cluster> {
+    let started = places.iter().map(|place| {
+        let mut config = place.config(places);
+        config.timers.campaign_min = Duration::from_secs(3);
+        config.timers.campaign_max = Duration::from_secs(4);
+        Cluster::start(config)
+    });
+    futures_util::future::try_join_all(started).await.unwrap()
+}
+
 pub async fn shutdown_all(nodes: Vec<Cluster>) {
     futures_util::future::join_all(nodes.iter().map(Cluster::shutdown)).await;
 }
@@ -164,14 +175,18 @@ pub fn registration(id: &str) -> Registration {
     }
 }
 
-/// A busy machine may elect another leader at any moment, which leaves an outcome unknown: the same id again does no harm.
 pub async fn register(node: &Cluster, id: &str) -> Arc<Instance> {
+    register_as(node, registration(id)).await
+}
+
+/// A busy machine may elect another leader at any moment, which leaves an outcome unknown: the same id again does no harm.
+pub async fn register_as(node: &Cluster, registration: Registration) -> Arc<Instance> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        match node.propose(Command::Register(registration(id)), TIMEOUT).await {
+        match node.propose(Command::Register(registration.clone()), TIMEOUT).await {
             Ok(Outcome::Registered { instance, .. }) => return instance,
             Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(10)).await,
-            other => panic!("{id} was not registered: {other:?}"),
+            other => panic!("{} was not registered: {other:?}", registration.id),
         }
     }
 }

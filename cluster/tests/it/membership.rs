@@ -12,7 +12,7 @@ use gogate_cluster::{
 
 use crate::harness::{
     Place, TIMEOUT, eventually, has, leader, make_leader, places, register, registration, shutdown_all,
-    start_all,
+    start_all, start_steady,
 };
 
 fn voters(node: &Cluster) -> Vec<u64> {
@@ -58,7 +58,7 @@ async fn write(node: &Cluster, name: &str, done: &AtomicBool) -> Written {
 async fn the_leadership_goes_over_without_losing_or_failing_a_write() {
     const ROUNDS: usize = 8;
     let places = places(3);
-    let nodes = start_all(&places).await;
+    let nodes = start_steady(&places).await;
     leader(&nodes).await;
     let done = AtomicBool::new(false);
     let hand_over = async {
@@ -90,7 +90,7 @@ async fn the_leadership_goes_over_without_losing_or_failing_a_write() {
 async fn the_leadership_goes_to_whom_it_was_meant_for_and_to_nobody_who_cannot_lead() {
     let all = places(4);
     let (founders, other) = all.split_at(3);
-    let nodes = start_all(founders).await;
+    let nodes = start_steady(founders).await;
     let leads = leader(&nodes).await;
     let to = nodes[(leads + 1) % 3].node_id();
     make_leader(&nodes[(leads + 2) % 3], to).await;
@@ -113,7 +113,7 @@ async fn the_leadership_goes_to_whom_it_was_meant_for_and_to_nobody_who_cannot_l
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_cannot_hand_over_leads_on() {
     let places = places(3);
-    let mut nodes = start_all(&places).await;
+    let mut nodes = start_steady(&places).await;
     let leads = nodes.remove(leader(&nodes).await);
     let gone = nodes.remove(0);
     let gone_id = gone.node_id();
@@ -132,7 +132,7 @@ async fn a_leader_that_cannot_hand_over_leads_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_node_hears_of_it_and_never_comes_back_under_its_id() {
     let places = places(3);
-    let mut nodes = start_all(&places).await;
+    let mut nodes = start_steady(&places).await;
     let out = nodes.remove((leader(&nodes).await + 1) % 3);
     let (id, place) = (out.node_id(), place_of(&places, &out));
     register(&out, "a").await;
@@ -201,7 +201,7 @@ async fn the_leader_may_be_removed_at_itself_and_writes_go_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_removed_that_the_majority_needs() {
     let places = places(3);
-    let mut nodes = start_all(&places).await;
+    let mut nodes = start_steady(&places).await;
     let leads = nodes.remove(leader(&nodes).await);
     let dead = nodes.remove(0);
     let (dead_id, living) = (dead.node_id(), nodes.remove(0));
@@ -228,7 +228,7 @@ async fn nothing_is_removed_that_the_majority_needs() {
 async fn a_node_that_waits_is_let_in_and_votes_when_it_has_caught_up() {
     let all = places(5);
     let (founders, others) = all.split_at(3);
-    let nodes = start_all(founders).await;
+    let nodes = start_steady(founders).await;
     let follower = &nodes[(leader(&nodes).await + 1) % 3];
     register(follower, "a").await;
 
@@ -309,7 +309,7 @@ async fn who_joins_is_not_held_up_by_a_removed_node_that_still_runs() {
 async fn a_learner_that_does_not_answer_is_not_promoted() {
     let all = places(4);
     let (founders, other) = all.split_at(3);
-    let nodes = start_all(founders).await;
+    let nodes = start_steady(founders).await;
     leader(&nodes).await;
     let mut config = other[0].config(founders);
     config.learner = true;
@@ -359,7 +359,7 @@ async fn a_temporary_node_that_disappears_is_removed_and_another_learner_is_not(
     let mut config = all[0].config(&all[..1]);
     config.timers.silence = Duration::from_secs(2);
     let leader = Cluster::start(config).await.unwrap();
-    for (place, temporary) in all[1..].iter().zip([true, false]) {
+    for (place, temporary) in all[1..].iter().zip([false, true]) {
         let config = ClusterConfig { learner: true, temporary, ..place.config(&all[..1]) };
         let learner = Cluster::start(config).await.unwrap();
         if temporary {
@@ -368,12 +368,12 @@ async fn a_temporary_node_that_disappears_is_removed_and_another_learner_is_not(
                 matches!(&refused, Err(ManageError::Refused(why)) if why.contains("temporary")),
                 "{refused:?}"
             );
+            assert_eq!(leader.status().members.len(), 3);
         }
         learner.shutdown().await;
     }
     let names = || leader.status().members.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
-    assert_eq!(names().len(), 3);
     eventually("it is no member any more", || (names().len() == 2).then_some(())).await;
-    assert_eq!(names(), [all[0].name.clone(), all[2].name.clone()]);
+    assert_eq!(names(), [all[0].name.clone(), all[1].name.clone()]);
     leader.shutdown().await;
 }

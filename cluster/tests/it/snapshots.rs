@@ -4,11 +4,13 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use gogate_cluster::{
     Cluster, ClusterConfig,
-    state::{Command, State},
+    state::State,
     storage::{DataDir, LogStore},
 };
 
-use crate::harness::{Place, TIMEOUT, eventually, has, leader, places, registration, shutdown_all};
+use crate::harness::{
+    Place, TIMEOUT, eventually, has, leader, places, register_as, registration, shutdown_all,
+};
 
 fn with_small_threshold(place: &Place, peers: &[Place]) -> ClusterConfig {
     let mut config = place.config(peers);
@@ -21,7 +23,7 @@ async fn register_large(node: &Cluster, id: &str) {
     let mut registration = registration(id);
     // Incompressible enough, and large enough for a snapshot of several pieces.
     registration.metadata = BTreeMap::from([("pad".to_owned(), id.repeat(32 << 10))]);
-    node.propose(Command::Register(registration), TIMEOUT).await.unwrap();
+    register_as(node, registration).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,7 +82,7 @@ async fn the_store_grows_with_what_there_is_and_not_with_what_was_written() {
         for at in 0..ROUND {
             let mut registration = registration(&format!("i{}", at % 10));
             registration.metadata = BTreeMap::from([("pad".to_owned(), format!("{at:03}").repeat(300))]);
-            node.propose(Command::Register(registration), TIMEOUT).await.unwrap();
+            register_as(&node, registration).await;
         }
         sizes.push(folder_bytes(&places[0].data_dir()));
     }

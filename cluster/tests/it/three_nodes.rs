@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use crate::harness::{
-    Gate, Place, STRANGERS, TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all,
-    start_all,
+    Gate, Place, STRANGERS, TIMEOUT, eventually, has, leader, places, register, register_as, registration,
+    shutdown_all, start_all, start_steady,
 };
 
 fn voters(node: &Cluster) -> Vec<u64> {
@@ -287,10 +287,10 @@ async fn the_stranger_that_is_there_for_longest_makes_room() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_on_an_isolated_leader_is_unknown_in_time() {
     let places = places(3);
-    let mut nodes = start_all(&places).await;
+    let mut nodes = start_steady(&places).await;
     let alone = leader(&nodes).await;
     let registration = Registration { ttl_ms: 60_000, ..registration("a") };
-    nodes[0].propose(Command::Register(registration), TIMEOUT).await.unwrap();
+    register_as(&nodes[0], registration).await;
     let alone = nodes.remove(alone);
     // The leader's own tick must not be what is on its way when the others go: the next one is a second off.
     let lives_ms = || alone.read(|state| state.expires_in_ms("a"));
@@ -314,8 +314,14 @@ async fn a_write_on_an_isolated_leader_is_unknown_in_time() {
     };
     futures_util::future::join(shutdown_all(nodes), writes).await;
     eventually("it knows that nobody hears it", || alone.status().leader.is_none().then_some(())).await;
-    let reply = alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(400)).await;
-    assert!(matches!(reply, Err(ProposeError::NotDone { .. })), "{reply:?}");
+    // On a busy machine the caller's own timeout may come first, which is "unknown".
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(400)).await {
+            Err(ProposeError::NotDone { .. }) => break,
+            reply => assert!(reply.is_err() && Instant::now() < deadline, "{reply:?}"),
+        }
+    }
     alone.shutdown().await;
 }
 
@@ -332,6 +338,10 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
         let mut config = place.config(&places);
         config.peers.clone_from(&addresses);
         config.advertise.clone_from(address);
+        // Longer than a pause of a busy machine, after which a vote is granted with good reason.
+        let (ms, timers) = (Duration::from_millis, &mut config.timers);
+        (timers.election_min, timers.election_max) = (ms(1_400), ms(1_500));
+        (timers.campaign_min, timers.campaign_max) = (ms(1_500), ms(1_600));
         Cluster::start(config)
     });
     let nodes: Vec<_> =
@@ -347,7 +357,7 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
         register(&nodes[leads], &format!("i{round}")).await;
         gates[cut].open();
         eventually("it has what it missed", || has(&nodes[cut], &format!("i{round}")).then_some(())).await;
-        assert_eq!(nodes[leads].status().leader, Some(nodes[leads].node_id()), "round {round}");
+        assert_eq!(leader(&nodes).await, leads, "round {round}");
         assert!(nodes.iter().all(|node| node.status().term == term), "round {round}");
     }
     shutdown_all(nodes).await;

@@ -288,16 +288,7 @@ impl TestCluster {
     /// Applies a document at `node`; panics unless all nodes run it and the schema of documents takes it.
     #[track_caller]
     pub fn apply(&self, node: usize, document: &str) -> Value {
-        let put = || json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
-        let (mut status, mut response) = put();
-        // On a busy machine megabytes take longer than a node waits. The same document makes no second version.
-        if response["type"] == "urn:gogate:problem:unknown-outcome" {
-            (status, response) =
-                eventually(Duration::from_secs(120), "the outcome is known", || match put() {
-                    (503 | 504, response) => Err(response.to_string()),
-                    known => Ok(known),
-                });
-        }
+        let (status, response) = json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
         assert_eq!(status, 200, "{response}");
         assert_eq!(refusal(document), None, "{document:.1000}");
         response
@@ -322,6 +313,18 @@ impl TestCluster {
                 }
             }
         })
+    }
+
+    /// Has a write carried out exactly once, also if a busy machine elects another leader meanwhile; panics unless it is acknowledged.
+    #[track_caller]
+    pub fn write_once(&self, node: usize, method: &str, path: &str, body: &str) -> Value {
+        let key = rand::random::<u64>().to_string();
+        let response = eventually(READY, "the outcome is known", || {
+            let response = call(self.admin(node), method, path, &[("idempotency-key", &key)], body).unwrap();
+            if matches!(response.status, 503 | 504) { Err(response.text()) } else { Ok(response) }
+        });
+        assert!((200..300).contains(&response.status), "{}", response.text());
+        response.json()
     }
 
     /// The ids of all instances, as `node` knows them by a linearizable read.
