@@ -9,7 +9,7 @@
 use std::{
     io,
     net::{SocketAddr, TcpListener as StdListener},
-    os::fd::OwnedFd,
+    os::fd::{AsFd, OwnedFd},
     pin::pin,
     rc::Rc,
     sync::Arc,
@@ -18,12 +18,16 @@ use std::{
 
 use bytes::Bytes;
 use http::Version;
+use rustix::net::{SocketFlags, acceptfrom_with};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
-use tokio::{io::AsyncReadExt, net::TcpStream, sync::oneshot};
+use tokio::{
+    io::AsyncReadExt,
+    net::{TcpListener, TcpStream},
+    sync::oneshot,
+};
 
 use crate::proxy::{
     downstream::{
-        accept_queue::AcceptQueue,
         http1, http2,
         permit::{Listener, Permit},
         tcp, tls,
@@ -146,16 +150,16 @@ fn guard(address: SocketAddr) -> Option<Socket> {
 // === accepting ===
 
 /// Accepts until `stop` is sent or dropped, and then what has queued already.
-pub(super) async fn accept(
+pub(crate) async fn accept(
     server: Rc<Server>,
     listener: Listener,
-    socket: Rc<AcceptQueue>,
+    socket: Rc<TcpListener>,
     stop: oneshot::Receiver<()>,
 ) {
     let mut stop = pin!(stop);
     let (mut spare, mut is_told) = (None, false);
     loop {
-        spare = spare.or_else(|| socket.duplicate());
+        spare = spare.or_else(|| socket.as_fd().try_clone_to_owned().ok());
         let accepted = tokio::select! {
             biased;
             _ = &mut stop => break,
@@ -188,21 +192,27 @@ pub(super) async fn accept(
         }
     }
     // No more than can have waited: where another process goes on with the socket, clients keep coming.
-    for (tcp, peer) in (0..=BACKLOG).map_while(|_| socket.try_accept().ok()) {
+    for (tcp, peer) in (0..=BACKLOG).map_while(|_| try_accept(&socket)) {
         hand_over(&server, &listener, tcp, peer);
     }
 }
 
+/// The next connection if one waits, whether or not the runtime has heard of it.
+fn try_accept(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
+    let (tcp, peer) = acceptfrom_with(socket, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC).ok()?;
+    Some((TcpStream::from_std(tcp.into()).ok()?, peer?.try_into().ok()?))
+}
+
 /// Tells the clients that wait that there is no descriptor for them: each has the place of `spare` for a moment.
-fn refuse_waiting(server: &Server, state: &ListenerState, socket: &AcceptQueue, spare: &mut Option<OwnedFd>) {
+fn refuse_waiting(server: &Server, state: &ListenerState, socket: &TcpListener, spare: &mut Option<OwnedFd>) {
     drop(spare.take());
     for _ in 0..REFUSED_AT_ONCE {
-        let Ok((tcp, peer)) = socket.try_accept() else { break };
+        let Some((tcp, peer)) = try_accept(socket) else { break };
         let view = server.view();
         let Some(settings) = view.table.listener(state.id) else { break };
         turn_away(&server.worker, state, settings, &tcp, peer, &ProxyError::TooManyConnections);
     }
-    *spare = socket.duplicate();
+    *spare = socket.as_fd().try_clone_to_owned().ok();
 }
 
 fn hand_over(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, client: SocketAddr) {

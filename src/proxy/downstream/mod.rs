@@ -1,6 +1,5 @@
 //! Clients: where they connect, and the protocols that they speak.
 
-mod accept_queue;
 pub(super) mod http1;
 pub(super) mod http2;
 mod http2_stream;

@@ -9,12 +9,14 @@ use std::{
     collections::BTreeMap,
     io,
     net::TcpListener as StdListener,
+    os::fd::AsFd,
     rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::{
+    net::TcpListener,
     runtime::{Builder, Handle, LocalOptions, LocalRuntime},
     sync::{mpsc, oneshot},
 };
@@ -22,7 +24,6 @@ use tokio::{
 use crate::{
     proxy::{
         downstream::{
-            accept_queue::AcceptQueue,
             listener,
             permit::{Listener, NodeListener},
         },
@@ -56,7 +57,7 @@ struct Accepting {
 /// Dropped, the listener stops accepting.
 struct Open {
     _stop: oneshot::Sender<()>,
-    socket: Rc<AcceptQueue>,
+    socket: Rc<TcpListener>,
 }
 
 /// What a worker is told. Listeners are numbered, for their names may change.
@@ -229,7 +230,7 @@ impl Thread {
     }
 
     fn open(&self, id: u64, name: Arc<str>, node: Arc<NodeListener>, socket: StdListener) {
-        let socket = match AcceptQueue::new(socket) {
+        let socket = match TcpListener::from_std(socket) {
             Ok(socket) => Rc::new(socket),
             // The other workers' sockets share the port.
             Err(error) => {
@@ -248,7 +249,7 @@ impl Thread {
         let listeners = self.listeners.borrow();
         let open = listeners.values().filter_map(|listener| listener.open.as_ref());
         // Without a descriptor left, a successor opens a socket of its own.
-        open.filter_map(|open| open.socket.duplicate()).map(StdListener::from).collect()
+        open.filter_map(|open| open.socket.as_fd().try_clone_to_owned().ok()).map(StdListener::from).collect()
     }
 
     fn drain(&self) {

@@ -218,7 +218,7 @@ pub(crate) fn has_ended(tcp: &TcpStream) -> bool {
 }
 
 /// Notes that the system must tell of more before it is worth asking it.
-pub(crate) fn mark_spent(tcp: &TcpStream, interest: Interest) {
+fn mark_spent(tcp: &TcpStream, interest: Interest) {
     let _ = tcp.try_io(interest, || io::Result::<()>::Err(ErrorKind::WouldBlock.into()));
 }
 
