@@ -315,11 +315,10 @@ async fn a_write_on_an_isolated_leader_is_unknown_in_time() {
     futures_util::future::join(shutdown_all(nodes), writes).await;
     eventually("it knows that nobody hears it", || alone.status().leader.is_none().then_some(())).await;
     // On a busy machine the caller's own timeout may come first, which is "unknown".
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    for tries in 1.. {
         match alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(400)).await {
             Err(ProposeError::NotDone { .. }) => break,
-            reply => assert!(reply.is_err() && Instant::now() < deadline, "{reply:?}"),
+            reply => assert!(tries < 5 && matches!(reply, Err(ProposeError::Unknown { .. })), "{reply:?}"),
         }
     }
     alone.shutdown().await;

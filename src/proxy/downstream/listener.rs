@@ -150,7 +150,7 @@ fn guard(address: SocketAddr) -> Option<Socket> {
 // === accepting ===
 
 /// Accepts until `stop` is sent or dropped, and then what has queued already.
-pub(crate) async fn accept(
+pub(super) async fn accept(
     server: Rc<Server>,
     listener: Listener,
     socket: Rc<TcpListener>,
