@@ -134,6 +134,7 @@ routes:
         200 => Ok(()),
         other => Err(other.to_string()),
     });
+    cluster.await_log(0, &["no leases of cluster-wide budgets"], 1);
     let log = cluster.log(0);
     assert_eq!(log.matches("no leases of cluster-wide budgets").count(), 1, "it is said once");
     eventually(SETTLED, "the end of it is said, too", || {

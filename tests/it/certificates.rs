@@ -82,10 +82,6 @@ fn give_secret(cluster: &TestCluster) {
     add_keys(cluster, 0, "peer", &format!("secret_file: \"{}\"", secret.display()));
 }
 
-fn log_of(cluster: &TestCluster, node: usize) -> String {
-    std::fs::read_to_string(cluster.dir.path().join(format!("n{}.log", node + 1))).unwrap()
-}
-
 #[test]
 fn the_admin_api_speaks_tls_alone_and_knows_callers_by_certificate() {
     let mut cluster = TestCluster::prepare(1);
@@ -144,7 +140,7 @@ fn the_admin_api_speaks_tls_alone_and_knows_callers_by_certificate() {
     });
     std::fs::write(folder.join("server.pem"), "nothing\n").unwrap();
     eventually(WITHIN, "a broken file is told", || {
-        let log = log_of(&cluster, 0);
+        let log = cluster.log(0);
         if log.contains("admin.tls") && log.contains("there is no certificate in PEM") {
             Ok(())
         } else {
@@ -175,8 +171,7 @@ fn with_a_client_ca_alone_every_certificate_of_it_is_an_admin() {
     assert!(code == Some(1) && said.contains("requires a client certificate"), "{said}");
     let (code, _, said) = command(&[&["--cert", &cert, "--key", &key][..], &register].concat());
     assert_eq!(code, Some(0), "{said}");
-    let log = log_of(&cluster, 0);
-    assert!(log.lines().any(|line| line.contains("by=me.test") && line.contains("outcome=201")), "{log}");
+    cluster.await_log(0, &["by=me.test", "outcome=201"], 1);
 }
 
 /// Gives a node a certificate for peers.
@@ -213,7 +208,7 @@ fn peers_know_each_other_by_certificate_and_take_new_ones_without_a_restart() {
     }
     for node in 0..3 {
         eventually(WITHIN, "the new certificate is read", || {
-            let log = log_of(&cluster, node);
+            let log = cluster.log(node);
             let read = log.lines().any(|line| line.contains("files reloaded") && line.contains("peer.tls"));
             if read { Ok(()) } else { Err(log) }
         });
@@ -263,14 +258,14 @@ fn a_peer_with_the_wrong_certificate_or_none_is_not_let_in() {
             _ => &["another secret"],
         };
         eventually(WITHIN, wrong, || {
-            let mut log = log_of(&cluster, 0);
+            let mut log = cluster.log(0);
             if wrong == "a secret beside" {
                 // Whoever asks first is told and ends, so that the other is never asked.
-                log.push_str(&log_of(&cluster, 1));
+                log.push_str(&cluster.log(1));
             }
             let told =
                 log.lines().any(|line| line.contains("WARN") && says.iter().any(|text| line.contains(text)));
-            if told { Ok(()) } else { Err(format!("{log}\n--- n2\n{}", log_of(&cluster, 1))) }
+            if told { Ok(()) } else { Err(format!("{log}\n--- n2\n{}", cluster.log(1))) }
         });
         // With another secret it does not even wait: it says so and ends.
         let ready = get(cluster.admin(0), "/readyz");
@@ -296,7 +291,7 @@ fn a_secret_is_replaced_while_peers_go_on_speaking() {
             std::fs::write(&new, lines).unwrap();
             std::fs::rename(&new, file).unwrap();
             eventually(WITHIN, "it is read", || {
-                let log = log_of(&cluster, node);
+                let log = cluster.log(node);
                 let read = log.lines().filter(|line| line.contains("files reloaded")).count();
                 if read > step { Ok(()) } else { Err(log) }
             });
@@ -313,7 +308,7 @@ fn a_secret_is_replaced_while_peers_go_on_speaking() {
     }
     assert_eq!(cluster.status(0).unwrap()["term"], before);
     for node in 0..3 {
-        let log = log_of(&cluster, node);
+        let log = cluster.log(node);
         assert!(!log.contains("another secret"), "{log}");
     }
     // The old one opens nothing any more.
@@ -321,7 +316,7 @@ fn a_secret_is_replaced_while_peers_go_on_speaking() {
     std::fs::write(&files[2], "old\n").unwrap();
     cluster.start_node(2);
     eventually(WITHIN, "it is refused", || {
-        let log = log_of(&cluster, 0);
+        let log = cluster.log(0);
         if log.contains("another secret") { Ok(()) } else { Err(log) }
     });
 }
@@ -342,7 +337,7 @@ fn a_certificate_for_another_host_is_refused_at_the_start_and_by_peers() {
     cluster.start_node(0);
     cluster.start_node(1);
     eventually(WITHIN, "its name is looked at", || {
-        let log = log_of(&cluster, 0);
+        let log = cluster.log(0);
         if log.contains("not valid for name") { Ok(()) } else { Err(log) }
     });
     assert_eq!(get(cluster.admin(0), "/readyz").unwrap().status, 503);

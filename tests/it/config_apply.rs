@@ -236,15 +236,6 @@ fn comes_to_serve(cluster: &TestCluster, path: &str) {
 }
 
 /// Returns once the node has logged `times` lines with all of `says`.
-#[track_caller]
-fn comes_to_log(cluster: &TestCluster, node: usize, says: &[&str], times: usize) {
-    eventually(Duration::from_secs(10), &format!("{says:?} is logged"), || {
-        let log = cluster.log(node);
-        let lines = log.lines().filter(|line| says.iter().all(|says| line.contains(says)));
-        if lines.count() >= times { Ok(()) } else { Err(log) }
-    });
-}
-
 #[test]
 fn the_file_of_a_node_is_applied_first_and_when_it_changes() {
     let service = TestService::start("echo");
@@ -276,7 +267,7 @@ fn a_file_that_nobody_touched_never_undoes_what_was_applied_elsewhere() {
     cluster.wait_until_ready();
     cluster.apply(0, &document("/new", service.address));
     let stays = |cluster: &TestCluster, why: &str, times| {
-        comes_to_log(cluster, 0, &["the gateway file has not changed", why], times);
+        cluster.await_log(0, &["the gateway file has not changed", why], times);
         assert_eq!(get(cluster.admin(0), "/v1/config").unwrap().header("etag"), Some("\"2\""));
         assert_eq!(get(cluster.web(0), "/new").unwrap().status, 200);
     };
@@ -351,7 +342,7 @@ fn a_file_that_is_not_watched_is_applied_on_hangup_after_it_changed() {
     cluster.stop(0);
     std::fs::write(&file, document("/third", service.address)).unwrap();
     cluster.start_node(0);
-    comes_to_log(&cluster, 0, &["changed while this node was away"], 1);
+    cluster.await_log(0, &["changed while this node was away"], 1);
     comes_to_serve(&cluster, "/second");
     cluster.signal(0, Signal::HUP);
     comes_to_serve(&cluster, "/third");

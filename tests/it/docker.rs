@@ -262,7 +262,8 @@ fn labels_read_no_file_take_no_host_and_go_round_no_login() {
     expect(&cluster, 0, "open.test/", "shop");
     assert_eq!(read(&cluster, 0, "/v1/services?name=bank"), json!([]));
     let (_, said, _) = cluster.cli(None, &["config", "status"]);
-    assert!(said.contains("midlewares") && cluster.log(0).contains("midlewares"), "{said}");
+    assert!(said.contains("midlewares"), "{said}");
+    cluster.await_log(0, &["midlewares"], 1);
 }
 
 #[test]

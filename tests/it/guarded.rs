@@ -113,10 +113,6 @@ impl Guarded {
     /// Waits until a line of the log has all of `texts`.
     #[track_caller]
     pub fn logs(&self, texts: &[&str]) {
-        eventually(WITHIN, &format!("the log has {texts:?}"), || {
-            let log = self.log();
-            let found = log.lines().any(|line| texts.iter().all(|text| line.contains(text)));
-            if found { Ok(()) } else { Err(log) }
-        });
+        self.cluster.await_log(0, texts, 1);
     }
 }

@@ -227,6 +227,5 @@ fn a_new_binary_takes_over_without_a_failed_request_or_admin_call() {
     });
     // Only now, as a process that is told to stop is not ready.
     drop(successor);
-    let log = cluster.log(0);
-    assert!(log.contains("a new process serves"), "{log}");
+    cluster.await_log(0, &["a new process serves"], 1);
 }

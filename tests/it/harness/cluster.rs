@@ -256,7 +256,17 @@ impl TestCluster {
         &self.nodes[node].peer
     }
 
-    /// What it has logged.
+    /// Waits until `times` lines of its log have all of `texts`: a thread of its own writes them, after the response.
+    #[track_caller]
+    pub fn await_log(&self, node: usize, texts: &[&str], times: usize) {
+        eventually(READY, &format!("{texts:?} is logged"), || {
+            let log = self.log(node);
+            let lines = log.lines().filter(|line| texts.iter().all(|text| line.contains(text)));
+            if lines.count() >= times { Ok(()) } else { Err(log) }
+        });
+    }
+
+    /// What it has logged so far.
     pub fn log(&self, node: usize) -> String {
         std::fs::read_to_string(self.dir.path().join(format!("{}.log", self.nodes[node].name))).unwrap()
     }
