@@ -61,7 +61,7 @@ async fn a_registration_lives_through_the_loss_of_a_node_and_ends_with_its_guard
 
     // Forgotten, it registers again: a new life.
     let path = format!("/v1/services/{id}");
-    cluster.write_once(1, "DELETE", &path, "");
+    cluster.write_once(1, "DELETE", &path, "", &[204]);
     wait_for(&cluster, 1, &id, true);
     let (_, again) = json(cluster.admin(1), "GET", &path, "");
     assert!(again["epoch"].as_u64().unwrap() > registration.instance().epoch);

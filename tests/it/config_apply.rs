@@ -235,7 +235,6 @@ fn comes_to_serve(cluster: &TestCluster, path: &str) {
     });
 }
 
-/// Returns once the node has logged `times` lines with all of `says`.
 #[test]
 fn the_file_of_a_node_is_applied_first_and_when_it_changes() {
     let service = TestService::start("echo");

@@ -107,7 +107,7 @@ impl Guarded {
     }
 
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.cluster.dir.path().join("n1.log")).unwrap()
+        self.cluster.log(0)
     }
 
     /// Waits until a line of the log has all of `texts`.

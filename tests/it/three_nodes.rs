@@ -45,7 +45,7 @@ fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() 
                     let id = format!("s{service}-{number}");
                     let body =
                         format!(r#"{{"id":"{id}","name":"s{service}","address":"10.0.0.1:80","ttl":"1s"}}"#);
-                    cluster.write_once(service % NODES, "POST", "/v1/services", &body);
+                    cluster.write_once(service % NODES, "POST", "/v1/services", &body, &[201]);
                 }
             });
         }

@@ -219,8 +219,7 @@ fn a_tunnel_outlives_the_times_of_a_request() {
         service(document).timeouts.idle = Duration::from_secs(1);
     });
     let (mut client, mut endpoint) = line.tunnel();
-    // Nothing to wait for: the times have passed.
-    std::thread::sleep(Duration::from_millis(2_500));
+    assert_eq!(line.gateway.client().get("/").status(), 504, "a later request has run out of time");
     pass(&mut client, &mut endpoint, "still");
     pass(&mut endpoint, &mut client, "here");
 }

@@ -25,7 +25,7 @@ fn at() -> SocketAddr {
 /// Registers `id`; the index of the change.
 fn register(cluster: &TestCluster, node: usize, id: &str, name: &str) -> u64 {
     let body = format!(r#"{{"id":"{id}","name":"{name}","address":"{}","ttl":"0s"}}"#, at());
-    cluster.write_once(node, "POST", "/v1/services", &body)["index"].as_u64().unwrap()
+    cluster.write_once(node, "POST", "/v1/services", &body, &[200, 201])["index"].as_u64().unwrap()
 }
 
 fn deregister(admin: SocketAddr, id: &str) {

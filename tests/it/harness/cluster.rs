@@ -325,15 +325,15 @@ impl TestCluster {
         })
     }
 
-    /// Has a write carried out exactly once, also if a busy machine elects another leader meanwhile; panics unless it is acknowledged.
+    /// Has a write carried out exactly once, also if a busy machine elects another leader meanwhile; panics unless it gets one of `statuses`.
     #[track_caller]
-    pub fn write_once(&self, node: usize, method: &str, path: &str, body: &str) -> Value {
+    pub fn write_once(&self, node: usize, method: &str, path: &str, body: &str, statuses: &[u16]) -> Value {
         let key = rand::random::<u64>().to_string();
         let response = eventually(READY, "the outcome is known", || {
             let response = call(self.admin(node), method, path, &[("idempotency-key", &key)], body).unwrap();
             if matches!(response.status, 503 | 504) { Err(response.text()) } else { Ok(response) }
         });
-        assert!((200..300).contains(&response.status), "{}", response.text());
+        assert!(statuses.contains(&response.status), "{}: {}", response.status, response.text());
         response.json()
     }
 
