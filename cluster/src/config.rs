@@ -47,18 +47,19 @@ pub struct ClusterConfig {
     pub waits_for: watch::Sender<String>,
 }
 
-/// Every timer of the group, so that a test may have others.
+/// The timers of the cluster. Those of elections are extended by the measured round trip and disk latency.
 #[derive(Debug, Clone)]
 pub struct Timers {
     /// Between the leader's heartbeats. 75 ms.
     pub heartbeat: Duration,
-    /// The library's election timeout, from. 300 ms.
+    /// How long a first campaign may take. Each further campaign gets twice as long. 300 ms.
     pub election_min: Duration,
-    /// The library's election timeout, to: also how long a vote is refused to others. 400 ms.
+    /// How long a node refuses to vote after a leader's last message. 400 ms.
     pub election_max: Duration,
-    /// The supervisor's silence before it asks for votes, from. 400 ms.
+    /// The shortest time without a leader's message before a node campaigns. 400 ms.
     pub campaign_min: Duration,
-    /// The supervisor's silence before it asks for votes, to. 500 ms.
+    /// The longest time without a leader's message before a node campaigns. A leader steps down after twice as long without
+    /// a majority. 500 ms.
     pub campaign_max: Duration,
     /// Entries between two snapshots, and kept behind one. None: 50,000.
     pub snapshot_entries: Option<u64>,

@@ -20,6 +20,7 @@ use crate::{
     budgets::owners::Spent,
     bugs,
     config::ClusterConfig,
+    consensus::election::Suspension,
     error::{ManageError, NO_LEADER, ProposeError, ReadError, StartError},
     membership::{
         bootstrap::{self, NodeIdentity},
@@ -244,14 +245,7 @@ impl Cluster {
         if bugs::is("stale-read") {
             return Ok(());
         }
-        let read = async {
-            let index = node.reader.index().await.map_err(|reason| ReadError { reason })?;
-            let mut applied = node.replica.applied();
-            match applied.wait_for(|applied| *applied >= index).await {
-                Ok(_) => Ok(()),
-                Err(_) => Err(ReadError { reason: "this node is stopping".to_owned() }),
-            }
-        };
+        let read = async { node.reader.catch_up().await.map_err(|reason| ReadError { reason }) };
         tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| {
             let reason = match self.status().leader {
                 None => NO_LEADER.to_owned(),
@@ -284,7 +278,7 @@ impl Cluster {
 
     /// Passes on to the leader which instances were heard from; it puts them into its next tick. `age_ms` is
     /// how long ago each was heard. Returns the places of those whose instance is not there, or lives another life; the
-    /// others live for a TTL from when they were heard, whoever leads. Tried once, for less than a second; on an error
+    /// others live for a TTL from when they were heard, whoever leads. Tried once; on an error
     /// the caller passes them on again, older, or says what the error says.
     pub async fn forward_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Vec<usize>, ProposeError> {
         match self.absence() {
@@ -357,7 +351,8 @@ impl Cluster {
 
     /// All instances and documents as this node knows them; `made_at_ms` is the caller's wall clock.
     pub fn backup(&self, made_at_ms: u64) -> Backup {
-        Backup::of(&self.node(), made_at_ms)
+        let node = self.node();
+        node.replica.read(|state| Backup::of(&node.profile, state, made_at_ms))
     }
 
     /// Puts a backup in the place of what the cluster has, which must be nothing unless `force`. Returns the index
@@ -383,7 +378,7 @@ impl Cluster {
         let here = async { self.inner.node_identity.hold_format(hold).ok() };
         let node = self.node();
         let held = status::ask_members(&node, timeout, here, |link| async move {
-            let request = link.request(v1::HoldFormatRequest { hold }, Some(timeout));
+            let request = link.request(v1::HoldFormatRequest { hold }, None);
             link.client().hold_format(request).await.ok().map(drop)
         });
         held.await.into_iter().map(|(member, held)| (member, held.is_some())).collect()
@@ -402,6 +397,21 @@ impl Cluster {
     /// Why this node is taken for a copy of a member that runs elsewhere, while it is. It takes part in nothing.
     pub fn copied(&self) -> Option<String> {
         self.node().copied.borrow().clone()
+    }
+
+    /// Returns whether this node's data directory is known to be from before the cluster grew. Its state is not the cluster's.
+    pub fn is_outdated(&self) -> bool {
+        self.node().election.suspension() == Some(Suspension::Outdated)
+    }
+
+    /// Returns why this node does not vote and what the operator can do, if the node may not resolve it by itself.
+    pub fn vote_problem(&self) -> Option<String> {
+        status::vote_problem(&self.node())
+    }
+
+    /// Returns why a write at this node cannot succeed now, if there is a reason.
+    pub fn write_problem(&self) -> Option<String> {
+        self.present().err().or_else(|| status::write_problem(&self.node()))
     }
 
     /// Returns once this node was taken out of its cluster, if it ever is.

@@ -9,7 +9,7 @@
 use std::{
     sync::Arc,
     thread,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -18,9 +18,8 @@ use tokio::{sync::watch, task::JoinHandle};
 use crate::{
     error::StartError,
     membership::bootstrap::NodeIdentity,
-    node::{Node, backup::Backup},
+    node::{Divergence, Node, set_aside},
     parts::{Settings, Stores, Tasks, open_node},
-    raft::Difference,
     storage::{DataDir, StorageError},
 };
 
@@ -53,7 +52,7 @@ pub(crate) struct Session {
 
 /// What a node held that was not what the majority holds.
 struct Differing {
-    difference: Difference,
+    divergence: Divergence,
     /// As a backup has it.
     held: Bytes,
     /// Where its log ended.
@@ -71,20 +70,19 @@ pub(crate) struct Shown {
 // === impl Differing ===
 
 impl Differing {
-    fn of(node: &Node, difference: Difference) -> Self {
-        let made_at = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let made_at_ms = u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX);
-        let last_log = node.group.core.last_log().map_or(0, |last| last.index);
-        Self { difference, held: Backup::of(node, made_at_ms).encode(), last_log }
+    /// Stops the node's core first, so that the backup contains every entry that the node has acknowledged.
+    async fn of(node: &Node, divergence: Divergence) -> std::io::Result<Self> {
+        let (state, last_log) = node.group.core.shutdown_with_state().await?;
+        Ok(Self { divergence, held: set_aside::backup_file(node, &state), last_log })
     }
 
     /// Returns once the data folder holds nothing of it but a file to restore it from.
     async fn set_aside(&self, settings: &Settings, node: &Node) -> Result<(), StartError> {
         let (path, held) = (settings.data_dir.clone(), self.held.clone());
         // It may have acknowledged all that its log had.
-        let votes_from = self.last_log.max(self.difference.committed);
+        let votes_from = self.last_log.max(self.divergence.majority_index);
         let file = blocking(settings, move || DataDir::set_aside(&path, &held, votes_from)).await?;
-        let (index, file) = (self.difference.index, file.display());
+        let (index, file) = (self.divergence.index, file.display());
         tracing::error!(
             index, %file,
             "this node held another state than the majority, and takes theirs; its own can be read with `gogate cluster restore`"
@@ -161,11 +159,15 @@ pub(crate) async fn take_part(
             let core = &present.node.group.core;
             let reason = tokio::select! {
                 () = ends(&mut stop) => return present.end(&node_identity).await,
-                difference = core.differs() => {
-                    present.node.differences.count();
-                    differing = Some(Differing::of(&present.node, difference));
-                    STARTS_OVER.to_owned()
-                }
+                divergence = diverges(&present.node) => match Differing::of(&present.node, divergence).await {
+                    Ok(found) => {
+                        present.node.differences.count();
+                        differing = Some(found);
+                        STARTS_OVER.to_owned()
+                    }
+                    // Nothing is discarded without a file. The next session finds the divergence again.
+                    Err(error) => format!("its state differs from the majority's and cannot be saved: {error}"),
+                },
                 reason = core.stopped() => reason,
             };
             tracing::error!(
@@ -180,7 +182,7 @@ pub(crate) async fn take_part(
             next = return_to_group(&settings, &node_identity, &shown, differing.as_ref()) => next,
         };
         let (why, known) = match &differing {
-            Some(differing) => (STARTS_OVER, differing.difference.committed),
+            Some(differing) => (STARTS_OVER, differing.divergence.majority_index),
             None => (CATCHES_UP, *shown.node.borrow().replica.applied().borrow()),
         };
         shown.absence.send_replace(Some(why.to_owned()));
@@ -188,6 +190,7 @@ pub(crate) async fn take_part(
             () = ends(&mut stop) => return next.end(&node_identity).await,
             // It failed once more: what was shown stays.
             _ = next.node.group.core.stopped() => false,
+            _ = diverges(&next.node) => false,
             () = next.node.replica.reaches(known) => true,
         };
         if has_caught_up {
@@ -200,6 +203,17 @@ pub(crate) async fn take_part(
             tracing::info!("this node has rejoined the consensus");
         }
         session = Some(next);
+    }
+}
+
+async fn diverges(node: &Node) -> Divergence {
+    let mut diverged = node.diverged.subscribe();
+    loop {
+        if let Some(divergence) = *diverged.borrow_and_update() {
+            return divergence;
+        }
+        // The node holds the sender, so the channel stays open.
+        let _ = diverged.changed().await;
     }
 }
 

@@ -4,32 +4,36 @@
 //! the format, the news for new leaders (`heartbeats`), the first start's end (`bootstrap`), the way to a vote and out
 //! of the group (`join`). Invariant: each ends when `stop` turns true, and none panics unseen (`participation`).
 
-use std::{path::PathBuf, sync::Arc, thread};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex, atomic::AtomicU64},
+    thread,
+};
 
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{
+    sync::{Notify, watch},
+    task::JoinSet,
+};
 
 use crate::{
     budgets::asks::Asks,
     config::Timers,
     consensus::{
-        admission::Admission,
-        batch::Batcher,
-        election::{Election, LastContact},
-        group::Group,
+        admission::Admission, batch::Batcher, election::Election, group::Group, leadership::Leadership,
         reads::Rounds,
-        silence::Silence,
     },
     error::StartError,
     membership::{
         bootstrap::{self, NodeIdentity},
-        join, moves,
+        join, manage, moves,
         upgrade::Upgrade,
     },
     metrics::Durations,
     node::{
         Node,
         activation::Activation,
-        comparison, heartbeats,
+        comparison::Comparison,
+        heartbeats,
         inbox::{Inbox, UnloggedHeartbeats},
         leader::Duties,
         readiness::Readiness,
@@ -54,6 +58,7 @@ pub(crate) struct Parts {
     batcher: Batcher,
     rounds: Rounds,
     duties: Duties,
+    leadership: Leadership,
     /// What the log has taken, and how much of it is to be between two snapshots.
     log_bytes: (watch::Receiver<u64>, Option<u64>),
 }
@@ -81,49 +86,52 @@ pub(crate) async fn open_node(
     let replica = Arc::new(Replica::new());
     let Stores { formats, log, snapshots } = stores;
     let machine = StateMachine::open(replica.clone(), snapshots, formats.clone())?;
-    let (log, writer) = RaftLog::open(log, formats.clone(), fsync.clone(), machine.covered())?;
+    let (log, writer) =
+        RaftLog::open(log, formats.clone(), fsync.clone(), links.latency().clone(), machine.covered())?;
     let committed = log.committed_keeper();
     let log_bytes = (log.taken(), timers.snapshot_bytes);
     let core = Core::start(id, &configured.cluster_name, timers, links.clone(), log, machine)
         .await
         .map_err(|problem| StartError::Bootstrap { cluster: configured.cluster_name.clone(), problem })?;
     let group = Group { core: core.clone(), links };
-    let heard = Arc::new(LastContact::new());
-    let election = Election::new(group.clone(), heard.clone(), timers.clone(), votes_from);
-    election.set_placed(moves::is_known_at(&core.roles().membership(), id, &configured.advertise));
+    let election = Arc::new(Election::new(
+        group.clone(),
+        replica.clone(),
+        timers.clone(),
+        configured.advertise.clone(),
+        votes_from,
+    ));
     if before.is_some_and(|before| before.election.holds_back()) {
         election.hold_back();
     }
     let (proposer, batcher) = Batcher::new(group.clone(), replica.clone(), commit.clone());
-    let (reader, rounds) = Rounds::new(group.clone());
+    let (reader, rounds) = Rounds::new(group.clone(), replica.clone());
     let inbox = Arc::new(Inbox::new(core.roles()));
     let asks = Arc::new(Asks::default());
-    let silence = Arc::new(Silence::default());
+    let leadership = Leadership {
+        group: group.clone(),
+        replica: replica.clone(),
+        election: election.clone(),
+        timers: timers.clone(),
+        unreachable: Arc::<Notify>::default(),
+    };
     let duties = Duties::new(
-        core,
+        group.clone(),
         replica.clone(),
         proposer.clone(),
         inbox.clone(),
         asks.clone(),
-        silence.clone(),
         timers.silence,
     );
-    let admission = Admission::new(
-        profile.clone(),
-        group.clone(),
-        replica.clone(),
-        proposer.clone(),
-        silence,
-        timers.replacement,
-    );
+    let admission =
+        Admission::new(profile.clone(), group.clone(), replica.clone(), proposer.clone(), timers.replacement);
     let node = Node {
         id,
         profile: profile.clone(),
         build: settings.build.clone(),
         group,
         replica,
-        heard,
-        election: Arc::new(election),
+        election,
         proposer,
         reader,
         inbox,
@@ -143,8 +151,13 @@ pub(crate) async fn open_node(
         removed: before.map_or_else(|| watch::Sender::new(false), |before| before.removed.clone()),
         copied: watch::Sender::new(None),
         differences: before.map_or_else(Arc::default, |before| before.differences.clone()),
+        diverged: watch::Sender::new(None),
+        grown_cluster: Mutex::default(),
+        unreachable_leader: AtomicU64::new(0),
+        data_dir: settings.data_dir.clone(),
+        saving: tokio::sync::Mutex::default(),
     };
-    Ok((Parts { node: Arc::new(node), batcher, rounds, duties, log_bytes }, writer))
+    Ok((Parts { node: Arc::new(node), batcher, rounds, duties, leadership, log_bytes }, writer))
 }
 
 // === impl Stores ===
@@ -171,26 +184,27 @@ impl Parts {
         tasks: &mut Tasks,
         stop: &watch::Receiver<bool>,
     ) -> Arc<Node> {
-        let Self { node, batcher, rounds, duties, log_bytes: (taken, step) } = self;
+        let Self { node, batcher, rounds, duties, leadership, log_bytes: (taken, step) } = self;
         // Before anything can be agreed on: without a node, peers are told what the disk held at the start.
         node_identity.open(node.clone());
         tasks.spawn(batcher.run(stop.clone()));
-        tasks.spawn(rounds.run(stop.clone()));
-        tasks.spawn(duties.run(stop.clone()));
-        tasks.spawn(node.election.clone().run(stop.clone()));
+        tasks.spawn(until(stop.clone(), rounds.run()));
+        tasks.spawn(until(stop.clone(), duties.run()));
+        tasks.spawn(until(stop.clone(), node.election.clone().run()));
+        let unreachable = leadership.unreachable.clone();
+        tasks.spawn(until(stop.clone(), leadership.run()));
+        tasks.spawn(until(stop.clone(), manage::transfer_when_unreachable(node.clone(), unreachable)));
         tasks.spawn(until(stop.clone(), Activation::new(node.clone()).run()));
         tasks.spawn(until(stop.clone(), Upgrade::new(node.clone()).run()));
         tasks.spawn(until(stop.clone(), node.group.core.clone().bound_log(taken, step)));
         let identity = node_identity.clone();
         let keep_votes_from = move |index| identity.keep_votes_from(index);
-        tasks.spawn(until(stop.clone(), comparison::compare(node.clone(), keep_votes_from)));
+        tasks.spawn(until(stop.clone(), Comparison::new(node.clone(), keep_votes_from).run()));
         tasks.spawn(until(stop.clone(), heartbeats::tell_new_leaders(node.clone())));
         tasks.spawn(until(stop.clone(), bootstrap::complete_forming(node_identity.clone(), node.clone())));
         tasks.spawn(until(stop.clone(), join::check_membership(node_identity.clone(), node.clone())));
-        tasks.spawn(until(stop.clone(), moves::find_members(node_identity.clone(), node.clone())));
-        if !node_identity.profile.configured.learner {
-            tasks.spawn(until(stop.clone(), join::seek_vote(node_identity.clone(), node.clone())));
-        }
+        tasks.spawn(until(stop.clone(), moves::run(node_identity.clone(), node.clone())));
+        tasks.spawn(until(stop.clone(), join::seek_vote(node_identity.clone(), node.clone())));
         node
     }
 }

@@ -9,7 +9,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::TcpListener,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -22,9 +22,10 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::{Request, Response, Status, service::interceptor::InterceptedService, transport::Server};
 
 use crate::{
+    consensus::reads,
     error::ProposeError,
-    membership::{bootstrap::NodeIdentity, manage},
-    node::{Node, activation, comparison, heartbeats},
+    membership::{bootstrap::NodeIdentity, manage, moves},
+    node::{Node, activation, comparison, heartbeats, set_aside},
     raft::{
         message_position,
         stream::{Shown, accept},
@@ -45,6 +46,9 @@ const CALLS_PER_CONNECTION: u32 = 256;
 /// up while this node's disk stood still. Beyond, it is told so and pauses: the core's own queue has no bound.
 const APPENDS_MAX: usize = 8;
 
+/// The same for appends without entries. Each read on the leader sends one, so they must not use up the permits for entries.
+const EMPTY_APPENDS_MAX: usize = 256;
+
 /// Batches of other nodes in hand at once; beyond, they are told to come again.
 const PROPOSALS_MAX: usize = 64;
 
@@ -64,6 +68,7 @@ pub(crate) struct Service {
     /// Whether callers show certificates.
     has_tls: bool,
     appends: Arc<Semaphore>,
+    empty_appends: Arc<Semaphore>,
     proposals: Arc<Semaphore>,
     /// Refusals that were logged lately, and when.
     refused: Arc<Mutex<BTreeMap<String, Instant>>>,
@@ -88,6 +93,7 @@ pub(crate) async fn serve(
         node_identity,
         has_tls: tls.is_some(),
         appends: Arc::new(Semaphore::new(APPENDS_MAX)),
+        empty_appends: Arc::new(Semaphore::new(EMPTY_APPENDS_MAX)),
         proposals: Arc::new(Semaphore::new(PROPOSALS_MAX)),
         refused: Arc::default(),
     };
@@ -187,6 +193,21 @@ impl Service {
         Ok(node)
     }
 
+    /// Like [`Self::check`], for a call of the leader or candidate that holds `vote`. Refuses a process at an address that this
+    /// node has confirmed the member to have left.
+    fn check_voter<T>(&self, request: &Request<T>, vote: Option<v1::Vote>) -> Result<Arc<Node>, Status> {
+        let node = self.check(request)?;
+        let from = request.metadata().get(META_FROM).and_then(|value| value.to_str().ok());
+        if let Some((vote, from)) = vote.zip(from)
+            && let Some(to) = node.group.links.moved_to(vote.node, from)
+        {
+            let problem =
+                format!("node {} has moved from {from} to {to}: stop the process at {from}", vote.node);
+            return Err(self.refuse(Status::permission_denied(problem)));
+        }
+        Ok(node)
+    }
+
     /// Logs each kind of refusal once a minute.
     fn refuse(&self, status: Status) -> Status {
         const KINDS_MAX: usize = 64;
@@ -198,6 +219,20 @@ impl Service {
         }
         status
     }
+}
+
+/// Answers the leader's heartbeat. A node with a stalled disk does not count for the leader's majority.
+fn answer_heartbeat(node: &Node, vote: Option<v1::Vote>) -> Result<v1::AppendReply, Status> {
+    let mut reply = node.group.core.answer_heartbeat(vote.as_ref())?;
+    if node.group.core.is_current(vote.as_ref()) {
+        node.election.record_leader_contact();
+    }
+    if node.group.latency().is_disk_stalled() {
+        return Err(Status::unavailable("this node's disk is stalled"));
+    }
+    reply.leader_unreachable =
+        vote.is_some_and(|vote| vote.node == node.unreachable_leader.load(Ordering::Acquire));
+    Ok(reply)
 }
 
 fn not_proposed(error: ProposeError) -> Status {
@@ -213,45 +248,43 @@ impl Peer for Service {
         &self,
         request: Request<v1::AppendRequest>,
     ) -> Result<Response<v1::AppendReply>, Status> {
-        let node = self.check(&request)?;
+        let vote = request.get_ref().vote;
+        let node = self.check_voter(&request, vote)?;
         let message = request.into_inner();
-        let is_current = node.group.core.is_current(message.vote.as_ref());
-        // One that is refused leads nobody: others may campaign.
-        let entries = node.group.core.check(message).await?;
-        // Noted before the disk has it: a slow disk here is no reason to depose whoever sent this.
-        if is_current {
-            node.heard.leader();
+        if message.heartbeat {
+            return answer_heartbeat(&node, vote).map(Response::new);
         }
-        let permit = self.appends.clone().try_acquire_owned();
+        let permits = if message.entries.is_empty() { &self.empty_appends } else { &self.appends };
+        // A leader that is refused here does not count as heard, so that this node may campaign.
+        let checked = node.group.core.check_append(message).await?;
+        if node.group.core.is_current(vote.as_ref()) {
+            node.election.record_leader_contact();
+        }
+        let permit = permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| Status::resource_exhausted("too many entries wait for the disk"))?;
-        let reply = node.group.core.append(entries, permit).await?;
-        if !matches!(reply.result, Some(v1::append_reply::Result::HigherVote(_))) {
-            node.heard.leader();
+        if checked.replaces_writes {
+            set_aside::save_uncommitted(&node).await.map_err(|status| self.refuse(status))?;
         }
-        Ok(Response::new(reply))
+        Ok(Response::new(node.group.core.append(checked, permit).await?))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {
-        let node = self.check(&request)?;
-        if let Some(reason) = node.election.is_barred() {
-            return Err(Status::unavailable(format!("this node does not vote: {reason}")));
-        }
-        let reply = node.group.core.vote(&request.into_inner()).await?;
-        if reply.granted {
-            node.heard.candidate();
-        }
-        Ok(Response::new(reply))
+        let node = self.check_voter(&request, request.get_ref().vote)?;
+        Ok(Response::new(node.election.vote(request.get_ref()).await?))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<v1::SnapshotChunk>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_voter(&request, request.get_ref().vote)?;
         let message = request.into_inner();
-        node.group.core.check_snapshot(&message)?;
+        let replaces_writes = node.group.core.check_snapshot(&message).await?;
         if node.group.core.is_current(message.vote.as_ref()) {
-            node.heard.leader();
+            node.election.record_leader_contact();
+        }
+        if replaces_writes {
+            set_aside::save_uncommitted(&node).await.map_err(|status| self.refuse(status))?;
         }
         Ok(Response::new(node.group.core.install(message).await?))
     }
@@ -260,14 +293,16 @@ impl Peer for Service {
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::PreVoteReply>, Status> {
+        let node = self.check_voter(&request, request.get_ref().vote)?;
+        Ok(Response::new(node.election.pre_vote(request.get_ref())))
+    }
+
+    async fn confirm_move(
+        &self,
+        request: Request<v1::ConfirmMoveRequest>,
+    ) -> Result<Response<v1::ConfirmMoveReply>, Status> {
         let node = self.check(&request)?;
-        let message = request.into_inner();
-        let candidate = message.vote.map_or(0, |vote| vote.node);
-        let refusal = node.election.would_vote(candidate, message.last_log.as_ref().map(message_position));
-        Ok(Response::new(v1::PreVoteReply {
-            granted: refusal.is_none(),
-            reason: refusal.unwrap_or_default().to_owned(),
-        }))
+        Ok(Response::new(moves::respond(&self.node_identity, &node, request.into_inner()).await))
     }
 
     async fn propose(
@@ -302,8 +337,10 @@ impl Peer for Service {
         request: Request<v1::ReadIndexRequest>,
     ) -> Result<Response<v1::ReadIndexReply>, Status> {
         let node = self.check(&request)?;
-        let index = node.group.core.read_index().await.map_err(Status::failed_precondition)?;
-        Ok(Response::new(v1::ReadIndexReply { index }))
+        reads::answer(&node.group, &node.replica)
+            .await
+            .map(Response::new)
+            .map_err(Status::failed_precondition)
     }
 
     async fn heartbeats(
@@ -382,7 +419,7 @@ impl Peer for Service {
         request: Request<v1::CompareRequest>,
     ) -> Result<Response<v1::CompareReply>, Status> {
         let node = self.check(&request)?;
-        Ok(Response::new(comparison::respond(&node, request.into_inner().index)))
+        Ok(Response::new(comparison::respond(&node, request.into_inner())))
     }
 
     async fn hold_format(
@@ -416,7 +453,7 @@ impl Peer for Service {
         let message = request.into_inner();
         let last_log = message.last_log.as_ref().map(message_position);
         let refused = node.election.campaign_for(message.term, last_log).await.err();
-        Ok(Response::new(v1::CampaignReply { refused: refused.unwrap_or_default().to_owned() }))
+        Ok(Response::new(v1::CampaignReply { refused: refused.unwrap_or_default() }))
     }
 
     async fn manage(&self, request: Request<v1::ManageRequest>) -> Result<Response<v1::ManageReply>, Status> {

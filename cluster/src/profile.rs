@@ -42,6 +42,8 @@ pub(crate) struct IdentitySnapshot {
     pub(crate) votes_from: u64,
     /// It keeps the cluster's format where it is.
     pub(crate) holds_format: bool,
+    /// The node was a voter when it moved.
+    moved_as_voter: bool,
 }
 
 // === impl Profile ===
@@ -63,6 +65,11 @@ impl Profile {
     pub(crate) fn show(&self, identity: &Identity) {
         *self.current.write().unwrap_or_else(PoisonError::into_inner) =
             Arc::new(IdentitySnapshot::of(identity));
+    }
+
+    /// Returns whether this node requests a vote when it has none.
+    pub(crate) fn wants_vote(&self) -> bool {
+        !self.configured.learner || self.identity().moved_as_voter
     }
 
     /// This node as the others know it.
@@ -90,6 +97,7 @@ impl IdentitySnapshot {
             incarnation: identity.incarnation,
             votes_from: identity.votes_from,
             holds_format: identity.holds_format,
+            moved_as_voter: identity.moved_as_voter,
         }
     }
 }

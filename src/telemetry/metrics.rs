@@ -98,6 +98,8 @@ pub const RAFT_IS_LEADER: &str = "gogate_raft_is_leader";
 pub const RAFT_APPLIED_INDEX: &str = "gogate_raft_applied_index";
 /// 1 while a failed disk keeps this node out of the consensus.
 pub const RAFT_ABSENT: &str = "gogate_raft_absent";
+/// Whether this node can reach a leader that commits writes.
+pub const RAFT_WRITABLE: &str = "gogate_raft_writable";
 /// How often this node's state differed from that of the others.
 pub const REPLICA_DIFFERENCES_TOTAL: &str = "gogate_replica_differences_total";
 /// From a proposal to its commit.

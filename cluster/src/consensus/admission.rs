@@ -27,7 +27,6 @@ use crate::{
         batch::Proposer,
         group::{Group, Leader},
         newcomers::Newcomers,
-        silence::Silence,
     },
     profile::Profile,
     raft::{Core, Link, Membership, Replica},
@@ -47,8 +46,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Passing a join on to the leader.
 const PASS_ON_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A living node of the same name responds by then.
-const ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A voter counts for the demotion of another one if it responded to the leader within this time.
+const RESPONSIVE_WITHIN: Duration = Duration::from_millis(300);
 
 const NO_MAJORITY: &str = "no majority of the other voters agreed in time";
 
@@ -57,7 +56,6 @@ pub(crate) struct Admission {
     group: Group,
     replica: Arc<Replica>,
     proposer: Proposer,
-    silence: Arc<Silence>,
     /// How long a member must be silent before a new node of its name takes its place.
     replacement: Duration,
     /// Held while a join is carried out.
@@ -95,7 +93,6 @@ impl Admission {
         group: Group,
         replica: Arc<Replica>,
         proposer: Proposer,
-        silence: Arc<Silence>,
         replacement: Duration,
     ) -> Self {
         Self {
@@ -103,7 +100,6 @@ impl Admission {
             group,
             replica,
             proposer,
-            silence,
             replacement,
             busy: Mutex::new(()),
             newcomers: Newcomers::default(),
@@ -201,47 +197,73 @@ impl Admission {
         Ok(ids[0])
     }
 
-    /// Has all members know one where it is now. A voter loses its vote before and asks for it again: so a majority agrees
-    /// that does not count it, and the address at which it may still run counts for nothing. Who changes the members has
-    /// claimed that ([`Self::claim`]).
+    /// Writes a member's new address into the membership. The caller holds [`Self::claim`].
+    ///
+    /// A voter is demoted first and requests its vote again, so that a process which may still run at the old address counts for
+    /// nothing. If the others are no majority without the voter, its move must have been confirmed (`membership::moves`).
     pub(crate) async fn relocate(&self, id: NodeId, to: NodeRecord, process: u64) -> Result<(), NotYet> {
         let membership = self.group.core.roles().membership();
         let Some(known) = membership.nodes.get(&id) else { return Ok(()) };
         if known.peer != to.peer {
-            let runs_at = match id == self.group.id() {
-                true => (process != self.profile.process).then_some(&self.profile.configured.advertise),
-                false => self.runs_at(known, process).await.then_some(&known.peer),
-            };
-            if let Some(address) = runs_at {
-                return Err(NotYet::Copied(format!(
-                    "node {id} (`{}`) runs at {address}, and the node at {} has a copy of its data: stop one of them, or give the new one an empty data folder",
-                    known.name, to.peer
-                )));
-            }
+            self.refuse_a_copy(id, known, &to.peer, process).await.map_err(NotYet::Copied)?;
             let [voters] = membership.voters.as_slice() else {
                 return Err(NotYet::Retry("the voters are changing".to_owned()));
             };
-            let others: BTreeSet<_> = voters.iter().copied().filter(|voter| *voter != id).collect();
-            if id != self.group.id() && others.len() < voters.len() {
-                let demoted =
-                    tokio::time::timeout(ADMIT_TIMEOUT, self.group.core.demote_others(others)).await;
-                demoted.unwrap_or_else(|_| Err(NO_MAJORITY.to_owned())).map_err(NotYet::Retry)?;
+            if id != self.group.id() && voters.contains(&id) {
+                let limit = RESPONSIVE_WITHIN + self.group.latency().round_trip();
+                let mut responsive = self.group.responsive_voters(&membership, limit);
+                responsive.remove(&id);
+                if membership.is_majority(&responsive) {
+                    let others = voters.iter().copied().filter(|voter| *voter != id).collect();
+                    self.within_timeout(self.group.core.demote_others(others)).await?;
+                } else if self.group.links.moved_to(id, &known.peer).as_ref() != Some(&to.peer) {
+                    return Err(NotYet::Retry("the other voters are no majority".to_owned()));
+                }
             }
         }
         tracing::info!(node = id, name = to.name, from = known.peer, to = to.peer, "a node has moved");
-        let set = tokio::time::timeout(ADMIT_TIMEOUT, self.group.core.set_node(id, to)).await;
-        set.unwrap_or_else(|_| Err(NO_MAJORITY.to_owned())).map_err(NotYet::Retry)
+        self.within_timeout(self.group.core.set_node(id, to)).await
     }
 
-    /// Whether another process than this one runs with a member's data where that is known to be.
-    async fn runs_at(&self, known: &NodeRecord, process: u64) -> bool {
-        let link = self.group.links.stranger(&known.peer);
+    async fn within_timeout(&self, change: impl Future<Output = Result<(), String>>) -> Result<(), NotYet> {
+        let changed = tokio::time::timeout(self.timeout(), change).await;
+        changed.unwrap_or_else(|_| Err(NO_MAJORITY.to_owned())).map_err(NotYet::Retry)
+    }
+
+    fn timeout(&self) -> Duration {
+        self.group.latency().extend(ADMIT_TIMEOUT)
+    }
+
+    /// Refuses `process` at `address` as member `id` if another process of that member responds at the known address.
+    pub(crate) async fn refuse_a_copy(
+        &self,
+        id: NodeId,
+        known: &NodeRecord,
+        address: &str,
+        process: u64,
+    ) -> Result<(), String> {
+        let original = match id == self.group.id() {
+            true => Some((self.profile.process, self.profile.configured.advertise.clone())),
+            false => {
+                let at = self.group.links.moved_to(id, &known.peer).unwrap_or_else(|| known.peer.clone());
+                self.process_at(&at, known.incarnation).await.map(|process| (process, at))
+            }
+        };
+        match original.filter(|(original, _)| *original != process) {
+            None => Ok(()),
+            Some((_, at)) => Err(format!(
+                "node {id} (`{}`) runs at {at}, and the node at {address} has a copy of its data: stop one of them, or give the new one an empty data folder",
+                known.name
+            )),
+        }
+    }
+
+    /// Returns the process that responds at `address` with the data directory of `incarnation`.
+    async fn process_at(&self, address: &str, incarnation: u64) -> Option<u64> {
+        let link = self.group.links.stranger(address);
         let message = v1::IdentifyRequest { cluster_name: self.cluster_name().to_owned() };
-        let reply = link.client().identify(link.request(message, Some(ALIVE_TIMEOUT))).await;
-        reply.is_ok_and(|reply| {
-            let reply = reply.into_inner();
-            reply.incarnation == known.incarnation && reply.process != process
-        })
+        let reply = link.probe(link.client().identify(link.request(message, None))).await.ok()?;
+        (reply.incarnation == incarnation).then_some(reply.process)
     }
 
     fn refuse_another_format(&self, request: &v1::JoinRequest) -> Result<(), NotYet> {
@@ -286,17 +308,14 @@ impl Admission {
     ) -> Result<(), NotYet> {
         let other = |node: &NodeRecord| node.name == request.name && node.incarnation != request.incarnation;
         for (id, node) in membership.nodes.iter().filter(|(_, node)| other(node)) {
-            let link = self.group.links.stranger(&node.peer);
-            let message = v1::IdentifyRequest { cluster_name: self.cluster_name().to_owned() };
-            let reply = link.client().identify(link.request(message, Some(ALIVE_TIMEOUT))).await;
-            if reply.is_ok_and(|reply| reply.into_inner().incarnation == node.incarnation) {
+            if self.process_at(&node.peer, node.incarnation).await.is_some() {
                 return Err(NotYet::Refused(format!(
                     "node {id} at {} is also named `{}` and is running: give the new node another `node.name`",
                     node.peer, node.name
                 )));
             }
             // It may just be restarting.
-            if self.silence.of(*id) < self.replacement {
+            if self.group.core.liveness().silence_of(*id) < self.replacement {
                 return Err(NotYet::Retry(format!(
                     "node {id} at {} is also named `{}`: a new node takes its place once it has been silent for {} s",
                     node.peer,
@@ -318,7 +337,7 @@ impl Admission {
             return Ok(());
         }
         let retire = dead.iter().map(|node| Command::RetireNode { node: *node }).collect();
-        self.proposer.propose_as_leader(retire, ADMIT_TIMEOUT).await.map_err(|error| error.to_string())?;
+        self.proposer.propose_as_leader(retire, self.timeout()).await.map_err(|error| error.to_string())?;
         tracing::info!(name, replaced = ?dead, "a new node takes the place of a learner");
         self.group.core.remove_learners(dead).await
     }
@@ -342,7 +361,7 @@ impl Admission {
                 id: None,
             })
         });
-        let outcomes = self.proposer.propose_as_leader(commands.collect(), ADMIT_TIMEOUT).await;
+        let outcomes = self.proposer.propose_as_leader(commands.collect(), self.timeout()).await;
         let id = |outcome| match outcome {
             Outcome::Admitted { node } => Ok(node),
             other => Err(NotYet::Retry(format!("no node id was assigned: {other:?}"))),
@@ -377,7 +396,7 @@ impl Admission {
         for replaced in replaced {
             // Without this it is still refused, by its name.
             let retire = Command::RetireNode { node: *replaced };
-            let _ = self.proposer.propose_as_leader(vec![retire], ADMIT_TIMEOUT).await;
+            let _ = self.proposer.propose_as_leader(vec![retire], self.timeout()).await;
         }
         let old_learners: BTreeSet<_> = membership
             .nodes

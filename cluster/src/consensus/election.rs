@@ -1,23 +1,16 @@
-//! Who campaigns, and when: the library's own election timer is off, this asks first.
+//! Decides when this node campaigns and when it votes.
 //!
-//! Job: when no leader was heard for a while, ask the other voters whether they would vote for this node
-//! (pre-vote, Raft thesis 9.6), and begin a campaign only when a majority would. Without it a follower that
-//! was cut off and returns deposes a healthy leader every time, because it comes back with a higher term.
+//! A voter that has not heard a leader for a while first checks whether a majority would vote for it (pre-vote, section 9.6 of
+//! the Raft thesis). Without that check, a follower that returns from a partition would depose a healthy leader with its higher
+//! term. The candidate's term is ignored in a pre-vote, because refusing a low term could leave no node electable.
 //!
-//! Invariants: a node that is no voter never campaigns; asking spends no term, so it may be repeated soon; a
-//! node says yes only when its leader's lease is over, because until then the library would refuse the vote
-//! itself; whoever said yes holds its own campaign back, so that two do not split the votes; of two that ask
-//! each other at once, one goes first (the longer log, then the higher id). The asker's term does not
-//! matter: a candidate whose term is too low learns a higher one from the refusals and asks again, whereas
-//! refusing it here could leave nobody electable (the longest log with the lowest term).
-//!
-//! Fail-over takes: the silence (400 to 500 ms after the last heartbeat, which is on average half an interval
-//! old), one round of questions, one of votes with a barrier each.
+//! All timeouts are extended by the measured latencies, and a campaign that times out gets twice as long the next time.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -25,320 +18,386 @@ use std::{
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use gogate_proto::v1;
-use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::{
     config::Timers,
     consensus::group::Group,
-    raft::{LEARNER_HEARTBEAT, Membership},
+    raft::{LEARNER_HEARTBEAT, Link, PROBE_TIMEOUT, Replica, Roles, message_position},
     state::NodeId,
     storage::codec::LogPosition,
 };
 
-/// How long a peer has to say whether it would vote.
-const QUESTION_TIMEOUT: Duration = Duration::from_millis(150);
+/// After a refused pre-vote or a campaign, this node waits for a random time between these two.
+const RETRY_MIN: Duration = Duration::from_millis(40);
+const RETRY_MAX: Duration = Duration::from_millis(160);
 
-/// After a campaign, or a question that was refused, this node waits for a time between these.
-const AGAIN_MIN: Duration = Duration::from_millis(40);
-const AGAIN_MAX: Duration = Duration::from_millis(160);
+/// How long a transfer's target waits for its log to reach the leader's.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long the end of this node's log may take to be told to it.
-const TOLD_WITHIN: Duration = Duration::from_millis(100);
+/// Maximum number of times that the timeout of a campaign is doubled.
+const DOUBLINGS_MAX: u32 = 5;
 
-/// How long a campaign may take: the votes' own deadline.
-const CAMPAIGN: Duration = Duration::from_millis(300);
-
-/// When this node last heard of a leader or a candidate.
-#[derive(Debug)]
-pub(crate) struct LastContact {
-    leader: Mutex<Instant>,
-    candidate: Mutex<Option<Instant>>,
+/// The reason why a node neither votes nor campaigns (docs/design/consensus.md).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Suspension {
+    /// The node is at another address than the membership states, so it may be a copy of a member that still runs.
+    UnconfirmedMove,
+    /// The node's disk is from before the cluster grew, and the node has applied entries of its own since.
+    Outdated,
+    /// The node has set its state aside, and its log is still shorter than what it may have acknowledged.
+    CatchingUp,
 }
 
-/// The supervisor of this node's campaigns.
+/// This node's part in elections.
 pub(crate) struct Election {
     group: Group,
-    heard: Arc<LastContact>,
+    replica: Arc<Replica>,
     timers: Timers,
-    /// From the questions to the end of the campaign.
-    asking: AtomicBool,
-    /// This node is to stop soon: others go first.
+    /// This node's peer address.
+    advertise: String,
+    /// The time of the last message from a leader. A node that starts gives the leader one timeout to reach it.
+    leader_contact: Mutex<Instant>,
+    /// This node does not campaign before this time, because it has supported another candidate.
+    yields_until: Mutex<Instant>,
+    /// The voters whose support this node is waiting for, each with the time until which this node claims precedence.
+    precedence: Mutex<BTreeMap<NodeId, Instant>>,
+    /// This node is about to stop, so other voters campaign first.
     reluctant: AtomicBool,
-    /// This node is no member any more, and never campaigns again.
-    out: AtomicBool,
-    /// A shorter log lacks what this node may have acknowledged: it neither votes nor campaigns until then.
+    /// This node was removed, and never campaigns again.
+    removed: AtomicBool,
+    is_outdated: AtomicBool,
+    /// The log index from which this node may vote.
     votes_from: AtomicU64,
-    /// Whether this node is where the others know it: else it may run on a copy of a member's disk.
-    is_placed: AtomicBool,
 }
 
-// === impl LastContact ===
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
-impl LastContact {
-    /// A node that starts gives whoever leads the time to be heard.
-    pub(crate) fn new() -> Self {
-        Self { leader: Mutex::new(Instant::now()), candidate: Mutex::new(None) }
-    }
+fn between(min: Duration, max: Duration) -> Duration {
+    if min < max { rand::random_range(min..max) } else { min }
+}
 
-    /// A leader was heard.
-    pub(crate) fn leader(&self) {
-        *self.leader.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
-    }
+// === impl Suspension ===
 
-    /// This node gave another its vote, or would.
-    pub(crate) fn candidate(&self) {
-        *self.candidate.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    }
-
-    /// How long no leader was heard.
-    pub(crate) fn silence(&self) -> Duration {
-        self.leader.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
-    }
-
-    /// When a campaign may begin after a silence of `timeout`. Whoever would vote for another gives it half of
-    /// that: a time of chance too, or two that held back for each other would collide again.
-    fn due(&self, timeout: Duration) -> Instant {
-        let leader = *self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        let candidate = *self.candidate.lock().unwrap_or_else(PoisonError::into_inner);
-        let due = leader + timeout;
-        candidate.map_or(due, |candidate| due.max(candidate + timeout / 2))
+impl fmt::Display for Suspension {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::UnconfirmedMove => "its new address is not confirmed",
+            Self::Outdated => "its data directory is older than the cluster",
+            Self::CatchingUp => "it has lost its log and is catching up",
+        })
     }
 }
 
 // === impl Election ===
 
 impl Election {
-    pub(crate) fn new(group: Group, heard: Arc<LastContact>, timers: Timers, votes_from: u64) -> Self {
+    pub(crate) fn new(
+        group: Group,
+        replica: Arc<Replica>,
+        timers: Timers,
+        advertise: String,
+        votes_from: u64,
+    ) -> Self {
         Self {
             group,
-            heard,
+            replica,
             timers,
-            asking: AtomicBool::new(false),
+            advertise,
+            leader_contact: Mutex::new(Instant::now()),
+            yields_until: Mutex::new(Instant::now()),
+            precedence: Mutex::default(),
             reluctant: AtomicBool::new(false),
-            out: AtomicBool::new(false),
+            removed: AtomicBool::new(false),
+            is_outdated: AtomicBool::new(false),
             votes_from: AtomicU64::new(votes_from),
-            is_placed: AtomicBool::new(true),
         }
     }
 
-    /// Why this node must neither vote nor campaign now.
-    pub(crate) fn is_barred(&self) -> Option<&'static str> {
-        if !self.is_placed.load(Ordering::Acquire) {
-            return Some("it is at another address than the others know");
+    /// Returns why this node must neither vote nor campaign now, if there is a reason.
+    pub(crate) fn suspension(&self) -> Option<Suspension> {
+        if self.is_outdated.load(Ordering::Acquire) {
+            return Some(Suspension::Outdated);
+        }
+        let membership = self.group.core.roles().membership();
+        // A node without other members cannot conflict with a copy of itself.
+        if let Some(record) = membership.nodes.get(&self.group.id()).filter(|_| membership.nodes.len() > 1)
+            && *self.group.links.moved_to(self.group.id(), &record.peer).as_ref().unwrap_or(&record.peer)
+                != self.advertise
+        {
+            return Some(Suspension::UnconfirmedMove);
         }
         let last_log = self.group.core.last_log().map_or(0, |last| last.index);
-        (last_log < self.votes_from.load(Ordering::Acquire))
-            .then_some("it has lost its log and is catching up")
+        (last_log < self.votes_from.load(Ordering::Acquire)).then_some(Suspension::CatchingUp)
     }
 
-    /// Lets this node vote with a log that ends at `index`; false: it could already.
+    /// Suspends this node as [`Suspension::Outdated`]. Returns false if it already was.
+    pub(crate) fn mark_outdated(&self) -> bool {
+        !self.is_outdated.swap(true, Ordering::AcqRel)
+    }
+
+    /// Lets this node vote with a log that ends at `index`. Returns false if it already could.
     pub(crate) fn lower_votes_from(&self, index: u64) -> bool {
         self.votes_from.fetch_min(index, Ordering::AcqRel) > index
     }
 
-    /// Says whether this node is where the others know it, or where they found it and no other one like it.
-    pub(crate) fn set_placed(&self, is_placed: bool) {
-        self.is_placed.store(is_placed, Ordering::Release);
-    }
-
-    /// From now on this node campaigns only when no other does.
+    /// From now on this node campaigns only if no other voter does.
     pub(crate) fn hold_back(&self) {
         self.reluctant.store(true, Ordering::Release);
     }
 
-    /// Whether others are to go first.
+    /// Returns whether other voters campaign first.
     pub(crate) fn holds_back(&self) -> bool {
         self.reluctant.load(Ordering::Acquire)
     }
 
     /// From now on this node never campaigns.
     pub(crate) fn leave(&self) {
-        self.out.store(true, Ordering::Release);
+        self.removed.store(true, Ordering::Release);
     }
 
-    /// Whether a leader was heard lately: within the longest silence before a campaign.
+    /// Records a message from a leader that this node accepts.
+    pub(crate) fn record_leader_contact(&self) {
+        *lock(&self.leader_contact) = Instant::now();
+    }
+
+    /// Returns whether a leader was heard within the longest timeout before a campaign.
     pub(crate) fn hears_leader(&self) -> bool {
         self.overdue() <= self.timers.campaign_max
     }
 
-    /// For how long no leader was heard, beyond the pauses that a learner has to expect.
+    /// Returns how long no leader was heard, beyond the pauses that this node has to expect.
     pub(crate) fn overdue(&self) -> Duration {
         let is_voter = self.group.core.roles().membership().is_voter(self.group.id());
-        self.heard.silence().saturating_sub(if is_voter { Duration::ZERO } else { LEARNER_HEARTBEAT })
+        self.silence().saturating_sub(if is_voter { Duration::ZERO } else { LEARNER_HEARTBEAT })
     }
 
-    /// Why this node would not vote for `candidate`, whose log ends there; `None`: it would.
-    pub(crate) fn would_vote(
-        &self,
-        candidate: NodeId,
-        last_log: Option<LogPosition>,
-    ) -> Option<&'static str> {
-        if let Some(reason) = self.is_barred() {
-            return Some(reason);
-        }
-        let leads = self.group.core.roles().is_leader();
-        if leads && self.group.core.since_quorum().is_none_or(|since| since <= self.timers.election_max) {
-            return Some("it leads");
-        }
-        if !leads && self.heard.silence() <= self.timers.election_max {
-            return Some("it hears a leader");
-        }
-        let own_log = self.group.core.last_log();
-        if last_log < own_log {
-            return Some("its log is longer");
-        }
-        if self.asking.load(Ordering::Acquire) && (last_log, candidate) < (own_log, self.group.id()) {
-            return Some("it asks for votes itself and goes first");
-        }
-        self.heard.candidate();
-        None
+    /// Returns the time since a leader's last message, less two round trips for a lost packet and its retransmission.
+    fn silence(&self) -> Duration {
+        let leader = self.group.core.roles().leader();
+        let round_trip = leader.map_or(Duration::ZERO, |leader| self.group.latency().round_trip_to(leader));
+        lock(&self.leader_contact).elapsed().saturating_sub(2 * round_trip)
     }
 
-    /// Campaigns at once, because the leader of `term`, whose log ends at `leaders_log`, requested it: nobody is
-    /// asked before, for the leader itself makes way. Returns once this node leads, or why it does not.
+    /// Returns whether this node is a working leader or hears one, so that no election is needed.
+    fn has_leader(&self) -> bool {
+        let roles = self.group.core.roles();
+        match roles.is_leader() {
+            true => roles.leading().is_some(),
+            false => self.silence() <= self.timers.election_max,
+        }
+    }
+
+    /// Delays this node's own campaign by `needed`, plus a random time so that two nodes that yield do not collide again.
+    fn yield_for(&self, needed: Duration) {
+        let until = Instant::now() + needed + between(self.timers.campaign_min, self.timers.campaign_max) / 2;
+        let mut yields_until = lock(&self.yields_until);
+        *yields_until = until.max(*yields_until);
+    }
+
+    /// Answers a candidate's pre-vote.
+    pub(crate) fn pre_vote(&self, request: &v1::VoteRequest) -> v1::PreVoteReply {
+        let refusal = self.pre_vote_refusal(request);
+        if refusal.is_none() {
+            // The candidate saves its vote and then sends its request.
+            self.yield_for(2 * self.group.latency().round_trip() + self.group.latency().disk());
+        }
+        let fingerprint = self.replica.fingerprint();
+        v1::PreVoteReply { granted: refusal.is_none(), reason: refusal.unwrap_or_default(), fingerprint }
+    }
+
+    fn pre_vote_refusal(&self, request: &v1::VoteRequest) -> Option<String> {
+        let candidate = request.vote.map_or(0, |vote| vote.node);
+        let (their_log, own_log) =
+            (request.last_log.as_ref().map(message_position), self.group.core.last_log());
+        let is_competing =
+            lock(&self.precedence).get(&candidate).is_some_and(|until| Instant::now() < *until);
+        let reason = if let Some(suspension) = self.suspension() {
+            return Some(suspension.to_string());
+        } else if self.has_leader() {
+            "it has a leader"
+        } else if their_log < own_log {
+            "its log is longer"
+        } else if self.replica.contradicts(request.fingerprint) {
+            "it has applied another history"
+        } else if is_competing && (their_log, candidate) < (own_log, self.group.id()) {
+            "it is a candidate too and has precedence"
+        } else {
+            return None;
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Answers a candidate's request for a vote.
+    pub(crate) async fn vote(&self, request: &v1::VoteRequest) -> Result<v1::VoteReply, tonic::Status> {
+        if let Some(suspension) = self.suspension() {
+            return Err(tonic::Status::unavailable(format!("this node does not vote: {suspension}")));
+        }
+        let reply = self.group.core.vote(request, request.transfer || !self.has_leader()).await?;
+        if reply.granted {
+            self.yield_for(self.group.latency().extend(Duration::ZERO));
+        }
+        Ok(reply)
+    }
+
+    /// Campaigns without a pre-vote, at the request of the leader of `term`, whose log ends at `leaders_log`. Returns when this
+    /// node leads, or the reason why it does not.
     pub(crate) async fn campaign_for(
         &self,
         term: u64,
         leaders_log: Option<LogPosition>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), String> {
         let mut roles = self.group.core.roles();
         if roles.term() != term || roles.is_leader() {
-            return Err("it is in another term");
+            return Err("it is in another term".to_owned());
         }
         if !roles.membership().is_voter(self.group.id()) {
-            return Err("it is not a voter");
+            return Err("it is not a voter".to_owned());
         }
-        if let Some(reason) = self.is_barred() {
-            return Err(reason);
+        if let Some(suspension) = self.suspension() {
+            return Err(suspension.to_string());
         }
-        // What was written a moment ago may not be told here yet, though the leader knows that it was.
-        if tokio::time::timeout(TOLD_WITHIN, self.group.core.log_reaches(leaders_log)).await.is_err() {
-            return Err("its log is shorter");
+        // The library reports an append a moment after it has acknowledged it to the leader.
+        if timeout(CATCH_UP_TIMEOUT, self.group.core.log_reaches(leaders_log)).await.is_err() {
+            return Err("its log is shorter".to_owned());
         }
-        self.group.links.set_transfer_term(term + 1);
+        self.group.core.set_transfer_term(term + 1);
         tracing::info!(term = term + 1, "the leader hands over to this node: starting an election");
+        let limit = self.group.latency().extend(self.timers.election_min);
+        self.yield_for(limit);
         self.group.core.elect().await;
         let elected = async {
             while !roles.is_leader() && roles.term() <= term + 1 && roles.changed().await {}
             roles.is_leader()
         };
-        match tokio::time::timeout(CAMPAIGN, elected).await {
+        match timeout(limit, elected).await {
             Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err("it was not elected"),
+            Ok(false) | Err(_) => Err("it was not elected".to_owned()),
         }
     }
 
-    /// Runs until `stop` turns true or the core has ended.
-    pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
-        tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => {}
-            () = self.supervise() => {}
-        }
-    }
-
-    async fn supervise(&self) {
+    /// Campaigns whenever no leader is heard. Ends with the core, or when this node is removed.
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut roles = self.group.core.roles();
-        loop {
-            let leads = roles.is_leader();
-            let membership = roles.membership();
+        let mut failed_campaigns = 0;
+        while roles.core_runs() {
+            let (leads, membership) = (roles.is_leader(), roles.membership());
             let is_voter = membership.is_voter(self.group.id());
-            self.group.set_learner(!leads && !is_voter && membership.nodes.contains_key(&self.group.id()));
+            self.group
+                .links
+                .set_learner(!leads && !is_voter && membership.nodes.contains_key(&self.group.id()));
             if leads || !is_voter {
-                if !roles.changed().await {
-                    return;
-                }
+                failed_campaigns = 0;
+                roles.changed().await;
                 if leads {
-                    // Whoever deposed this node has its chance first.
-                    self.heard.leader();
+                    // The node that deposed this one gets the first chance.
+                    self.record_leader_contact();
                 }
                 continue;
             }
-            // Sampled anew for every campaign, or the same two nodes would collide again and again.
-            let mut timeout = between(self.timers.campaign_min, self.timers.campaign_max);
+            // The timeout is sampled for every campaign, or the same two nodes would collide again and again.
+            let mut limit = between(self.timers.campaign_min, self.timers.campaign_max);
             if self.holds_back() {
-                timeout += self.timers.campaign_max;
+                limit += self.timers.campaign_max;
             }
-            let due = self.heard.due(timeout);
-            if Instant::now() < due {
-                tokio::select! {
-                    () = tokio::time::sleep_until(due.into()) => {}
-                    changed = roles.changed() => match changed {
-                        true => continue,
-                        false => return,
-                    },
-                }
-                if Instant::now() < self.heard.due(timeout) {
-                    continue;
-                }
+            if self.silence() < self.timers.campaign_min {
+                failed_campaigns = 0;
             }
-            if self.out.load(Ordering::Acquire) {
+            tokio::select! {
+                () = self.until_due(limit) => {}
+                _ = roles.changed() => continue,
+            }
+            if self.removed.load(Ordering::Acquire) {
                 return;
             }
-            self.asking.store(true, Ordering::Release);
-            let granted = self.is_barred().is_none() && self.ask(&roles.membership()).await;
-            if granted && Instant::now() >= self.heard.due(self.timers.election_max) {
-                tracing::info!(term = roles.term() + 1, "no heartbeat from a leader: starting an election");
-                self.group.core.elect().await;
-                self.decided(&mut roles).await;
-            }
-            self.asking.store(false, Ordering::Release);
-            tokio::time::sleep(between(AGAIN_MIN, AGAIN_MAX)).await;
-            if !roles.core_runs() {
-                return;
-            }
-        }
-    }
-
-    /// Waits for what a campaign comes to: this node leads, another does, or nobody in time. Its own new term
-    /// is a change of its role as well: to begin again on that would throw away the votes under way.
-    async fn decided(&self, roles: &mut crate::raft::Roles) {
-        let began = Instant::now();
-        let decided = async {
-            while roles.leading().is_none() && self.heard.silence() > began.elapsed() && roles.changed().await
+            let may_campaign = self.suspension().is_none() && !self.group.latency().is_disk_stalled();
+            if may_campaign
+                && self.win_pre_vote().await
+                && self.time_until_due(self.timers.election_max).is_zero()
             {
+                self.campaign(&mut roles, failed_campaigns).await;
+                failed_campaigns = DOUBLINGS_MAX.min(failed_campaigns + 1);
             }
+            lock(&self.precedence).clear();
+            sleep(between(RETRY_MIN, RETRY_MAX)).await;
+        }
+    }
+
+    /// Returns how long it takes until no leader was heard for `limit`, and this node no longer yields to a candidate.
+    fn time_until_due(&self, limit: Duration) -> Duration {
+        let yields_for = lock(&self.yields_until).saturating_duration_since(Instant::now());
+        limit.saturating_sub(self.silence()).max(yields_for)
+    }
+
+    async fn until_due(&self, limit: Duration) {
+        while let wait = self.time_until_due(limit)
+            && !wait.is_zero()
+        {
+            sleep(wait).await;
+        }
+    }
+
+    /// Starts an election, and waits until this node leads, another node leads, or the campaign times out.
+    async fn campaign(&self, roles: &mut Roles, failed_campaigns: u32) {
+        tracing::info!(term = roles.term() + 1, "no heartbeat from a leader: starting an election");
+        let started = Instant::now();
+        let deadline =
+            started + self.group.latency().extend(self.timers.election_min * (1 << failed_campaigns));
+        lock(&self.precedence).values_mut().for_each(|until| *until = deadline);
+        self.group.core.elect().await;
+        let decided = async {
+            while !roles.is_leader() && *lock(&self.leader_contact) < started && roles.changed().await {}
         };
-        let _ = tokio::time::timeout(CAMPAIGN, decided).await;
+        tokio::select! {
+            () = decided => {}
+            () = sleep_until(deadline.into()) => {}
+        }
     }
 
-    /// Whether a majority would vote for this node.
-    async fn ask(&self, membership: &Membership) -> bool {
-        let mut granted = BTreeSet::from([self.group.id()]);
-        let mut questions = FuturesUnordered::new();
-        for (id, node) in &membership.nodes {
-            if *id != self.group.id() && membership.is_voter(*id) {
-                let link = self.group.links.member(*id, node);
-                let message = v1::VoteRequest {
-                    vote: Some(v1::Vote { term: 0, node: self.group.id(), committed: false }),
-                    last_log: self.group.core.last_log().map(|last| v1::LogId {
-                        term: last.term,
-                        node: last.node,
-                        index: last.index,
-                    }),
-                    transfer: false,
-                };
-                questions.push(async move {
-                    let request = link.request(message, Some(QUESTION_TIMEOUT));
-                    match link.client().pre_vote(request).await {
-                        Ok(reply) => reply.into_inner().granted.then(|| link.id()),
-                        Err(status) => {
-                            link.note(&status);
-                            None
-                        }
-                    }
-                });
+    /// Polls the other voters until a majority would vote for this node. Returns false if a leader is heard first, or after
+    /// [`PROBE_TIMEOUT`].
+    async fn win_pre_vote(&self) -> bool {
+        let membership = self.group.core.roles().membership();
+        // A node that cannot win must not block a competitor for ever, so its precedence covers half of each attempt.
+        let precedence = Instant::now() + PROBE_TIMEOUT / 2;
+        let voters = membership.other_voters(self.group.id());
+        let mut polls: FuturesUnordered<_> = voters
+            .map(|(id, record)| self.poll_voter(self.group.links.member(id, record), precedence))
+            .collect();
+        let mut supporters = BTreeSet::from([self.group.id()]);
+        let majority = async {
+            while !membership.is_majority(&supporters) {
+                supporters.insert(polls.next().await??);
             }
-        }
-        while !membership.is_majority(&granted) {
-            match questions.next().await {
-                None => return false,
-                Some(response) => granted.extend(response),
-            }
-        }
-        true
+            Some(())
+        };
+        timeout(PROBE_TIMEOUT, majority).await.is_ok_and(|majority| majority.is_some())
     }
-}
 
-fn between(min: Duration, max: Duration) -> Duration {
-    if min < max { rand::random_range(min..max) } else { min }
+    /// Repeats the pre-vote at one voter until it is granted, and returns the voter's id. Returns `None` if a leader is heard.
+    async fn poll_voter(&self, link: Link, precedence: Instant) -> Option<NodeId> {
+        while !self.has_leader() {
+            let last_log = self.group.core.last_log();
+            let request = v1::VoteRequest {
+                vote: Some(v1::Vote { term: 0, node: self.group.id(), committed: false }),
+                last_log: last_log.map(|last| v1::LogId {
+                    term: last.term,
+                    node: last.node,
+                    index: last.index,
+                }),
+                transfer: false,
+                fingerprint: self.replica.fingerprint(),
+            };
+            lock(&self.precedence).insert(link.id(), precedence);
+            let reply = link.probe(link.client().pre_vote(link.request(request, None))).await;
+            if reply.is_ok_and(|reply| reply.granted && !self.replica.contradicts(reply.fingerprint)) {
+                return Some(link.id());
+            }
+            lock(&self.precedence).remove(&link.id());
+            sleep(between(RETRY_MIN, RETRY_MAX)).await;
+        }
+        None
+    }
 }

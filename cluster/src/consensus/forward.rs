@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use gogate_proto::v1;
 use tonic::{Code, Status};
 
@@ -43,6 +44,7 @@ pub(crate) async fn to_leader(
         commands: commands.iter().map(|command| codec::encode_in(command.format(), command)).collect(),
         timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
     };
+    let link = link.clone().for_message(request.commands.iter().map(Bytes::len).sum());
     let mut client = link.client();
     tokio::select! {
         reply = client.propose(link.request(request, Some(timeout))) => match reply {
@@ -53,6 +55,8 @@ pub(crate) async fn to_leader(
             true => Forwarded::NotDone,
             false => Forwarded::Unknown,
         },
+        // The call's own timeout starts only when there is a connection.
+        () = tokio::time::sleep_until(deadline.into()) => Forwarded::Unknown,
     }
 }
 
@@ -86,13 +90,18 @@ pub(crate) fn failure(status: &Status) -> Forwarded {
     }
 }
 
-/// Resolves some time after a node other than `leader` was seen to lead.
-pub(crate) async fn deposed(mut roles: Roles, leader: NodeId) {
+/// Completes when a node other than `leader` is seen to lead.
+pub(crate) async fn replaced(mut roles: Roles, leader: NodeId) {
     while roles.leader().is_none_or(|now| now == leader) {
         if !roles.changed().await {
-            // The core is gone: the deadline ends the wait.
+            // The core has stopped, so the caller's deadline ends the wait.
             std::future::pending::<()>().await;
         }
     }
+}
+
+/// Completes shortly after [`replaced`], which leaves time for a last response of the old leader.
+pub(crate) async fn deposed(roles: Roles, leader: NodeId) {
+    replaced(roles, leader).await;
     tokio::time::sleep(OLD_LEADER_GRACE).await;
 }

@@ -3,8 +3,10 @@
 //! Job: [`Group`] is the consensus core with the ways to the peers, and knows where a thing is to be done that only the
 //! leader does. Neighbours: `raft` has both parts; whatever speaks to other nodes begins here.
 
+use std::{collections::BTreeSet, time::Duration};
+
 use crate::{
-    raft::{Core, Link, Links},
+    raft::{Core, Latency, Link, Links, Membership},
     state::NodeId,
 };
 
@@ -32,10 +34,9 @@ impl Group {
         self.core.id()
     }
 
-    /// A learner does less while it is idle.
-    pub(crate) fn set_learner(&self, is_learner: bool) {
-        self.core.set_ticking(!is_learner);
-        self.links.set_learner(is_learner);
+    /// Returns the measured latencies, by which timeouts are extended.
+    pub(crate) fn latency(&self) -> &Latency {
+        self.links.latency()
     }
 
     pub(crate) fn leader(&self) -> Leader {
@@ -47,6 +48,12 @@ impl Group {
         leader
             .and_then(|leader| self.member(leader))
             .map_or(Leader::Unknown, |link| Leader::There(Box::new(link)))
+    }
+
+    /// On the leader, returns this node and the voters that responded to it within `limit`.
+    pub(crate) fn responsive_voters(&self, membership: &Membership, limit: Duration) -> BTreeSet<NodeId> {
+        let others = membership.other_voters(self.id()).map(|(id, _)| id);
+        others.filter(|id| self.core.liveness().silence_of(*id) < limit).chain([self.id()]).collect()
     }
 
     /// The way to another member; none: it is none.

@@ -5,6 +5,6 @@ pub(super) mod batch;
 pub(super) mod election;
 pub(super) mod forward;
 pub(super) mod group;
+pub(super) mod leadership;
 mod newcomers;
 pub(super) mod reads;
-pub(super) mod silence;

@@ -69,8 +69,8 @@ use crate::{
 /// Between two rounds of questions to the peers.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
-/// One question.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of `Adopt`, which includes a write to the peer's disk.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `Join` includes agreement on a new id and a new membership.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -255,8 +255,7 @@ pub(super) async fn identify(
 ) -> (String, Result<v1::IdentifyReply, Status>) {
     let link = node_identity.links.stranger(address);
     let message = v1::IdentifyRequest { cluster_name: node_identity.profile.configured.cluster_name.clone() };
-    let reply = link.client().identify(link.request(message, Some(QUESTION_TIMEOUT))).await;
-    (address.to_owned(), reply.map(tonic::Response::into_inner))
+    (address.to_owned(), link.probe(link.client().identify(link.request(message, None))).await)
 }
 
 /// Step (1), if this node is the one to do it.
@@ -321,7 +320,7 @@ pub(crate) fn join_request(node_identity: &NodeIdentity) -> v1::JoinRequest {
         peer: record.peer,
         admin: record.admin,
         incarnation: record.incarnation,
-        role: role_name(node_identity.profile.configured.learner).to_owned(),
+        role: role_name(!node_identity.profile.wants_vote()).to_owned(),
         passed_on: false,
         format: node_identity.profile.configured.format.into(),
         oldest_format: OLDEST.into(),
@@ -387,7 +386,7 @@ async fn adopt(
         founders: identity.founders.iter().map(node_identity::message).collect(),
     };
     let link = node_identity.links.stranger(&record.peer);
-    match link.client().adopt(link.request(request, Some(QUESTION_TIMEOUT))).await {
+    match link.client().adopt(link.request(request, Some(ADOPT_TIMEOUT))).await {
         Ok(reply) => {
             let reply = reply.into_inner();
             (!reply.adopted).then_some(reply.reason)

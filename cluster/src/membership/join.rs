@@ -2,7 +2,7 @@
 //!
 //! Job: [`seek_vote`] has a node that joined ask until it votes; [`check_membership`] has one that nobody speaks to ask
 //! whether it was removed, and one that moved say where it is. Neighbours: `admission` replies on the leader, `bootstrap`
-//! asks before there is a node, `manage` is what operators ask for, `moves` finds members without a leader.
+//! asks before there is a node, `manage` is what operators ask for, `moves` confirms a move without a leader.
 
 use std::{
     sync::Arc,
@@ -39,6 +39,16 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
         let membership = roles.membership();
         let has_moved =
             membership.nodes.get(&node.id).is_some_and(|known| *known != node_identity.profile.record());
+        if has_moved && membership.is_voter(node.id) && !node.profile.wants_vote() {
+            // The leader demotes a voter that moves, and a promoted learner would not request its vote again.
+            let kept = node_identity.keep(|identity| {
+                identity.moved_as_voter = true;
+                Ok::<_, String>(())
+            });
+            if let Err(error) = kept {
+                tracing::warn!(%error, "cannot save this node's role; it will need `gogate cluster promote`");
+            }
+        }
         let silent = node.election.overdue() >= CERTAINTY_PERIOD && !roles.is_leader();
         let is_due =
             (has_moved && asked.elapsed() >= MOVED_PAUSE) || (silent && asked.elapsed() >= CERTAINTY_PERIOD);
@@ -81,7 +91,7 @@ pub(crate) async fn seek_vote(node_identity: Arc<NodeIdentity>, node: Arc<Node>)
     loop {
         let membership = roles.membership();
         let forming = !identity.founders.is_empty() && membership.nodes.is_empty();
-        if forming || membership.is_voter(node.id) {
+        if forming || membership.is_voter(node.id) || !node.profile.wants_vote() {
             if !roles.changed().await {
                 return;
             }

@@ -18,18 +18,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
 use gogate_proto::v1::{self, manage_request};
+use tokio::sync::Notify;
 use tonic::Code;
 
 use crate::{
-    consensus::group::Leader,
+    consensus::{admission::NotYet, group::Leader},
     error::{ManageError, NO_LEADER, ProposeError},
     membership::admin_port,
-    node::{Node, status},
+    node::{Node, live_members::wait_for_live, status},
     profile::role_name,
     raft::{Link, Membership, never_sent},
     state::{Command, NewNode, NodeId, Outcome},
@@ -75,6 +76,9 @@ const AGAIN_PAUSE: Duration = Duration::from_millis(20);
 /// How long a living node is given to hear of its own removal.
 const FAREWELL: Duration = Duration::from_secs(1);
 
+/// Timeout of a transfer away from a leader that the voters cannot call, and the pause before the next attempt.
+const UNREACHABLE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
 const MOVED: &str = "this node is not the leader";
 
 // === Any node ===
@@ -84,6 +88,11 @@ pub(crate) async fn carry_out(node: &Node, change: Change, timeout: Duration) ->
     let deadline = Instant::now() + timeout;
     let mut roles = node.group.core.roles();
     let mut last = NO_LEADER.to_owned();
+    // A move is confirmed first, because the cluster may need the moved voter to elect a leader.
+    let confirmed_move = match &change {
+        Change::Add { address, .. } => confirm_move(node, address).await?,
+        _ => false,
+    };
     loop {
         let tried = match node.group.leader() {
             Leader::Here { .. } => lead(node, &change, deadline).await,
@@ -101,13 +110,40 @@ pub(crate) async fn carry_out(node: &Node, change: Change, timeout: Duration) ->
             Tried::Elsewhere(reason) => last = reason,
         }
         if Instant::now() + AGAIN_PAUSE >= deadline {
-            return Err(ManageError::NotDone(last));
+            return Err(if confirmed_move { ManageError::Unknown(last) } else { ManageError::NotDone(last) });
         }
         let pause = tokio::time::timeout(AGAIN_PAUSE, roles.changed());
         if pause.await == Ok(false) {
             return Err(ManageError::NotDone("this node is stopping".to_owned()));
         }
     }
+}
+
+/// Passes the operator's confirmation to the node at `address`, if it is a voter that has moved there. Returns whether it is.
+async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
+    let (link, cluster_name) = (node.group.links.stranger(address), &node.profile.configured.cluster_name);
+    let message = v1::IdentifyRequest { cluster_name: cluster_name.clone() };
+    let membership = node.group.core.roles().membership();
+    let mut client = link.client();
+    let identified = tokio::time::timeout(
+        status::with_connection_setup(node, STATUS_TIMEOUT),
+        link.probe(client.identify(link.request(message, None))),
+    );
+    let Ok(Ok(reply)) = identified.await else { return Ok(false) };
+    let is_moved_voter = |known: &&NodeRecord| {
+        known.incarnation == reply.incarnation && known.peer != reply.peer && membership.is_voter(reply.node)
+    };
+    let Some(known) = membership.nodes.get(&reply.node).filter(is_moved_voter) else { return Ok(false) };
+    node.admission
+        .refuse_a_copy(reply.node, known, &reply.peer, reply.process)
+        .await
+        .map_err(ManageError::Refused)?;
+    let message = v1::InviteRequest {
+        cluster_name: cluster_name.clone(),
+        address: node.profile.configured.advertise.clone(),
+        confirms_move: true,
+    };
+    Ok(link.probe(link.client().invite(link.request(message, None))).await.is_ok())
 }
 
 /// Returns once this node knows of the change as well: who asks it next finds what it was told.
@@ -242,14 +278,19 @@ pub(crate) async fn ask(
     membership: &Membership,
     nodes: impl IntoIterator<Item = NodeId>,
 ) -> BTreeMap<NodeId, v1::StatusReply> {
-    let asked = nodes.into_iter().filter_map(|id| Some((id, membership.nodes.get(&id)?)));
-    let replies = join_all(asked.map(|(id, record)| async move {
-        if id == node.id {
-            return Some((id, node.status_reply(status::BRIEF)));
+    let timeout = status::with_connection_setup(node, STATUS_TIMEOUT);
+    let status_of = async |id, record: &NodeRecord| match id == node.id {
+        true => Some(node.status_reply(status::BRIEF)),
+        false => {
+            tokio::time::timeout(timeout, status::ask(&node.group.links.member(id, record), status::BRIEF))
+                .await
+                .ok()?
         }
-        Some((id, status::ask(&node.group.links.member(id, record), status::BRIEF, STATUS_TIMEOUT).await?))
-    }));
-    replies.await.into_iter().flatten().collect()
+    };
+    let calls: Vec<_> =
+        nodes.into_iter().filter_map(|id| Some((id, status_of(id, membership.nodes.get(&id)?)))).collect();
+    let replies = wait_for_live(&node.group, calls, |_| false).await;
+    replies.into_iter().filter_map(|(id, reply)| Some((id, reply?))).collect()
 }
 
 fn names(membership: &Membership, nodes: impl IntoIterator<Item = NodeId>) -> String {
@@ -259,6 +300,19 @@ fn names(membership: &Membership, nodes: impl IntoIterator<Item = NodeId>) -> St
 }
 
 // === Handing over ===
+
+/// Transfers the leadership whenever a majority reports that its calls to this leader fail, for example behind a firewall.
+/// Those voters hear the leader, so they start no election, but they cannot forward any write.
+pub(crate) async fn transfer_when_unreachable(node: Arc<Node>, unreachable: Arc<Notify>) {
+    loop {
+        unreachable.notified().await;
+        tracing::warn!("a majority cannot connect to this leader's peer port; transferring the leadership");
+        let deadline = Instant::now() + UNREACHABLE_TRANSFER_TIMEOUT;
+        // The outcome is ignored, because the new leader cannot reach this node to announce itself.
+        let _ = transfer(&node, None, deadline).await;
+        tokio::time::sleep_until(deadline.into()).await;
+    }
+}
 
 async fn transfer(node: &Node, to: Option<NodeId>, deadline: Instant) -> Result<NodeId, ManageError> {
     let membership = node.group.core.roles().membership();
@@ -320,15 +374,17 @@ async fn hand_over(
     let mut roles = node.group.core.roles();
     let term = roles.term();
     let begun = Instant::now();
+    let latency = node.group.latency();
+    let (pause_max, campaign_timeout) = (latency.extend(PAUSE_MAX), latency.extend(CAMPAIGN_TIMEOUT));
     let paused = node.proposer.pause();
     let still = async {
         paused.quiet().await;
         node.group.core.matched(to).await
     };
-    match tokio::time::timeout(PAUSE_MAX, still).await {
+    match tokio::time::timeout(pause_max, still).await {
         Ok(true) => {}
         Ok(false) => return Err(MOVED.to_owned()),
-        Err(_) => return Err(format!("node {to} did not catch up in {} ms", PAUSE_MAX.as_millis())),
+        Err(_) => return Err(format!("node {to} did not catch up in {} ms", pause_max.as_millis())),
     }
     let last_log = node.group.core.last_log();
     let message = v1::CampaignRequest {
@@ -336,7 +392,7 @@ async fn hand_over(
         last_log: last_log.map(|last| v1::LogId { term: last.term, node: last.node, index: last.index }),
     };
     let link = node.group.links.member(to, record);
-    let reply = link.client().campaign(link.request(message, Some(CAMPAIGN_TIMEOUT))).await;
+    let reply = link.client().campaign(link.request(message, Some(campaign_timeout))).await;
     let refused = match reply {
         Ok(reply) => reply.into_inner().refused,
         Err(status) => status.message().to_owned(),
@@ -346,7 +402,7 @@ async fn hand_over(
         roles.leader() == Some(to)
     };
     // It says that it leads, or it may: this node hears of it with the first entries.
-    let patience = if refused.is_empty() { CAMPAIGN_TIMEOUT } else { Duration::ZERO };
+    let patience = if refused.is_empty() { campaign_timeout } else { Duration::ZERO };
     if tokio::time::timeout(patience, taken_over).await == Ok(true) {
         let took_ms = begun.elapsed().as_millis();
         tracing::info!(to, took_ms, "leadership transferred");
@@ -362,8 +418,8 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
     let identity = node.profile.identity();
     let link = node.group.links.stranger(address);
     let message = v1::IdentifyRequest { cluster_name: node.profile.configured.cluster_name.clone() };
-    let reply = match link.client().identify(link.request(message, Some(STATUS_TIMEOUT))).await {
-        Ok(reply) => reply.into_inner(),
+    let reply = match link.probe(link.client().identify(link.request(message, None))).await {
+        Ok(reply) => reply,
         Err(status) => {
             if let Some(advice) = admin_port::advice(node, address).await {
                 return Err(ManageError::Refused(advice));
@@ -382,17 +438,19 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
             reply.cluster_name, node.profile.configured.cluster_name
         ));
     }
-    if reply.role != role_name(learner) {
+    let known = || {
+        let nodes = node.group.core.roles().membership().nodes.clone();
+        nodes.into_iter().find(|(_, record)| record.incarnation == reply.incarnation).map(|(id, _)| id)
+    };
+    // A learner that was promoted is still configured as a learner.
+    let is_voter = known().is_some_and(|id| node.group.core.roles().membership().is_voter(id));
+    if reply.role != role_name(learner) && !is_voter {
         return refused(format!(
             "is configured as a {}, not as a {}: see `cluster.role` in its node file",
             reply.role,
             role_name(learner)
         ));
     }
-    let known = || {
-        let nodes = node.group.core.roles().membership().nodes.clone();
-        nodes.into_iter().find(|(_, record)| record.incarnation == reply.incarnation).map(|(id, _)| id)
-    };
     if let Some(id) = known() {
         let record = NodeRecord {
             name: reply.name,
@@ -403,7 +461,10 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
         if reply.process != 0 && node.group.core.roles().membership().nodes.get(&id) != Some(&record) {
             let Some(_one_at_a_time) = node.admission.claim_by(deadline).await else { return Err(busy()) };
             let moved = node.admission.relocate(id, record, reply.process).await;
-            moved.map_err(|why| ManageError::Refused(why.reason()))?;
+            moved.map_err(|why| match why {
+                NotYet::Retry(reason) => ManageError::NotDone(reason),
+                why => ManageError::Refused(why.reason()),
+            })?;
         }
         return if learner { Ok(id) } else { promote(node, id, deadline).await };
     }
@@ -421,10 +482,11 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
     let message = v1::InviteRequest {
         cluster_name: node.profile.configured.cluster_name.clone(),
         address: node.profile.configured.advertise.clone(),
+        confirms_move: false,
     };
-    match link.client().invite(link.request(message, Some(STATUS_TIMEOUT))).await {
+    match link.probe(link.client().invite(link.request(message, None))).await {
         Err(status) => return refused(format!("responded: {}", status.message())),
-        Ok(reply) if !reply.get_ref().refused.is_empty() => return refused(reply.into_inner().refused),
+        Ok(reply) if !reply.refused.is_empty() => return refused(reply.refused),
         Ok(_) => {}
     }
     let mut roles = node.group.core.roles();

@@ -1,10 +1,8 @@
-//! Members that are not where the others know them.
+//! Confirms a voter's new address while the cluster has no leader (docs/design/consensus.md).
 //!
-//! Job: while no leader is heard, [`find_members`] asks at all known addresses and at those of `cluster.peers` who is there, so
-//! that nodes which moved find each other and elect a leader; that one has all know the new addresses
-//! (`Admission::relocate`). Invariant: the disk of a node may have been copied, and then two processes believe to be the same
-//! member. A node that is not where the others know it neither votes nor campaigns unless each voter was found exactly once.
-//! Neighbours: `join` asks a leader that is there.
+//! With a leader, a moved node requests its new address through `join`. Without one, the node may be needed for the election,
+//! but it may also be a copy of a member that runs beyond a partition. It therefore votes only after every other voter, or the
+//! operator and a majority, has confirmed the address and has promised to ignore the old one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,135 +11,213 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use gogate_proto::v1;
 
 use crate::{
+    consensus::election::Suspension,
     membership::bootstrap::{NodeIdentity, identify},
-    node::Node,
-    raft::Membership,
+    node::{Node, status},
+    raft::{Link, Membership, PROBE_TIMEOUT},
     state::NodeId,
+    storage::{ConfirmedMove, codec::NodeRecord},
 };
 
-/// Between two looks, and how long no leader must have been heard.
-const PERIOD: Duration = Duration::from_secs(1);
+/// The pause between two attempts.
+const PERIOD: Duration = Duration::from_millis(500);
 
-/// Where the processes respond that have a member's data, each once.
-type Found = BTreeMap<u64, BTreeMap<u64, String>>;
+/// Timeout of a confirmation, which includes the voter's call to the old address and a write to its disk.
+const CONFIRM_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_mul(3);
 
-/// Ends with the core.
-pub(crate) async fn find_members(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
+/// The operator is told to decide after this many failed attempts.
+const ATTEMPTS_BEFORE_ADVICE: u32 = 6;
+
+/// For each incarnation, the processes that respond and their addresses.
+type Processes = BTreeMap<u64, BTreeMap<u64, String>>;
+
+/// Seeks confirmation whenever this voter is at a new address and hears no leader. Ends with the core.
+pub(crate) async fn run(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let roles = node.group.core.roles();
-    let advertise = &node_identity.profile.configured.advertise;
+    let mut attempts = 0;
     while roles.core_runs() && !*node.removed.borrow() {
         let membership = roles.membership();
-        let is_known_here = is_known_at(&membership, node.id, advertise);
-        if is_known_here {
-            node.election.set_placed(true);
+        let has_moved =
+            membership.is_voter(node.id) && node.election.suspension() == Some(Suspension::UnconfirmedMove);
+        let mut result = forget_completed(&node_identity, &node, &membership);
+        if has_moved && !node.election.hears_leader() {
+            result = result.and(seek_confirmation(&node_identity, &node, &membership).await);
+            attempts += 1;
         }
-        if node.election.overdue() >= PERIOD && !roles.is_leader() && membership.nodes.len() > 1 {
-            let found = ask_all(&node_identity, &membership, node.id).await;
-            let moved = moved(&membership, &found, node.id);
-            if !moved.is_empty() {
-                tracing::info!(?moved, "members were found at other addresses");
-            }
-            node.group.links.set_moved(moved);
-            if !is_known_here {
-                let copy = found.get(&node_identity.profile.identity().incarnation).and_then(|processes| {
-                    processes.iter().find(|(process, _)| **process != node_identity.profile.process)
-                });
-                node.note_copied(copy.map(|(_, address)| {
-                    format!("another node with a copy of its data runs at {address}: stop one of them")
-                }));
-                node.election.set_placed(copy.is_none() && each_once(&membership, &found, node.id));
-            }
+        if let Err(reason) = result
+            && attempts == ATTEMPTS_BEFORE_ADVICE
+            && let Some(advice) = status::vote_problem(&node)
+        {
+            tracing::warn!(reason, "{advice}");
         }
         tokio::time::sleep(PERIOD).await;
     }
 }
 
-/// Whether the others know a member there; one that has no others need not be known.
-pub(crate) fn is_known_at(membership: &Membership, id: NodeId, address: &str) -> bool {
-    membership.nodes.len() < 2 || membership.nodes.get(&id).is_none_or(|record| record.peer == address)
+/// Forgets the confirmed moves that the applied membership contains.
+fn forget_completed(
+    node_identity: &NodeIdentity,
+    node: &Node,
+    membership: &Membership,
+) -> Result<(), String> {
+    if membership.nodes.is_empty() || *node.replica.applied().borrow() < membership.index {
+        return Ok(());
+    }
+    node_identity.keep(|identity| {
+        identity
+            .moves
+            .retain(|id, moved| membership.nodes.get(id).is_some_and(|record| record.peer == moved.from));
+        Ok(())
+    })
 }
 
-async fn ask_all(node_identity: &NodeIdentity, membership: &Membership, own: NodeId) -> Found {
-    let profile = &node_identity.profile;
-    // Hundreds of learners must not all ask each other.
-    let matters = |id: NodeId| id == own || membership.is_voter(id) || membership.is_voter(own);
-    let known = membership.nodes.iter().filter(|(id, _)| matters(**id)).map(|(_, record)| &record.peer);
-    let addresses: BTreeSet<&String> = known.chain(&profile.configured.peers).collect();
-    let replies = join_all(addresses.into_iter().map(|address| identify(node_identity, address))).await;
-    let mut found = Found::new();
-    for (address, reply) in replies {
-        let Ok(reply) = reply else { continue };
-        if reply.cluster_uuid != profile.identity().cluster_uuid {
-            continue;
+async fn seek_confirmation(
+    node_identity: &NodeIdentity,
+    node: &Node,
+    membership: &Membership,
+) -> Result<(), String> {
+    let (profile, by_operator) = (&node.profile, node_identity.is_move_confirmed_by_operator());
+    let processes = find_processes(node_identity, node, membership).await;
+    let mut copies = processes.get(&profile.identity().incarnation).into_iter().flatten();
+    if let Some((_, address)) = copies.find(|(process, _)| **process != profile.process) {
+        let reason = format!("another node with a copy of its data runs at {address}: stop one of them");
+        node.note_copied(Some(reason.clone()));
+        return Err(reason);
+    }
+    let voters = locate_voters(membership, &processes, node.id);
+    let voters: Vec<_> = voters.iter().map(|(id, record)| node.group.links.member(*id, record)).collect();
+    // The first round has no effect, so that a voter never drops the old address for a move that another voter refuses.
+    for commit in [false, true] {
+        let replies = join_all(voters.iter().map(|link| request_confirmation(node, link, commit))).await;
+        let mut confirmed = BTreeSet::from([node.id]);
+        for (link, reply) in voters.iter().zip(replies) {
+            let Some(reply) = reply else { continue };
+            if reply.copied {
+                node.note_copied(Some(reply.refused.clone()));
+            }
+            if !reply.refused.is_empty() {
+                return Err(reply.refused);
+            }
+            confirmed.insert(link.id());
         }
-        let processes = found.entry(reply.incarnation).or_default();
-        let is_where_it_says = address == reply.peer;
-        let place = processes.entry(reply.process).or_insert_with(|| address.clone());
-        if is_where_it_says {
-            *place = address;
+        let missing = membership.other_voters(node.id).find(|(id, _)| !confirmed.contains(id));
+        if let Some((id, record)) = missing.filter(|_| !(by_operator && membership.is_majority(&confirmed))) {
+            return Err(format!("node {id} (`{}`) does not respond", record.name));
         }
     }
-    found
+    store(node_identity, membership, node.id, &profile.configured.advertise)?;
+    node.note_copied(None);
+    tracing::info!(by_operator, "this node's new address is confirmed");
+    Ok(())
 }
 
-/// Where other members respond that do not do so at the address that is known, which comes first; each only if it is one.
-fn moved(membership: &Membership, found: &Found, own: NodeId) -> BTreeMap<NodeId, (String, String)> {
-    let others = membership.nodes.iter().filter(|(id, _)| **id != own);
-    let moved = others.filter_map(|(id, record)| {
-        let processes = found.get(&record.incarnation)?;
-        let (_, address) = processes.first_key_value().filter(|_| processes.len() == 1)?;
-        (*address != record.peer).then(|| (*id, (record.peer.clone(), address.clone())))
-    });
-    moved.collect()
+async fn request_confirmation(node: &Node, link: &Link, commit: bool) -> Option<v1::ConfirmMoveReply> {
+    let NodeRecord { peer: address, incarnation, .. } = node.profile.record();
+    let request =
+        v1::ConfirmMoveRequest { node: node.id, incarnation, process: node.profile.process, address, commit };
+    let reply =
+        tokio::time::timeout(CONFIRM_TIMEOUT, link.client().confirm_move(link.request(request, None))).await;
+    Some(reply.ok()?.ok()?.into_inner())
 }
 
-/// Whether each other voter was found, and no member twice.
-fn each_once(membership: &Membership, found: &Found, own: NodeId) -> bool {
-    membership.nodes.iter().filter(|(id, _)| **id != own).all(|(id, record)| {
-        let count = found.get(&record.incarnation).map_or(0, BTreeMap::len);
-        count == 1 || (count == 0 && !membership.is_voter(*id))
+/// Answers a moved voter's request for confirmation.
+pub(crate) async fn respond(
+    node_identity: &NodeIdentity,
+    node: &Node,
+    request: v1::ConfirmMoveRequest,
+) -> v1::ConfirmMoveReply {
+    let refuse = |refused| v1::ConfirmMoveReply { refused, copied: false };
+    let v1::ConfirmMoveRequest { node: id, incarnation, process, address, commit } = request;
+    let (roles, name) = (node.group.core.roles(), &node.profile.configured.name);
+    let membership = roles.membership();
+    let Some(known) = membership.nodes.get(&id).filter(|known| known.incarnation == incarnation) else {
+        return refuse(format!("node `{name}` does not know node {id} as a member"));
+    };
+    if let Err(refused) = node.admission.refuse_a_copy(id, known, &address, process).await {
+        return v1::ConfirmMoveReply { refused, copied: true };
+    }
+    let is_confirmed = node.group.links.moved_to(id, &known.peer).as_ref() == Some(&address);
+    if !is_confirmed && status::living_leader(node, roles.leader()).is_some() {
+        return refuse(format!("node `{name}` has a leader, which decides on the move"));
+    }
+    let stored = if commit { store(node_identity, &membership, id, &address) } else { Ok(()) };
+    stored.map_or_else(refuse, |()| v1::ConfirmMoveReply::default())
+}
+
+/// Stores a member's new address on this node's disk, so that the promise survives a restart.
+fn store(
+    node_identity: &NodeIdentity,
+    membership: &Membership,
+    id: NodeId,
+    address: &str,
+) -> Result<(), String> {
+    node_identity.keep(|identity| {
+        identity.moves.remove(&id);
+        if let Some(known) = membership.nodes.get(&id).filter(|known| known.peer != address) {
+            identity.moves.insert(id, ConfirmedMove { from: known.peer.clone(), to: address.to_owned() });
+        }
+        Ok(())
     })
+}
+
+/// Identifies the nodes of this cluster at the voters' known addresses and at the configured ones.
+async fn find_processes(node_identity: &NodeIdentity, node: &Node, membership: &Membership) -> Processes {
+    let voters = membership.nodes.iter().filter(|(id, _)| membership.is_voter(**id));
+    let known = voters
+        .flat_map(|(id, record)| [Some(record.peer.clone()), node.group.links.moved_to(*id, &record.peer)]);
+    let configured = node.profile.configured.peers.iter().cloned().chain(node_identity.invited_to());
+    let addresses: BTreeSet<String> = known.flatten().chain(configured).collect();
+    let mut processes = Processes::new();
+    for (address, reply) in join_all(addresses.iter().map(|address| identify(node_identity, address))).await {
+        let Some(reply) =
+            reply.ok().filter(|reply| reply.cluster_uuid == node.profile.identity().cluster_uuid)
+        else {
+            continue;
+        };
+        let found_at = processes
+            .entry(reply.incarnation)
+            .or_default()
+            .entry(reply.process)
+            .or_insert_with(|| address.clone());
+        if address == reply.peer {
+            *found_at = address;
+        }
+    }
+    processes
+}
+
+/// Returns the other voters of which exactly one process responds, each with the address of that process.
+fn locate_voters(membership: &Membership, processes: &Processes, own: NodeId) -> Vec<(NodeId, NodeRecord)> {
+    let located = membership.other_voters(own).filter_map(|(id, record)| {
+        let processes = processes.get(&record.incarnation).filter(|processes| processes.len() == 1)?;
+        Some((id, NodeRecord { peer: processes.values().next()?.clone(), ..record.clone() }))
+    });
+    located.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::codec::NodeRecord;
 
-    fn membership() -> Membership {
-        let node = |id: NodeId| NodeRecord {
+    #[test]
+    fn a_voter_is_located_only_if_exactly_one_process_has_its_data() {
+        let record = |id: NodeId| NodeRecord {
             peer: format!("old:{id}"),
             incarnation: id * 10,
             ..NodeRecord::default()
         };
-        Membership { voters: vec![[1, 2, 3].into()], nodes: (1..=4).map(|id| (id, node(id))).collect() }
-    }
-
-    fn found(replies: &[(u64, u64, &str)]) -> Found {
-        let mut found = Found::new();
-        for (incarnation, process, address) in replies {
-            found.entry(*incarnation).or_default().insert(*process, (*address).to_owned());
+        let nodes = (1..=5).map(|id| (id, record(id))).collect();
+        let membership = Membership { voters: vec![[1, 2, 3, 4].into()], nodes, index: 0 };
+        let mut processes = Processes::new();
+        for (incarnation, process, address) in
+            [(10, 1, "new:1"), (20, 2, "new:2"), (30, 3, "new:3"), (30, 4, "old:3"), (50, 5, "new:5")]
+        {
+            processes.entry(incarnation).or_default().insert(process, address.to_owned());
         }
-        found
-    }
-
-    #[test]
-    fn a_member_is_followed_to_where_it_alone_responds() {
-        let replies = found(&[(10, 1, "new:1"), (20, 2, "new:2"), (30, 3, "new:3"), (30, 4, "old:3")]);
-        let expected = [(2, ("old:2".to_owned(), "new:2".to_owned()))].into();
-        assert_eq!(moved(&membership(), &replies, 1), expected, "not itself, and not one of two");
-    }
-
-    #[test]
-    fn a_node_that_moved_votes_only_if_each_other_voter_is_there_once() {
-        let check = |replies: &[(u64, u64, &str)], expected| {
-            assert_eq!(each_once(&membership(), &found(replies), 1), expected, "{replies:?}");
-        };
-        check(&[(20, 2, "new:2"), (30, 3, "new:3")], true);
-        check(&[(20, 2, "new:2")], false);
-        check(&[(20, 2, "new:2"), (30, 3, "new:3"), (30, 5, "old:3")], false);
-        check(&[(20, 2, "new:2"), (30, 3, "new:3"), (40, 4, "a"), (40, 5, "b")], false);
+        let located = locate_voters(&membership, &processes, 1);
+        assert_eq!(located, [(2, NodeRecord { peer: "new:2".to_owned(), ..record(2) })]);
     }
 }

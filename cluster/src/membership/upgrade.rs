@@ -88,7 +88,11 @@ impl Upgrade {
         let Some(_nobody_joins) = self.node.admission.claim() else { return };
         let Ok(format) = self.common().await else { return };
         let command = vec![Command::RaiseFormat { to: format }];
-        let raised = self.node.proposer.propose_as_leader(command, RAISE_TIMEOUT).await;
+        let raised = self
+            .node
+            .proposer
+            .propose_as_leader(command, self.node.group.latency().extend(RAISE_TIMEOUT))
+            .await;
         if let Ok([Outcome::Raised { format }]) = raised.as_deref() {
             tracing::info!(
                 format,

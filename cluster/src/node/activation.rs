@@ -13,12 +13,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use gogate_proto::v1;
 
 use crate::{
     node::{
         Node,
+        live_members::wait_for_live,
         status::{self, Member},
     },
     state::{Command, NodeId, Outcome, State},
@@ -81,7 +81,8 @@ impl Activation {
                 Command::RefuseDocument { version, reason }
             }
         };
-        match self.node.proposer.propose_as_leader(vec![command], PROPOSE_TIMEOUT).await.as_deref() {
+        let timeout = self.node.group.latency().extend(PROPOSE_TIMEOUT);
+        match self.node.proposer.propose_as_leader(vec![command], timeout).await.as_deref() {
             Ok([Outcome::Documented { .. }]) => {}
             // Whoever leads now decides; here the state may only be behind.
             _ => tokio::time::sleep(RETRY_PAUSE).await,
@@ -91,9 +92,10 @@ impl Activation {
     /// Whether all that live can run `version`; else who cannot, and why.
     async fn ask_all(&self, version: u64) -> Result<(), String> {
         let members = self.node.group.core.roles().membership();
-        let mut replies: FuturesUnordered<_> =
-            members.nodes.iter().map(|(id, record)| self.ask(*id, record, version)).collect();
-        while let Some((name, reply)) = replies.next().await {
+        let calls = members.nodes.iter().map(|(id, record)| (*id, self.ask(*id, record, version)));
+        for (name, reply) in
+            wait_for_live(&self.node.group, calls, |(_, reply)| reply.is_err()).await.into_values()
+        {
             reply.map_err(|reason| format!("{name}: {reason}"))?;
         }
         Ok(())
@@ -138,8 +140,9 @@ impl Activation {
         let wait_ms = u64::try_from(QUESTION_WAIT.as_millis()).unwrap_or(u64::MAX);
         let message = v1::ReadinessRequest { version, wait_ms };
         let mut client = link.client();
-        let call = client.readiness(link.request(message, Some(ALIVE_TIMEOUT)));
-        match tokio::time::timeout(ALIVE_TIMEOUT, call).await {
+        let timeout = ALIVE_TIMEOUT + 2 * self.node.group.latency().round_trip();
+        let call = client.readiness(link.request(message, Some(timeout)));
+        match tokio::time::timeout(timeout, call).await {
             Err(_) => Err("no response in time".to_owned()),
             Ok(Err(status)) => Err(status.message().to_owned()),
             Ok(Ok(reply)) => Ok(readiness(reply.into_inner())),
@@ -156,7 +159,8 @@ pub(crate) async fn dry_run(
 ) -> Vec<(Member, Option<Result<(), String>>)> {
     status::ask_members(node, timeout, node.readiness.dry_run(content.clone()), |link| async move {
         let message = v1::DryRunRequest { content: content.to_string() };
-        let reply = link.client().dry_run(link.request(message, Some(timeout))).await;
+        let link = link.for_message(content.len());
+        let reply = link.client().dry_run(link.request(message, None)).await;
         readiness(reply.ok()?.into_inner())
     })
     .await

@@ -17,7 +17,8 @@ use crate::{
     consensus::batch::{checks_weight, instance_weight},
     error::{ManageError, ProposeError},
     node::Node,
-    state::{Checks, Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, Version},
+    profile::Profile,
+    state::{Checks, Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, State, Version},
     storage::codec,
 };
 
@@ -70,12 +71,12 @@ pub struct Backup {
 // === impl Backup ===
 
 impl Backup {
-    /// All instances and documents as `node` knows them; `made_at_ms` is the caller's wall clock.
-    pub(crate) fn of(node: &Node, made_at_ms: u64) -> Self {
-        let configured = &node.profile.configured;
-        node.replica.read(|state| Self {
+    /// Returns a backup of `state`. `made_at_ms` is the caller's wall clock.
+    pub(crate) fn of(profile: &Profile, state: &State, made_at_ms: u64) -> Self {
+        let configured = &profile.configured;
+        Self {
             cluster: configured.cluster_name.clone(),
-            cluster_uuid: node.profile.identity().cluster_uuid.clone(),
+            cluster_uuid: profile.identity().cluster_uuid.clone(),
             node: configured.name.clone(),
             made_at_ms,
             index: state.index(),
@@ -83,7 +84,7 @@ impl Backup {
             versions: state.documents().iter().cloned().collect(),
             sealed: state.sealed().backup(),
             checks: state.registry().all_checks().map(|(id, checks)| (id.clone(), checks.clone())).collect(),
-        })
+        }
     }
 
     /// As a file has it.

@@ -1,16 +1,12 @@
-//! Whether this replica holds what the others hold.
+//! Detects that this node's history differs from the majority's (docs/design/consensus.md).
 //!
-//! Job: [`compare`] asks the leader each second, or as the leader another voter, for the hash of all entries up to one that
-//! both have applied, or of their lineage if that is long ago, and of the state at the last checkpoint.
-//! Once they differ it asks all voters. A node that differs from a
-//! majority starts over with the majority's state (`participation`); so does one that knows more to be committed than the
-//! leader has: a majority with older disks has elected that one, and has nothing to send until its log is as long. Invariant:
-//! only who has applied the entry counts, so an empty disk never does.
-//! Neighbours: `raft::trail` has the hashes; `raft::calls` finds logs that are different already by their positions.
+//! Once a second, a node compares hashes with the leader, or with the voters in turn if it leads or has no leader. If anything
+//! suggests a difference, it queries all voters. Only their current replies count, and only a majority decides: the claim of a
+//! single node, even of a leader, never makes this node give up its state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
@@ -18,213 +14,316 @@ use futures_util::future::join_all;
 use gogate_proto::v1;
 
 use crate::{
-    node::Node,
-    raft::{Difference, HashAt, Membership},
+    node::{Divergence, Node},
+    raft::{HashAt, Membership},
     state::NodeId,
+    storage::codec::NodeRecord,
 };
 
-/// Between two questions.
+/// The interval between two comparisons.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Questions that all learners together ask in a period.
-const LEARNER_QUESTIONS_MAX: usize = 30;
+/// Maximum number of comparisons that all learners together make in a period.
+const LEARNER_COMPARISONS_MAX: usize = 30;
 
-/// One question.
-const TIMEOUT: Duration = Duration::from_millis(500);
+/// The leader counts as unreachable after this many failed calls in a row. They follow each other after [`RETRY_PAUSE`].
+const FAILURES_MAX: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Rounds in a row in which no majority held the same until that is told: a voter that is slow to respond may decide it.
+/// A difference without a majority is reported after this many comparisons in a row, because a slow voter may still decide it.
 const UNDECIDED_MAX: u32 = 5;
 
-/// What a replica holds: up to one entry, and at the last checkpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Hashes {
-    entries: Option<HashAt>,
-    lineage: Option<HashAt>,
-    state: Option<HashAt>,
-}
+/// Maximum number of voters that are accepted from a peer's report.
+const REPORTED_VOTERS_MAX: usize = 64;
 
-const PARTS: [fn(&Hashes) -> Option<HashAt>; 3] =
-    [|hashes| hashes.entries, |hashes| hashes.lineage, |hashes| hashes.state];
+type Replies = BTreeMap<NodeId, v1::CompareReply>;
 
-/// What the voters that were asked hold at one index.
+/// Selects one hash from a reply: of the entries, of the last hash checkpoint, or of the whole state.
+const HASHES: [fn(&v1::CompareReply) -> HashAt; 3] = [
+    |reply| HashAt { index: reply.index, hash: reply.entries },
+    |reply| HashAt { index: reply.lineage_index, hash: reply.lineage },
+    |reply| HashAt { index: reply.state_index, hash: reply.state },
+];
+
+/// The result of querying all voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    Same,
-    /// A majority holds the same, and this node does not.
-    Differs,
-    /// A majority holds the same as this node.
-    OthersDiffer,
-    Undecided,
+    /// No node differs, or a majority agrees with this node.
+    Confirmed,
+    /// A majority without this node agrees on another history.
+    Diverged(Divergence),
+    /// Histories differ at this index, and none has a majority.
+    Undecided(u64),
 }
 
-/// Compares until this node is found to differ. `keep_votes_from` writes down how long its log has to be for it to vote.
-pub(crate) async fn compare(node: Arc<Node>, keep_votes_from: impl Fn(u64) -> Result<(), String>) {
-    let mut undecided = 0;
-    for round in 0.. {
-        let roles = node.group.core.roles();
-        tokio::time::sleep(pause(&roles.membership(), node.id)).await;
-        let membership = roles.membership();
-        let voters = membership.nodes.keys().copied().filter(|id| *id != node.id && membership.is_voter(*id));
-        let voters: Vec<_> = voters.collect();
-        let leader = roles.leader().filter(|id| *id != node.id);
-        // In turn: only at the entry of the one that is furthest behind can all be compared.
-        let one = leader.or_else(|| voters.get(round % voters.len().max(1)).copied());
-        let Some(one) = one else { continue };
-        let applied = *node.replica.applied().borrow();
-        // Whoever is behind says at which entry both can be compared.
-        let Some(reply) = request(&node, one, applied).await else { continue };
-        let is_from_leader = reply.term > 0 && reply.term >= roles.term();
-        if is_from_leader && reply.last_log < applied {
-            let committed = reply.last_log;
-            return node.group.core.note_difference(Difference { index: committed + 1, committed });
+/// Compares this node with the others until it has diverged.
+pub(crate) struct Comparison<F> {
+    node: Arc<Node>,
+    /// Stores the log index from which this node may vote.
+    keep_votes_from: F,
+    round: usize,
+    failures: u32,
+    undecided: u32,
+}
+
+// === impl Comparison ===
+
+impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
+    pub(crate) fn new(node: Arc<Node>, keep_votes_from: F) -> Self {
+        Self { node, keep_votes_from, round: 0, failures: 0, undecided: 0 }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let mut refused_leader = self.node.group.core.refused_leader();
+        loop {
+            let _ = tokio::time::timeout(self.pause(), refused_leader.changed()).await;
+            let refused = *refused_leader.borrow_and_update();
+            match self.compare(refused).await {
+                None => {}
+                Some(Verdict::Confirmed) => self.undecided = 0,
+                Some(Verdict::Diverged(divergence)) => {
+                    self.node.diverged.send_replace(Some(divergence));
+                    return;
+                }
+                Some(Verdict::Undecided(index)) => self.report_undecided(index),
+            }
         }
-        // Of what this node acknowledged before it started over, the leader has all that counts. Its old log may have been
-        // longer by days of entries.
-        if is_from_leader
-            && node.election.lower_votes_from(reply.last_log)
-            && let Err(error) = keep_votes_from(reply.last_log)
+    }
+
+    fn pause(&self) -> Duration {
+        let membership = self.node.group.core.roles().membership();
+        if !membership.is_voter(self.node.id) {
+            let periods = membership.nodes.len().div_ceil(LEARNER_COMPARISONS_MAX);
+            return PERIOD * u32::try_from(periods).unwrap_or(1).max(1);
+        }
+        if (1..FAILURES_MAX).contains(&self.failures) { RETRY_PAUSE } else { PERIOD }
+    }
+
+    /// Compares with one voter, and with all voters if needed. Returns `None` if the voter does not respond.
+    async fn compare(&mut self, refused: Option<v1::Vote>) -> Option<Verdict> {
+        let node = self.node.clone();
+        let roles = node.group.core.roles();
+        let grown = node.grown_cluster.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let grown = grown.filter(|grown| has_grown(&node, grown));
+        let electorate = grown.clone().unwrap_or_else(|| roles.membership());
+        let voters: Vec<_> = electorate.other_voters(node.id).collect();
+        let leader = roles.leader().filter(|leader| *leader != node.id && node.election.hears_leader());
+        self.round += 1;
+        let (id, record) = match leader.and_then(|leader| electorate.nodes.get_key_value(&leader)) {
+            Some((id, record)) => (*id, record),
+            None => *voters.get(self.round % voters.len().max(1))?,
+        };
+        let applied = *node.replica.applied().borrow();
+        let reply = request(&node, id, record, applied).await;
+        self.record_leader_call(leader, reply.is_some());
+        let reply = reply?;
+        if leader == Some(id) && reply.follows.is_some_and(|vote| vote.node == id) {
+            self.lower_votes_from(reply.last_log);
+        }
+        // The node that has applied less determines the index at which both can be compared.
+        let index = reply.index.max(reply.lineage_index);
+        let index = if index == 0 { applied } else { index };
+        let own = describe(&node, index);
+        let differs = HASHES.iter().any(|hash| differ(hash(&own), hash(&reply)));
+        let is_ahead = reply.follows.is_some() && reply.last_log < applied;
+        if !differs && !is_ahead && (refused.is_none() || refused != reply.follows) {
+            return Some(Verdict::Confirmed);
+        }
+        if differs && grown.is_some() && node.election.mark_outdated() {
+            tracing::error!(
+                "this node's data directory is older than the cluster; the node stops accepting writes"
+            );
+        }
+        let replies =
+            voters.iter().map(async |(id, record)| Some((*id, request(&node, *id, record, index).await?)));
+        let replies: Replies = join_all(replies).await.into_iter().flatten().collect();
+        let by_leader = follows_contradicting_leader(&electorate, &replies, refused, applied);
+        Some(
+            by_leader.map_or_else(|| compare_hashes(&electorate, node.id, &own, &replies), Verdict::Diverged),
+        )
+    }
+
+    /// Tracks whether this node's calls reach the leader. The leader learns of it from the replies to its heartbeats.
+    fn record_leader_call(&mut self, leader: Option<NodeId>, succeeded: bool) {
+        self.failures = if succeeded || leader.is_none() { 0 } else { self.failures.saturating_add(1) };
+        let unreachable = leader.filter(|_| self.failures >= FAILURES_MAX);
+        self.node.unreachable_leader.store(unreachable.unwrap_or(0), Ordering::Release);
+    }
+
+    /// The leader has every entry that counts of those that this node acknowledged before it set its state aside. The old log
+    /// may have been longer by days of entries.
+    fn lower_votes_from(&self, leaders_log: u64) {
+        if self.node.election.lower_votes_from(leaders_log)
+            && let Err(error) = (self.keep_votes_from)(leaders_log)
         {
             tracing::warn!(%error, "after a restart this node will not vote until it hears a leader");
         }
-        let other = Hashes::from(reply);
-        let index = other.entries.or(other.lineage).map_or(applied, |held| held.index);
-        let own = Hashes::of(&node, index);
-        if !PARTS.iter().any(|part| differ(part(&own), part(&other))) {
-            undecided = 0;
-            continue;
-        }
-        let replies = join_all(voters.iter().map(|id| ask(&node, *id, index))).await;
-        let others: BTreeMap<_, _> =
-            voters.iter().copied().zip(replies).filter_map(|(id, response)| Some((id, response?))).collect();
-        let verdicts = PARTS.map(|part| (part(&own), judge(&membership, node.id, part(&own), &others, part)));
-        let index_of = |wanted| Some(verdicts.iter().find(|(_, verdict)| *verdict == wanted)?.0?.index);
-        if let Some(index) = index_of(Verdict::Differs) {
-            // A majority has come so far; this node may be ahead of it with entries that are nobody else's.
-            return node.group.core.note_difference(Difference { index, committed: index });
-        }
-        if let Some(index) = index_of(Verdict::Undecided) {
-            undecided += 1;
-            if undecided == UNDECIDED_MAX {
-                node.differences.count();
-                tracing::error!(
-                    index,
-                    "replicas hold different states, and no majority holds the same: compare them by backups, and recover the cluster from the right one"
-                );
-            }
+    }
+
+    fn report_undecided(&mut self, index: u64) {
+        self.undecided = self.undecided.saturating_add(1);
+        if self.undecided == UNDECIDED_MAX {
+            self.node.differences.count();
+            tracing::error!(
+                index,
+                "replicas hold different states, and no majority holds the same: compare them by backups, and recover the cluster from the right one"
+            );
         }
     }
 }
 
-fn pause(membership: &Membership, id: NodeId) -> Duration {
-    let periods =
-        if membership.is_voter(id) { 1 } else { membership.nodes.len().div_ceil(LEARNER_QUESTIONS_MAX) };
-    PERIOD * u32::try_from(periods).unwrap_or(1).max(1)
+/// Answers another node's comparison.
+pub(crate) fn respond(node: &Node, request: v1::CompareRequest) -> v1::CompareReply {
+    let record = |voter: v1::Founder| {
+        (
+            voter.node,
+            NodeRecord {
+                name: voter.name,
+                peer: voter.peer,
+                admin: voter.admin,
+                incarnation: voter.incarnation,
+            },
+        )
+    };
+    let nodes: BTreeMap<_, _> = request.voters.into_iter().take(REPORTED_VOTERS_MAX).map(record).collect();
+    let reported = Membership { voters: vec![nodes.keys().copied().collect()], nodes, index: 0 };
+    if has_grown(node, &reported) {
+        *node.grown_cluster.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(reported));
+    }
+    describe(node, request.index)
 }
 
-/// What this node holds, for another one that compares.
-pub(crate) fn respond(node: &Node, index: u64) -> v1::CompareReply {
-    let Hashes { entries, lineage, state } = Hashes::of(node, index);
-    let [entries, lineage, state] =
-        [entries, lineage, state].map(|held| held.unwrap_or(HashAt { index: 0, hash: 0 }));
-    let (term, last_log) = node.group.core.leads_with().unwrap_or_default();
+/// Returns whether `reported` is a later stage of this node's cluster: it has all voters that this node knows, more voters, and
+/// none that this node knows to be removed.
+fn has_grown(node: &Node, reported: &Membership) -> bool {
+    let membership = node.group.core.roles().membership();
+    let [voters] = membership.voters.as_slice() else { return false };
+    let incarnation = |of: &Membership, id| of.nodes.get(id).map(|record| record.incarnation);
+    voters.contains(&node.id)
+        && reported.nodes.len() > voters.len()
+        && voters.iter().all(|id| incarnation(reported, id) == incarnation(&membership, id))
+        && node.replica.read(|state| reported.nodes.keys().all(|id| !state.members().is_retired(*id)))
+}
+
+/// Describes this node's history up to `index`.
+fn describe(node: &Node, index: u64) -> v1::CompareReply {
+    let hashes = [node.replica.held_at(index), node.replica.lineage_at(index), node.replica.checkpoint()];
+    let [entries, lineage, state] = hashes.map(|held| held.unwrap_or(HashAt { index: 0, hash: 0 }));
     v1::CompareReply {
         index: entries.index,
         entries: entries.hash,
         state_index: state.index,
         state: state.hash,
-        term,
-        last_log,
+        term: 0,
+        follows: node.group.core.followed_vote(),
+        last_log: node.group.core.last_log().map_or(0, |last| last.index),
         lineage_index: lineage.index,
         lineage: lineage.hash,
     }
 }
 
-async fn request(node: &Node, id: NodeId, index: u64) -> Option<v1::CompareReply> {
-    let link = node.group.member(id)?;
-    let request = link.request(v1::CompareRequest { index }, Some(TIMEOUT));
-    Some(link.client().compare(request).await.ok()?.into_inner())
+async fn request(node: &Node, id: NodeId, record: &NodeRecord, index: u64) -> Option<v1::CompareReply> {
+    let membership = node.group.core.roles().membership();
+    let voters = membership.voters.last().into_iter().flatten().filter_map(|id| {
+        let NodeRecord { name, peer, incarnation, .. } = membership.nodes.get(id)?.clone();
+        Some(v1::Founder { node: *id, name, peer, admin: String::new(), incarnation })
+    });
+    let link = node.group.links.member(id, record);
+    let request = link.request(v1::CompareRequest { index, voters: voters.collect() }, None);
+    link.probe(link.client().compare(request)).await.ok()
 }
 
-async fn ask(node: &Node, id: NodeId, index: u64) -> Option<Hashes> {
-    request(node, id, index).await.map(Hashes::from)
+/// Returns whether two hashes are both known, are of the same index, and differ.
+fn differ(one: HashAt, other: HashAt) -> bool {
+    one.hash != 0 && other.hash != 0 && one.index == other.index && one.hash != other.hash
 }
 
-/// Whether two hold different things at the same entry.
-fn differ(one: Option<HashAt>, other: Option<HashAt>) -> bool {
-    matches!((one, other), (Some(one), Some(other)) if one.index == other.index && one.hash != other.hash)
+/// Returns how far `nodes` have come, and at least `index`.
+fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &Replies) -> Divergence {
+    let reached = nodes.iter().filter_map(|id| replies.get(id)).map(|reply| reply.last_log.max(reply.index));
+    Divergence { index, majority_index: reached.max().unwrap_or(index) }
 }
 
-fn judge(
-    membership: &Membership,
-    own_id: NodeId,
-    own: Option<HashAt>,
-    others: &BTreeMap<NodeId, Hashes>,
-    part: impl Fn(&Hashes) -> Option<HashAt>,
-) -> Verdict {
-    let Some(own) = own else { return Verdict::Same };
-    let mut holders: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
-    holders.entry(own.hash).or_default().insert(own_id);
-    for (id, held) in others.iter().filter_map(|(id, other)| Some((*id, part(other)?))) {
-        if held.index == own.index {
-            holders.entry(held.hash).or_default().insert(id);
+/// Finds a majority that follows a leader which contradicts this node: either this node has `refused` the leader's entries, or
+/// the logs of the leader and of that majority all end before the `applied` index, which Raft rules out.
+fn follows_contradicting_leader(
+    electorate: &Membership,
+    replies: &Replies,
+    refused: Option<v1::Vote>,
+    applied: u64,
+) -> Option<Divergence> {
+    replies.iter().find_map(|(id, leader)| {
+        let vote = leader.follows.filter(|vote| vote.node == *id)?;
+        let contradicts = |reply: &v1::CompareReply| refused == Some(vote) || reply.last_log < applied;
+        let followers = replies.iter().filter(|(_, reply)| reply.follows == Some(vote) && contradicts(reply));
+        let followers: BTreeSet<_> = followers.map(|(id, _)| *id).collect();
+        let is_confirmed = followers.contains(id) && electorate.is_majority(&followers);
+        is_confirmed.then(|| divergence(applied.min(leader.last_log + 1), &followers, replies))
+    })
+}
+
+/// Groups the voters by each of their hashes. Only a node that has applied the index counts, so an empty disk never does.
+fn compare_hashes(electorate: &Membership, id: NodeId, own: &v1::CompareReply, replies: &Replies) -> Verdict {
+    let mut verdict = Verdict::Confirmed;
+    for select in HASHES {
+        let own = select(own);
+        let mut holders = BTreeMap::from([(own.hash, BTreeSet::from([id]))]);
+        for (voter, held) in replies.iter().map(|(voter, reply)| (*voter, select(reply))) {
+            if held == own || differ(own, held) {
+                holders.entry(held.hash).or_default().insert(voter);
+            }
+        }
+        match holders.iter().find(|(_, nodes)| electorate.is_majority(nodes)) {
+            Some((hash, nodes)) if *hash != own.hash => {
+                return Verdict::Diverged(divergence(own.index, nodes, replies));
+            }
+            None if holders.len() > 1 => verdict = Verdict::Undecided(own.index),
+            _ => {}
         }
     }
-    if holders.len() == 1 {
-        return Verdict::Same;
-    }
-    match holders.iter().find(|(_, nodes)| membership.is_majority(nodes)) {
-        Some((hash, _)) if *hash == own.hash => Verdict::OthersDiffer,
-        Some(_) => Verdict::Differs,
-        None => Verdict::Undecided,
-    }
-}
-
-// === impl Hashes ===
-
-impl Hashes {
-    fn of(node: &Node, index: u64) -> Self {
-        Self {
-            entries: node.replica.held_at(index),
-            lineage: node.replica.lineage_at(index),
-            state: node.replica.checkpoint(),
-        }
-    }
-}
-
-impl From<v1::CompareReply> for Hashes {
-    fn from(reply: v1::CompareReply) -> Self {
-        let held = |index, hash| (hash != 0).then_some(HashAt { index, hash });
-        Self {
-            entries: held(reply.index, reply.entries),
-            lineage: held(reply.lineage_index, reply.lineage),
-            state: held(reply.state_index, reply.state),
-        }
-    }
+    verdict
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(voters: &[NodeId], own: (NodeId, u64), others: &[(NodeId, u64, u64)], expected: Verdict) {
-        let membership =
-            Membership { voters: vec![voters.iter().copied().collect()], nodes: BTreeMap::new() };
-        let hashes =
-            |index, hash| Hashes { entries: Some(HashAt { index, hash }), lineage: None, state: None };
-        let others = others.iter().map(|(id, index, hash)| (*id, hashes(*index, *hash))).collect();
-        let own_held = Some(HashAt { index: 7, hash: own.1 });
-        assert_eq!(judge(&membership, own.0, own_held, &others, |other| other.entries), expected);
+    fn three_voters() -> Membership {
+        Membership { voters: vec![[1, 2, 3].into()], ..Membership::default() }
     }
 
     #[test]
-    fn whoever_differs_from_a_majority_of_the_voters_starts_over() {
-        check(&[1, 2, 3], (1, 10), &[(2, 7, 10), (3, 7, 10)], Verdict::Same);
-        check(&[1, 2, 3], (1, 10), &[(2, 7, 20), (3, 7, 20)], Verdict::Differs);
-        check(&[1, 2, 3], (1, 10), &[(2, 7, 10), (3, 7, 20)], Verdict::OthersDiffer);
-        check(&[1, 2, 3], (1, 10), &[(2, 7, 20), (3, 7, 30)], Verdict::Undecided);
-        // Who is behind, and who does not vote, does not count.
-        check(&[1, 2, 3], (1, 10), &[(2, 7, 20), (3, 6, 20)], Verdict::Undecided);
-        check(&[1, 2, 3], (1, 10), &[(2, 7, 20), (4, 7, 20)], Verdict::Undecided);
-        check(&[1, 2, 3], (4, 10), &[(2, 7, 20), (3, 7, 20)], Verdict::Differs);
+    fn a_node_diverges_only_if_a_majority_of_the_voters_agrees_on_another_hash() {
+        let reply = |index, entries| v1::CompareReply { index, entries, ..v1::CompareReply::default() };
+        let verdict = |id, others: [(NodeId, u64, u64); 2]| {
+            let replies = others.map(|(id, index, hash)| (id, reply(index, hash))).into();
+            compare_hashes(&three_voters(), id, &reply(7, 10), &replies)
+        };
+        let diverged = Verdict::Diverged(Divergence { index: 7, majority_index: 7 });
+        assert_eq!(verdict(1, [(2, 7, 10), (3, 7, 10)]), Verdict::Confirmed);
+        assert_eq!(verdict(1, [(2, 7, 10), (3, 7, 20)]), Verdict::Confirmed);
+        assert_eq!(verdict(1, [(2, 7, 20), (3, 7, 20)]), diverged);
+        assert_eq!(verdict(4, [(2, 7, 20), (3, 7, 20)]), diverged, "a learner");
+        assert_eq!(verdict(1, [(2, 7, 20), (3, 7, 30)]), Verdict::Undecided(7));
+        assert_eq!(verdict(1, [(2, 7, 20), (3, 6, 20)]), Verdict::Undecided(7), "a voter that is behind");
+        assert_eq!(verdict(1, [(2, 7, 20), (4, 7, 20)]), Verdict::Undecided(7), "a node without a vote");
+    }
+
+    #[test]
+    fn a_leader_counts_only_with_a_majority_that_follows_it_now() {
+        let vote = v1::Vote { term: 9, node: 2, committed: true };
+        let reply = |follows, last_log| v1::CompareReply { follows, last_log, ..v1::CompareReply::default() };
+        let diverges = |third, refused, applied| {
+            let replies = [(2, reply(Some(vote), 20)), (3, third)].into();
+            follows_contradicting_leader(&three_voters(), &replies, refused, applied).is_some()
+        };
+        assert!(diverges(reply(Some(vote), 20), None, 50));
+        assert!(diverges(reply(Some(vote), 20), Some(vote), 10));
+        assert!(!diverges(reply(Some(vote), 20), None, 10), "nothing contradicts the leader");
+        assert!(!diverges(reply(None, 20), Some(vote), 50), "the leader is alone");
+        assert!(
+            !diverges(reply(Some(v1::Vote { term: 8, ..vote }), 20), Some(vote), 50),
+            "it was followed once"
+        );
     }
 }

@@ -39,11 +39,14 @@ use crate::{
     storage::codec::NodeRecord,
 };
 
-/// How long the leader may take to be sure. It is asked again, or the next one is.
-const CERTAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the leader may take to confirm heartbeats. The wait ends earlier if it loses its leadership.
+const CERTAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same with the way there and back.
-const CALL_TIMEOUT: Duration = Duration::from_millis(700);
+/// Timeout of a call to the leader. The call ends earlier if another node becomes the leader.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Timeout of a call from a node that has left the consensus, and therefore does not notice a change of leader.
+const ABSENT_CALL_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A voter that has not said by then that it remembers is not the only one asked.
 const KEEPER_PATIENCE: Duration = Duration::from_millis(50);
@@ -92,7 +95,8 @@ pub(crate) async fn pass_on_from_outside(
     let begun = Instant::now();
     let mut refused = not_done("no other voter is known");
     for (id, record) in other_voters(node, node.id) {
-        match call(&node.group.links.member(id, &record), &heartbeats).await {
+        let timeout = node.group.latency().extend(ABSENT_CALL_TIMEOUT);
+        match call(&node.group.links.member(id, &record), &heartbeats, timeout).await {
             Ok(Taken { inbox, ticks, unknown: gone }) => {
                 // This node tells no new leader of them, so another one has to.
                 let kept = keep(node, id, KeptFrom { inbox, ticks, ticked: ticks }, &heartbeats).await;
@@ -156,7 +160,7 @@ async fn tell(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Taken, ProposeE
         Leader::Unknown => return Err(not_done("no leader is known")),
     };
     let taken = tokio::select! {
-        taken = call(&leader, &heartbeats) => taken?,
+        taken = call(&leader, &heartbeats, CALL_TIMEOUT) => taken?,
         () = forward::deposed(node.group.core.roles(), leader.id()) => return Err(unknown(begun)),
     };
     node.unlogged.note(taken.inbox, taken.ticks, taken.ticks, heartbeats, begun);
@@ -164,12 +168,12 @@ async fn tell(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Taken, ProposeE
 }
 
 /// One call to the leader.
-async fn call(link: &Link, heartbeats: &[Heartbeat]) -> Result<Taken, ProposeError> {
+async fn call(link: &Link, heartbeats: &[Heartbeat], timeout: Duration) -> Result<Taken, ProposeError> {
     let begun = Instant::now();
     let request = v1::HeartbeatsRequest { heartbeats: messages(heartbeats) };
     let mut client = link.client();
-    let call = client.heartbeats(link.request(request, Some(CALL_TIMEOUT)));
-    let status = match tokio::time::timeout(CALL_TIMEOUT, call).await {
+    let call = client.heartbeats(link.request(request, Some(timeout)));
+    let status = match tokio::time::timeout(timeout, call).await {
         Ok(Ok(reply)) => {
             let v1::HeartbeatsReply { inbox, unknown, ticks } = reply.into_inner();
             let unknown = unknown.into_iter().filter_map(|place| usize::try_from(place).ok()).collect();
@@ -238,16 +242,20 @@ async fn take<K: Future<Output = Result<(), ()>>>(
     }
     let leads = async {
         tokio::time::sleep_until(node.inbox.next_round().into()).await;
-        let index = node.reader.index().await.map_err(drop)?;
-        node.replica.applied().wait_for(|applied| *applied >= index).await.map_err(drop)?;
+        node.reader.catch_up().await.map_err(drop)?;
         node.inbox.ticked(ticks).await;
         Ok(())
     };
     let kept = keep(taken.inbox, ticks);
-    let certain = tokio::time::timeout(CERTAIN_TIMEOUT, async { tokio::try_join!(leads, kept) }).await;
+    let mut changes = roles.clone();
+    let certain = tokio::select! {
+        certain = async { tokio::try_join!(leads, kept) } => certain.is_ok(),
+        () = async { while changes.leading() == Some(term) && changes.changed().await {} } => false,
+        () = tokio::time::sleep(CERTAIN_TIMEOUT) => false,
+    };
     // The round may have been another leader's, whom this node only asked. Terms do not go back, so this node's view
     // was the same at both looks only if it was in between, too.
-    if !matches!(certain, Ok(Ok(_))) || roles.leading() != Some(term) {
+    if !certain || roles.leading() != Some(term) {
         return Err(unknown(begun));
     }
     taken.unknown = node.replica.read(|state| {
@@ -260,8 +268,11 @@ async fn take<K: Future<Output = Result<(), ()>>>(
 /// All voters but this node and `leader`.
 fn other_voters(node: &Node, leader: NodeId) -> Vec<(NodeId, NodeRecord)> {
     let membership = node.group.core.roles().membership();
-    let is_other = |id: &NodeId| *id != node.id && *id != leader && membership.is_voter(*id);
-    membership.nodes.iter().filter(|(id, _)| is_other(id)).map(|(id, node)| (*id, node.clone())).collect()
+    membership
+        .other_voters(node.id)
+        .filter(|(id, _)| *id != leader)
+        .map(|(id, node)| (id, node.clone()))
+        .collect()
 }
 
 /// Has a voter other than `leader`, who took them, remember this node's callers' heartbeats: the one that did so last,

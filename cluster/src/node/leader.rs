@@ -12,16 +12,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{
-    broadcast::{Receiver, error::TryRecvError},
-    watch,
-};
+use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use crate::{
     budgets::asks::Asks,
-    consensus::{admission, batch::Proposer, silence::Silence},
+    consensus::{admission, batch::Proposer, group::Group},
     node::inbox::Inbox,
-    raft::{Core, Replica, Roles},
+    raft::{Replica, Roles},
     state::{Change, ChangeKind, Command, ELAPSED_MS_MAX, NewNode, SPREAD_TICKS, TICK_PERIOD},
     storage::Identity,
 };
@@ -43,14 +40,13 @@ type TermChanges = Option<(u64, Receiver<Arc<[Change]>>)>;
 
 /// The leader's duties; idle on every other node.
 pub(crate) struct Duties {
-    core: Core,
+    group: Group,
     replica: Arc<Replica>,
     proposer: Proposer,
     inbox: Arc<Inbox>,
     asks: Arc<Asks>,
     /// The services that were reported to expire over several ticks.
     spread: Mutex<BTreeSet<Arc<str>>>,
-    silence: Arc<Silence>,
     /// How long a temporary node may be silent.
     silence_max: Duration,
 }
@@ -59,26 +55,23 @@ pub(crate) struct Duties {
 
 impl Duties {
     pub(crate) fn new(
-        core: Core,
+        group: Group,
         replica: Arc<Replica>,
         proposer: Proposer,
         inbox: Arc<Inbox>,
         asks: Arc<Asks>,
-        silence: Arc<Silence>,
         silence_max: Duration,
     ) -> Self {
-        Self { core, replica, proposer, inbox, asks, spread: Mutex::default(), silence, silence_max }
+        Self { group, replica, proposer, inbox, asks, spread: Mutex::default(), silence_max }
     }
 
-    pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
-        tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => {}
-            () = self.watch_roles() => {}
-        }
+    fn timeout(&self) -> Duration {
+        self.group.latency().extend(TICK_TIMEOUT)
     }
 
-    async fn watch_roles(&self) {
-        let mut roles = self.core.roles();
+    /// Ends with the core.
+    pub(crate) async fn run(self) {
+        let mut roles = self.group.core.roles();
         let mut changes = None;
         loop {
             if let Some(term) = roles.leading() {
@@ -102,13 +95,17 @@ impl Duties {
 
     /// Returns when another term began.
     async fn lead(&self, term: u64, roles: &mut Roles, changes: &mut TermChanges) {
-        self.silence.start_over();
+        let mut is_first = true;
         let mut ticks = tokio::time::interval(TICK_PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while roles.leading() == Some(term) {
             tokio::select! {
                 _ = ticks.tick() => {
                     if self.tick().await {
+                        if std::mem::take(&mut is_first) {
+                            // The next tick moves the clock, so the other nodes get time to resend the old leader's heartbeats.
+                            ticks.reset_after(TICK_PERIOD + 4 * self.group.latency().round_trip());
+                        }
                         self.report_expired(term, changes);
                         self.retire_silent(roles).await;
                     }
@@ -127,7 +124,7 @@ impl Duties {
         let grants = self.asks.grants(&self.replica, false);
         if !grants.is_empty() {
             // In vain, or unknown: whoever asked asks again.
-            let _ = self.proposer.propose_as_leader(vec![Command::Lease(grants)], TICK_TIMEOUT).await;
+            let _ = self.proposer.propose_as_leader(vec![Command::Lease(grants)], self.timeout()).await;
         }
     }
 
@@ -144,9 +141,9 @@ impl Duties {
             if !grants.is_empty() {
                 commands.push(Command::Lease(grants));
             }
-            if let Err(error) = self.proposer.propose_as_leader(commands, TICK_TIMEOUT).await {
+            if let Err(error) = self.proposer.propose_as_leader(commands, self.timeout()).await {
                 // Whoever leads next is told of its heartbeats by those who remember them.
-                if self.core.roles().leading().is_some() {
+                if self.group.core.roles().leading().is_some() {
                     tracing::warn!(%error, "heartbeats could not be committed: retrying");
                 }
                 self.inbox.put_back(part);
@@ -222,22 +219,19 @@ impl Duties {
             })
             .collect();
         // Tried again at the next tick.
-        let _ = self.proposer.propose_as_leader(commands, TICK_TIMEOUT).await;
+        let _ = self.proposer.propose_as_leader(commands, self.timeout()).await;
     }
 
     /// Removes temporary nodes that have taken nothing of the log for too long.
     async fn retire_silent(&self, roles: &Roles) {
         let membership = roles.membership();
-        let matched = self.core.progress().matched;
-        let positions = membership.nodes.keys().filter(|id| **id != self.core.id());
-        self.silence.note(positions.map(|id| (*id, matched.get(id).copied().unwrap_or(0))));
         for (id, node) in &membership.nodes {
             let is_temporary = Identity::is_temporary(node.incarnation) && !membership.is_voter(*id);
-            if is_temporary && self.silence.of(*id) >= self.silence_max {
+            if is_temporary && self.group.core.liveness().silence_of(*id) >= self.silence_max {
                 tracing::info!(node = id, silent_for = ?self.silence_max, "a temporary node is gone: it is removed");
                 // Tried again at the next tick.
                 let retire = vec![Command::RetireNode { node: *id }];
-                let _ = self.proposer.propose_as_leader(retire, TICK_TIMEOUT).await;
+                let _ = self.proposer.propose_as_leader(retire, self.timeout()).await;
             }
         }
     }
@@ -248,9 +242,12 @@ impl Duties {
         let retired: BTreeSet<_> = self.replica.read(|state| state.members().retired().collect());
         let left: BTreeSet<_> = membership.nodes.keys().copied().filter(|id| retired.contains(id)).collect();
         // Itself it cannot take out: an operator's removal hands over first.
-        if !left.is_empty() && !left.contains(&self.core.id()) {
-            let _ =
-                tokio::time::timeout(TICK_TIMEOUT, admission::take_out(&self.core, left, &membership)).await;
+        if !left.is_empty() && !left.contains(&self.group.core.id()) {
+            let _ = tokio::time::timeout(
+                self.timeout(),
+                admission::take_out(&self.group.core, left, &membership),
+            )
+            .await;
         }
     }
 
@@ -260,7 +257,7 @@ impl Duties {
         if let [_, wanted] = membership.voters.as_slice() {
             // Refused while somebody else is at it, which is as good; without a quorum it would never end, and the
             // ticks with it.
-            let _ = tokio::time::timeout(TICK_TIMEOUT, self.core.change_voters(wanted.clone())).await;
+            let _ = tokio::time::timeout(self.timeout(), self.group.core.change_voters(wanted.clone())).await;
         }
     }
 }

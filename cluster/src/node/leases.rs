@@ -106,8 +106,9 @@ impl Leases {
         let (wanted, held) = (messages(wanted), messages(held));
         let request = v1::LeaseRequest { node: node.id, turn, number, weight, wanted, held };
         let mut client = link.client();
-        let call = client.lease(link.request(request, Some(ASK_TIMEOUT)));
-        if let Ok(Err(status)) = tokio::time::timeout(ASK_TIMEOUT, call).await {
+        let timeout = ASK_TIMEOUT + node.group.latency().round_trip_to(link.id());
+        let call = client.lease(link.request(request, Some(timeout)));
+        if let Ok(Err(status)) = tokio::time::timeout(timeout, call).await {
             tracing::debug!(leader = link.id(), %status, "the leader did not receive this node's request for leases");
         }
     }

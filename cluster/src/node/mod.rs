@@ -9,12 +9,17 @@ pub(super) mod heartbeats;
 pub(super) mod inbox;
 pub(super) mod leader;
 pub(super) mod leases;
+pub(super) mod live_members;
 pub(super) mod readiness;
+pub(super) mod set_aside;
 pub(super) mod status;
 
-use std::sync::{
-    Arc, Mutex, OnceLock, PoisonError,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -24,20 +29,14 @@ use tokio::sync::watch;
 
 use crate::{
     budgets::{asks::Asks, owners::Owners},
-    consensus::{
-        admission::Admission,
-        batch::Proposer,
-        election::{Election, LastContact},
-        group::Group,
-        reads::Reader,
-    },
+    consensus::{admission::Admission, batch::Proposer, election::Election, group::Group, reads::Reader},
     metrics::Durations,
     node::{
         inbox::{Inbox, UnloggedHeartbeats},
         readiness::Readiness,
     },
     profile::Profile,
-    raft::{CommittedKeeper, Replica},
+    raft::{CommittedKeeper, Membership, Replica},
     state::NodeId,
     storage::Formats,
 };
@@ -49,7 +48,6 @@ pub(crate) struct Node {
     pub(crate) build: String,
     pub(crate) group: Group,
     pub(crate) replica: Arc<Replica>,
-    pub(crate) heard: Arc<LastContact>,
     pub(crate) election: Arc<Election>,
     pub(crate) proposer: Proposer,
     pub(crate) reader: Reader,
@@ -75,6 +73,24 @@ pub(crate) struct Node {
     /// Why this node is taken for a copy of a member that runs elsewhere; none: it is not.
     pub(crate) copied: watch::Sender<Option<String>>,
     pub(crate) differences: Arc<Differences>,
+    /// Set once a majority has confirmed another history than this node's.
+    pub(crate) diverged: watch::Sender<Option<Divergence>>,
+    /// The voters that a peer reported, if they include all voters that this node knows and more.
+    pub(crate) grown_cluster: Mutex<Option<Arc<Membership>>>,
+    /// The id of the leader that this node's calls do not reach, or 0.
+    pub(crate) unreachable_leader: AtomicU64,
+    pub(crate) data_dir: PathBuf,
+    /// Held while uncommitted entries are saved to a file.
+    pub(crate) saving: tokio::sync::Mutex<()>,
+}
+
+/// The finding that a majority of the voters has another history than this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Divergence {
+    /// The log index at which the histories were compared.
+    pub(crate) index: u64,
+    /// The index that the majority had reached.
+    pub(crate) majority_index: u64,
 }
 
 /// How this node's state differed from the majority's since the start.
@@ -143,6 +159,7 @@ impl Node {
             budgets: budgets.map_or_else(Vec::new, |report| report()),
             difference: self.differences.last(),
             holds_format: self.profile.identity().holds_format,
+            unresponsive: live_members::known_unresponsive(&self.group).into_iter().collect(),
         }
     }
 
@@ -168,11 +185,8 @@ impl Node {
 
     /// This node runs with a copy of a member's data, or does so no more.
     pub(crate) fn note_copied(&self, copied: Option<String>) {
-        if let Some(reason) = &copied {
-            self.election.set_placed(false);
-            if self.copied.borrow().is_none() {
-                tracing::error!(%reason, "this node takes no part in the cluster");
-            }
+        if let Some(reason) = copied.as_ref().filter(|_| self.copied.borrow().is_none()) {
+            tracing::error!(%reason, "this node takes no part in the cluster");
         }
         self.copied.send_if_modified(|noted| {
             let is_news = *noted != copied;

@@ -1,21 +1,25 @@
 //! Where a node and its cluster stand, for people and for `/metrics`.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::Either;
 use gogate_proto::v1;
 
 use crate::{
     compatibility,
+    consensus::election::Suspension,
     metrics::ClusterMetrics,
-    node::Node,
+    node::{Node, live_members::wait_for_live},
     raft::Link,
     state::{NodeId, State},
 };
 
 /// Asks a node for all but its budgets, of which it may have thousands.
 pub(crate) const BRIEF: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
+
+/// The leader commits a tick every second. A node that applies nothing for this long reports that it cannot write.
+const COMMIT_STALL: Duration = Duration::from_secs(5);
 
 /// Where a node stands, for people and for `/metrics`.
 #[derive(Debug, Clone, Default)]
@@ -139,6 +143,33 @@ pub(crate) fn living_leader(node: &Node, leader: Option<NodeId>) -> Option<NodeI
     })
 }
 
+/// Returns why a write at this node cannot succeed now, if there is a reason.
+pub(crate) fn write_problem(node: &Node) -> Option<String> {
+    let Some(leader) = living_leader(node, node.group.core.roles().leader()) else {
+        return Some("this node has no leader".to_owned());
+    };
+    if node.unreachable_leader.load(Ordering::Acquire) == leader {
+        return Some(format!("this node cannot connect to the peer port of the leader, node {leader}"));
+    }
+    let idle = node.replica.idle_for();
+    (idle > node.group.latency().extend(COMMIT_STALL))
+        .then(|| format!("no write was committed for {} s", idle.as_secs()))
+}
+
+/// Returns why this node does not vote and what the operator can do, if the node may not resolve it by itself.
+pub(crate) fn vote_problem(node: &Node) -> Option<String> {
+    let address = &node.profile.configured.advertise;
+    match node.election.suspension()? {
+        Suspension::CatchingUp => None,
+        Suspension::UnconfirmedMove => Some(format!(
+            "this node does not vote at its new address until all other voters confirm it; if it has moved and is not a copy of a node that still runs, confirm that with `gogate cluster add {address}`"
+        )),
+        Suspension::Outdated => Some(
+            "this node's data directory is older than the cluster; start the other voters, or run `gogate cluster recover` on the newest one".to_owned(),
+        ),
+    }
+}
+
 pub(crate) fn metrics(node: &Node) -> ClusterMetrics {
     let roles = node.group.core.roles();
     ClusterMetrics {
@@ -158,15 +189,14 @@ pub(crate) async fn of_members(
     timeout: Duration,
 ) -> Vec<(Member, Option<MemberReport>)> {
     let here = async { Some(report(node.status_reply(request))) };
-    ask_members(node, timeout, here, |link| async move { ask(&link, request, timeout).await.map(report) })
-        .await
+    ask_members(node, timeout, here, |link| async move { ask(&link, request).await.map(report) }).await
 }
 
 /// Has every member write a snapshot; `None` for those that did not do it in `timeout`.
 pub(crate) async fn snapshot_members(node: &Node, timeout: Duration) -> Vec<(Member, Option<u64>)> {
     let here = async { node.group.core.snapshot().await.ok() };
     ask_members(node, timeout, here, |link| async move {
-        let request = link.request(v1::TakeSnapshotRequest {}, Some(timeout));
+        let request = link.request(v1::TakeSnapshotRequest {}, None);
         Some(link.client().take_snapshot(request).await.ok()?.into_inner().index)
     })
     .await
@@ -182,7 +212,7 @@ pub(crate) async fn certificates_of_members(
     let here = async { Some(node.certificates(names)) };
     ask_members(node, timeout, here, |link| async move {
         let message = v1::CertificatesRequest { names: names.to_vec() };
-        let reply = link.client().certificates(link.request(message, Some(timeout))).await;
+        let reply = link.client().certificates(link.request(message, None)).await;
         Some(reply.ok()?.into_inner().certificates)
     })
     .await
@@ -197,13 +227,14 @@ pub(crate) async fn observations_of_members(
     let here = async { Some(node.observe(view).await).filter(|json| !json.is_empty()) };
     ask_members(node, timeout, here, |link| async move {
         let message = v1::ObserveRequest { view: view.to_owned() };
-        let reply = link.client().observe(link.request(message, Some(timeout))).await;
+        let reply = link.client().observe(link.request(message, None)).await;
         Some(reply.ok()?.into_inner().json).filter(|json| !json.is_empty())
     })
     .await
 }
 
-/// Asks all members at once, this node by `here` and each other one by `there`; `None`: it said nothing in `timeout`.
+/// Queries all members at once, this node by `here` and each other one by `there`. The result is `None` for a member that does
+/// not respond within `timeout`, or that the leader knows to be unresponsive.
 pub(crate) async fn ask_members<T, F: Future<Output = Option<T>>>(
     node: &Node,
     timeout: Duration,
@@ -211,29 +242,30 @@ pub(crate) async fn ask_members<T, F: Future<Output = Option<T>>>(
     there: impl Fn(Link) -> F,
 ) -> Vec<(Member, Option<T>)> {
     let members = of(node, "").members;
-    let others = join_all(members.iter().map(|member| {
-        let link = node.group.member(member.id).filter(|_| member.id != node.id);
-        let said = link.map(|link| tokio::time::timeout(timeout, there(link)));
-        async { said?.await.ok().flatten() }
-    }));
-    let (own, others) = tokio::join!(tokio::time::timeout(timeout, here), others);
-    let mut own = own.ok().flatten();
-    let said = |(member, said): (Member, Option<T>)| {
-        let said = if member.id == node.id { own.take() } else { said };
-        (member, said)
+    let others = members.iter().filter(|member| member.id != node.id);
+    let others =
+        others.filter_map(|member| Some((member.id, Either::Right(there(node.group.member(member.id)?)))));
+    let timeout = with_connection_setup(node, timeout);
+    let calls: Vec<_> = others
+        .chain([(node.id, Either::Left(here))])
+        .map(|(id, call)| (id, tokio::time::timeout(timeout, call)))
+        .collect();
+    let mut results = wait_for_live(&node.group, calls, |_| false).await;
+    let with_result = |member: Member| {
+        let result = results.remove(&member.id).and_then(Result::ok).flatten();
+        (member, result)
     };
-    members.into_iter().zip(others).map(said).collect()
+    members.into_iter().map(with_result).collect()
 }
 
-/// What another node says of itself.
-pub(crate) async fn ask(
-    link: &Link,
-    request: v1::StatusRequest,
-    timeout: Duration,
-) -> Option<v1::StatusReply> {
-    let mut client = link.client();
-    let reply = client.status(link.request(request, Some(timeout)));
-    Some(tokio::time::timeout(timeout, reply).await.ok()?.ok()?.into_inner())
+/// Extends the timeout of a call by the round trips of connecting and authenticating.
+pub(crate) fn with_connection_setup(node: &Node, timeout: Duration) -> Duration {
+    timeout + 3 * node.group.latency().round_trip()
+}
+
+/// Requests another node's status. The caller sets the timeout.
+pub(crate) async fn ask(link: &Link, request: v1::StatusRequest) -> Option<v1::StatusReply> {
+    Some(link.client().status(link.request(request, None)).await.ok()?.into_inner())
 }
 
 fn report(reply: v1::StatusReply) -> MemberReport {

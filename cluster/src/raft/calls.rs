@@ -1,152 +1,166 @@
-//! Raft's own three calls, as peers make them.
+//! The receiving side of Raft's calls: appends, heartbeats, snapshots and votes.
 //!
-//! Neighbours: `peers` checks who calls, `network` is the other end.
+//! A leader's message reaches the library only after it was compared with this node's history, because a restored disk breaks
+//! the assumptions on which the library removes entries (docs/design/consensus.md).
 
-use gogate_proto::v1;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest};
+use gogate_proto::v1::{self, append_reply::Result as Reply};
+use openraft::{
+    CommittedLeaderId, EntryPayload, LogId, Vote,
+    raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest},
+};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::{Core, Difference, HashAt, convert, types::TypeConfig};
+use super::{Core, convert, log_store::Fit, trail::HashAt, types::TypeConfig};
 use crate::{
-    state::{Lineage, NodeId},
-    storage::codec,
+    state::{Command, Lineage, NodeId},
+    storage::codec::{self, Batch},
 };
 
-fn no_vote() -> Status {
-    Status::invalid_argument("the message has no vote")
+/// A leader's entries that do not contradict this node's history.
+pub(crate) struct CheckedAppend {
+    /// `None` if the log does not contain the entry that precedes the leader's entries.
+    request: Option<AppendEntriesRequest<TypeConfig>>,
+    /// Whether the entries replace writes that may have been acknowledged.
+    pub(crate) replaces_writes: bool,
 }
 
-fn stopped(error: &impl std::fmt::Display) -> Status {
+fn vote_of(message: Option<&v1::Vote>) -> Result<Vote<NodeId>, Status> {
+    message.map(convert::message_vote).ok_or_else(|| Status::invalid_argument("the message has no vote"))
+}
+
+fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("this node has stopped: {error}"))
 }
 
-/// A leader's entries, which fit to what is committed here.
-pub(crate) struct Fitting(AppendEntriesRequest<TypeConfig>);
+fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, Status> {
+    codec::decode(what, bytes).map_err(|error| Status::invalid_argument(error.to_string()))
+}
 
 // === impl Core ===
 
 impl Core {
-    /// Whether this comes from a leader or a candidate whom nobody has overtaken, as far as this node knows.
+    /// Returns whether this node has not seen a higher vote than `vote`.
     pub(crate) fn is_current(&self, vote: Option<&v1::Vote>) -> bool {
-        vote.is_some_and(|vote| convert::message_vote(vote) >= self.raft.server_metrics().borrow().vote)
+        vote.zip(self.log.saved_vote()).is_some_and(|(vote, saved)| convert::message_vote(vote) >= saved)
     }
 
-    /// Refuses a leader that has other entries than those that are committed here: one of both has a disk that was put back.
-    pub(crate) async fn check(&self, message: v1::AppendRequest) -> Result<Fitting, Status> {
-        let mut entries = Vec::with_capacity(message.entries.len());
-        for bytes in &message.entries {
-            let record = codec::decode("an entry", bytes)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            entries.push(convert::entry(record));
+    /// Answers a leader's heartbeat without involving the library, which may be waiting for the disk.
+    pub(crate) fn answer_heartbeat(&self, vote: Option<&v1::Vote>) -> Result<v1::AppendReply, Status> {
+        let (vote, saved) =
+            (vote_of(vote)?, self.log.saved_vote().ok_or_else(|| stopped("its log is closed"))?);
+        if *self.refused_leader.borrow() == Some(convert::vote_message(&vote)) {
+            return Err(Status::unavailable("this node has applied another history than the leader"));
         }
+        Ok(self.append_reply(if vote >= saved {
+            Reply::Success(true)
+        } else {
+            Reply::HigherVote(convert::vote_message(&saved))
+        }))
+    }
+
+    /// Compares a leader's entries with this node's log, and refuses them if they contradict it.
+    pub(crate) async fn check_append(&self, message: v1::AppendRequest) -> Result<CheckedAppend, Status> {
+        let entries = message.entries.iter().map(|bytes| decode("an entry", bytes).map(convert::entry));
         let request = AppendEntriesRequest {
-            vote: convert::message_vote(&message.vote.ok_or_else(no_vote)?),
+            vote: vote_of(message.vote.as_ref())?,
             prev_log_id: message.previous.as_ref().map(convert::message_log_id),
-            entries,
+            entries: entries.collect::<Result<_, _>>()?,
             leader_commit: message.commit.as_ref().map(convert::message_log_id),
         };
-        let Some(index) = self.log.conflict(&request).await else { return Ok(Fitting(request)) };
-        let leader = request.vote.leader_id;
-        let committed = request.leader_commit;
-        // A majority follows it once an entry of its own term is committed. It may have been elected for a longer log, which
-        // nobody else has.
-        let is_followed = committed.is_some_and(|last| {
-            (last.leader_id.term, last.leader_id.node_id) == (leader.term, leader.node_id)
-        });
-        // Without this node there may be no majority: then the longer log counts.
-        let is_right = is_followed || self.is_in_every_majority();
-        let committed = committed.map_or(0, |last| last.index);
-        if is_right && committed >= index && request.vote >= self.raft.server_metrics().borrow().vote {
-            self.note_difference(Difference { index, committed });
+        let fit = self.log.fit(&request).await.map_err(stopped)?;
+        // The library rejects a deposed leader before it looks at the log.
+        if !self.is_current(message.vote.as_ref()) {
+            return Ok(CheckedAppend { request: Some(request), replaces_writes: false });
         }
-        Err(Status::unavailable(format!(
-            "entry {index} is committed here, and the leader has another one in its place"
-        )))
+        let replaces_writes = match fit {
+            Fit::Continues => false,
+            // The library would truncate the log here, before anything shows that the leader shares its committed part.
+            Fit::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false }),
+            Fit::Replaces(from) => self.has_writes_from(from).await?,
+            Fit::Contradicts(index) => return Err(self.refuse_leader(&request.vote, index)),
+        };
+        Ok(CheckedAppend { request: Some(request), replaces_writes })
     }
 
-    /// Whether the others are known to be no majority without this node. For a moment after its start the library names no
-    /// members at all.
-    pub(super) fn is_in_every_majority(&self) -> bool {
-        let membership = self.roles().membership();
-        let others = membership.nodes.keys().copied().filter(|id| *id != self.id).collect();
-        membership.is_voter(self.id) && !membership.is_majority(&others)
-    }
-
-    /// Takes a leader's entries; `permit` is held for as long as the core holds them, also when the leader has given up.
+    /// Appends a leader's entries. `permit` is held until the library has handled them, even if the leader gives up.
     pub(crate) async fn append(
         &self,
-        Fitting(request): Fitting,
+        checked: CheckedAppend,
         permit: OwnedSemaphorePermit,
     ) -> Result<v1::AppendReply, Status> {
-        // A task of its own, which ends with the core's response.
+        let Some(request) = checked.request else { return Ok(self.append_reply(Reply::Conflict(true))) };
         let raft = self.raft.clone();
-        let reply = tokio::spawn(async move {
+        let response = tokio::spawn(async move {
             let _permit = permit;
             raft.append_entries(request).await
         });
-        let response = reply.await.map_err(|error| stopped(&error))?.map_err(|error| stopped(&error))?;
-        use v1::append_reply::Result as Reply;
-        let result = match response {
+        Ok(self.append_reply(match response.await.map_err(stopped)?.map_err(stopped)? {
             AppendEntriesResponse::Success => Reply::Success(true),
             AppendEntriesResponse::PartialSuccess(Some(id)) => Reply::Partial(convert::log_id_message(id)),
             AppendEntriesResponse::PartialSuccess(None) => return Err(Status::internal("nothing matched")),
             AppendEntriesResponse::Conflict => Reply::Conflict(true),
             AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(convert::vote_message(&vote)),
-        };
-        Ok(v1::AppendReply { result: Some(result) })
+        }))
     }
 
-    /// Gives a candidate this node's vote, or says why not.
-    pub(crate) async fn vote(&self, message: &v1::VoteRequest) -> Result<v1::VoteReply, Status> {
-        let request = VoteRequest {
-            vote: convert::message_vote(message.vote.as_ref().ok_or_else(no_vote)?),
-            last_log_id: message.last_log.as_ref().map(convert::message_log_id),
-        };
-        if message.transfer {
-            self.leave_leader_for(&request).await;
-        }
-        let response = self.raft.vote(request).await.map_err(|error| stopped(&error))?;
-        Ok(v1::VoteReply {
-            vote: Some(convert::vote_message(&response.vote)),
-            granted: response.vote_granted,
-            last_log: response.last_log_id.map(convert::log_id_message),
-        })
+    fn append_reply(&self, result: Reply) -> v1::AppendReply {
+        let fingerprint =
+            matches!(result, Reply::HigherVote(_)).then(|| self.replica.fingerprint()).flatten();
+        v1::AppendReply { result: Some(result), fingerprint, leader_unreachable: false }
     }
 
-    /// Refuses a snapshot that did not grow out of what is applied here, and would undo that unnoticed: its sender may have been
-    /// elected for the long log that it had before the disks of all others were put back. `node::comparison` finds who has to
-    /// give way.
-    pub(crate) fn check_snapshot(&self, message: &v1::SnapshotChunk) -> Result<(), Status> {
-        // A leader that was overtaken learns that from the library, which takes nothing from it.
-        if message.lineage.is_empty() || !self.is_current(message.vote.as_ref()) {
-            return Ok(());
-        }
-        let invalid = |error: codec::CodecError| Status::invalid_argument(error.to_string());
-        let lineage: Lineage = codec::decode("a lineage", &message.lineage).map_err(invalid)?;
-        let record: convert::SnapshotRecord =
-            codec::decode("a snapshot's description", &message.meta).map_err(invalid)?;
-        let committed = record.last.map_or(0, |last| last.index);
-        let Some(HashAt { index, hash }) = self.replica.lineage_at(committed) else { return Ok(()) };
-        if lineage.at(index).is_none_or(|theirs| theirs == hash) {
-            return Ok(());
-        }
-        // As in `check`: without this node there may be no majority.
-        if self.is_in_every_majority() {
-            self.note_difference(Difference { index, committed });
-        }
-        Err(Status::unavailable(format!(
-            "the snapshot was made of other entries than those up to {index} that are committed here"
-        )))
+    /// Records that the leader with `vote` has another history. `node::comparison` decides which of the two gives way.
+    fn refuse_leader(&self, vote: &Vote<NodeId>, index: u64) -> Status {
+        let vote = Some(convert::vote_message(vote));
+        self.refused_leader.send_if_modified(|refused| std::mem::replace(refused, vote) != vote);
+        Status::unavailable(format!("this node and the leader have different histories up to entry {index}"))
     }
 
-    /// Takes a part of a leader's snapshot.
+    /// Returns whether the log, from index `from` on, holds a write that a leader may have acknowledged.
+    async fn has_writes_from(&self, from: u64) -> Result<bool, Status> {
+        let entries = self.log.entries(from..u64::MAX).await.map_err(stopped)?;
+        let is_write = |command: &Command| !matches!(command, Command::Tick { .. } | Command::Lease(_));
+        Ok(entries.iter().any(|entry| {
+            let leader = entry.log_id.leader_id;
+            // Only the leader of an entry acknowledges it, and this process has not committed its own entry.
+            let is_own = leader.node_id == self.id && leader.term > self.term_at_start;
+            let EntryPayload::Normal(proposal) = &entry.payload else { return false };
+            let batch = || codec::decode::<Batch>("a batch of commands", &proposal.batch);
+            !is_own && batch().is_ok_and(|batch| batch.commands.iter().any(is_write))
+        }))
+    }
+
+    /// Refuses a snapshot that does not descend from the state that is applied here. Otherwise returns whether installing the
+    /// snapshot replaces writes that may have been acknowledged.
+    pub(crate) async fn check_snapshot(&self, message: &v1::SnapshotChunk) -> Result<bool, Status> {
+        if !self.is_current(message.vote.as_ref()) {
+            return Ok(false);
+        }
+        let record: convert::SnapshotRecord = decode("a snapshot's description", &message.meta)?;
+        let Some(last) = record.last.map(convert::log_id) else { return Ok(false) };
+        if !message.lineage.is_empty()
+            && let Some(HashAt { index, hash }) = self.replica.lineage_at(last.index)
+            && decode::<Lineage>("a lineage", &message.lineage)?
+                .at(index)
+                .is_some_and(|theirs| theirs != hash)
+        {
+            return Err(self.refuse_leader(&vote_of(message.vote.as_ref())?, index));
+        }
+        let committed = self.log.committed();
+        // A snapshot contains the entries of its last leader. It does not show which entries of earlier leaders it contains.
+        let contains_log = self.log.last().is_some_and(|own| own.leader_id == last.leader_id);
+        if !message.done || Some(last) <= committed || contains_log {
+            return Ok(false);
+        }
+        self.has_writes_from(committed.map_or(0, |id| id.index + 1)).await
+    }
+
+    /// Receives one chunk of a leader's snapshot.
     pub(crate) async fn install(&self, message: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Status> {
-        let record = codec::decode("a snapshot's description", &message.meta)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let request = InstallSnapshotRequest {
-            vote: convert::message_vote(&message.vote.ok_or_else(no_vote)?),
-            meta: convert::snapshot_meta(record),
+            vote: vote_of(message.vote.as_ref())?,
+            meta: convert::snapshot_meta(decode("a snapshot's description", &message.meta)?),
             offset: message.offset,
             data: message.data.into(),
             done: message.done,
@@ -156,29 +170,46 @@ impl Core {
         Ok(v1::SnapshotReply { vote: Some(convert::vote_message(&response.vote)) })
     }
 
-    /// Makes way for a candidate that the leader itself asked to campaign: without this the library refuses every
-    /// vote while it hears a leader, and a leader every vote at all. It has no call for that, but any message of a
-    /// later vote makes it note that vote, with the same persistence and the same promise as when a vote is given.
-    /// Whether the candidate's log is good enough is still for the vote itself to say. This message is one of
-    /// entries behind a place where no log can be: nothing else of it is looked at.
-    async fn leave_leader_for(&self, request: &VoteRequest<NodeId>) {
-        const NOWHERE: u64 = u64::MAX >> 1;
-        let vote = request.vote;
-        let own_log = self.raft.data_metrics().borrow().last_log;
-        let late = vote <= self.raft.server_metrics().borrow().vote;
-        if late || vote.committed || vote.leader_id.node_id == self.id || request.last_log_id < own_log {
-            return;
-        }
-        let nothing = AppendEntriesRequest {
-            vote,
-            prev_log_id: Some(openraft::LogId::new(
-                openraft::CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id),
-                NOWHERE,
-            )),
-            entries: Vec::new(),
-            leader_commit: None,
+    /// Handles a candidate's request for a vote. While this node has a leader, the library refuses the request unless
+    /// `leaves_leader` is set.
+    pub(crate) async fn vote(
+        &self,
+        message: &v1::VoteRequest,
+        leaves_leader: bool,
+    ) -> Result<v1::VoteReply, Status> {
+        let request = VoteRequest {
+            vote: vote_of(message.vote.as_ref())?,
+            last_log_id: message.last_log.as_ref().map(convert::message_log_id),
         };
-        // An error means that the core has stopped, which the vote will tell.
-        let _ = self.raft.append_entries(nothing).await;
+        let is_candidate = !request.vote.committed && request.vote.leader_id.node_id != self.id;
+        if leaves_leader && is_candidate && request.last_log_id >= self.log.last() {
+            self.adopt(request.vote).await;
+        }
+        let response = self.raft.vote(request).await.map_err(stopped)?;
+        Ok(v1::VoteReply {
+            vote: Some(convert::vote_message(&response.vote)),
+            granted: response.vote_granted,
+            last_log: response.last_log_id.map(convert::log_id_message),
+        })
+    }
+
+    /// Ends this node's leadership of `term`.
+    pub(crate) async fn step_down(&self, term: u64) {
+        // Votes are ordered by term and then by node id, so this is the lowest vote above this node's own. It cannot depose any
+        // other leader.
+        self.adopt(Vote::new(term, self.id + 1)).await;
+    }
+
+    /// Makes the library save an uncommitted `vote` if that is higher than its own, which ends its lease or its leadership.
+    ///
+    /// The library has no call for this, but it saves the vote of every append. This append refers to an index that no log
+    /// reaches, so it has no other effect. Saving a vote does not grant it: a candidate counts only the reply to its request.
+    async fn adopt(&self, vote: Vote<NodeId>) {
+        const UNREACHABLE_INDEX: u64 = u64::MAX >> 1;
+        let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
+        let prev_log_id = Some(LogId::new(leader, UNREACHABLE_INDEX));
+        let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        // An error means that the library has stopped, which `Core::stopped` reports.
+        let _ = self.raft.append_entries(request).await;
     }
 }

@@ -2,13 +2,17 @@
 //!
 //! Job: [`Core`] is what the rest of the crate sees of consensus. `log_store` and `state_machine` carry out
 //! what the library decides, `network` and `calls` are its two ends of the wire, `convert` turns its types
-//! into the codec's and back. Invariants: elections are never started by the library's own timer
-//! (`election` asks first); nothing here retries a write.
+//! into the codec's and back. Nothing here retries a write.
+//!
+//! The library's timers are off, because they are fixed and tie the timeout of every call to the heartbeat interval.
+//! `consensus::election` and `consensus::leadership` take their place, with timeouts that follow the measured latency.
 
 mod calls;
 mod convert;
-mod large_entry;
+mod latency;
 mod learner;
+mod links;
+mod liveness;
 mod log_store;
 mod network;
 mod proof;
@@ -24,40 +28,44 @@ pub(crate) mod wire;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
+    fmt, io,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use gogate_proto::v1;
 use openraft::{
-    ChangeMembers, Config, ServerState, SnapshotPolicy, StoredMembership,
+    ChangeMembers, Config, EntryPayload, ServerState, SnapshotPolicy, StoredMembership,
     error::{ClientWriteError, RaftError},
-    metrics::{RaftDataMetrics, RaftMetrics, RaftServerMetrics},
+    metrics::{RaftMetrics, RaftServerMetrics},
 };
 use tokio::sync::watch;
 
 pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
 pub(crate) use self::{
     convert::message_position,
+    latency::Latency,
     learner::LEARNER_HEARTBEAT,
+    links::{Link, Links, PROBE_TIMEOUT, never_sent},
+    liveness::Liveness,
     log_store::{CommittedKeeper, RaftLog},
-    network::{Link, Links, never_sent},
+    network::{HeartbeatReply, send_heartbeat},
     state_machine::{Replica, StateMachine},
     trail::HashAt,
 };
 use self::{
     log_store::LogView,
-    network::Replication,
+    network::{Network, NetworkContext},
     types::{Proposal, TypeConfig},
 };
 use crate::{
     config::Timers,
-    state::{NodeId, Outcome},
-    storage::codec::{LogPosition, NodeRecord},
+    state::{NodeId, Outcome, State},
+    storage::codec::{self, Batch, LogPosition, NodeRecord},
 };
 
 /// Why a batch has no outcomes.
@@ -76,28 +84,26 @@ pub(crate) struct Core {
     raft: openraft::Raft<TypeConfig>,
     log: LogView,
     replica: Arc<Replica>,
-    difference: watch::Sender<Option<Difference>>,
+    liveness: Arc<Liveness>,
+    /// The vote of the last leader whose history contradicted this node's.
+    refused_leader: watch::Sender<Option<v1::Vote>>,
+    /// The term in which this node campaigns at the leader's request, or 0.
+    transfer_term: Arc<AtomicU64>,
+    /// The term of the saved vote when the log was opened.
+    term_at_start: u64,
     known: Arc<KnownMembership>,
 }
 
 /// The library's last membership, and ours that was made of it: with hundreds of members, a copy for each look costs.
 type KnownMembership = Mutex<(Arc<StoredMembership<NodeId, NodeRecord>>, Arc<Membership>)>;
 
-/// This replica holds something else than a majority of the voters.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Difference {
-    /// The entry at which that shows.
-    pub(crate) index: u64,
-    /// How far the majority was then.
-    pub(crate) committed: u64,
-}
-
 /// Who leads and who takes part, as this node knows it; changes can be awaited.
 #[derive(Clone)]
 pub(crate) struct Roles {
     id: NodeId,
     metrics: watch::Receiver<RaftServerMetrics<NodeId, NodeRecord>>,
-    data: watch::Receiver<RaftDataMetrics<NodeId>>,
+    liveness: Arc<Liveness>,
+    refused_leader: watch::Receiver<Option<v1::Vote>>,
     known: Arc<KnownMembership>,
 }
 
@@ -108,6 +114,8 @@ pub(crate) struct Membership {
     pub(crate) voters: Vec<BTreeSet<NodeId>>,
     /// All nodes, learners included.
     pub(crate) nodes: BTreeMap<NodeId, NodeRecord>,
+    /// The index of the log entry that holds this membership.
+    pub(crate) index: u64,
 }
 
 /// How far things are, for status and metrics.
@@ -128,18 +136,14 @@ const SNAPSHOT_ENTRIES_DEFAULT: u64 = 50_000;
 /// The same in bytes, for an entry may have a million of them.
 const SNAPSHOT_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// A leader that no majority has responded to for so long leads nobody: it takes in no writes, which it could not
-/// commit, and no heartbeats. Longer than any election, so that it does not refuse while all is well.
-const MAJORITY_SILENT_MS_MAX: u64 = 1000;
-
 /// Entries of one AppendEntries; `log_store` bounds their bytes.
 const APPEND_ENTRIES_MAX: u64 = 256;
 
 /// A snapshot travels in pieces of this size.
 const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
-/// For one piece; the last one includes the installation.
-const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 30_000;
+/// The library's timeout for any call. A chunk of a snapshot arrives within it at 70 kbit/s.
+const CALL_TIMEOUT_MS: u64 = 120_000;
 
 // === impl Core ===
 
@@ -159,11 +163,32 @@ impl Core {
         let view = log.view();
         machine.follow(log.durable());
         let replica = machine.replica();
-        let network = Replication::new(links, &log, replica.clone());
+        let (liveness, transfer_term) = (Arc::<Liveness>::default(), Arc::<AtomicU64>::default());
+        let network = Network::new(NetworkContext {
+            links,
+            durable: log.durable(),
+            log: view.clone(),
+            replica: replica.clone(),
+            liveness: liveness.clone(),
+            transfer_term: transfer_term.clone(),
+        });
+        let term_at_start = view.saved_vote().map_or(0, |vote| vote.leader_id.term);
         let raft = openraft::Raft::new(id, Arc::new(config), network, log, machine)
             .await
             .map_err(|error| error.to_string())?;
-        Ok(Self { id, raft, log: view, replica, difference: watch::Sender::new(None), known: Arc::default() })
+        // The library reports its membership and vote before it handles its first request. Until then they appear empty.
+        raft.with_raft_state(|_| ()).await.map_err(|error| error.to_string())?;
+        Ok(Self {
+            id,
+            raft,
+            log: view,
+            replica,
+            liveness,
+            refused_leader: watch::Sender::new(None),
+            transfer_term,
+            term_at_start,
+            known: Arc::default(),
+        })
     }
 
     /// Hands a batch over. Calls are taken in their order; the response comes when the entry is applied.
@@ -198,29 +223,24 @@ impl Core {
         self.id
     }
 
-    /// From now on this node is known to differ from the majority; whoever owns the session replaces its state.
-    pub(crate) fn note_difference(&self, difference: Difference) {
-        self.difference.send_if_modified(|noted| {
-            let is_first = noted.is_none();
-            noted.get_or_insert(difference);
-            is_first
-        });
+    /// Returns the record of which members respond to this node as their leader.
+    pub(crate) fn liveness(&self) -> &Liveness {
+        &self.liveness
     }
 
-    /// Returns once this node is known to differ from the majority, if it ever is.
-    pub(crate) async fn differs(&self) -> Difference {
-        let mut difference = self.difference.subscribe();
-        let found = difference.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
-        match found {
-            Some(difference) => difference,
-            // The sender lives as long as `self`.
-            None => std::future::pending().await,
-        }
+    /// Watches the vote of the last leader whose history contradicted this node's.
+    pub(crate) fn refused_leader(&self) -> watch::Receiver<Option<v1::Vote>> {
+        self.refused_leader.subscribe()
     }
 
     pub(crate) fn roles(&self) -> Roles {
-        let (metrics, data) = (self.raft.server_metrics(), self.raft.data_metrics());
-        Roles { id: self.id, metrics, data, known: self.known.clone() }
+        Roles {
+            id: self.id,
+            metrics: self.raft.server_metrics(),
+            liveness: self.liveness.clone(),
+            refused_leader: self.refused_leader(),
+            known: self.known.clone(),
+        }
     }
 
     /// The index that a read begun now must see applied; confirmed with a majority.
@@ -231,36 +251,48 @@ impl Core {
 
     /// Where this node's log ends.
     pub(crate) fn last_log(&self) -> Option<LogPosition> {
-        self.raft.data_metrics().borrow().last_log.map(convert::position)
+        self.log.last().map(convert::position)
     }
 
-    /// The term in which this node leads, and where its log ends, which then has all that was ever committed.
-    ///
-    /// To be elected does not show that: a node whose disk alone was not put back wins by its higher term, though the majority
-    /// has written on since and refuses its entries. So one of them has to be committed, unless nobody can do without this node.
-    pub(crate) fn leads_with(&self) -> Option<(u64, u64)> {
-        let roles = self.roles();
-        let term = roles.leading()?;
-        let applied = self.raft.data_metrics().borrow().last_applied;
+    /// Returns the vote of this node's leader, which may be this node, once an entry of that leader is applied here.
+    pub(crate) fn followed_vote(&self) -> Option<v1::Vote> {
+        let vote = self.log.saved_vote().filter(|vote| vote.committed)?;
+        let applied = self.raft.data_metrics().borrow().last_applied?;
         let is_followed =
-            applied.is_some_and(|last| (last.leader_id.term, last.leader_id.node_id) == (term, self.id));
-        if !is_followed && !self.is_in_every_majority() {
-            return None;
-        }
-        let last = self.log.last()?;
-        // It led when it looked.
-        (roles.leading() == Some(term)).then_some((term, last))
+            applied.leader_id == vote.leader_id && self.roles().leader() == Some(vote.leader_id.node_id);
+        is_followed.then(|| convert::vote_message(&vote))
+    }
+
+    /// Returns the state that results from the whole log, including the entries that are not known to be committed.
+    pub(crate) async fn state_of_whole_log(&self) -> io::Result<State> {
+        let (frozen, next) = self.replica.freeze();
+        let entries = self.log.entries(next..u64::MAX).await?;
+        let replay = move || {
+            let mut state = codec::decode_state(&codec::encode_state(&frozen))?;
+            for entry in entries {
+                let EntryPayload::Normal(proposal) = entry.payload else { continue };
+                let Batch { since_tick_ms, commands } =
+                    codec::decode("a batch of commands", &proposal.batch)?;
+                for command in commands {
+                    state.apply(command, since_tick_ms, &mut Vec::new());
+                }
+            }
+            Ok::<_, codec::CodecError>(state)
+        };
+        tokio::task::spawn_blocking(replay).await?.map_err(io::Error::other)
+    }
+
+    /// Stops the library, and returns the final [`Self::state_of_whole_log`] and the index of the last entry.
+    pub(crate) async fn shutdown_with_state(&self) -> io::Result<(State, u64)> {
+        let _log = self.log.keep_open();
+        self.shutdown().await;
+        Ok((self.state_of_whole_log().await?, self.last_log().map_or(0, |last| last.index)))
     }
 
     /// Returns once this node's log reaches `position`; the core's end ends the wait too.
     pub(crate) async fn log_reaches(&self, position: Option<LogPosition>) {
-        let reaches = |data: &RaftDataMetrics<NodeId>| data.last_log.map(convert::position) >= position;
-        let _ = self.raft.data_metrics().wait_for(reaches).await;
-    }
-
-    /// On a leader: how long ago a majority last confirmed it; `None` until one has.
-    pub(crate) fn since_quorum(&self) -> Option<Duration> {
-        self.raft.data_metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis)
+        let _ =
+            self.raft.data_metrics().wait_for(|data| data.last_log.map(convert::position) >= position).await;
     }
 
     /// Whether nothing can have been agreed with this node: it has neither voted nor a log.
@@ -268,9 +300,15 @@ impl Core {
         self.raft.is_initialized().await.is_ok_and(|initialized| !initialized)
     }
 
-    /// Only a leader has use for the library's ticks: it sends heartbeats by them.
-    pub(crate) fn set_ticking(&self, ticks: bool) {
-        self.raft.runtime_config().tick(ticks);
+    /// Makes the library send an append to every member, so that it learns of a higher vote from the responses.
+    pub(crate) async fn contact_members(&self) {
+        // An error means that the core has stopped, which `stopped` reports.
+        let _ = self.raft.trigger().heartbeat().await;
+    }
+
+    /// Marks the vote requests of `term` as authorized by the leader.
+    pub(crate) fn set_transfer_term(&self, term: u64) {
+        self.transfer_term.store(term, Ordering::Release);
     }
 
     /// Begins a campaign at once; only `election` decides when.
@@ -402,22 +440,22 @@ impl Core {
     }
 
     pub(crate) async fn shutdown(&self) {
+        self.log.mark_stopped();
         // The join error says that the core panicked: it is stopped all the same.
         let _ = self.raft.shutdown().await;
     }
 }
 
 fn config(cluster: &str, timers: &Timers) -> Config {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let snapshot_entries = timers.snapshot_entries.unwrap_or(SNAPSHOT_ENTRIES_DEFAULT);
     Config {
         cluster_name: cluster.to_owned(),
-        heartbeat_interval: millis(timers.heartbeat),
-        election_timeout_min: millis(timers.election_min),
-        election_timeout_max: millis(timers.election_max),
-        enable_tick: true,
-        enable_heartbeat: true,
-        // `election` campaigns instead, after asking.
+        // These three are the timeouts of appends and votes, and the lease that `Core::vote` overrides. They must ascend.
+        heartbeat_interval: CALL_TIMEOUT_MS,
+        election_timeout_min: CALL_TIMEOUT_MS + 1,
+        election_timeout_max: CALL_TIMEOUT_MS + 2,
+        enable_tick: false,
+        enable_heartbeat: false,
         enable_elect: false,
         max_payload_entries: APPEND_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
@@ -425,7 +463,7 @@ fn config(cluster: &str, timers: &Timers) -> Config {
         replication_lag_threshold: snapshot_entries.saturating_mul(2),
         purge_batch_size: (snapshot_entries / 10).max(1),
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
-        install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
+        install_snapshot_timeout: CALL_TIMEOUT_MS,
         ..Config::default()
     }
 }
@@ -449,20 +487,23 @@ impl fmt::Debug for Core {
 // === impl Roles ===
 
 impl Roles {
-    /// The leader that this node last heard of; it may be dead. Not this node, unless a majority hears it.
+    /// Returns the last known leader, which may be dead. Returns `None` for a leader whose history contradicts this node's, and
+    /// for this node while it has no quorum.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        let leader = self.metrics.borrow().current_leader.filter(|_| self.core_runs())?;
-        (leader != self.id || self.leading().is_some()).then_some(leader)
+        let (leader, vote) = {
+            let metrics = self.metrics.borrow();
+            (metrics.current_leader?, convert::vote_message(&metrics.vote))
+        };
+        let is_usable = match leader == self.id {
+            true => self.leading().is_some(),
+            false => self.core_runs() && *self.refused_leader.borrow() != Some(vote),
+        };
+        is_usable.then_some(leader)
     }
 
-    /// The term in which this node leads and a majority hears it: the library's own leader goes on taking what
-    /// it cannot commit.
+    /// Returns the term in which this node leads, provided that a majority responded to it recently.
     pub(crate) fn leading(&self) -> Option<u64> {
-        if !self.is_leader() {
-            return None;
-        }
-        let silent_ms = self.data.borrow().millis_since_quorum_ack;
-        silent_ms.is_none_or(|silent_ms| silent_ms < MAJORITY_SILENT_MS_MAX).then(|| self.term())
+        (self.is_leader() && self.liveness.has_quorum()).then(|| self.term())
     }
 
     /// Whether this node leads by its own account, heard by a majority or not.
@@ -486,7 +527,8 @@ impl Roles {
         if !Arc::ptr_eq(&known.0, &stored) {
             let voters = stored.membership().get_joint_config().clone();
             let nodes = stored.nodes().map(|(id, node)| (*id, node.clone())).collect();
-            *known = (stored, Arc::new(Membership { voters, nodes }));
+            let index = stored.log_id().map_or(0, |id| id.index);
+            *known = (stored, Arc::new(Membership { voters, nodes, index }));
         }
         known.1.clone()
     }
@@ -504,6 +546,13 @@ impl Membership {
         self.voters.iter().any(|voters| voters.contains(&id))
     }
 
+    /// Returns the voters other than `id`.
+    pub(crate) fn other_voters(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &NodeRecord)> {
+        let voters: BTreeSet<NodeId> =
+            self.voters.iter().flatten().copied().filter(|voter| *voter != id).collect();
+        voters.into_iter().filter_map(|voter| Some((voter, self.nodes.get(&voter)?)))
+    }
+
     /// Whether `nodes` are a majority of the voters; of both sets while they change.
     pub(crate) fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
         !self.voters.is_empty()
@@ -518,7 +567,7 @@ mod tests {
     #[test]
     fn while_voters_change_both_sets_must_have_a_majority() {
         let set = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<_>>();
-        let mut membership = Membership { voters: vec![set(&[1, 2, 3])], nodes: BTreeMap::new() };
+        let mut membership = Membership { voters: vec![set(&[1, 2, 3])], ..Membership::default() };
         assert!(membership.is_majority(&set(&[1, 3])));
         assert!(!membership.is_majority(&set(&[1, 4])));
         membership.voters.push(set(&[1, 3, 4]));

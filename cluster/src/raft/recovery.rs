@@ -125,6 +125,7 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     identity.founders = Vec::new();
     identity.learner = false;
     identity.votes_from = 0;
+    identity.moves.clear();
     found.dir.save_identity(identity)?;
     let survivor = found.survivor();
     found.retire_others();

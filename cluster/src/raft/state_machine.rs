@@ -8,8 +8,10 @@ use std::{
     collections::BTreeSet,
     io,
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
+    time::{Duration, Instant},
 };
 
+use gogate_proto::v1;
 use openraft::{
     Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership,
     storage::RaftStateMachine,
@@ -38,6 +40,8 @@ const CHANGES_QUEUE: usize = 4096;
 pub(crate) struct Replica {
     state: RwLock<State>,
     applied: watch::Sender<u64>,
+    /// The time at which the last entry was applied.
+    applied_at: Mutex<Instant>,
     changes: broadcast::Sender<Arc<[Change]>>,
     /// Tells of changes of the secrets, of the format that they need, and of the members, who hold their key.
     sealed: watch::Sender<()>,
@@ -92,6 +96,7 @@ impl Replica {
         Self {
             state: RwLock::default(),
             applied,
+            applied_at: Mutex::new(Instant::now()),
             changes,
             sealed: watch::Sender::new(()),
             trail: Mutex::default(),
@@ -115,6 +120,16 @@ impl Replica {
         let _ = self.applied().wait_for(|applied| *applied >= index).await;
     }
 
+    /// Returns the time since the last entry was applied.
+    pub(crate) fn idle_for(&self) -> Duration {
+        self.applied_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+    }
+
+    fn set_applied(&self, index: u64) {
+        *self.applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        self.applied.send_replace(index);
+    }
+
     pub(crate) fn changes(&self) -> broadcast::Receiver<Arc<[Change]>> {
         self.changes.subscribe()
     }
@@ -132,6 +147,33 @@ impl Replica {
     pub(crate) fn lineage_at(&self, index: u64) -> Option<HashAt> {
         let index = index.min(*self.applied.borrow());
         self.read(|state| state.lineage().at(index)).map(|hash| HashAt { index, hash })
+    }
+
+    /// Returns the fingerprint of all applied entries, or `None` if there are none.
+    pub(crate) fn fingerprint(&self) -> Option<v1::Fingerprint> {
+        let applied = *self.applied.borrow();
+        let HashAt { index, hash } = self.held_at(applied)?;
+        let lineage = self.lineage_at(index).map_or(0, |held| held.hash);
+        Some(v1::Fingerprint { index, entries: hash, lineage })
+    }
+
+    /// Returns whether another node's fingerprint proves that it has another history. Only the node that has applied more can
+    /// find that out.
+    pub(crate) fn contradicts(&self, other: Option<v1::Fingerprint>) -> bool {
+        let Some(other) = other.filter(|other| other.index <= *self.applied.borrow()) else { return false };
+        match self.held_at(other.index) {
+            Some(own) => own.index == other.index && own.hash != other.entries,
+            None => {
+                other.lineage != 0
+                    && self.lineage_at(other.index).is_some_and(|own| own.hash != other.lineage)
+            }
+        }
+    }
+
+    /// Returns a copy of the state, and the index of the first entry that it does not contain.
+    pub(super) fn freeze(&self) -> (Frozen, u64) {
+        // The trail changes only under the state's write lock, so both are of the same moment.
+        self.read(|state| (state.freeze(), self.held_at(u64::MAX).map_or(0, |last| last.index + 1)))
     }
 
     /// The whole state as it was at the last checkpoint.
@@ -159,7 +201,8 @@ impl Replica {
             let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
             let before = secrets(&state);
             let mut trail = self.trail();
-            for Committed { position: LogPosition { term, node, index }, digest, batch } in entries {
+            for Committed { position, digest, batch } in entries {
+                let LogPosition { term, node, index } = position;
                 let mut changes = Vec::new();
                 let Batch { since_tick_ms, commands } = batch.unwrap_or_default();
                 let applied = commands.into_iter();
@@ -169,11 +212,9 @@ impl Replica {
                     published.push(changes);
                 }
                 state.link((term, node), index, &digest);
-                if let Some(hash) = state.chain() {
-                    trail.push(HashAt { index, hash });
-                    if index.is_multiple_of(CHECKPOINT_ENTRIES) {
-                        checkpoint = Some((index, state.freeze()));
-                    }
+                trail.push(history_hash(&state, position));
+                if state.chain().is_some() && index.is_multiple_of(CHECKPOINT_ENTRIES) {
+                    checkpoint = Some((index, state.freeze()));
                 }
             }
             secrets(&state) != before
@@ -194,17 +235,26 @@ impl Replica {
     }
 
     /// Puts in its place what a snapshot holds up to the entry `applied`.
-    fn replace(&self, state: State, applied: u64) {
+    fn replace(&self, state: State, applied: Option<LogPosition>) {
         let mut trail = Trail::default();
-        if let Some(hash) = state.chain() {
-            trail.push(HashAt { index: applied, hash });
+        if let Some(applied) = applied {
+            trail.push(history_hash(&state, applied));
         }
-        *self.trail() = trail;
         let index = state.index();
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        {
+            let mut current = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            *self.trail() = trail;
+            *current = state;
+        }
         self.sealed.send_replace(());
         let _ = self.changes.send([Change { index, kind: ChangeKind::Reset }].into());
     }
+}
+
+/// Identifies the history of `state`, whose last entry is at `position`. Formats without a rolling hash use the entry's id.
+fn history_hash(state: &State, position: LogPosition) -> HashAt {
+    let hash = state.chain().unwrap_or_else(|| state::first_bytes(&state::digest(&codec::encode(&position))));
+    HashAt { index: position.index, hash }
 }
 
 // === impl StateMachine ===
@@ -261,10 +311,10 @@ impl StateMachine {
         let record = codec::decode("a snapshot's description", &snapshot.meta).map_err(unread)?;
         let state = codec::decode_state(&snapshot.state).map_err(unread)?;
         let meta = convert::snapshot_meta(record);
-        self.replica.replace(state, snapshot.index);
+        self.replica.replace(state, meta.last_log_id.map(convert::position));
         self.applied = meta.last_log_id;
         self.set_membership(meta.last_membership.clone());
-        self.replica.applied.send_replace(snapshot.index);
+        self.replica.set_applied(snapshot.index);
         Ok(meta)
     }
 }
@@ -314,7 +364,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // Ends by itself; whoever compares meanwhile does so with the one before.
             tokio::task::spawn_blocking(move || replica.note_checkpoint(index, &state));
         }
-        self.replica.applied.send_replace(self.applied.map_or(0, |id| id.index));
+        self.replica.set_applied(self.applied.map_or(0, |id| id.index));
         Ok(outcomes)
     }
 

@@ -4,7 +4,7 @@
 //! and where there is only a secret nothing to those who do not know it ([`proof`]); strangers, which have not made a
 //! call yet that a peer may make, are bounded in number and time, so that whoever reaches the port can take neither the
 //! descriptors that requests need nor the place of a peer. Neighbours: `peers` says who is authenticated, and speaks gRPC over
-//! them, as `network` does.
+//! them, as `links` does.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -51,11 +51,11 @@ use crate::{
     tls::{PeerTls, certificate_is_for, host_name},
 };
 
-/// A peer that does not complete a TCP handshake in this time is taken as gone for now.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Timeout for the TCP handshake with a peer, which may be on another continent.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the other end may take to prove that it knows the secret.
-const PROVEN_WITHIN: Duration = Duration::from_millis(400);
+const PROVEN_WITHIN: Duration = Duration::from_millis(1500);
 
 /// How long one may stay a stranger, with its TLS handshake. Peers connect when they have a call to make.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -35,7 +35,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for Buil
         let (_, covered) = watch::channel(Some(u64::MAX));
         let formats = Formats::open(folder.path(), codec::FORMAT);
         let formats = Arc::new(formats.map_err(|error| convert::cannot_read(&error))?);
-        let (log, _writer) = RaftLog::open(log, formats.clone(), Arc::default(), covered)
+        let (log, _writer) = RaftLog::open(log, formats.clone(), Arc::default(), Arc::default(), covered)
             .map_err(|error| convert::cannot_write(&error))?;
         let machine = StateMachine::open(Arc::new(Replica::new()), snapshots, formats)
             .map_err(|error| convert::cannot_write(&error))?;

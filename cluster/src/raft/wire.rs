@@ -1,4 +1,4 @@
-//! What both ends of a connection between nodes go by. Neighbours: `network` calls, `peers` replies.
+//! What both ends of a connection between nodes go by.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ pub(crate) const META_SECRET: &str = "gogate-secret";
 pub(crate) const META_CLUSTER: &str = "gogate-cluster";
 pub(crate) const META_TARGET: &str = "gogate-target";
 pub(crate) const META_INCARNATION: &str = "gogate-incarnation";
-/// By which the caller is reached; its certificate has to be for that.
+/// The caller's advertised address. With TLS, the caller's certificate must be valid for it.
 pub(crate) const META_FROM: &str = "gogate-from";
 
 /// The largest message: a full batch of the largest commands with its frame.

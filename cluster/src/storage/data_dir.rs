@@ -31,6 +31,8 @@ const NOBODYS: &str = "no node has its data here";
 
 /// The files of what a node held that was not the cluster's; a number stands between the two.
 const SET_ASIDE: &str = "set-aside-";
+/// The files with uncommitted entries are numbered separately, so that they never displace a diverged state.
+const SET_ASIDE_UNCOMMITTED: &str = "set-aside-uncommitted-";
 const SET_ASIDE_SUFFIX: &str = ".backup";
 
 /// More of them are not kept: a disk that lies again and again must not fill up.
@@ -138,11 +140,18 @@ impl DataDir {
         let Some(identity) = Identity::load(path)? else {
             return Err(StorageError::Refused { path: path.to_owned(), problem: NOBODYS.to_owned() });
         };
-        let file = set_aside_file(path)?;
+        let file = set_aside_file(path, SET_ASIDE)?;
         write_file(&file, held)?;
         let identity = Identity { starts_over: true, votes_from, ..identity };
         identity.save(path)?;
         start_over(path, identity)?;
+        Ok(file)
+    }
+
+    /// Saves a backup of a running node's uncommitted entries in its data directory, and returns the file's path.
+    pub(crate) fn save_uncommitted(path: &Path, backup: &[u8]) -> Result<PathBuf, StorageError> {
+        let file = set_aside_file(path, SET_ASIDE_UNCOMMITTED)?;
+        write_file(&file, backup)?;
         Ok(file)
     }
 
@@ -224,16 +233,16 @@ fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError>
 }
 
 /// A name that no file has, after the oldest ones were removed of more than there may be.
-fn set_aside_file(path: &Path) -> Result<PathBuf, StorageError> {
+fn set_aside_file(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let mut numbers = Vec::new();
     for entry in fs::read_dir(path).map_err(io)? {
         let name = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
-        let number = name.strip_prefix(SET_ASIDE).and_then(|name| name.strip_suffix(SET_ASIDE_SUFFIX));
+        let number = name.strip_prefix(prefix).and_then(|name| name.strip_suffix(SET_ASIDE_SUFFIX));
         numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
     }
     numbers.sort_unstable();
-    let file = |number| path.join(format!("{SET_ASIDE}{number}{SET_ASIDE_SUFFIX}"));
+    let file = |number| path.join(format!("{prefix}{number}{SET_ASIDE_SUFFIX}"));
     let removed = (numbers.len() + 1).saturating_sub(SET_ASIDE_MAX);
     numbers.iter().take(removed).try_for_each(|number| fs::remove_file(file(*number))).map_err(io)?;
     Ok(file(numbers.last().map_or(1, |last| last + 1)))

@@ -4,7 +4,7 @@
 //! file is replaced whole and carries a checksum. It is text, for people to read: JSON and a line with the
 //! checksum. Neighbours: `bootstrap` fills in what the peers agree on, `storage` opens it first.
 
-use std::{fs, io, path::Path};
+use std::{collections::BTreeMap, fs, io, path::Path};
 
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +49,21 @@ pub struct Identity {
     /// Whether it keeps the cluster's format where it is, so that older builds can start again.
     #[serde(default)]
     pub holds_format: bool,
+    /// The moves of voters that were confirmed without a leader, until the membership contains them.
+    #[serde(default)]
+    pub moves: BTreeMap<NodeId, ConfirmedMove>,
+    /// Whether the node was a voter when it moved. A promoted learner then requests its vote again.
+    #[serde(default)]
+    pub moved_as_voter: bool,
+}
+
+/// A voter's change of address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfirmedMove {
+    /// The peer address in the membership.
+    pub from: String,
+    /// The new peer address.
+    pub to: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -74,6 +89,8 @@ impl Identity {
             starts_over: false,
             votes_from: 0,
             holds_format: false,
+            moves: BTreeMap::new(),
+            moved_as_voter: false,
         }
     }
 

@@ -57,6 +57,8 @@ struct Conditions {
     is_removed: bool,
     /// Why it is not to be the member that its data folder says.
     copied: Option<String>,
+    /// Its data directory is from before the cluster grew.
+    is_outdated: bool,
     /// It has heard from its cluster.
     is_informed: bool,
     /// It runs a document, or there is none yet.
@@ -79,8 +81,17 @@ pub(super) async fn ready(Request { context, query, .. }: Request<'_>) -> Result
         return Ok(text(status, if is_ready { "ok\n" } else { "not ready\n" }));
     }
     let quorum = context.cluster.linearizable(QUORUM_TIMEOUT.min(query.timeout()?)).await;
-    let Conditions { is_draining, is_removed, copied, is_informed, is_serving, version, error, file_error } =
-        conditions;
+    let Conditions {
+        is_draining,
+        is_removed,
+        copied,
+        is_informed,
+        is_serving,
+        version,
+        error,
+        file_error,
+        ..
+    } = conditions;
     let mut lines = String::new();
     let mut line = |good: bool, what: &str, detail: &str| {
         let mark = if good { '+' } else { '-' };
@@ -90,7 +101,7 @@ pub(super) async fn ready(Request { context, query, .. }: Request<'_>) -> Result
     if is_removed {
         line(false, "member", "this node was removed from its cluster; it serves what it last knew: stop it");
     }
-    if let Some(reason) = copied {
+    if let Some(reason) = copied.or_else(|| context.cluster.vote_problem()) {
         line(false, "member", &reason);
     }
     line(
@@ -122,6 +133,10 @@ pub(super) async fn ready(Request { context, query, .. }: Request<'_>) -> Result
         Ok(()) => line(true, "quorum", "ok"),
         Err(error) => line(false, "quorum", &format!("{}; serving what this node last knew", error.reason)),
     }
+    match context.cluster.write_problem() {
+        None => line(true, "writes", "ok"),
+        Some(problem) => line(false, "writes", &format!("impossible at this node: {problem}")),
+    }
     let _ = writeln!(lines, "{}", if is_ready { "ready" } else { "not ready" });
     Ok(text(status, lines))
 }
@@ -141,6 +156,7 @@ impl Conditions {
             is_draining: context.proxy.is_draining() || context.drain.has_begun(),
             is_removed: context.cluster.is_removed(),
             copied: context.cluster.copied(),
+            is_outdated: context.cluster.is_outdated(),
             is_informed: context.published.once() && (version > 0 || *context.caught_up.borrow()),
             // A cluster without a document waits for its first one, which is applied at any node that is ready. A node
             // that brings its own has nothing to serve until that one runs, or another.
@@ -152,7 +168,8 @@ impl Conditions {
     }
 
     fn are_met(&self) -> bool {
-        self.is_informed && self.is_serving && !self.is_draining && !self.is_removed && self.copied.is_none()
+        let is_member = !self.is_removed && self.copied.is_none() && !self.is_outdated;
+        self.is_informed && self.is_serving && !self.is_draining && is_member
     }
 }
 
@@ -261,6 +278,8 @@ fn control(context: &Context) -> Result<Vec<MetricFamily>, prometheus::Error> {
         "1 while this node takes no part in the consensus: its disk failed.",
         absent,
     )?;
+    let writable = u64::from(context.cluster.write_problem().is_none());
+    gauge(metrics::RAFT_WRITABLE, "1 while this node can reach a leader that commits writes.", writable)?;
     let lags =
         gauges(metrics::RAFT_PEER_LAG, "Entries that a peer's log is behind; known on the leader.", "peer")?;
     for member in status.members.iter().filter(|member| member.id != status.node) {

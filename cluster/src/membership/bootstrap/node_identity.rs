@@ -4,7 +4,10 @@
 //! node it stays who it is. Neighbours: `bootstrap` says what the calls are for, `peers` serves them from
 //! here, `storage` keeps the identity.
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::{
+    sync::{Arc, Mutex, PoisonError, RwLock},
+    time::{Duration, Instant},
+};
 
 use gogate_proto::v1;
 use tokio::sync::watch;
@@ -21,6 +24,9 @@ use crate::{
 
 const STOPPED: &str = "this node has stopped";
 
+/// How long an operator's confirmation of a move is valid. It expires so that it cannot apply to a later situation.
+const OPERATOR_CONFIRMATION_TTL: Duration = Duration::from_secs(60);
+
 pub(crate) struct NodeIdentity {
     pub(crate) profile: Arc<Profile>,
     pub(crate) links: Links,
@@ -29,6 +35,8 @@ pub(crate) struct NodeIdentity {
     node: RwLock<Option<Arc<Node>>>,
     /// Where the last invitation says that a member is.
     invited_to: Mutex<Option<String>>,
+    /// The time at which the operator last confirmed that this node has moved.
+    move_confirmed_at: Mutex<Option<Instant>>,
     /// Counts changes of the identity.
     pub(super) changes: watch::Sender<u64>,
 }
@@ -41,6 +49,7 @@ impl NodeIdentity {
         if let Some(uuid) = &dir.identity.cluster_uuid {
             links.set_cluster(uuid);
         }
+        links.set_moves(dir.identity.moves.clone());
         let (changes, _) = watch::channel(0);
         Self {
             profile,
@@ -48,6 +57,7 @@ impl NodeIdentity {
             dir: Mutex::new(Some(dir)),
             node: RwLock::default(),
             invited_to: Mutex::default(),
+            move_confirmed_at: Mutex::default(),
             changes,
         }
     }
@@ -97,7 +107,7 @@ impl NodeIdentity {
     }
 
     /// Keeps what `change` makes of the identity; returns when it is on the disk.
-    pub(super) fn keep<E: From<String>>(
+    pub(in crate::membership) fn keep<E: From<String>>(
         &self,
         change: impl FnOnce(&mut Identity) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -135,6 +145,7 @@ impl NodeIdentity {
         if let Some(uuid) = &identity.cluster_uuid {
             self.links.set_cluster(uuid);
         }
+        self.links.set_moves(identity.moves.clone());
         self.profile.show(identity);
     }
 
@@ -213,11 +224,20 @@ impl NodeIdentity {
             ));
         }
         *self.invited_to.lock().unwrap_or_else(PoisonError::into_inner) = Some(request.address);
+        if request.confirms_move {
+            *self.move_confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
         self.changes.send_modify(|changes| *changes += 1);
         Ok(())
     }
 
-    pub(super) fn invited_to(&self) -> Option<String> {
+    /// Returns whether the operator has recently confirmed that this node has moved.
+    pub(crate) fn is_move_confirmed_by_operator(&self) -> bool {
+        let confirmed_at = *self.move_confirmed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        confirmed_at.is_some_and(|at| at.elapsed() < OPERATOR_CONFIRMATION_TTL)
+    }
+
+    pub(crate) fn invited_to(&self) -> Option<String> {
         self.invited_to.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

@@ -1,12 +1,13 @@
 //! What is reported when, and what is on the disk then, with disks whose barriers are let go one by one.
 
-use std::{path::Path, sync::atomic::AtomicBool};
+use std::{ops::Range, path::Path, sync::atomic::AtomicBool, time::Duration};
 
+use bytes::Bytes;
 use futures_util::poll;
-use openraft::{CommittedLeaderId, Membership, storage::RaftLogStorageExt};
+use openraft::{CommittedLeaderId, Membership, raft::AppendEntriesRequest, storage::RaftLogStorageExt};
 
 use super::{super::Proposal, *};
-use crate::storage::MemoryLog;
+use crate::storage::{MemoryLog, Meta};
 
 fn id(term: u64, index: u64) -> LogId<NodeId> {
     LogId::new(CommittedLeaderId::new(term, 1), index)
@@ -30,7 +31,7 @@ fn formats() -> Arc<Formats> {
 }
 
 fn open(store: &Arc<MemoryLog>, covered: &watch::Sender<Option<u64>>) -> RaftLog {
-    let log = RaftLog::open(store.clone(), formats(), Arc::default(), covered.subscribe());
+    let log = RaftLog::open(store.clone(), formats(), Arc::default(), Arc::default(), covered.subscribe());
     log.unwrap().0
 }
 
@@ -45,7 +46,7 @@ impl SlowDisk {
         let (end, barriers) = std::sync::mpsc::channel();
         let disk = Self { log: MemoryLog::default(), barriers: Mutex::new(barriers) };
         let covered = watch::channel(Some(u64::MAX)).1;
-        let log = RaftLog::open(Arc::new(disk), formats(), Arc::default(), covered);
+        let log = RaftLog::open(Arc::new(disk), formats(), Arc::default(), Arc::default(), covered);
         (log.unwrap().0, end)
     }
 }
@@ -171,7 +172,7 @@ async fn a_format_that_is_not_understood_is_not_written() {
     let formats = Arc::new(Formats::open(folder.path(), 5).unwrap());
     let store = Arc::new(MemoryLog::default());
     let (covered, _) = watch::channel(None);
-    let log = RaftLog::open(store.clone(), formats, Arc::default(), covered.subscribe());
+    let log = RaftLog::open(store.clone(), formats, Arc::default(), Arc::default(), covered.subscribe());
     let (mut log, _) = log.unwrap();
     let entry = |index, format| {
         let batch = codec::encode_in(format, &0_u8);
@@ -217,7 +218,7 @@ async fn a_log_that_is_closed_has_no_end_that_another_could_be_compared_with() {
     let view = log.view();
     assert_eq!(view.last(), None);
     log.blocking_append(entries(1, 0..3)).await.unwrap();
-    assert_eq!(view.last(), Some(2));
+    assert_eq!(view.last(), Some(id(1, 2)));
     drop(log);
     // The writer ends with the log.
     let closed = async {
@@ -226,4 +227,32 @@ async fn a_log_that_is_closed_has_no_end_that_another_could_be_compared_with() {
         }
     };
     tokio::time::timeout(Duration::from_secs(10), closed).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
+    let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
+    let mut log = open(&store, &covered);
+    log.blocking_append(entries(1, 0..10)).await.unwrap();
+    log.save_committed(Some(id(1, 4))).await.unwrap();
+    let view = log.view();
+    let fit = async |previous, entries, leader_commit| {
+        let vote = Vote::new_committed(3, 1);
+        view.fit(&AppendEntriesRequest { vote, prev_log_id: Some(previous), entries, leader_commit })
+            .await
+            .unwrap()
+    };
+    assert_eq!(fit(id(1, 9), entries(3, 10..12), None).await, Fit::Continues);
+    assert_eq!(fit(id(1, 2), entries(1, 3..12), None).await, Fit::Continues);
+    assert_eq!(fit(id(3, 20), Vec::new(), None).await, Fit::Mismatch);
+    assert_eq!(fit(id(3, 7), entries(3, 8..9), None).await, Fit::Mismatch);
+    assert_eq!(fit(id(1, 2), [entries(1, 3..6), entries(3, 6..8)].concat(), None).await, Fit::Replaces(6));
+    assert_eq!(fit(id(3, 4), Vec::new(), None).await, Fit::Contradicts(4));
+    assert_eq!(fit(id(1, 2), entries(3, 3..8), None).await, Fit::Contradicts(3));
+    assert_eq!(fit(id(1, 1), Vec::new(), Some(id(3, 2))).await, Fit::Contradicts(2));
+    assert_eq!(
+        fit(id(1, 6), vec![batch(7, false)], None).await,
+        Fit::Contradicts(7),
+        "same id, other content"
+    );
 }

@@ -1,0 +1,146 @@
+//! The leader's heartbeats, and its check that a majority still responds.
+//!
+//! Heartbeats are sent at a fixed rate without waiting for earlier responses, and bypass the disk on both sides. A follower
+//! therefore hears the leader equally often on a long link, behind a large entry, and with a slow disk. Heartbeats only keep
+//! elections from starting. No commit or read relies on them.
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use gogate_proto::v1;
+use tokio::{
+    sync::Notify,
+    time::{MissedTickBehavior, interval},
+};
+
+use crate::{
+    config::Timers,
+    consensus::{
+        election::{Election, Suspension},
+        group::Group,
+    },
+    raft::{HeartbeatReply, Link, Membership, Replica, Roles, send_heartbeat},
+    state::{NodeId, State},
+};
+
+/// A leader refuses writes when no majority has responded for this long, because another node may lead already.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The first format whose learners take the leader's ticks as their heartbeats.
+const TICKS_AS_HEARTBEATS_SINCE: u8 = 6;
+
+/// Keeps this node's leadership alive, or ends it. Idle unless this node leads.
+pub(crate) struct Leadership {
+    pub(crate) group: Group,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) election: Arc<Election>,
+    pub(crate) timers: Timers,
+    /// Notified while a majority reports that its calls to this leader fail.
+    pub(crate) unreachable: Arc<Notify>,
+}
+
+async fn heartbeat(link: Link, vote: v1::Vote) -> (NodeId, Option<HeartbeatReply>) {
+    (link.id(), send_heartbeat(&link, vote).await.ok())
+}
+
+// === impl Leadership ===
+
+impl Leadership {
+    /// Ends with the core.
+    pub(crate) async fn run(self) {
+        let mut roles = self.group.core.roles();
+        loop {
+            if roles.is_leader() {
+                let term = roles.term();
+                self.lead(term, &mut roles).await;
+                // Until the library reports the end of the term, the expired deadline keeps writes out.
+                while roles.is_leader() && roles.term() == term {
+                    roles.changed().await;
+                }
+                self.group.core.liveness().clear();
+            } else if !roles.changed().await {
+                return;
+            }
+        }
+    }
+
+    /// Sends heartbeats until this node no longer leads `term`, or has stepped down.
+    async fn lead(&self, term: u64, roles: &mut Roles) {
+        let (core, liveness) = (&self.group.core, self.group.core.liveness());
+        let vote = v1::Vote { term, node: self.group.id(), committed: true };
+        let mut periods = interval(self.timers.heartbeat);
+        periods.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Each heartbeat ends after `PROBE_TIMEOUT`, which bounds their number.
+        let mut in_flight = FuturesUnordered::new();
+        let mut cannot_call = BTreeSet::new();
+        while roles.is_leader() && roles.term() == term {
+            let membership = roles.membership();
+            tokio::select! {
+                _ = periods.tick() => {
+                    let others = membership.nodes.keys().copied().filter(|id| *id != self.group.id());
+                    liveness.advance(others, self.timers.heartbeat);
+                    if let Some(reason) = self.reason_to_step_down(&membership) {
+                        tracing::warn!(term, reason, "the leader steps down");
+                        liveness.set_quorum_deadline(Some(Instant::now()));
+                        return core.step_down(term).await;
+                    }
+                    in_flight.extend(self.recipients(&membership).into_iter().map(|link| heartbeat(link, vote)));
+                }
+                Some((id, reply)) = in_flight.next() => match reply {
+                    Some(HeartbeatReply::Accepted { leader_unreachable }) => {
+                        liveness.record_response(id);
+                        _ = if leader_unreachable { cannot_call.insert(id) } else { cannot_call.remove(&id) };
+                        if membership.is_majority(&cannot_call) {
+                            self.unreachable.notify_waiters();
+                        }
+                    }
+                    Some(HeartbeatReply::Superseded) => core.contact_members().await,
+                    None => _ = cannot_call.remove(&id),
+                },
+                _ = roles.changed() => {}
+            }
+            liveness.set_quorum_deadline(self.quorum_deadline(&membership));
+        }
+    }
+
+    /// Returns the members that get a heartbeat. A leader with a stalled disk sends none, so that another node takes over.
+    fn recipients(&self, membership: &Membership) -> Vec<Link> {
+        if self.group.latency().is_disk_stalled() {
+            return Vec::new();
+        }
+        let includes_learners = self.replica.read(State::format) < TICKS_AS_HEARTBEATS_SINCE;
+        let is_recipient = |id| id != self.group.id() && (includes_learners || membership.is_voter(id));
+        let recipients = membership.nodes.iter().filter(|(id, _)| is_recipient(**id));
+        recipients.map(|(id, record)| self.group.links.member(*id, record)).collect()
+    }
+
+    fn reason_to_step_down(&self, membership: &Membership) -> Option<String> {
+        if self.election.suspension() == Some(Suspension::Outdated) {
+            return Some(Suspension::Outdated.to_string());
+        }
+        let limit = 2 * (self.timers.campaign_max + self.group.latency().round_trip());
+        let responsive = self.group.responsive_voters(membership, limit);
+        (!membership.is_majority(&responsive)).then(|| "no majority responds".to_owned())
+    }
+
+    /// Returns when the last responses of a majority expire, or `None` if this node is a majority by itself.
+    fn quorum_deadline(&self, membership: &Membership) -> Option<Instant> {
+        let mut majority = BTreeSet::from([self.group.id()]);
+        let last_response = |id| self.group.core.liveness().last_response(id).unwrap_or_else(Instant::now);
+        let mut responses: Vec<_> =
+            membership.other_voters(self.group.id()).map(|(id, _)| (last_response(id), id)).collect();
+        responses.sort_unstable();
+        let mut oldest = None;
+        while !membership.is_majority(&majority)
+            && let Some((at, id)) = responses.pop()
+        {
+            majority.insert(id);
+            oldest = Some(at);
+        }
+        oldest.map(|at| at + QUORUM_TIMEOUT + 2 * self.group.latency().round_trip())
+    }
+}

@@ -1,0 +1,80 @@
+//! The wait for "every live node", which all calls to the whole cluster share.
+//!
+//! A machine that has lost power sends no reset, so a call to it ends only by its timeout. The leader knows which members have
+//! stopped responding, and no caller waits for those.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::{
+    FutureExt,
+    stream::{self, FuturesUnordered, StreamExt},
+};
+use gogate_proto::v1;
+
+use crate::{
+    consensus::group::{Group, Leader},
+    state::NodeId,
+};
+
+/// A member that has not responded to the leader for this long is not waited for. A learner responds once a second.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
+
+/// The leader is first consulted after this time, so that the usual wait costs no further call.
+const FIRST_CHECK: Duration = Duration::from_millis(20);
+
+/// The interval at which the leader is consulted while members are outstanding.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs one call for each member, and returns the results when all live members have theirs, or when `is_final` accepts one.
+///
+/// Unresponsive members are called too, because they may have just returned. Each call must have a timeout of its own.
+pub(crate) async fn wait_for_live<T>(
+    group: &Group,
+    calls: impl IntoIterator<Item = (NodeId, impl Future<Output = T>)>,
+    is_final: impl Fn(&T) -> bool,
+) -> BTreeMap<NodeId, T> {
+    let (mut outstanding, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    for (id, call) in calls {
+        outstanding.insert(id);
+        running.push(call.map(move |result| (id, result)));
+    }
+    let mut checks = std::pin::pin!(stream::unfold(FIRST_CHECK, |pause| async move {
+        tokio::time::sleep(pause).await;
+        Some((unresponsive(group).await, CHECK_INTERVAL))
+    }));
+    let (mut results, mut left_out) = (BTreeMap::new(), BTreeSet::new());
+    while !outstanding.is_subset(&left_out) {
+        tokio::select! {
+            Some((id, result)) = running.next() => {
+                outstanding.remove(&id);
+                if is_final(&result) {
+                    outstanding.clear();
+                }
+                results.insert(id, result);
+            }
+            Some(unresponsive) = checks.next() => {
+                left_out = unresponsive;
+                left_out.remove(&group.id());
+            }
+        }
+    }
+    results
+}
+
+/// Returns the members that this node, as the leader, knows to be unresponsive. The set is empty on every other node.
+pub(crate) fn known_unresponsive(group: &Group) -> BTreeSet<NodeId> {
+    group.core.liveness().silent_for(UNRESPONSIVE_AFTER)
+}
+
+/// Returns the members that the leader knows to be unresponsive, or none if there is no leader to consult.
+async fn unresponsive(group: &Group) -> BTreeSet<NodeId> {
+    let Leader::There(link) = group.leader() else { return known_unresponsive(group) };
+    let request = link.request(v1::StatusRequest { without_budgets: true }, None);
+    link.probe(link.client().status(request))
+        .await
+        .map(|reply| reply.unresponsive.into_iter().collect())
+        .unwrap_or_default()
+}

@@ -1,0 +1,137 @@
+//! Measured round trips and disk latency, from which the timeouts of consensus are derived.
+//!
+//! The timeouts in [`Timers`](crate::Timers) suit a local network and a fast disk. Each is extended by the delays that the
+//! awaited step depends on, so that a cluster across regions needs no tuning and a local cluster fails over quickly.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use crate::state::NodeId;
+
+/// A peer that was not measured for this long no longer counts as the slowest peer.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// A disk is stalled if a sync takes this much longer than twice its usual time.
+const DISK_STALL: Duration = Duration::from_secs(1);
+
+/// Maximum disk latency that extends a timeout, so that one long stall does not delay the next election for minutes.
+const DISK_LATENCY_MAX: Duration = Duration::from_secs(5);
+
+/// The latencies that this node has measured.
+#[derive(Debug, Default)]
+pub(crate) struct Latency {
+    measurements: Mutex<Measurements>,
+}
+
+#[derive(Debug, Default)]
+struct Measurements {
+    round_trips: BTreeMap<NodeId, (Samples, Instant)>,
+    syncs: Samples,
+    /// The start of the disk write that is in progress.
+    writing_since: Option<Instant>,
+}
+
+/// The last three measurements. Their median ignores one outlier, and follows a lasting change after two samples.
+#[derive(Debug, Default)]
+struct Samples(Option<[Duration; 3]>);
+
+// === impl Samples ===
+
+impl Samples {
+    fn record(&mut self, sample: Duration) {
+        self.0 = Some(self.0.map_or([sample; 3], |[_, older, newer]| [older, newer, sample]));
+    }
+
+    fn median(&self) -> Duration {
+        let mut samples = self.0.unwrap_or_default();
+        samples.sort_unstable();
+        samples[1]
+    }
+}
+
+// === impl Latency ===
+
+impl Latency {
+    fn measurements(&self) -> MutexGuard<'_, Measurements> {
+        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn record_round_trip(&self, peer: NodeId, round_trip: Duration) {
+        let (mut measurements, now) = (self.measurements(), Instant::now());
+        if !measurements.round_trips.contains_key(&peer) {
+            measurements.round_trips.retain(|_, (_, measured)| now - *measured < SAMPLE_AGE_MAX);
+        }
+        let (samples, measured) = measurements.round_trips.entry(peer).or_insert((Samples::default(), now));
+        samples.record(round_trip);
+        *measured = now;
+    }
+
+    /// Marks the start of the log writer's work, or with `None` its end.
+    pub(super) fn set_writing(&self, since: Option<Instant>) {
+        self.measurements().writing_since = since;
+    }
+
+    pub(super) fn record_sync(&self, duration: Duration) {
+        self.measurements().syncs.record(duration);
+    }
+
+    /// Returns the round trip to `peer`, or zero if it was not measured.
+    pub(crate) fn round_trip_to(&self, peer: NodeId) -> Duration {
+        self.measurements().round_trips.get(&peer).map_or(Duration::ZERO, |(samples, _)| samples.median())
+    }
+
+    /// Returns the round trip to the slowest peer that responded recently.
+    pub(crate) fn round_trip(&self) -> Duration {
+        let measurements = self.measurements();
+        let recent = measurements.round_trips.values().filter(|(_, at)| at.elapsed() < SAMPLE_AGE_MAX);
+        recent.map(|(samples, _)| samples.median()).max().unwrap_or_default()
+    }
+
+    /// Returns how long a sync of this node's disk takes.
+    pub(crate) fn disk(&self) -> Duration {
+        self.measurements().syncs.median().min(DISK_LATENCY_MAX)
+    }
+
+    /// Returns whether the current disk write is taking much longer than usual.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        let measurements = self.measurements();
+        let limit = DISK_STALL + 2 * measurements.syncs.median().min(DISK_LATENCY_MAX);
+        measurements.writing_since.is_some_and(|since| since.elapsed() > limit)
+    }
+
+    /// Extends `timeout` for a step that takes up to four round trips and four syncs, such as an election.
+    pub(crate) fn extend(&self, timeout: Duration) -> Duration {
+        timeout + 4 * (self.round_trip() + self.disk())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_ignore_one_outlier_and_follow_a_lasting_change() {
+        let (latency, ms) = (Latency::default(), Duration::from_millis);
+        assert_eq!(latency.extend(ms(300)), ms(300));
+        latency.record_round_trip(2, ms(1));
+        latency.record_round_trip(2, ms(900));
+        assert_eq!(latency.round_trip(), ms(1));
+        latency.record_round_trip(2, ms(300));
+        latency.record_round_trip(3, ms(2));
+        latency.record_sync(ms(100));
+        assert_eq!([2, 3, 4].map(|peer| latency.round_trip_to(peer)), [ms(300), ms(2), ms(0)]);
+        assert_eq!(latency.extend(ms(300)), ms(1900));
+    }
+
+    #[test]
+    fn a_disk_is_stalled_only_if_a_write_takes_much_longer_than_usual() {
+        let latency = Latency::default();
+        latency.set_writing(Some(Instant::now() - Duration::from_secs(2)));
+        assert!(latency.is_disk_stalled());
+        latency.record_sync(Duration::from_secs(5));
+        assert!(!latency.is_disk_stalled());
+    }
+}

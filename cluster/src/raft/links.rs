@@ -1,0 +1,323 @@
+//! Connections to peers. Each address has one shared gRPC channel, which connects on first use and after a failure.
+//!
+//! Every call names its target (cluster, id, incarnation) and its sender, and carries the secret. Nothing is retried here.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::{
+        Arc, Mutex, PoisonError, RwLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use gogate_proto::v1::peer_client::PeerClient;
+use tonic::{
+    Code, Request, Response, Status,
+    metadata::{AsciiMetadataValue, MetadataValue},
+    transport::{Channel, Endpoint},
+};
+
+use super::{
+    latency::Latency,
+    stream::{CONNECT_TIMEOUT, Connector, Proof, Way},
+    unproven::UnprovenMembers,
+    wire::{
+        KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER,
+        META_FROM, META_INCARNATION, META_SECRET, META_TARGET, WINDOW_BYTES,
+    },
+};
+use crate::{
+    secret::PeerSecret,
+    state::NodeId,
+    storage::{ConfirmedMove, codec::NodeRecord},
+    tls::PeerTls,
+};
+
+/// Timeout for connecting to a peer and authenticating it, by TLS or the shared secret.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for a small call that the peer answers from memory. It is fixed, because these calls measure the round trip.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A message above this size gets a connection of its own, because a thin link may not carry it within the keep-alive timeout.
+const SHARED_MESSAGE_BYTES_MAX: usize = 128 << 10;
+
+/// Maximum number of distinct refusals that are logged.
+const REFUSALS_MAX: usize = 64;
+
+/// The connections to all peers. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Links {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    secret: Option<Arc<PeerSecret>>,
+    /// This node's advertised address.
+    from: Option<AsciiMetadataValue>,
+    tls: Option<Arc<PeerTls>>,
+    is_learner: AtomicBool,
+    /// Empty until this node is part of a cluster.
+    cluster: RwLock<Option<AsciiMetadataValue>>,
+    channels: Mutex<BTreeMap<String, Channel>>,
+    /// Confirmed moves that the membership does not contain yet.
+    moves: RwLock<BTreeMap<NodeId, ConfirmedMove>>,
+    unproven: Arc<UnprovenMembers>,
+    latency: Arc<Latency>,
+    /// The refusals that were logged, so that each is logged once.
+    refusals: Arc<Mutex<BTreeSet<String>>>,
+}
+
+/// The connection to one peer. Cheap to make.
+#[derive(Clone)]
+pub(crate) struct Link {
+    channel: Channel,
+    address: String,
+    shared: Arc<Shared>,
+    target: Option<Target>,
+}
+
+/// The member that a call is addressed to.
+#[derive(Clone)]
+struct Target {
+    id: NodeId,
+    cluster: Option<AsciiMetadataValue>,
+    id_value: AsciiMetadataValue,
+    incarnation: AsciiMetadataValue,
+}
+
+// === impl Links ===
+
+impl Links {
+    /// `advertise` is the address at which peers reach this node.
+    pub(crate) fn new(secret: Option<Arc<PeerSecret>>, tls: Option<Arc<PeerTls>>, advertise: &str) -> Self {
+        let shared = Shared {
+            secret,
+            from: AsciiMetadataValue::try_from(advertise).ok(),
+            tls,
+            is_learner: AtomicBool::new(false),
+            cluster: RwLock::default(),
+            channels: Mutex::default(),
+            moves: RwLock::default(),
+            unproven: Arc::default(),
+            latency: Arc::default(),
+            refusals: Arc::default(),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Returns the measured latencies of this node's peers and disk.
+    pub(crate) fn latency(&self) -> &Arc<Latency> {
+        &self.shared.latency
+    }
+
+    /// From now on calls name this cluster.
+    pub(crate) fn set_cluster(&self, uuid: &str) {
+        let value = AsciiMetadataValue::try_from(uuid).ok();
+        *self.shared.cluster.write().unwrap_or_else(PoisonError::into_inner) = value;
+    }
+
+    /// From now on these addresses are called even if nobody there proves to know the secret.
+    pub(crate) fn set_unproven(&self, members: BTreeSet<String>) {
+        self.shared.unproven.set(members);
+    }
+
+    /// A member was heard from that knows the secret and cannot prove it: an older release runs there.
+    pub(crate) fn note_unproven(&self) {
+        self.shared.unproven.forget_proven();
+    }
+
+    /// Says whether this node is a learner, which pings less often. A change takes new connections.
+    pub(crate) fn set_learner(&self, is_learner: bool) {
+        if self.shared.is_learner.swap(is_learner, Ordering::AcqRel) != is_learner {
+            self.close();
+        }
+    }
+
+    /// Returns the connection to a member, at its confirmed address.
+    pub(crate) fn member(&self, id: NodeId, node: &NodeRecord) -> Link {
+        let cluster = self.shared.cluster.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let target = Target {
+            id,
+            cluster,
+            id_value: MetadataValue::from(id),
+            incarnation: MetadataValue::from(node.incarnation),
+        };
+        self.link(self.moved_to(id, &node.peer).as_ref().unwrap_or(&node.peer), Some(target))
+    }
+
+    /// Replaces the confirmed moves.
+    pub(crate) fn set_moves(&self, moves: BTreeMap<NodeId, ConfirmedMove>) {
+        *self.shared.moves.write().unwrap_or_else(PoisonError::into_inner) = moves;
+    }
+
+    /// Returns a member's new address if its move away from `address` was confirmed.
+    pub(crate) fn moved_to(&self, id: NodeId, address: &str) -> Option<String> {
+        let moves = self.shared.moves.read().unwrap_or_else(PoisonError::into_inner);
+        moves.get(&id).filter(|moved| moved.from == address).map(|moved| moved.to.clone())
+    }
+
+    /// Returns the connection to any node that listens at `address`.
+    pub(crate) fn stranger(&self, address: &str) -> Link {
+        self.link(address, None)
+    }
+
+    fn link(&self, address: &str, target: Option<Target>) -> Link {
+        let mut channels = self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let channel = match channels.get(address) {
+            Some(channel) => channel.clone(),
+            None => {
+                let is_learner = self.shared.is_learner.load(Ordering::Acquire);
+                let interval = if is_learner { LONG_KEEPALIVE_INTERVAL } else { KEEPALIVE_INTERVAL };
+                let endpoint = endpoint(address)
+                    .http2_keep_alive_interval(interval)
+                    .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+                    .keep_alive_while_idle(true);
+                let channel = self.shared.connect_lazily(address, endpoint);
+                channels.insert(address.to_owned(), channel.clone());
+                channel
+            }
+        };
+        Link { channel, address: address.to_owned(), shared: self.shared.clone(), target }
+    }
+
+    /// Drops all shared connections.
+    pub(crate) fn close(&self) {
+        self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+}
+
+impl fmt::Debug for Links {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Links").finish_non_exhaustive()
+    }
+}
+
+// === impl Shared ===
+
+impl Shared {
+    fn connect_lazily(&self, address: &str, endpoint: Endpoint) -> Channel {
+        let proof = match (&self.tls, &self.secret) {
+            (Some(tls), _) => Proof::Tls(tls.clone()),
+            (None, Some(secret)) => Proof::Secret(secret.clone(), self.unproven.clone()),
+            (None, None) => return endpoint.connect_lazy(),
+        };
+        let connector = Connector::new(address, proof, &self.refusals);
+        endpoint.connect_timeout(HANDSHAKE_TIMEOUT).connect_with_connector_lazy(connector)
+    }
+}
+
+fn endpoint(address: &str) -> Endpoint {
+    // The configuration was validated. A malformed address fails like an address without a listener.
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .unwrap_or_else(|_| Endpoint::from_static("http://0.0.0.0:0"));
+    endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+}
+
+// === impl Link ===
+
+impl Link {
+    /// The member that is meant; 0: whoever listens there.
+    pub(crate) fn id(&self) -> NodeId {
+        self.target.as_ref().map_or(0, |target| target.id)
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    pub(crate) fn client(&self) -> PeerClient<Way> {
+        PeerClient::new(Way(self.channel.clone()))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// Logs once what no repetition will mend: a peer that refuses this node.
+    pub(crate) fn note(&self, status: &Status) {
+        if !matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::NotFound) {
+            return;
+        }
+        let mut refusals = self.shared.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        if refusals.len() < REFUSALS_MAX && refusals.insert(format!("{} {}", self.address, status.message()))
+        {
+            tracing::warn!(peer = self.address, "a peer refuses this node: {}", status.message());
+        }
+    }
+
+    /// `message` with all that every call carries.
+    pub(crate) fn request<T>(&self, message: T, timeout: Option<Duration>) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(timeout) = timeout {
+            request.set_timeout(timeout);
+        }
+        let metadata = request.metadata_mut();
+        if let Some(secret) = &self.shared.secret {
+            metadata.insert(META_SECRET, secret.shown());
+        }
+        if let Some(from) = &self.shared.from {
+            metadata.insert(META_FROM, from.clone());
+        }
+        if let Some(target) = &self.target {
+            metadata.insert(META_TARGET, target.id_value.clone());
+            metadata.insert(META_INCARNATION, target.incarnation.clone());
+            if let Some(cluster) = &target.cluster {
+                metadata.insert(META_CLUSTER, cluster.clone());
+            }
+        }
+        request
+    }
+
+    /// Returns a link to the same peer with a connection of its own, which closes when the link is dropped.
+    ///
+    /// Large messages use such a link so that heartbeats do not queue behind them. The connection has no keep-alive, because a
+    /// ping would queue behind the message too. The caller must therefore bound every call.
+    pub(super) fn dedicated(&self) -> Self {
+        Self { channel: self.shared.connect_lazily(&self.address, endpoint(&self.address)), ..self.clone() }
+    }
+
+    /// Returns the link to use for a message of `bytes`. The caller must set a timeout on the call.
+    pub(crate) fn for_message(self, bytes: usize) -> Self {
+        if bytes > SHARED_MESSAGE_BYTES_MAX { self.dedicated() } else { self }
+    }
+
+    /// Runs a call that the peer answers from memory, for at most [`PROBE_TIMEOUT`], and records its round trip.
+    pub(crate) async fn probe<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        let started = Instant::now();
+        let reply = tokio::time::timeout(PROBE_TIMEOUT, call).await;
+        let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+        let reply = reply.inspect_err(|status| self.note(status))?;
+        if let Some(target) = &self.target {
+            self.shared.latency.record_round_trip(target.id, started.elapsed());
+        }
+        Ok(reply.into_inner())
+    }
+}
+
+/// Whether the call failed before there was a connection, or on one that its other end had closed in good order.
+pub(crate) fn never_sent(status: &Status) -> bool {
+    let mut source = std::error::Error::source(status);
+    while let Some(error) = source {
+        if error.is::<tonic::ConnectError>()
+            || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+            || error.downcast_ref().is_some_and(came_too_late)
+        {
+            return true;
+        }
+        source = error.source();
+    }
+    false
+}
+
+/// Calls that the other end still takes do not fail by its farewell, only those that it has not seen (RFC 9113, 6.8).
+fn came_too_late(error: &h2::Error) -> bool {
+    error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
+}

@@ -1,0 +1,112 @@
+//! The leader's record of which members respond to it.
+//!
+//! Silence is counted in heartbeat periods and not on the clock, because a leader that was paused has not given the members a
+//! chance to respond.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use crate::state::NodeId;
+
+/// When each member last responded. The record is empty unless this node leads.
+#[derive(Debug, Default)]
+pub(crate) struct Liveness {
+    record: Mutex<Record>,
+}
+
+#[derive(Debug, Default)]
+struct Record {
+    members: BTreeMap<NodeId, LastResponse>,
+    /// The time from which the leader refuses writes, unless a majority responds again.
+    quorum_deadline: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct LastResponse {
+    at: Instant,
+    silence: Duration,
+}
+
+// === impl Liveness ===
+
+impl Liveness {
+    fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets all members, when this node stops leading.
+    pub(crate) fn clear(&self) {
+        *self.record() = Record::default();
+    }
+
+    /// Adds `period` to the silence of `members` and forgets all other nodes. A new member starts as if it had just responded.
+    pub(crate) fn advance(&self, members: impl Iterator<Item = NodeId>, period: Duration) {
+        let mut record = self.record();
+        let mut before = std::mem::take(&mut record.members);
+        let aged = |id| match before.remove(&id) {
+            Some(last) => (id, LastResponse { silence: last.silence + period, ..last }),
+            None => (id, LastResponse::now()),
+        };
+        record.members = members.map(aged).collect();
+    }
+
+    /// Records that a member accepted a message of this leader.
+    pub(crate) fn record_response(&self, id: NodeId) {
+        if let Some(last) = self.record().members.get_mut(&id) {
+            *last = LastResponse::now();
+        }
+    }
+
+    /// Returns how long a member has not responded.
+    pub(crate) fn silence_of(&self, id: NodeId) -> Duration {
+        self.record().members.get(&id).map_or(Duration::ZERO, |last| last.silence)
+    }
+
+    /// Returns the members that have not responded for `duration` or longer.
+    pub(crate) fn silent_for(&self, duration: Duration) -> BTreeSet<NodeId> {
+        self.record().members.iter().filter(|(_, last)| last.silence >= duration).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the time of a member's last response.
+    pub(crate) fn last_response(&self, id: NodeId) -> Option<Instant> {
+        self.record().members.get(&id).map(|last| last.at)
+    }
+
+    /// Sets the time at which [`Self::has_quorum`] turns false. A leader that is a majority by itself has no deadline.
+    pub(crate) fn set_quorum_deadline(&self, deadline: Option<Instant>) {
+        self.record().quorum_deadline = deadline;
+    }
+
+    /// Returns whether a majority responded recently.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.record().quorum_deadline.is_none_or(|deadline| Instant::now() < deadline)
+    }
+}
+
+// === impl LastResponse ===
+
+impl LastResponse {
+    fn now() -> Self {
+        Self { at: Instant::now(), silence: Duration::ZERO }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_grows_until_a_member_responds_or_leaves() {
+        let (liveness, second) = (Liveness::default(), Duration::from_secs(1));
+        (0..3).for_each(|_| liveness.advance([2, 3].into_iter(), second));
+        liveness.record_response(2);
+        liveness.advance([2, 3, 4].into_iter(), second);
+        assert_eq!([2, 3, 4].map(|id| liveness.silence_of(id)), [second, 3 * second, Duration::ZERO]);
+        assert_eq!(liveness.silent_for(2 * second), [3].into());
+        liveness.advance([2].into_iter(), second);
+        assert_eq!(liveness.silence_of(3), Duration::ZERO);
+    }
+}

@@ -1,0 +1,218 @@
+//! The end of the log in memory, and reads that combine it with the store.
+
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use openraft::{Entry, LogId, Vote};
+use tokio::sync::watch;
+
+use crate::{
+    raft::{
+        convert::{self, Failure},
+        types::TypeConfig,
+    },
+    state::NodeId,
+    storage::{
+        LogStore, Meta, StorageError,
+        codec::{self, EntryRecord, LogPosition, VoteRecord},
+    },
+};
+
+/// What the tail keeps in memory for the replication streams, so that they read no disk.
+const TAIL_ENTRIES_MAX: usize = 4096;
+const TAIL_BYTES_MAX: usize = 32 << 20;
+
+/// The log as the library, the writer thread and the views share it.
+pub(super) struct Shared {
+    pub(super) store: Arc<dyn LogStore>,
+    pub(super) tail: Mutex<Tail>,
+    /// The vote that is on the disk. Its value is `None` once the node has stopped.
+    pub(super) saved_vote: watch::Sender<Option<Vote<NodeId>>>,
+}
+
+/// What is known without reading the disk.
+pub(super) struct Tail {
+    /// The newest entries with their encoded sizes, without gaps.
+    entries: VecDeque<(Entry<TypeConfig>, usize)>,
+    bytes: usize,
+    pub(super) last: Option<LogId<NodeId>>,
+    pub(super) purged: Option<LogId<NodeId>>,
+    pub(super) committed: Option<LogId<NodeId>>,
+    pub(super) vote: Option<Vote<NodeId>>,
+}
+
+// === impl Shared ===
+
+impl Shared {
+    pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
+        // A panic while it was held is one of the core's own, which then stops.
+        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The entries of `range` that are there, up to `bytes_max` but at least one.
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
+        let on_disk = {
+            let tail = self.tail();
+            let start = range.start.max(tail.purged.map_or(0, |purged| purged.index + 1));
+            let end = range.end.min(tail.next());
+            if start >= end {
+                return Ok(Vec::new());
+            }
+            match tail.first() {
+                Some(first) if first <= start => return Ok(tail.read(start..end, bytes_max)),
+                first => start..end.min(first.unwrap_or(end)),
+            }
+        };
+        let shared = self.clone();
+        let (range, on_disk_end) = (on_disk.start..range.end, on_disk.end);
+        let mut entries = tokio::task::spawn_blocking(move || shared.read_disk(on_disk, bytes_max))
+            .await
+            .map_err(|error| convert::cannot_read(&error))?
+            .map_err(|error| convert::cannot_read(&error))?;
+        // What the disk did not hold is in the tail, unless it was removed meanwhile.
+        let next = entries.last().map_or(range.start, |entry| entry.log_id.index + 1);
+        if entries.is_empty() || (next == on_disk_end && bytes_max == usize::MAX) {
+            let tail = self.tail();
+            let start = next.max(tail.first().unwrap_or(u64::MAX));
+            let end = range.end.min(tail.next());
+            if start < end && (entries.is_empty() || start == next) {
+                entries.extend(tail.read(start..end, bytes_max));
+            }
+        }
+        Ok(entries)
+    }
+
+    /// In steps, so that a bounded read of a long range does not load all of it.
+    fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry<TypeConfig>>, StorageError> {
+        const STEP: u64 = 32;
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut start = range.start;
+        while start < range.end && (entries.is_empty() || bytes < bytes_max) {
+            let end = range.end.min(start.saturating_add(STEP));
+            let records = self.store.read(start..end)?;
+            if records.is_empty() {
+                break;
+            }
+            start += records.len() as u64;
+            for record in records {
+                if !entries.is_empty() && bytes >= bytes_max {
+                    break;
+                }
+                bytes += record.len();
+                entries.push(convert::entry(decoded(&record)?));
+            }
+        }
+        Ok(entries)
+    }
+}
+
+// === impl Tail ===
+
+impl Tail {
+    pub(super) fn load(store: &dyn LogStore) -> Result<Self, StorageError> {
+        let position = |meta| -> Result<Option<LogId<NodeId>>, StorageError> {
+            let Some(bytes) = store.get(meta)? else { return Ok(None) };
+            Ok(Some(convert::log_id(decoded::<LogPosition>(&bytes)?)))
+        };
+        let vote = match store.get(Meta::Vote)? {
+            Some(bytes) => Some(convert::vote(decoded::<VoteRecord>(&bytes)?)),
+            None => None,
+        };
+        let purged = position(Meta::Purged)?;
+        let indexes = store.indexes();
+        let last = match indexes.end.checked_sub(1).filter(|_| !indexes.is_empty()) {
+            Some(last) => store.read(last..last + 1)?.pop(),
+            None => None,
+        };
+        let last = match last {
+            Some(record) => Some(convert::log_id(decoded::<EntryRecord>(&record)?.position)),
+            None => None,
+        };
+        let last = last.max(purged);
+        let committed = position(Meta::Committed)?.min(last);
+        Ok(Self { entries: VecDeque::new(), bytes: 0, last, purged, committed, vote })
+    }
+
+    /// The index of the first entry in memory.
+    fn first(&self) -> Option<u64> {
+        self.entries.front().map(|(entry, _)| entry.log_id.index)
+    }
+
+    /// The index after the last entry.
+    pub(super) fn next(&self) -> u64 {
+        self.last.map_or(0, |last| last.index + 1)
+    }
+
+    pub(super) fn push(&mut self, entry: Entry<TypeConfig>, bytes: usize) {
+        self.last = Some(entry.log_id);
+        self.bytes += bytes;
+        self.entries.push_back((entry, bytes));
+    }
+
+    fn read(&self, range: Range<u64>, bytes_max: usize) -> Vec<Entry<TypeConfig>> {
+        let Some(first) = self.first() else { return Vec::new() };
+        let from = usize::try_from(range.start - first).unwrap_or(usize::MAX);
+        let count = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
+        let mut bytes = 0;
+        let mut entries = Vec::new();
+        for (entry, size) in self.entries.iter().skip(from).take(count) {
+            if !entries.is_empty() && bytes + size > bytes_max {
+                break;
+            }
+            bytes += size;
+            entries.push(entry.clone());
+        }
+        entries
+    }
+
+    /// The store has everything before `written`: what exceeds the bounds may go.
+    pub(super) fn shed(&mut self, written: u64) {
+        while self.entries.len() > TAIL_ENTRIES_MAX || self.bytes > TAIL_BYTES_MAX {
+            match self.entries.front() {
+                Some((entry, _)) if entry.log_id.index < written => self.pop_front(),
+                _ => return,
+            }
+        }
+    }
+
+    fn pop_front(&mut self) {
+        if let Some((_, bytes)) = self.entries.pop_front() {
+            self.bytes -= bytes;
+        }
+    }
+
+    pub(super) fn truncate(&mut self, from: u64) {
+        while self.entries.back().is_some_and(|(entry, _)| entry.log_id.index >= from) {
+            if let Some((_, bytes)) = self.entries.pop_back() {
+                self.bytes -= bytes;
+            }
+        }
+    }
+
+    /// Whether nothing is left: what follows `upto` and is of an older term was never agreed on.
+    pub(super) fn purge(&mut self, upto: LogId<NodeId>) -> bool {
+        while self.entries.front().is_some_and(|(entry, _)| entry.log_id.index <= upto.index) {
+            self.pop_front();
+        }
+        self.purged = self.purged.max(Some(upto));
+        self.last = self.last.max(self.purged);
+        let all = self.last == self.purged;
+        if all {
+            self.entries.clear();
+            self.bytes = 0;
+        }
+        all
+    }
+}
+
+fn decoded<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, StorageError> {
+    codec::decode("a record of the log", bytes).map_err(|error| StorageError::of("log", &error))
+}

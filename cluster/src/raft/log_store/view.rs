@@ -1,0 +1,153 @@
+//! Read access to the log for the checks around the library. A view does not keep the log open.
+
+use std::{
+    io,
+    ops::Range,
+    sync::{Arc, Weak},
+};
+
+use openraft::{Entry, LogId, Vote, raft::AppendEntriesRequest};
+use tokio::sync::watch;
+
+use super::tail::Shared;
+use crate::{
+    raft::{convert, types::TypeConfig},
+    state::NodeId,
+};
+
+/// A weak handle to the log.
+#[derive(Clone)]
+pub(in crate::raft) struct LogView {
+    shared: Weak<Shared>,
+    saved_vote: watch::Sender<Option<Vote<NodeId>>>,
+}
+
+/// How a leader's message relates to this node's log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::raft) enum Fit {
+    /// The message repeats or extends the log.
+    Continues,
+    /// The log does not contain the entry that precedes the message, so the leader has to look further back.
+    Mismatch,
+    /// The message replaces uncommitted entries, beginning at this index.
+    Replaces(u64),
+    /// The leader has another entry at this index, although Raft guarantees the same entry. One of the two disks was restored.
+    Contradicts(u64),
+}
+
+// === impl LogView ===
+
+impl LogView {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        Self { shared: Arc::downgrade(shared), saved_vote: shared.saved_vote.clone() }
+    }
+
+    fn shared(&self) -> io::Result<Arc<Shared>> {
+        self.shared.upgrade().ok_or_else(|| io::Error::other("the log is closed"))
+    }
+
+    /// Returns a guard that keeps the log readable after the library has stopped.
+    pub(in crate::raft) fn keep_open(&self) -> impl Send + use<> {
+        self.shared.upgrade()
+    }
+
+    /// Returns the vote that is on the disk, or `None` if the node has stopped. A vote is granted only after it shows here.
+    pub(in crate::raft) fn saved_vote(&self) -> Option<Vote<NodeId>> {
+        *self.saved_vote.borrow()
+    }
+
+    /// Completes when this node has saved a higher vote than `vote`, or has stopped.
+    pub(in crate::raft) fn superseded(&self, vote: Vote<NodeId>) -> impl Future<Output = ()> + use<> {
+        let mut saved = self.saved_vote.subscribe();
+        async move {
+            let _ = saved.wait_for(|saved| saved.is_none_or(|saved| saved.leader_id > vote.leader_id)).await;
+        }
+    }
+
+    /// Ends all calls that wait with [`Self::superseded`], so that their tasks release the log.
+    pub(in crate::raft) fn mark_stopped(&self) {
+        self.saved_vote.send_replace(None);
+    }
+
+    /// Returns the id of the last entry.
+    pub(in crate::raft) fn last(&self) -> Option<LogId<NodeId>> {
+        self.shared.upgrade()?.tail().last
+    }
+
+    /// Returns the id of the last entry that is known to be committed.
+    pub(in crate::raft) fn committed(&self) -> Option<LogId<NodeId>> {
+        self.shared.upgrade()?.tail().committed
+    }
+
+    /// Returns whether `entry`, or a later entry of the same leader, is committed.
+    pub(in crate::raft) fn has_committed(&self, entry: LogId<NodeId>) -> bool {
+        self.committed().is_some_and(|last| last.leader_id == entry.leader_id && last.index >= entry.index)
+    }
+
+    /// Returns the entries of `range` that the log contains.
+    pub(in crate::raft) async fn entries(&self, range: Range<u64>) -> io::Result<Vec<Entry<TypeConfig>>> {
+        self.shared()?.read(range, usize::MAX).await.map_err(io::Error::other)
+    }
+
+    /// Compares a leader's message with the log.
+    ///
+    /// The library assumes that the leader has every entry that is committed here, and does not check it.
+    pub(in crate::raft) async fn fit(&self, sent: &AppendEntriesRequest<TypeConfig>) -> io::Result<Fit> {
+        let (last, committed, purged) = {
+            let shared = self.shared()?;
+            let tail = shared.tail();
+            (tail.last, tail.committed, tail.purged)
+        };
+        let is_committed = |index| committed.is_some_and(|committed| index <= committed.index);
+        // Terms never decrease along a log, so an id above the committed id cannot be at or before the committed index.
+        let mut ids =
+            sent.entries.iter().map(|entry| entry.log_id).chain(sent.prev_log_id).chain(sent.leader_commit);
+        if let Some(id) = ids.find(|id| is_committed(id.index) && Some(*id) > committed) {
+            return Ok(Fit::Contradicts(id.index));
+        }
+        if let Some(previous) = sent.prev_log_id.filter(|previous| Some(*previous) != last) {
+            let own = match purged.filter(|purged| previous.index <= purged.index) {
+                Some(purged) if previous.index < purged.index => Some(previous),
+                Some(purged) => Some(purged),
+                None => self.entry(previous.index).await?.map(|entry| entry.log_id),
+            };
+            if own != Some(previous) {
+                return Ok(if is_committed(previous.index) {
+                    Fit::Contradicts(previous.index)
+                } else {
+                    Fit::Mismatch
+                });
+            }
+        }
+        let present =
+            sent.entries.partition_point(|entry| last.is_some_and(|last| entry.log_id.index <= last.index));
+        Ok(match self.first_difference(&sent.entries[..present]).await? {
+            None => Fit::Continues,
+            // Two histories share an id if the same node led the same term in both.
+            Some((own, theirs)) if own == theirs || is_committed(own.index) => Fit::Contradicts(own.index),
+            Some((own, _)) => Fit::Replaces(own.index),
+        })
+    }
+
+    async fn entry(&self, index: u64) -> io::Result<Option<Entry<TypeConfig>>> {
+        Ok(self.entries(index..index.saturating_add(1)).await?.pop())
+    }
+
+    /// Returns the ids of this node's entry and the sent entry, at the first index where their ids or contents differ.
+    async fn first_difference(
+        &self,
+        sent: &[Entry<TypeConfig>],
+    ) -> io::Result<Option<(LogId<NodeId>, LogId<NodeId>)>> {
+        let is_same =
+            |own: &Entry<TypeConfig>, theirs| convert::entry_record(own) == convert::entry_record(theirs);
+        let (Some(first), Some(last)) = (sent.first(), sent.last()) else { return Ok(None) };
+        // Logs that share an entry share all entries before it, so the usual case reads one entry.
+        if self.entry(last.log_id.index).await?.is_none_or(|own| is_same(&own, last)) {
+            return Ok(None);
+        }
+        let own = self.entries(first.log_id.index..last.log_id.index + 1).await?;
+        // The beginning of the range may be purged, so both sides are aligned at their ends.
+        let mut pairs = own.iter().zip(&sent[sent.len().saturating_sub(own.len())..]);
+        Ok(pairs.find(|(own, theirs)| !is_same(own, theirs)).map(|(own, theirs)| (own.log_id, theirs.log_id)))
+    }
+}
