@@ -12,6 +12,7 @@ mod documents;
 mod leadership;
 mod leases;
 mod membership;
+mod progress;
 mod registry;
 mod served;
 mod start_first;
@@ -29,6 +30,7 @@ use crate::{
 };
 
 pub use leadership::{Failover, failovers};
+pub use progress::{PROGRESS_CLIENT, PROGRESS_WITHIN, WRITES_IN_A_ROW};
 
 /// The client whose reads at the end are held against everything that was written.
 pub const FINAL_CLIENT: &str = "final";
@@ -99,6 +101,16 @@ pub fn check(events: &[Event], demands: &Demands) -> Judgement {
         registry::check(operations, demands, judgement);
         documents::check(operations, judgement);
         leadership::check(events, operations, judgement);
+        progress::check(events, operations, judgement);
+    })
+}
+
+/// Judges the history of a rolling upgrade, which has both writes and proxied requests.
+pub fn check_upgrade(events: &[Event], demands: &Demands) -> Judgement {
+    judge(events, demands, |operations, judgement| {
+        registry::check(operations, demands, judgement);
+        documents::check(operations, judgement);
+        traffic::check(events, operations, judgement);
     })
 }
 

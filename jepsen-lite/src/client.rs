@@ -388,6 +388,25 @@ impl Client {
         Some((response.status, response.text()))
     }
 
+    /// Sends an unrecorded request and parses its response. Returns null if there is no response in JSON.
+    pub fn json(&mut self, node: usize, method: &str, path: &str) -> Value {
+        let response = self.exchange(node, method, path, None, None);
+        response.ok().and_then(|response| response.json()).unwrap_or_default()
+    }
+
+    /// Returns the entry for the member `name` in the cluster status of `node`, or null if there is none.
+    pub fn member(&mut self, node: usize, name: &str) -> Value {
+        let status = self.json(node, "GET", "/v1/cluster");
+        let mut members = status["nodes"].as_array().into_iter().flatten();
+        members.find(|member| member["name"] == name).cloned().unwrap_or_default()
+    }
+
+    /// Returns the content hashes of all instances by id, from a linearizable read that is not recorded.
+    pub fn instances(&mut self, node: usize) -> Option<BTreeMap<String, String>> {
+        let response = self.exchange(node, "GET", "/v1/services", None, None).ok()?;
+        instances_of(&response.json().filter(|_| response.status == 200)?)
+    }
+
     #[expect(clippy::too_many_arguments, reason = "one request, spelled out; every caller is above")]
     fn call(
         &mut self,
@@ -496,6 +515,12 @@ fn outcome_of(
 // === impl Instance ===
 
 impl Instance {
+    /// Returns a permanent instance of `service` with an id that no other instance has.
+    pub fn unique(service: &str) -> Self {
+        let id = format!("{service}-{:016x}", rand::random::<u64>());
+        Self { payload: id.clone(), id, name: service.into(), address: "127.0.0.1:9000".into(), ttl_ms: 0 }
+    }
+
     /// The hash of what is sent, and of what has to come back.
     pub fn content(&self) -> String {
         content_hash([&*self.id, &*self.name, &*self.address, &*self.payload])

@@ -1,4 +1,4 @@
-//! A node's disk whose power can be cut: a file system in this process's memory, which the node reaches by FUSE.
+//! A node's disk that can be slowed down or lose its power: a file system in this process's memory, which the node reaches by FUSE.
 //!
 //! Invariants: it is mounted over the node's data folder in a mount namespace that only the node's process has, so the mount
 //! ends with that process, however it or the harness ends, and the kernel caches nothing from one start to the next. This process
@@ -15,7 +15,7 @@ use std::{
     path::Path,
     sync::{Arc, Condvar, Mutex, MutexGuard},
     thread::{self, JoinHandle},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use rand::rngs::StdRng;
@@ -65,6 +65,8 @@ struct Shared {
 struct Drive {
     files: Files,
     power: Power,
+    sync_delay: Duration,
+    delayed_syncs: u64,
 }
 
 #[derive(Default)]
@@ -91,6 +93,21 @@ impl Disk {
     /// Writes what a process would read into `folder`.
     pub fn store(&self, folder: &Path) -> io::Result<()> {
         self.shared.drive().files.store(folder)
+    }
+
+    /// Returns the contents of the files in the root directory whose names begin with `prefix`.
+    pub fn read_files(&self, prefix: &str) -> io::Result<Vec<Vec<u8>>> {
+        Ok(self.shared.drive().files.read_files(prefix)?)
+    }
+
+    /// Makes every later sync take `delay`.
+    pub fn set_sync_delay(&self, delay: Duration) {
+        self.shared.drive().sync_delay = delay;
+    }
+
+    /// Returns the number of syncs that have been delayed so far.
+    pub fn delayed_syncs(&self) -> u64 {
+        self.shared.drive().delayed_syncs
     }
 
     /// Serves a mount until it is gone.
@@ -138,24 +155,45 @@ impl Shared {
 
     fn serve(&self, mut device: &File) {
         let mut buffer = vec![0; fuse::REQUEST_BYTES_MAX];
-        loop {
-            let length = match device.read(&mut buffer) {
-                Ok(length) => length,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                // The mount is gone.
-                Err(_) => return,
-            };
-            let request = Request::parse(&buffer[..length]);
-            if request.needs_response() {
-                // An error means that whoever asked was killed meanwhile.
-                let _ = device.write(&request.response(self.execute(&request)));
+        thread::scope(|scope| {
+            loop {
+                let length = match device.read(&mut buffer) {
+                    Ok(length) => length,
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                    // The mount is gone.
+                    Err(_) => return,
+                };
+                let request = Request::parse(&buffer[..length]);
+                if !request.needs_response() {
+                    continue;
+                }
+                let response = request.response(self.execute(&request));
+                // An error means that the process was killed meanwhile.
+                let mut respond = move || drop(device.write(&response));
+                if request.is_sync() && !self.drive().sync_delay.is_zero() {
+                    // Another thread waits, because a slow sync does not block the rest of a real file system.
+                    scope.spawn(move || {
+                        self.delay_sync();
+                        respond();
+                    });
+                } else {
+                    respond();
+                }
             }
-        }
+        });
+    }
+
+    /// Waits for the delay of a sync. A kill ends the wait, because the process cannot exit before it has the response.
+    fn delay_sync(&self) {
+        let mut drive = self.drive();
+        drive.delayed_syncs += 1;
+        let (delay, runs) = (drive.sync_delay, |drive: &mut Drive| !matches!(drive.power, Power::Off));
+        drop(self.changed.wait_timeout_while(drive, delay, runs).expect(UNBROKEN));
     }
 
     fn execute(&self, request: &Request<'_>) -> Result<Vec<u8>, Errno> {
         let mut drive = self.drive();
-        let Drive { files, power } = &mut *drive;
+        let Drive { files, power, .. } = &mut *drive;
         if let Power::Failing(stall) = power
             && request.is_sync()
             && match stall.counts {

@@ -325,6 +325,8 @@ pub struct Fault {
 pub enum FaultKind {
     /// Ended with SIGKILL.
     Kill,
+    /// The node is sent SIGTERM.
+    Stop,
     /// The disk of a node that was killed lost what was not synced.
     PowerCut,
     /// Started again.
@@ -357,6 +359,10 @@ pub enum FaultKind {
     Exhaust,
     /// It can again.
     Relieve,
+    /// Links or disks were impaired. The record names the nodes that must still acknowledge writes.
+    Impair,
+    /// The impairment is about to be removed. The status shows whether it delayed or blocked anything.
+    Repair,
 }
 
 /// Whether a fault took hold. Only what was installed counts; the rest makes a run inconclusive.
@@ -414,6 +420,15 @@ pub struct Operation {
     pub ended_us: Option<u64>,
     /// What became of it; unknown if it never ended.
     pub outcome: Outcome,
+}
+
+// === impl Outcome ===
+
+impl Outcome {
+    /// Returns whether the operation was acknowledged.
+    pub fn is_ok(&self) -> bool {
+        matches!(self, Self::Ok { .. })
+    }
 }
 
 // === impl Recorder ===

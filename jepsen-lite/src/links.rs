@@ -8,9 +8,8 @@
 //! Invariants: nothing is forwarded for a dialler who is not known: the connection is closed, and counted.
 //! While a way from one node to another is cut, no byte passes on it and nothing is closed, as if packets were
 //! lost; new connections on it are accepted by the kernel, and then silent. What the kernels' buffers and the
-//! relay hold at that time arrives after a [`Heal::Resume`] and is lost with a [`Heal::Reset`]. A way with a
-//! latency is slow, too: one piece after another waits. Neighbours: `nemesis` and `scenario` cut and heal,
-//! `processes` tells addresses and process ids.
+//! relay hold at that time arrives after a [`Heal::Resume`] and is lost with a [`Heal::Reset`]. A slow way delays
+//! each chunk from the moment it was sent, so that several chunks are in flight at once, as on a real network.
 
 use std::{
     collections::BTreeMap,
@@ -20,6 +19,7 @@ use std::{
     sync::{
         Arc, Condvar, Mutex, MutexGuard, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
+        mpsc,
     },
     thread,
     time::{Duration, Instant},
@@ -28,19 +28,33 @@ use std::{
 use rand::Rng;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 
-/// What one direction of a connection holds at most, besides the kernel's buffers.
-const PIECE_BYTES: usize = 16 << 10;
+/// The maximum size of a chunk that the relay reads at once.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// The maximum number of chunks in flight in one direction of a connection.
+const IN_FLIGHT_MAX: usize = 256;
 
 /// A way from one node to another.
 pub type Way = (usize, usize);
 
-/// How long a piece takes on its way: `base`, and up to `jitter` more.
+/// The time that a chunk takes on a way: its transmission, then `base`, and up to `jitter` more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latency {
     /// At least.
     pub base: Duration,
     /// At most so much more.
     pub jitter: Duration,
+    /// The bandwidth that all connections on the way share, or `None` if it is unlimited.
+    pub bits_per_second: Option<u32>,
+}
+
+/// The effect of a firewall on the connections that one node opens to another, including those that are already open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firewall {
+    /// The connections are closed.
+    Reject,
+    /// The connections stay open and carry no data.
+    Drop,
 }
 
 /// How the links come back.
@@ -58,25 +72,28 @@ pub struct Links {
 }
 
 struct Shared {
-    /// node → its peer port.
-    backs: Vec<SocketAddr>,
     gate: Mutex<Gate>,
     changed: Condvar,
     unattributed: AtomicU64,
 }
 
+#[derive(Default)]
 struct Gate {
+    /// node → its peer port.
+    backs: BTreeMap<usize, SocketAddr>,
     /// node → where the others reach it.
-    fronts: Vec<SocketAddr>,
+    fronts: BTreeMap<usize, SocketAddr>,
     /// How many cuts there are on a way: several may overlap.
     cut: BTreeMap<Way, usize>,
     slow: BTreeMap<Way, Latency>,
-    /// Pieces, and ends of connections, that found their way cut or slow.
+    /// The time at which each slow way has transmitted all chunks that were sent on it.
+    busy_until: BTreeMap<Way, Instant>,
+    /// Firewalls by the node that connects and the node that it connects to.
+    firewalls: BTreeMap<Way, Firewall>,
+    /// The number of chunks and connections that found their way cut, slow or behind a firewall.
     affected: BTreeMap<Way, u64>,
     /// node → its process.
-    pids: Vec<Option<u32>>,
-    /// A node, and the process of its clone.
-    clone: Option<(usize, u32)>,
+    pids: BTreeMap<usize, u32>,
     connections: Vec<Weak<Connection>>,
     stopped: bool,
 }
@@ -97,29 +114,19 @@ const UNBROKEN: &str = "no thread panics while it holds the gate";
 impl Links {
     /// A relay for each node: its peer port, and the listener that stands in front of it.
     pub fn create(ports: Vec<(SocketAddr, TcpListener)>) -> io::Result<Self> {
-        let (backs, listeners): (Vec<_>, Vec<_>) = ports.into_iter().unzip();
-        let fronts = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<_>>()?;
-        let gate = Gate {
-            fronts,
-            cut: BTreeMap::new(),
-            slow: BTreeMap::new(),
-            affected: BTreeMap::new(),
-            pids: backs.iter().map(|_| None).collect(),
-            clone: None,
-            connections: Vec::new(),
-            stopped: false,
-        };
-        let shared = Arc::new(Shared {
-            backs,
-            gate: Mutex::new(gate),
-            changed: Condvar::new(),
-            unattributed: AtomicU64::new(0),
-        });
-        let links = Self { shared };
-        for (to, listener) in listeners.into_iter().enumerate() {
-            links.accept(to, listener)?;
+        let shared =
+            Shared { gate: Mutex::default(), changed: Condvar::new(), unattributed: AtomicU64::new(0) };
+        let links = Self { shared: Arc::new(shared) };
+        for (node, (back, listener)) in ports.into_iter().enumerate() {
+            links.add(node, back, listener)?;
         }
         Ok(links)
+    }
+
+    /// Puts a relay in front of the peer port `back`. The node replaces any earlier node with the same index.
+    pub fn add(&self, node: usize, back: SocketAddr, listener: TcpListener) -> io::Result<()> {
+        self.shared.gate().backs.insert(node, back);
+        self.move_to(node, listener)
     }
 
     /// Relays what comes there for as long as the node is reached there.
@@ -128,7 +135,7 @@ impl Links {
         thread::spawn(move || {
             while let Ok((dialler, _)) = listener.accept() {
                 let gate = shared.gate();
-                if gate.stopped || gate.fronts[to] != front {
+                if gate.stopped || gate.fronts[&to] != front {
                     return;
                 }
                 drop(gate);
@@ -142,19 +149,14 @@ impl Links {
 
     /// From now on a node is reached there, and nobody where it was.
     pub fn move_to(&self, node: usize, listener: TcpListener) -> io::Result<()> {
-        self.shared.gate().fronts[node] = listener.local_addr()?;
+        self.shared.gate().fronts.insert(node, listener.local_addr()?);
         self.accept(node, listener)
     }
 
     /// Tells which process is this node: connections from it are its own.
     pub fn set_process(&self, node: usize, pid: u32) {
-        self.shared.gate().pids[node] = Some(pid);
+        self.shared.gate().pids.insert(node, pid);
         self.shared.changed.notify_all();
-    }
-
-    /// Tells which process runs on a copy of this node's disk: its connections take the node's ways.
-    pub fn set_clone(&self, node: usize, pid: u32) {
-        self.shared.gate().clone = Some((node, pid));
     }
 
     /// Cuts a node off from all others, in both directions.
@@ -203,6 +205,22 @@ impl Links {
         self.shared.changed.notify_all();
     }
 
+    /// Blocks the connections that the first node of each way opens to the second. Connections that the second node
+    /// opens keep working in both directions.
+    pub fn add_firewall(&self, ways: &[Way], firewall: Firewall) {
+        let mut gate = self.shared.gate();
+        gate.firewalls.extend(ways.iter().map(|way| (*way, firewall)));
+        if firewall == Firewall::Reject {
+            gate.reset(|connection| ways.contains(&(connection.from, connection.to)));
+        }
+    }
+
+    /// Removes the firewalls from these ways.
+    pub fn remove_firewall(&self, ways: &[Way]) {
+        self.shared.gate().firewalls.retain(|way, _| !ways.contains(way));
+        self.shared.changed.notify_all();
+    }
+
     /// How often something was held up on these ways so far.
     pub fn affected(&self, ways: &[Way]) -> u64 {
         let gate = self.shared.gate();
@@ -210,7 +228,7 @@ impl Links {
     }
 
     fn all_ways_of(&self, node: usize) -> Vec<Way> {
-        let others = (0..self.shared.backs.len()).filter(|other| *other != node);
+        let others = (0..self.shared.gate().backs.len()).filter(|other| *other != node);
         others.flat_map(|other| [(node, other), (other, node)]).collect()
     }
 
@@ -228,7 +246,7 @@ impl Drop for Links {
         let fronts = gate.fronts.clone();
         drop(gate);
         self.shared.changed.notify_all();
-        for front in fronts {
+        for front in fronts.into_values() {
             // Wakes the relay from accept(); it sees that it is over.
             drop(TcpStream::connect(front));
         }
@@ -238,6 +256,10 @@ impl Drop for Links {
 // === impl Gate ===
 
 impl Gate {
+    fn blocks(&self, connection: &Connection, way: Way) -> bool {
+        self.cut.contains_key(&way) || self.firewalls.contains_key(&(connection.from, connection.to))
+    }
+
     fn reset(&mut self, which: impl Fn(&Connection) -> bool) {
         self.connections.retain(|connection| connection.strong_count() > 0);
         for connection in self.connections.iter().filter_map(Weak::upgrade).filter(|one| which(one)) {
@@ -261,13 +283,21 @@ impl Shared {
             return Ok(());
         };
         let connection = Arc::new(Connection { from, to, dialler, reset: AtomicBool::new(false) });
-        self.gate().connections.push(Arc::downgrade(&connection));
+        let back = {
+            let mut gate = self.gate();
+            if gate.firewalls.get(&(from, to)) == Some(&Firewall::Reject) {
+                *gate.affected.entry((from, to)).or_default() += 1;
+                return Ok(());
+            }
+            gate.connections.push(Arc::downgrade(&connection));
+            gate.backs[&to]
+        };
         // To connect takes packets both ways.
         let ways = [(from, to), (to, from)];
-        if !ways.into_iter().all(|way| self.pass(&connection, way)) {
+        if !ways.into_iter().all(|way| self.deliver(&connection, way, self.transmit(way, 0))) {
             return Ok(());
         }
-        let back = TcpStream::connect(self.backs[to])?;
+        let back = TcpStream::connect(back)?;
         let dialler = &connection.dialler;
         for stream in [dialler, &back] {
             stream.set_nodelay(true)?;
@@ -279,39 +309,58 @@ impl Shared {
         Ok(())
     }
 
-    /// Moves bytes one way until either end is done, each piece only while the way is open.
+    /// Forwards bytes in one direction until either end is done. One thread receives and another one delivers, so that
+    /// the delays of consecutive chunks overlap.
     fn pump(&self, connection: &Connection, way: Way, mut from: &TcpStream, mut to: &TcpStream) {
-        let mut piece = [0; PIECE_BYTES];
-        while let Ok(received @ 1..) = from.read(&mut piece) {
-            if !self.pass(connection, way) || to.write_all(&piece[..received]).is_err() {
-                break;
+        let (sender, in_flight) = mpsc::sync_channel(IN_FLIGHT_MAX);
+        thread::scope(|scope| {
+            scope.spawn(move || {
+                let mut chunk = [0; CHUNK_BYTES];
+                while let Ok(received @ 1..) = from.read(&mut chunk) {
+                    if sender.send((self.transmit(way, received), chunk[..received].to_vec())).is_err() {
+                        break;
+                    }
+                }
+            });
+            for (arrival, chunk) in in_flight {
+                if !self.deliver(connection, way, arrival) || to.write_all(&chunk).is_err() {
+                    break;
+                }
             }
-        }
-        // The end of a connection is told like its bytes: not while the way is cut.
-        self.pass(connection, way);
-        for stream in [from, to] {
-            let _ = stream.shutdown(Shutdown::Both);
-        }
+            // The end of a connection is delayed and blocked like its bytes.
+            self.deliver(connection, way, self.transmit(way, 0));
+            for stream in [from, to] {
+                let _ = stream.shutdown(Shutdown::Both);
+            }
+        });
     }
 
-    /// Waits as long as the way takes, and until it is open; false: the connection is over.
-    fn pass(&self, connection: &Connection, way: Way) -> bool {
+    /// Waits until the way has transmitted `bytes` at its bandwidth, and returns the time at which they arrive.
+    fn transmit(&self, way: Way, bytes: usize) -> Instant {
+        let (mut gate, now) = (self.gate(), Instant::now());
+        let Some(latency) = gate.slow.get(&way).copied() else { return now };
+        let duration = latency
+            .bits_per_second
+            .map_or(Duration::ZERO, |bits| Duration::from_secs(8 * bytes as u64) / bits);
+        let sent = gate.busy_until.get(&way).map_or(now, |busy| now.max(*busy)) + duration;
+        gate.busy_until.insert(way, sent);
+        drop(gate);
+        thread::sleep(sent - now);
+        sent + latency.base + latency.jitter.mul_f64(rand::rng().random())
+    }
+
+    /// Waits until `arrival`, and then until the way is open. Returns false if the connection was reset.
+    fn deliver(&self, connection: &Connection, way: Way, arrival: Instant) -> bool {
         let is_reset = || connection.reset.load(Ordering::Relaxed);
         let mut gate = self.gate();
-        if gate.cut.contains_key(&way) || gate.slow.contains_key(&way) {
+        if gate.blocks(connection, way) || gate.slow.contains_key(&way) {
             *gate.affected.entry(way).or_default() += 1;
         }
-        if let Some(latency) = gate.slow.get(&way) {
-            let arrives = Instant::now() + latency.base + latency.jitter.mul_f64(rand::rng().random());
-            let on_its_way = |gate: &mut Gate| gate.slow.contains_key(&way) && !is_reset();
-            while on_its_way(&mut gate) {
-                let Some(left) = arrives.checked_duration_since(Instant::now()) else { break };
-                gate = self.changed.wait_timeout(gate, left).expect(UNBROKEN).0;
-            }
-        }
-        drop(
-            self.changed.wait_while(gate, |gate| !is_reset() && gate.cut.contains_key(&way)).expect(UNBROKEN),
-        );
+        let left = arrival.saturating_duration_since(Instant::now());
+        let is_slow = |gate: &mut Gate| !is_reset() && gate.slow.contains_key(&way);
+        gate = self.changed.wait_timeout_while(gate, left, is_slow).expect(UNBROKEN).0;
+        let is_blocked = |gate: &mut Gate| !is_reset() && gate.blocks(connection, way);
+        drop(self.changed.wait_while(gate, is_blocked).expect(UNBROKEN));
         !is_reset()
     }
 
@@ -321,10 +370,14 @@ impl Shared {
         let Some(inode) = inode_of(theirs, ours)? else { return Ok(None) };
         let socket = format!("socket:[{inode}]");
         let pids = self.gate().pids.clone();
-        let clone = self.gate().clone;
-        let nodes = pids.into_iter().enumerate().filter_map(|(node, pid)| Some((node, pid?)));
-        Ok(nodes.chain(clone).find(|(_, pid)| holds(*pid, &socket)).map(|(node, _)| node))
+        Ok(pids.into_iter().find(|(_, pid)| holds(*pid, &socket)).map(|(node, _)| node))
     }
+}
+
+/// Returns the ways from each of `ones` to each of `others`, and back.
+pub fn both_ways(ones: &[usize], others: &[usize]) -> Vec<Way> {
+    let ways = ones.iter().flat_map(|one| others.iter().flat_map(|other| [(*one, *other), (*other, *one)]));
+    ways.filter(|(from, to)| from != to).collect()
 }
 
 /// Whether a process has this open.
@@ -384,6 +437,10 @@ mod tests {
             stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         }
         (dialler, accepted)
+    }
+
+    fn delay(base: Duration) -> Latency {
+        Latency { base, jitter: Duration::ZERO, bits_per_second: None }
     }
 
     fn is_silent(stream: &TcpStream) -> bool {
@@ -462,7 +519,7 @@ mod tests {
     fn a_slow_way_takes_its_time() {
         let (links, node, front) = links();
         let (mut dialler, mut accepted) = connect(&node, front);
-        let latency = Latency { base: Duration::from_millis(100), jitter: Duration::from_millis(10) };
+        let latency = Latency { jitter: Duration::from_millis(10), ..delay(Duration::from_millis(100)) };
         links.slow_down(&[(1, 0)], latency);
         let sent = Instant::now();
         dialler.write_all(b"a").unwrap();
@@ -476,6 +533,48 @@ mod tests {
         assert!(is_silent(&accepted));
         links.speed_up(&[(1, 0)]);
         accepted.read_exact(&mut [0]).unwrap();
+    }
+
+    #[test]
+    fn chunks_on_a_slow_way_do_not_wait_for_each_other() {
+        let (links, node, front) = links();
+        let (mut dialler, mut accepted) = connect(&node, front);
+        let (base, chunks) = (Duration::from_millis(200), 40);
+        links.slow_down(&[(1, 0)], delay(base));
+        let (sent, mut bytes) = (Instant::now(), vec![0; chunks as usize * CHUNK_BYTES]);
+        dialler.write_all(&bytes).unwrap();
+        accepted.read_exact(&mut bytes).unwrap();
+        assert!(sent.elapsed() < base * chunks / 2);
+    }
+
+    #[test]
+    fn connections_share_the_bandwidth_of_a_way() {
+        let (links, node, front) = links();
+        let mut connections = [connect(&node, front), connect(&node, front)];
+        links.slow_down(&[(1, 0)], Latency { bits_per_second: Some(800_000), ..delay(Duration::ZERO) });
+        let (sent, mut bytes) = (Instant::now(), [0; 10_000]);
+        connections.iter_mut().for_each(|(dialler, _)| dialler.write_all(&bytes).unwrap());
+        connections.iter_mut().for_each(|(_, accepted)| accepted.read_exact(&mut bytes).unwrap());
+        assert!(sent.elapsed() >= Duration::from_millis(199));
+    }
+
+    #[test]
+    fn a_firewall_blocks_only_the_connections_that_one_node_opens() {
+        let (links, node, front) = links();
+        links.add_firewall(&[(0, 1)], Firewall::Reject);
+        let (mut dialler, mut accepted) = connect(&node, front);
+        accepted.write_all(b"a").unwrap();
+        dialler.read_exact(&mut [0]).unwrap();
+
+        links.add_firewall(&[(1, 0)], Firewall::Drop);
+        accepted.write_all(b"b").unwrap();
+        assert!(is_silent(&dialler));
+        links.remove_firewall(&[(1, 0)]);
+        dialler.read_exact(&mut [0]).unwrap();
+
+        links.add_firewall(&[(1, 0)], Firewall::Reject);
+        assert_eq!(dialler.read(&mut [0]).unwrap(), 0);
+        assert_eq!(TcpStream::connect(front).unwrap().read(&mut [0]).unwrap(), 0);
     }
 
     #[test]

@@ -26,7 +26,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 
 use crate::{
     checker::Verdict,
-    nemesis::Nemesis,
+    nemesis::{Impairment, Nemesis},
     report::Report,
     scenario::{Faults, Run, Scenario, Settings},
     workload::Work,
@@ -43,13 +43,16 @@ struct Arguments {
     /// The gogate program
     #[arg(long, default_value = "target/release/gogate")]
     bin: PathBuf,
+    /// upgrade: the older release of gogate
+    #[arg(long, required_if_eq("scenario", "upgrade"))]
+    old_bin: Option<PathBuf>,
     /// Which test to run
     #[arg(long, value_enum, default_value_t = Scenario::Kill)]
     scenario: Scenario,
-    /// Number of faults [default: kill 200, returning-follower 100, failover 50, restarts 311]; faults: see --seconds
+    /// Number of faults [default: kill 200, returning-follower 100, failover 50, restarts 311, restores 50, clones 20, progress one per impairment, upgrade 1]; faults: see --seconds
     #[arg(long)]
     rounds: Option<usize>,
-    /// Clients that write to each cluster [default: kill 16, faults and restarts 8, returning-follower 2]
+    /// Clients that write to each cluster [default: kill 16, faults and restarts 8, returning-follower 2, others 3]
     #[arg(long)]
     clients: Option<usize>,
     /// Clusters that share the rounds [default: 1; returning-follower 10]
@@ -58,16 +61,24 @@ struct Arguments {
     /// faults: what the clients do
     #[arg(long, value_enum, default_value_t = Work::Registry)]
     workload: Work,
-    /// faults, restarts: which faults to inject, one after another [default: faults: all before power; restarts: all from disk-put-back on]
+    /// faults, restarts, restores: which faults to inject, one after another [default: faults: all before power; restarts: disk-put-back to majority-put-back; restores: all that put disks back]
     #[arg(long, value_enum, value_delimiter = ',')]
     nemesis: Vec<Nemesis>,
+    /// progress: which impairments to inject, one after another [default: all that the number of nodes allows]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    impairment: Vec<Impairment>,
     /// faults: number of faults at the same time
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
     at_once: u8,
-    /// faults: duration of the test
-    #[arg(long, default_value_t = 60)]
+    /// faults: duration of the test [default: 60]; progress: minimum duration of each impairment [default: 3]
+    #[arg(
+        long,
+        default_value_t = 60,
+        default_value_if("scenario", "progress", "3"),
+        hide_default_value = true
+    )]
     seconds: u64,
-    /// Nodes in each cluster [default: 3, and 5 if a nemesis needs them]
+    /// Nodes in each cluster [default: 3, and 5 if a nemesis or an impairment needs them]
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=9))]
     nodes: Option<u8>,
     /// Repeats the plan of faults and operations; their exact timing still varies [default: random]
@@ -146,19 +157,33 @@ fn settings(arguments: &Arguments) -> io::Result<Settings> {
             "the scenario `{scenario}` has no nemesis `{nemesis}`: see --help"
         )));
     }
-    let needed = arguments.nemesis.iter().map(|nemesis| nemesis.nodes_min()).max();
+    if scenario != Scenario::Progress && !arguments.impairment.is_empty() {
+        return Err(io::Error::other("--impairment requires --scenario progress"));
+    }
+    let needed = arguments.nemesis.iter().map(|nemesis| nemesis.nodes_min());
+    let needed = needed.chain(arguments.impairment.iter().map(|impairment| impairment.nodes_min())).max();
     let nodes = arguments.nodes.or(needed).unwrap_or(3);
+    if needed > Some(nodes) {
+        return Err(io::Error::other("`ring` and `partial-bare-majority` need --nodes 5"));
+    }
+    if scenario == Scenario::Upgrade && nodes != 3 {
+        return Err(io::Error::other("the scenario `upgrade` needs --nodes 3"));
+    }
+    let impairments = match &*arguments.impairment {
+        [] => Impairment::value_variants().iter().copied().filter(|one| one.nodes_min() <= nodes).collect(),
+        chosen => chosen.to_vec(),
+    };
     let nemeses = match &*arguments.nemesis {
         [] => {
             let all = Nemesis::value_variants().iter().copied();
             all.filter(|one| scenario.has_by_default(*one) && one.nodes_min() <= nodes).collect()
         }
-        _ if needed > Some(nodes) => return Err(io::Error::other("the nemesis `ring` needs --nodes 5")),
         chosen => chosen.to_vec(),
     };
     let faults = Faults {
         work: arguments.workload,
         nemeses,
+        impairments,
         time: Duration::from_secs(arguments.seconds),
         at_once: arguments.at_once.into(),
     };
@@ -166,13 +191,15 @@ fn settings(arguments: &Arguments) -> io::Result<Settings> {
     let parent = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
     fs::create_dir_all(&parent)?;
     let run = format!("jepsen-lite-{seed}-{}", std::process::id());
+    let program = |flag, path: &PathBuf| match arguments.check {
+        Some(_) => Ok(path.clone()),
+        None => processes::check_program(flag, path),
+    };
     Ok(Settings {
-        program: match arguments.check {
-            Some(_) => arguments.bin.clone(),
-            None => processes::check_program(&arguments.bin)?,
-        },
+        program: program("--bin", &arguments.bin)?,
+        old_program: arguments.old_bin.as_ref().map(|path| program("--old-bin", path)).transpose()?,
         scenario,
-        rounds: arguments.rounds.unwrap_or_else(|| scenario.rounds()),
+        rounds: arguments.rounds.unwrap_or_else(|| scenario.rounds(&faults)),
         clients: arguments.clients.unwrap_or_else(|| scenario.clients()),
         parallel: arguments.parallel.unwrap_or_else(|| scenario.parallel()),
         nodes,

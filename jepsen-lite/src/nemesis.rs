@@ -4,8 +4,12 @@
 //! with what became of it; one that did not take hold is never counted, and is no finding either. Neighbours:
 //! `processes` does it, `scenario` says when the next one is due.
 
-mod disks;
+mod clones;
 mod fault;
+mod impairment;
+mod power;
+mod restores;
+mod saved_states;
 mod victims;
 
 use std::{
@@ -21,9 +25,11 @@ use crate::{
     processes::Processes,
 };
 
-pub use disks::DIFFERENCE_LOGGED;
 pub use fault::Nemesis;
-pub use victims::Victims;
+pub use impairment::Impairment;
+pub use restores::{FIRST_NODE, grow_from_first};
+pub use saved_states::SavedStates;
+pub use victims::{Victims, start_and_tell};
 
 /// The longest that a node runs undisturbed before it is killed.
 const RUNNING_MS_MAX: u64 = 1000;

@@ -38,6 +38,8 @@ use crate::{
 /// The hidden first argument with which this program becomes a node.
 const AS_CHILD: &str = "--as-child";
 
+const CLUSTER_NAME: &str = "jepsen-lite";
+
 /// How many lines of a node's log a finding shows.
 const LOG_TAIL_LINES: usize = 20;
 
@@ -59,7 +61,6 @@ const PAUSES_WITHIN: Duration = Duration::from_secs(1);
 
 /// The nodes of one cluster.
 pub struct Processes {
-    program: PathBuf,
     /// Those that form the cluster, and then some that may come to it later.
     nodes: Vec<Node>,
     founders: usize,
@@ -86,8 +87,19 @@ pub enum Limited {
     Descriptors,
 }
 
+/// A copy of a node's disk. Each node can have one of each kind.
+#[derive(Debug, Clone, Copy)]
+pub enum DiskCopy {
+    /// A copy that the current fault has made.
+    Recent,
+    /// A copy from the time when the node was a cluster of one.
+    Standalone,
+}
+
 struct Node {
     name: String,
+    /// The build of gogate that the node runs from its next start on.
+    program: PathBuf,
     dir: PathBuf,
     admin: SocketAddr,
     peer: SocketAddr,
@@ -121,6 +133,7 @@ impl Processes {
                 Ok(Node {
                     dir: dir.join(&name),
                     name,
+                    program: program.to_owned(),
                     admin,
                     peer,
                     advertise,
@@ -134,7 +147,7 @@ impl Processes {
         for node in &mut nodes {
             fs::create_dir_all(&node.dir)?;
         }
-        let processes = Self { program: program.to_owned(), nodes, founders: founders.into(), secret };
+        let processes = Self { nodes, founders: founders.into(), secret };
         for node in &processes.nodes[..processes.founders] {
             node.write_file(&processes.secret, &processes.founding())?;
         }
@@ -170,6 +183,58 @@ impl Processes {
             Joins::ByItself => format!("peers: {:?}", peers(&self.nodes)),
         };
         node.write_file(&self.secret, &cluster)
+    }
+
+    /// Configures a node that has never run to form a cluster of one, without knowing any peers.
+    pub fn make_standalone(&self, node: usize) -> io::Result<()> {
+        self.nodes[node].write_file(&self.secret, "expect: 1")
+    }
+
+    /// Returns the build of gogate that a node runs.
+    pub fn program(&self, node: usize) -> &Path {
+        &self.nodes[node].program
+    }
+
+    /// Makes a node run another build of gogate from its next start on.
+    pub fn set_program(&mut self, node: usize, program: &Path) {
+        program.clone_into(&mut self.nodes[node].program);
+    }
+
+    /// Returns the directory that contains a node's configuration file, log and data directory.
+    pub fn dir(&self, node: usize) -> &Path {
+        &self.nodes[node].dir
+    }
+
+    /// Turns the disk of a stopped node into a new cluster of one, with `gogate cluster recover`.
+    pub fn recover(&self, node: usize) -> io::Result<()> {
+        let node = &self.nodes[node];
+        let mut command = Command::new(&node.program);
+        run(command.args(["cluster", "recover", "--confirm", CLUSTER_NAME, "--data-dir"]).arg(node.data()))
+    }
+
+    /// Replaces the state of a node's cluster with a backup, with `gogate cluster restore`.
+    pub fn restore(&self, node: usize, backup: &Path) -> io::Result<()> {
+        let Node { program, admin, .. } = &self.nodes[node];
+        let mut command = Command::new(program);
+        command.args(["cluster", "restore", "--force", "--without-secrets", "--admin"]);
+        run(command.arg(format!("http://{admin}")).arg(backup))
+    }
+
+    /// Returns the contents of the files in a node's data directory whose names begin with `prefix`.
+    pub fn read_files(&self, node: usize, prefix: &str) -> io::Result<Vec<Vec<u8>>> {
+        let node = &self.nodes[node];
+        if let Some(disk) = &node.disk {
+            return disk.read_files(prefix);
+        }
+        let entries = fs::read_dir(node.data())?.flatten();
+        let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+        // A running node may rename or remove a file after it was listed.
+        Ok(named.filter_map(|entry| fs::read(entry.path()).ok()).collect())
+    }
+
+    /// Returns whether a node has stored a snapshot.
+    pub fn has_snapshot(&self, node: usize) -> bool {
+        fs::read_dir(self.nodes[node].data().join("snapshots")).is_ok_and(|mut files| files.next().is_some())
     }
 
     /// A node's name.
@@ -209,15 +274,15 @@ impl Processes {
     }
 
     /// Keeps what the disk of a node has that does not run.
-    pub fn copy_disk(&self, node: usize) -> io::Result<()> {
+    pub fn copy_disk(&self, node: usize, copy: DiskCopy) -> io::Result<()> {
         self.nodes[node].store_disk()?;
-        replace_folder(&self.nodes[node].data(), &self.nodes[node].dir.join("copy"))
+        replace_folder(&self.nodes[node].data(), &self.nodes[node].copy(copy))
     }
 
     /// Gives it that disk back.
-    pub fn put_disk_back(&mut self, node: usize) -> io::Result<()> {
+    pub fn put_disk_back(&mut self, node: usize, copy: DiskCopy) -> io::Result<()> {
         let node = &mut self.nodes[node];
-        let copy = node.dir.join("copy");
+        let copy = node.copy(copy);
         match &mut node.disk {
             Some(disk) => *disk = Disk::load(&copy)?,
             None => replace_folder(&copy, &node.data())?,
@@ -228,20 +293,21 @@ impl Processes {
     /// Lays out one more node, with the name of `original`, the copy of its disk, and addresses of its own.
     pub fn add_clone(&mut self, original: usize) -> io::Result<usize> {
         let original = &self.nodes[original];
-        let (admin, peer, _) = free_place(1)?.remove(0);
+        let (admin, peer, link) = free_place(1)?.remove(0);
         let (name, dir) = (original.name.clone(), original.dir.join("clone"));
         let clone = Node {
             name,
+            program: original.program.clone(),
             dir,
             admin,
             peer,
-            advertise: peer,
-            link: None,
+            advertise: link.local_addr()?,
+            link: Some(link),
             child: None,
             clock: None,
             disk: None,
         };
-        replace_folder(&original.dir.join("copy"), &clone.data())?;
+        replace_folder(&original.copy(DiskCopy::Recent), &clone.data())?;
         clone.write_file(&self.secret, &self.founding())?;
         self.nodes.push(clone);
         Ok(self.nodes.len() - 1)
@@ -256,13 +322,13 @@ impl Processes {
         Ok(())
     }
 
-    /// Gives the nodes, before their first start, disks whose power can be cut.
+    /// Gives the nodes, before their first start, disks that can be slowed down or lose their power.
     pub fn make_disks(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.disk = Some(Disk::default()));
     }
 
     pub fn disk(&self, node: usize) -> io::Result<&Disk> {
-        self.nodes[node].disk.as_ref().ok_or_else(|| io::Error::other("this node's power cannot be cut"))
+        self.nodes[node].disk.as_ref().ok_or_else(|| io::Error::other("this node has no simulated disk"))
     }
 
     /// What a founder is told about the cluster.
@@ -299,7 +365,7 @@ impl Processes {
             .arg(AS_CHILD)
             .arg(std::process::id().to_string())
             .arg(mounted)
-            .arg(&self.program)
+            .arg(&node.program)
             .args(["serve", "--config"])
             .arg(node.dir.join("node.yaml"))
             .stdin(Stdio::null())
@@ -370,6 +436,20 @@ impl Processes {
             thread::sleep(Duration::from_millis(1));
         }
         Ok(true)
+    }
+
+    /// Stops a node with SIGTERM and waits for its exit. Returns false if it fails, or has to be killed after `timeout`.
+    pub fn terminate(&mut self, node: usize, timeout: Duration) -> io::Result<bool> {
+        let Some(child) = &self.nodes[node].child else { return Ok(false) };
+        kill_process(Pid::from_child(child), Signal::TERM)?;
+        let deadline = Instant::now() + timeout;
+        while self.ended(node).is_none() && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(5));
+        }
+        let succeeded = self.ended(node).is_some_and(|status| status.success());
+        self.kill(&[node])?;
+        self.reap(&[node])?;
+        Ok(succeeded)
     }
 
     /// Sends SIGKILL to all of them at once; [`Self::reap`] has to follow.
@@ -469,6 +549,13 @@ impl Node {
         self.dir.join("data")
     }
 
+    fn copy(&self, copy: DiskCopy) -> PathBuf {
+        self.dir.join(match copy {
+            DiskCopy::Recent => "copy",
+            DiskCopy::Standalone => "copy-standalone",
+        })
+    }
+
     /// Its node file; `cluster` is what it is told about the cluster besides the name.
     fn write_file(&self, secret: &Path, cluster: &str) -> io::Result<()> {
         let Self { name, dir, admin, peer, advertise, .. } = self;
@@ -479,7 +566,7 @@ impl Node {
             "node: {{ name: {name}, data_dir: {data:?} }}\n\
              admin: {{ listen: \"{admin}\" }}\n\
              peer: {{ listen: \"{peer}\", advertise: \"{advertise}\", secret_file: \"{secret}\" }}\n\
-             cluster: {{ name: jepsen-lite, {cluster} }}\n\
+             cluster: {{ name: {CLUSTER_NAME}, {cluster} }}\n\
              bind: {{ web: \"{web}\", secure: \"{secure}\" }}\n\
              drain: {{ wait: 0s, deadline: 1s }}\n",
         );
@@ -490,6 +577,15 @@ impl Node {
 /// Where the others are told to reach these nodes.
 fn peers(nodes: &[Node]) -> Vec<String> {
     nodes.iter().map(|node| node.advertise.to_string()).collect()
+}
+
+/// Runs a command to its end. If the command fails, the error contains its standard error.
+fn run(command: &mut Command) -> io::Result<()> {
+    let output = command.output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
 
 fn remove_folder(path: &Path) -> io::Result<()> {
@@ -574,8 +670,8 @@ pub fn become_child() -> Option<io::Error> {
 }
 
 /// Whether `program` can be started at all; said before anything else is done.
-pub fn check_program(program: &Path) -> io::Result<PathBuf> {
-    let problem = |error: io::Error| io::Error::other(format!("--bin {}: {error}", program.display()));
+pub fn check_program(flag: &str, program: &Path) -> io::Result<PathBuf> {
+    let problem = |error: io::Error| io::Error::other(format!("{flag} {}: {error}", program.display()));
     let program = program.canonicalize().map_err(problem)?;
     File::open(&program).map_err(problem)?;
     Ok(program)

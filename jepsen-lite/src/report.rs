@@ -299,7 +299,17 @@ fn command(settings: &Settings) -> String {
     let scenario = name(scenario);
     let nemeses: Vec<String> = faults.nemeses.iter().map(name).collect();
     let faults = match settings.scenario {
-        Scenario::Restarts => format!(" --nemesis {} --nodes {nodes}", nemeses.join(",")),
+        Scenario::Restarts | Scenario::Restores | Scenario::Clones => {
+            format!(" --nemesis {} --nodes {nodes}", nemeses.join(","))
+        }
+        Scenario::Progress => {
+            let impairments: Vec<String> = faults.impairments.iter().map(name).collect();
+            let seconds = faults.time.as_secs();
+            format!(" --impairment {} --seconds {seconds} --nodes {nodes}", impairments.join(","))
+        }
+        Scenario::Upgrade => {
+            settings.old_program.iter().map(|old| format!(" --old-bin {}", old.display())).collect()
+        }
         Scenario::Faults => {
             format!(
                 " --workload {} --nemesis {} --at-once {} --seconds {} --nodes {nodes}",

@@ -8,8 +8,10 @@ mod failover;
 mod faults;
 mod kill;
 mod membership;
+mod progress;
 mod restarts;
 mod returning_follower;
+mod upgrade;
 
 use std::{
     fs, io,
@@ -24,7 +26,7 @@ use crate::{
     client::{Client, Patience},
     history::{Event, FaultKind, Outcome, Recorder, Seen},
     links::Links,
-    nemesis::{self, Nemesis},
+    nemesis::{self, Impairment, Nemesis},
     processes::Processes,
     workload::{self, Work},
 };
@@ -63,6 +65,14 @@ pub enum Scenario {
     Faults,
     /// power cuts, old disks, new addresses and a clone, one right after the other, while clients write
     Restarts,
+    /// slow links, partial partitions and slow disks (see --impairment): a healthy majority has to acknowledge writes
+    Progress,
+    /// disks are restored to older states: a write survives, or is saved to a file if restored disks voted
+    Restores,
+    /// a clone runs beside a partitioned minority: it must not give that side a quorum
+    Clones,
+    /// a rolling upgrade from --old-bin to --bin under load, with leaders of both versions
+    Upgrade,
 }
 
 /// What a scenario is told.
@@ -70,6 +80,8 @@ pub enum Scenario {
 pub struct Settings {
     /// The gogate program.
     pub program: PathBuf,
+    /// The older release with which the scenario `upgrade` begins.
+    pub old_program: Option<PathBuf>,
     /// Which scenario.
     pub scenario: Scenario,
     /// How many faults.
@@ -95,7 +107,9 @@ pub struct Faults {
     pub work: Work,
     /// Which faults are injected.
     pub nemeses: Vec<Nemesis>,
-    /// For so long.
+    /// The faults of the scenario `progress`.
+    pub impairments: Vec<Impairment>,
+    /// The duration of the scenario `faults`, or the minimum duration of each impairment.
     pub time: Duration,
     /// So many at once.
     pub at_once: usize,
@@ -126,26 +140,39 @@ struct Stage {
 impl Scenario {
     pub fn can_have(self, nemesis: Nemesis) -> bool {
         match self {
-            Self::Kill | Self::ReturningFollower | Self::Failover => false,
-            // Its clients never pause.
-            Self::Faults => nemesis != Nemesis::MajorityPutBack,
-            Self::Restarts => restarts::SHARES.iter().any(|(one, _)| *one == nemesis),
+            // Its clients never pause, and its disks may be simulated, which cannot be copied from a running node.
+            Self::Faults => !nemesis.forks_history() && nemesis != Nemesis::ClonePartitioned,
+            _ => self.shares().iter().any(|(one, _)| *one == nemesis),
+        }
+    }
+
+    /// Returns the faults of a scenario that runs them one right after the other.
+    fn shares(self) -> &'static [restarts::Share] {
+        match self {
+            Self::Restarts => &restarts::RESTARTS,
+            Self::Restores => &restarts::RESTORES,
+            Self::Clones => &restarts::CLONES,
+            _ => &[],
         }
     }
 
     /// `faults` runs on any machine, so it cuts no power; and a clone takes much of its time.
     pub fn has_by_default(self, nemesis: Nemesis) -> bool {
         self.can_have(nemesis)
-            && (self == Self::Restarts || !(nemesis.cuts_power() || nemesis == Nemesis::Clone))
+            && (self != Self::Faults || !(nemesis.cuts_power() || nemesis == Nemesis::Clone))
     }
 
     /// Rounds, unless told otherwise.
-    pub fn rounds(self) -> usize {
+    pub fn rounds(self, faults: &Faults) -> usize {
         match self {
             Self::Kill => 200,
             Self::ReturningFollower => 100,
             Self::Failover => 50,
-            Self::Restarts => restarts::SHARES.iter().map(|(_, share)| share).sum(),
+            Self::Restarts | Self::Restores | Self::Clones => {
+                self.shares().iter().map(|(_, share)| share).sum()
+            }
+            Self::Progress => faults.impairments.len(),
+            Self::Upgrade => 1,
             // It goes by time; a round has all that happens in that.
             Self::Faults => 1,
         }
@@ -159,14 +186,15 @@ impl Scenario {
             // One for each survivor.
             Self::Failover => 2,
             Self::Faults | Self::Restarts => 8,
+            Self::Progress | Self::Restores | Self::Clones | Self::Upgrade => 3,
         }
     }
 
     /// Clusters, unless told otherwise.
     pub fn parallel(self) -> usize {
         match self {
-            Self::Kill | Self::Failover | Self::Faults | Self::Restarts => 1,
             Self::ReturningFollower => 10,
+            _ => 1,
         }
     }
 }
@@ -180,7 +208,11 @@ impl Settings {
         let (faults, faults_min, acknowledged_min) = match self.scenario {
             Scenario::Kill => (vec![FaultKind::Kill], rounds, 20 * rounds),
             Scenario::ReturningFollower => (vec![FaultKind::Heal], rounds, 5 * rounds),
-            Scenario::Restarts => (vec![FaultKind::Kill], rounds, 5 * rounds),
+            Scenario::Restarts | Scenario::Restores => (vec![FaultKind::Kill], rounds, 5 * rounds),
+            Scenario::Progress => (vec![FaultKind::Repair], rounds, checker::WRITES_IN_A_ROW * rounds),
+            Scenario::Clones => (vec![FaultKind::Rejoin], rounds, 3 * rounds),
+            // Each node is stopped for its upgrade, and each round stops a leader of each version.
+            Scenario::Upgrade => (vec![FaultKind::Stop], 3 + 2 * rounds, 100 * rounds),
             Scenario::Failover => (vec![FaultKind::Kill], rounds, 2 * rounds),
             Scenario::Faults => {
                 let acknowledged = self.faults.work.acknowledged_per_minute() * seconds / 60;
@@ -210,25 +242,36 @@ pub fn run(settings: &Settings) -> io::Result<Vec<Run>> {
         let threads: Vec<_> = (0..clusters)
             .map(|cluster| {
                 let rounds = settings.rounds / clusters + usize::from(cluster < settings.rounds % clusters);
-                scope.spawn(move || run_cluster(settings, cluster, rounds))
+                scope.spawn(move || run_cluster(settings, cluster, clusters, rounds))
             })
             .collect();
         threads.into_iter().map(|thread| thread.join().expect("a scenario returns its errors")).collect()
     })
 }
 
-fn run_cluster(settings: &Settings, cluster: usize, rounds: usize) -> io::Result<Run> {
+fn run_cluster(settings: &Settings, cluster: usize, clusters: usize, rounds: usize) -> io::Result<Run> {
     let dir = settings.dir.join(format!("cluster-{cluster}"));
     let seed = settings.seed.wrapping_add(1000 * cluster as u64);
-    let links =
-        matches!(settings.scenario, Scenario::ReturningFollower | Scenario::Faults | Scenario::Restarts);
+    let Settings { scenario, clients, faults, .. } = settings;
+    let links = !matches!(scenario, Scenario::Kill | Scenario::Failover);
     let stage = Stage::create(settings, &dir, format!("cluster {cluster}"), links)?;
-    let events = match settings.scenario {
-        Scenario::Kill => kill::run(stage, settings.clients, seed, rounds),
-        Scenario::ReturningFollower => returning_follower::run(stage, settings.clients, seed, rounds),
+    let events = match scenario {
+        Scenario::Kill => kill::run(stage, *clients, seed, rounds),
+        Scenario::ReturningFollower => returning_follower::run(stage, *clients, seed, rounds),
         Scenario::Failover => failover::run(stage, seed, rounds),
-        Scenario::Restarts => restarts::run(stage, &settings.faults.nemeses, settings.clients, seed, rounds),
-        Scenario::Faults => faults::run(stage, &settings.faults, settings.clients, seed),
+        Scenario::Restarts | Scenario::Restores | Scenario::Clones => {
+            restarts::run(stage, scenario.shares(), &faults.nemeses, *clients, seed, rounds)
+        }
+        Scenario::Faults => faults::run(stage, faults, *clients, seed),
+        Scenario::Progress => {
+            // The clusters take turns, so that together they run every impairment.
+            let turns = faults.impairments.iter().copied().cycle().skip(cluster).step_by(clusters);
+            progress::run(stage, &Vec::from_iter(turns.take(rounds)), faults.time, *clients, seed)
+        }
+        Scenario::Upgrade => {
+            let old = settings.old_program.as_ref().expect("the command line requires --old-bin");
+            upgrade::run(stage, old, *clients, seed, rounds)
+        }
     }?;
     Ok(judge(settings, rounds, dir, events))
 }
@@ -238,6 +281,7 @@ pub fn judge(settings: &Settings, rounds: usize, dir: PathBuf, events: Vec<Event
     let demands = settings.demands(rounds);
     let judgement = match settings.scenario {
         Scenario::Faults => checker::check_work(settings.faults.work, &events, &demands),
+        Scenario::Upgrade => checker::check_upgrade(&events, &demands),
         _ => checker::check(&events, &demands),
     };
     let failovers = match settings.scenario {
@@ -257,6 +301,7 @@ impl Stage {
         fs::create_dir_all(dir)?;
         let spares = match (settings.scenario, settings.faults.work) {
             (Scenario::Faults, Work::Membership) => SPARES,
+            (Scenario::Upgrade, _) => 1,
             _ => 0,
         };
         let processes = Processes::create(&settings.program, dir, settings.nodes, spares, links)?;
@@ -276,6 +321,11 @@ impl Stage {
             self.progress("the cluster serves");
         }
         Ok(serves)
+    }
+
+    /// Forms the cluster like [`Self::form`], and registers the nodes' processes with their links.
+    fn form_behind(&mut self, links: &Links) -> io::Result<bool> {
+        self.form(|pids| pids.into_iter().enumerate().for_each(|(node, pid)| links.set_process(node, pid)))
     }
 
     /// Puts links in front of all nodes. They are to be told the nodes' processes.

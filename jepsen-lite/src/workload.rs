@@ -45,6 +45,9 @@ const DOCUMENT_PAUSE: Duration = Duration::from_secs(1);
 /// Between two questions who leads.
 const OBSERVE: Duration = Duration::from_millis(100);
 
+/// The longest pause of a writer during an upgrade.
+const UPGRADE_PAUSE_MS_MAX: u64 = 40;
+
 /// Instances that one client keeps; beyond, it removes more than it adds.
 const OWNED_MAX: usize = 400;
 
@@ -108,6 +111,8 @@ struct Writer {
     rng: StdRng,
     owned: Vec<Instance>,
     next: u64,
+    /// The writer's documents have no routes, so it must not write any while other clients use the proxies.
+    writes_documents: bool,
 }
 
 // === impl Work ===
@@ -145,17 +150,17 @@ impl Workload {
         recorder: &Arc<Recorder>,
         seed: u64,
     ) -> Self {
-        let clients = (0..clients).map(|index| {
-            let client = Client::new(format!("c{index}"), nodes.clone(), recorder.clone(), PATIENCE);
-            let rng = StdRng::seed_from_u64(seed.wrapping_add(index as u64));
-            let mut writer = Writer { client, rng, owned: Vec::new(), next: 0 };
-            let step = move || {
-                writer.step();
-                Duration::from_millis(writer.rng.random_range(0..=pause_ms_max))
-            };
-            Box::new(step) as Step
+        let writers = (0..clients).map(|index| Writer::new(index, nodes, recorder, seed));
+        Self::spawn(writers.map(|writer| writer.into_step(pause_ms_max)))
+    }
+
+    /// Starts the clients of the work `traffic`, and as many that write instances of their own.
+    pub fn of_upgrade(site: &Site) -> io::Result<Self> {
+        let writers = (0..site.clients).map(|index| {
+            let writer = Writer::new(index, &site.admin, &site.recorder, site.seed);
+            Writer { writes_documents: false, ..writer }.into_step(UPGRADE_PAUSE_MS_MAX)
         });
-        Self::spawn(clients)
+        Ok(Self::spawn(traffic::clients(site)?.chain(writers).chain([observer(site)])))
     }
 
     /// Starts the clients of this work, and one that asks who leads.
@@ -268,14 +273,27 @@ fn observer(site: &Site) -> Step {
 // === impl Writer ===
 
 impl Writer {
+    fn new(index: usize, nodes: &Nodes, recorder: &Arc<Recorder>, seed: u64) -> Self {
+        let client = Client::new(format!("c{index}"), nodes.clone(), recorder.clone(), PATIENCE);
+        let rng = StdRng::seed_from_u64(seed.wrapping_add(index as u64));
+        Self { client, rng, owned: Vec::new(), next: 0, writes_documents: true }
+    }
+
+    fn into_step(mut self, pause_ms_max: u64) -> Step {
+        Box::new(move || {
+            self.step();
+            Duration::from_millis(self.rng.random_range(0..=pause_ms_max))
+        })
+    }
+
     fn step(&mut self) {
         let node = self.rng.random_range(0..self.client.nodes());
         let registers = if self.owned.len() < OWNED_MAX { 50 } else { 15 };
         match self.rng.random_range(0..100) {
             choice if choice < registers => self.register(node),
             50..53 => self.register_invalid(node),
-            53..54 => self.put_config_stale(node),
-            54..56 => self.put_config(node),
+            53..54 if self.writes_documents => self.put_config_stale(node),
+            54..56 if self.writes_documents => self.put_config(node),
             56..60 => self.replace(node),
             60..68 => self.heartbeat(node),
             68..76 => self.get(node),

@@ -5,6 +5,7 @@ use crate::history::Seen;
 
 mod certificates;
 mod membership;
+mod progress;
 mod start_first;
 mod watches;
 mod work;

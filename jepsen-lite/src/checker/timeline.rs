@@ -24,8 +24,12 @@ pub(super) fn disturbances(events: &[Event]) -> Vec<Disturbance<'_>> {
         let is_open = |one: &&mut Disturbance<'_>, kind: FaultKind| {
             one.kind == kind && one.nodes == nodes && one.to_us == u64::MAX
         };
+        // A node is down after a planned stop just as it is after a kill.
+        let kind = if *kind == FaultKind::Stop { &FaultKind::Kill } else { kind };
         let ends = match kind {
             FaultKind::Kill
+            | FaultKind::Stop
+            | FaultKind::Impair
             | FaultKind::Pause
             | FaultKind::Partition
             | FaultKind::Delay
@@ -42,6 +46,7 @@ pub(super) fn disturbances(events: &[Event]) -> Vec<Disturbance<'_>> {
             FaultKind::Rejoin => FaultKind::Partition,
             FaultKind::Hasten => FaultKind::Delay,
             FaultKind::Relieve => FaultKind::Exhaust,
+            FaultKind::Repair => FaultKind::Impair,
             FaultKind::ClockOff
             | FaultKind::ClockRight
             | FaultKind::PowerCut

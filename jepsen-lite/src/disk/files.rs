@@ -108,6 +108,11 @@ impl Files {
         Ok(())
     }
 
+    pub(super) fn read_files(&self, prefix: &str) -> Result<Vec<Vec<u8>>, Errno> {
+        let named = self.names(ROOT)?.iter().filter(|(name, _)| name.to_string_lossy().starts_with(prefix));
+        named.map(|(_, inode)| self.read(*inode, 0, usize::MAX).map(<[u8]>::to_vec)).collect()
+    }
+
     pub(super) fn names(&self, folder: Inode) -> Result<&Names, Errno> {
         Ok(&self.folders.get(&folder).ok_or(Errno::NOTDIR)?.current)
     }

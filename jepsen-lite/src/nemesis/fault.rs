@@ -12,14 +12,13 @@ use rand::{Rng, rngs::StdRng, seq::SliceRandom};
 use rustix::process::Rlimit;
 
 use super::{
-    disks, kill, serve_again,
+    clones, kill, power, restores,
     victims::{Victims, start_and_tell},
 };
 use crate::{
-    client::{Client, Patience},
-    history::{Fault, FaultKind, FaultStatus},
-    links::{Heal, Latency, Way},
-    processes::Limited,
+    history::FaultKind,
+    links::{Heal, Latency, Way, both_ways},
+    processes::{DiskCopy, Limited},
 };
 
 /// A kind of fault.
@@ -68,8 +67,12 @@ pub enum Nemesis {
     PowerAll,
     /// a copy of a node's disk runs beside it
     Clone,
-    /// all nodes but one come back with older disks, and write on before that one starts (restarts only)
+    /// all nodes but one come back with older disks, and write on before that one starts (restarts and restores only)
     MajorityPutBack,
+    /// the first node comes back with its disk from the time when it was a cluster of one (restores only)
+    FirstPutBack,
+    /// a copy of a node's disk runs at another address, beside a node that is cut off from the majority (clones only)
+    ClonePartitioned,
 }
 
 /// A fault that was done and has to be undone.
@@ -84,6 +87,8 @@ pub struct ActiveFault {
 enum Undo {
     /// It is over already.
     Nothing,
+    /// The fault is over, and it left this node with another state than the majority's.
+    Diverged(usize),
     Continue,
     Rejoin {
         ways: Vec<Way>,
@@ -116,9 +121,6 @@ const CLOCK_S_MAX: i64 = 3600;
 /// And at least.
 const CLOCK_S_MIN: i64 = 60;
 
-/// How long a node may take to say whether it serves.
-const PROBE: Duration = Duration::from_secs(1);
-
 /// How old a disk is that is put back.
 const DISK_AGE_MS: std::ops::RangeInclusive<u64> = 100..=3000;
 
@@ -139,9 +141,15 @@ impl Nemesis {
     }
 
     /// Whether others at the same time could lose what was acknowledged: of three nodes one has an old disk then.
-    /// A clone rightly takes the place of an original that is cut off.
+    /// A clone can only name its original while that node is reachable.
     pub fn is_alone(self) -> bool {
-        matches!(self, Self::DiskPutBack | Self::MajorityPutBack | Self::Clone)
+        matches!(self, Self::DiskPutBack | Self::Clone)
+    }
+
+    /// Returns whether a restored disk votes before it has caught up. Raft cannot keep every write then, so the clients
+    /// must pause during the fault.
+    pub fn forks_history(self) -> bool {
+        matches!(self, Self::MajorityPutBack | Self::FirstPutBack)
     }
 
     /// How many nodes it needs.
@@ -176,12 +184,23 @@ impl Nemesis {
             Self::NewAddress => return move_node(victims, if rng.random() { leader } else { one }),
             Self::Power => {
                 let node = if rng.random() { leader } else { one };
-                return disks::cut_power(victims, &[node], rng).map(ActiveFault::over);
+                return power::cut_power(victims, &[node], rng).map(ActiveFault::over);
             }
-            Self::PowerAll => return disks::cut_power(victims, &all, rng).map(ActiveFault::over),
-            Self::Clone => return disks::run_clone(victims, one).map(ActiveFault::over),
+            Self::PowerAll => return power::cut_power(victims, &all, rng).map(ActiveFault::over),
+            Self::Clone => return clones::run_beside_original(victims, one).map(ActiveFault::over),
+            Self::ClonePartitioned => {
+                return clones::run_beside_minority(victims, &all, heal).map(ActiveFault::over);
+            }
+            Self::FirstPutBack => {
+                restores::put_first_back(victims, heal, rng)?;
+                return Ok(ActiveFault {
+                    undo: Undo::Diverged(restores::FIRST_NODE),
+                    ..ActiveFault::over(all)
+                });
+            }
             Self::MajorityPutBack => {
-                return disks::put_majority_back(victims, one, rng).map(ActiveFault::over);
+                restores::put_majority_back(victims, one, rng)?;
+                return Ok(ActiveFault { undo: Undo::Diverged(one), ..ActiveFault::over(all) });
             }
             // The leader as often as all others together.
             Self::DiskFull | Self::NoDescriptors => {
@@ -216,10 +235,6 @@ impl Nemesis {
     }
 }
 
-fn both_ways(ones: &[usize], others: &[usize]) -> Vec<Way> {
-    ones.iter().flat_map(|one| others.iter().flat_map(|other| [(*one, *other), (*other, *one)])).collect()
-}
-
 fn pause(nemesis: Nemesis, victims: &mut Victims<'_>, nodes: &[usize]) -> io::Result<ActiveFault> {
     // Written down first: from then on a node may be silent.
     let note = format!("{nemesis:?}");
@@ -251,8 +266,7 @@ fn partition(
 }
 
 fn flapping(victims: &mut Victims<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
-    let others: Vec<usize> = victims.nodes.iter().copied().filter(|other| *other != node).collect();
-    let ways = both_ways(&[node], &others);
+    let ways = both_ways(&[node], &victims.others(node));
     let nemesis = Nemesis::Flapping;
     for flap in 1..=FLAPS {
         let fault = partition(nemesis, victims, ways.clone(), vec![node], Heal::Resume);
@@ -269,9 +283,9 @@ fn flapping(victims: &mut Victims<'_>, node: usize, rng: &mut StdRng) -> io::Res
 
 fn delay(victims: &mut Victims<'_>, rng: &mut StdRng) -> ActiveFault {
     let all = victims.nodes.clone();
-    let ways: Vec<Way> = both_ways(&all, &all).into_iter().filter(|(from, to)| from != to).collect();
+    let ways = both_ways(&all, &all);
     let base = Duration::from_millis(LATENCIES_MS[rng.random_range(0..LATENCIES_MS.len())]);
-    let latency = Latency { base, jitter: base };
+    let latency = Latency { base, jitter: base, bits_per_second: None };
     let note = format!("{latency:?}");
     victims.record(FaultKind::Delay, &all, true, note.clone());
     let affected_before = victims.links.affected(&ways);
@@ -324,15 +338,13 @@ fn storm(victims: &mut Victims<'_>, nodes: &[usize], rng: &mut StdRng) -> io::Re
 
 fn put_disk_back(victims: &mut Victims<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
     kill(victims.processes, victims.recorder, &[node], "its disk is copied")?;
-    victims.processes.copy_disk(node)?;
+    victims.processes.copy_disk(node, DiskCopy::Recent)?;
     start_and_tell(victims, &[node])?;
     thread::sleep(Duration::from_millis(rng.random_range(DISK_AGE_MS)));
     kill(victims.processes, victims.recorder, &[node], "its disk is put back")?;
     // What only this node and one of the others had is on all others' disks then: no quorum knows what two of three lost.
-    let others: Vec<usize> = victims.nodes.iter().copied().filter(|other| *other != node).collect();
-    let mut probe = victims.probe();
-    let took_hold = serve_again(victims.processes, victims.recorder, &mut probe, &others);
-    victims.processes.put_disk_back(node)?;
+    let took_hold = victims.serve(&victims.others(node));
+    victims.processes.put_disk_back(node, DiskCopy::Recent)?;
     start_and_tell(victims, &[node])?;
     Ok(ActiveFault { undo: Undo::Nothing, nodes: vec![node], note: String::new(), took_hold })
 }
@@ -352,11 +364,19 @@ impl ActiveFault {
         Self { undo: Undo::Nothing, nodes, note: String::new(), took_hold: true }
     }
 
+    /// Returns the node that had to discard its state because of the fault, if there is one.
+    pub fn diverged(&self) -> Option<usize> {
+        match self.undo {
+            Undo::Diverged(node) => Some(node),
+            _ => None,
+        }
+    }
+
     /// The nodes whose processes have to be there when it is undone.
     pub fn held(&self) -> &[usize] {
         match self.undo {
             Undo::Continue | Undo::SetClock | Undo::Limit(..) => &self.nodes,
-            Undo::Nothing | Undo::Rejoin { .. } | Undo::Hasten { .. } => &[],
+            Undo::Nothing | Undo::Diverged(_) | Undo::Rejoin { .. } | Undo::Hasten { .. } => &[],
         }
     }
 
@@ -364,7 +384,7 @@ impl ActiveFault {
     pub fn undo(self, victims: &mut Victims<'_>) -> io::Result<Vec<usize>> {
         let Self { undo, nodes, note, took_hold } = self;
         let (kind, affected) = match undo {
-            Undo::Nothing => return Ok(nodes),
+            Undo::Nothing | Undo::Diverged(_) => return Ok(nodes),
             Undo::Continue => {
                 let mut went_on = true;
                 for node in &nodes {
@@ -401,24 +421,5 @@ impl ActiveFault {
         };
         victims.record(kind, &nodes, took_hold && affected, note);
         Ok(Vec::new())
-    }
-}
-
-// === impl Victims ===
-
-impl Victims<'_> {
-    pub(super) fn probe(&self) -> Client {
-        let patience = Patience { asked: Some(PROBE), own: 2 * PROBE };
-        Client::new("nemesis".to_owned(), self.processes.admin(), self.recorder.clone(), patience)
-    }
-
-    pub(super) fn record(&self, kind: FaultKind, nodes: &[usize], took_hold: bool, note: String) {
-        let nodes = nodes.iter().map(|node| self.processes.name(*node).to_owned()).collect();
-        let status = match (took_hold, self.overlap) {
-            (true, _) => FaultStatus::Installed,
-            (false, true) => FaultStatus::Skipped,
-            (false, false) => FaultStatus::Indeterminate,
-        };
-        self.recorder.fault(Fault { kind, nodes, status, note });
     }
 }

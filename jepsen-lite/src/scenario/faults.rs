@@ -61,12 +61,7 @@ pub(super) fn run(mut stage: Stage, faults: &Faults, clients: usize, seed: u64) 
         stage.processes.make_disks();
     }
     let links = stage.links()?;
-    let serves = stage.form(|pids| {
-        for (node, pid) in pids.into_iter().enumerate() {
-            links.set_process(node, pid);
-        }
-    })?;
-    if !serves {
+    if !stage.form_behind(&links)? {
         return stage.finish();
     }
     let Stage { processes, recorder, .. } = &stage;

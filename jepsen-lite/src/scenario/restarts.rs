@@ -1,4 +1,5 @@
 //! Nodes that come back after a power cut, with an old disk, at another address or twice, while clients write.
+//! The scenarios `restarts`, `restores` and `clones` differ only in their faults.
 //!
 //! One fault follows the other as soon as all nodes serve and vote. The clients and the rules are those of `kill`, which notice
 //! each single write that is lost.
@@ -11,12 +12,15 @@ use super::{Stage, faults::victims, membership::leads};
 use crate::{
     history::Event,
     links::Links,
-    nemesis::{DIFFERENCE_LOGGED, Nemesis, Victims},
+    nemesis::{FIRST_NODE, Nemesis, SavedStates, Victims, grow_from_first},
+    processes::DiskCopy,
     workload::Workload,
 };
 
-/// The faults of this scenario, and how many of each the default number of rounds has.
-pub const SHARES: [(Nemesis, usize); 6] = [
+/// A fault, and how often it occurs in the default number of rounds.
+pub type Share = (Nemesis, usize);
+
+pub const RESTARTS: [Share; 6] = [
     (Nemesis::Power, 130),
     (Nemesis::PowerAll, 70),
     (Nemesis::DiskPutBack, 50),
@@ -24,6 +28,11 @@ pub const SHARES: [(Nemesis, usize); 6] = [
     (Nemesis::MajorityPutBack, 10),
     (Nemesis::Clone, 1),
 ];
+
+pub const RESTORES: [Share; 3] =
+    [(Nemesis::DiskPutBack, 20), (Nemesis::FirstPutBack, 15), (Nemesis::MajorityPutBack, 15)];
+
+pub const CLONES: [Share; 1] = [(Nemesis::ClonePartitioned, 20)];
 
 /// The longest pause of a client.
 const PAUSE_MS_MAX: u64 = 20;
@@ -36,28 +45,34 @@ const PROGRESS_ROUNDS: usize = 10;
 
 pub(super) fn run(
     mut stage: Stage,
+    shares: &[Share],
     nemeses: &[Nemesis],
     clients: usize,
     seed: u64,
     rounds: usize,
 ) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut plan = plan(nemeses, rounds);
+    let mut plan = plan(shares, nemeses, rounds);
     plan.shuffle(&mut rng);
     if nemeses.iter().any(|nemesis| nemesis.cuts_power()) {
         stage.processes.make_disks();
     }
     let links = stage.links()?;
-    if !stage
-        .form(|pids| pids.into_iter().enumerate().for_each(|(node, pid)| links.set_process(node, pid)))?
-    {
+    let serves = if nemeses.contains(&Nemesis::FirstPutBack) {
+        let founders = stage.processes.founders();
+        let copy = |victims: &mut Victims<'_>| victims.processes.copy_disk(FIRST_NODE, DiskCopy::Standalone);
+        grow_from_first(&mut victims(&mut stage, &links, &founders, None, false), copy)?
+    } else {
+        stage.form_behind(&links)?
+    };
+    if !serves {
         return stage.finish();
     }
     let workload = Workload::start(clients, PAUSE_MS_MAX, &stage.processes.admin(), &stage.recorder, seed);
     let mut done: BTreeMap<Nemesis, usize> = BTreeMap::new();
     for (nemesis, number) in plan.into_iter().zip(1..) {
         thread::sleep(Duration::from_millis(rng.random_range(QUIET_MS)));
-        let _pause = (nemesis == Nemesis::MajorityPutBack).then(|| workload.pause());
+        let _pause = nemesis.forks_history().then(|| workload.pause());
         let stands = round(&mut stage, &links, nemesis, &mut rng)?;
         *done.entry(nemesis).or_default() += 1;
         if number % PROGRESS_ROUNDS == 0 || number == rounds || !stands {
@@ -74,8 +89,8 @@ pub(super) fn run(
 }
 
 /// Each of `nemeses` once, and then always the one that is furthest behind its share.
-fn plan(nemeses: &[Nemesis], rounds: usize) -> Vec<Nemesis> {
-    let shares = SHARES.into_iter().filter(|(nemesis, _)| nemeses.contains(nemesis));
+fn plan(shares: &[Share], nemeses: &[Nemesis], rounds: usize) -> Vec<Nemesis> {
+    let shares = shares.iter().copied().filter(|(nemesis, _)| nemeses.contains(nemesis));
     let mut turns: Vec<_> = shares
         .flat_map(|(nemesis, share)| (0..rounds).map(move |turn| (turn * 1000 / share, nemesis)))
         .collect();
@@ -86,20 +101,22 @@ fn plan(nemeses: &[Nemesis], rounds: usize) -> Vec<Nemesis> {
 /// One fault; false: the cluster did not come back from it.
 fn round(stage: &mut Stage, links: &Links, nemesis: Nemesis, rng: &mut StdRng) -> io::Result<bool> {
     let (all, leader) = (stage.all(), leads(stage));
-    let logged: Vec<_> =
-        all.iter().map(|node| stage.processes.times_logged(*node, DIFFERENCE_LOGGED)).collect();
+    let saved = all.iter().map(|node| SavedStates::of(&stage.processes, *node));
+    let saved = saved.collect::<io::Result<Vec<_>>>()?;
     // None of these faults leaves anything to undo.
-    nemesis.inject(
+    let fault = nemesis.inject(
         &mut Victims { may_replace_document: true, ..victims(stage, links, &all, leader, false) },
         rng,
     )?;
     let serves = stage.serve(&all);
     let victims = victims(stage, links, &all, leader, false);
     // A node that takes the majority's state would hide from the clients that its own was wrong.
-    let differ =
-        all.iter().filter(|node| victims.processes.times_logged(**node, DIFFERENCE_LOGGED) > logged[**node]);
-    for node in differ.skip(usize::from(nemesis == Nemesis::MajorityPutBack)) {
-        victims.finding(*node, &format!("its state differed from the majority's after {nemesis:?}"));
+    for (node, saved) in all.iter().zip(saved) {
+        if fault.diverged() != Some(*node) && !saved.added(victims.processes)?.is_empty() {
+            let problem =
+                format!("it discarded its state after {nemesis:?}, although it agreed with the majority");
+            victims.finding(*node, &problem);
+        }
     }
     Ok(serves && victims.all_vote())
 }
@@ -110,11 +127,11 @@ mod tests {
 
     #[test]
     fn a_short_run_has_every_fault_and_a_whole_one_has_their_shares() {
-        let all = SHARES.map(|(nemesis, _)| nemesis);
+        let all = RESTARTS.map(|(nemesis, _)| nemesis);
         let counts =
             |plan: Vec<Nemesis>| all.map(|nemesis| plan.iter().filter(|one| **one == nemesis).count());
-        assert_eq!(counts(plan(&all, 6)), [1; 6]);
-        assert_eq!(counts(plan(&all, 311)), SHARES.map(|(_, share)| share));
-        assert_eq!(plan(&[Nemesis::Clone], 2), [Nemesis::Clone; 2]);
+        assert_eq!(counts(plan(&RESTARTS, &all, 6)), [1; 6]);
+        assert_eq!(counts(plan(&RESTARTS, &all, 311)), RESTARTS.map(|(_, share)| share));
+        assert_eq!(plan(&RESTARTS, &[Nemesis::Clone], 2), [Nemesis::Clone; 2]);
     }
 }

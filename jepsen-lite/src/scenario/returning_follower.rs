@@ -43,12 +43,7 @@ pub(super) fn run(mut stage: Stage, clients: usize, seed: u64, rounds: usize) ->
     let mut rng = StdRng::seed_from_u64(seed);
     let all = stage.processes.founders();
     let links = stage.links()?;
-    let serves = stage.form(|pids| {
-        for (node, pid) in pids.into_iter().enumerate() {
-            links.set_process(node, pid);
-        }
-    })?;
-    if !serves {
+    if !stage.form_behind(&links)? {
         return stage.finish();
     }
     let nodes = stage.processes.admin();

@@ -1,0 +1,53 @@
+//! Progress while an impairment lasts.
+
+use super::*;
+
+const RULE: &str = "a healthy majority makes no progress";
+
+/// Judges an impairment that n1 must survive. In `script`, `+` is an acknowledged write at n1, `?` a write with an unknown
+/// outcome, `2` an acknowledged write at n2, `d` a document with an unknown outcome, `.` a pause of 20 s, and `|` the repair.
+fn judge(script: &str) -> Judgement {
+    let mut history = History::default();
+    history.fault(FaultKind::Impair, "n1");
+    for step in script.chars() {
+        match step {
+            '+' => history.call(PROGRESS_CLIENT, "n1", register("a", "1"), ok()),
+            '?' => history.call(PROGRESS_CLIENT, "n1", register("a", "1"), unknown()),
+            '2' => history.call(PROGRESS_CLIENT, "n2", register("a", "1"), ok()),
+            'd' => history.call(PROGRESS_CLIENT, "n1", put_config("marker-1", 0), unknown()),
+            '.' => history.clock_us += 20_000_000,
+            _ => history.fault(FaultKind::Repair, "n1"),
+        }
+    }
+    let mut judgement = Judgement::default();
+    crate::checker::progress::check(&history.events, &history::operations(&history.events), &mut judgement);
+    judgement
+}
+
+#[test]
+fn writes_that_resume_within_the_bound_are_progress() {
+    is_valid(&judge("?.+++.?+++|"));
+}
+
+#[test]
+fn writes_after_the_repair_or_at_another_node_are_no_progress() {
+    breaks(&judge("?|+++"), RULE);
+    breaks(&judge("222|"), RULE);
+}
+
+#[test]
+fn occasional_writes_are_no_progress() {
+    breaks(&judge("++?++?++|"), RULE);
+}
+
+#[test]
+fn a_stall_is_reported_wherever_it_occurs() {
+    for script in ["..+++|", "+++.?.+++|", "+++?|"] {
+        breaks(&judge(script), RULE);
+    }
+}
+
+#[test]
+fn a_large_document_must_be_acknowledged() {
+    breaks(&judge("d+++|"), RULE);
+}

@@ -1,0 +1,121 @@
+//! Impairs links or disks, and writes at the nodes of the healthy majority while the impairment lasts.
+//!
+//! Each round lasts for a minimum time, and then until every such node makes progress or the bound for that has passed.
+//! The clients of `kill` run in the background, so that their rules find lost writes.
+
+use std::{
+    io, thread,
+    time::{Duration, Instant},
+};
+
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+use super::{Stage, faults::victims};
+use crate::{
+    checker::{PROGRESS_CLIENT, PROGRESS_WITHIN, WRITES_IN_A_ROW},
+    client::{Client, Instance, MARKER, Patience},
+    history::{Event, Outcome, Seen},
+    links::{Heal, Links},
+    nemesis::Impairment,
+    workload::Workload,
+};
+
+/// The longest pause of a background client.
+const PAUSE_MS_MAX: u64 = 100;
+
+/// The pause between two writes at one node.
+const WRITE_PAUSE: Duration = Duration::from_millis(50);
+
+/// A thin link needs a second for a document of this size, which is longer than an election timeout.
+const LARGE_DOCUMENT_BYTES: usize = 250_000;
+
+pub(super) fn run(
+    mut stage: Stage,
+    plan: &[Impairment],
+    duration_min: Duration,
+    clients: usize,
+    seed: u64,
+) -> io::Result<Vec<Event>> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    if plan.iter().any(|impairment| impairment.slows_disks()) {
+        stage.processes.make_disks();
+    }
+    let links = stage.links()?;
+    if !stage.form_behind(&links)? {
+        return stage.finish();
+    }
+    let workload = Workload::start(clients, PAUSE_MS_MAX, &stage.processes.admin(), &stage.recorder, seed);
+    for &impairment in plan {
+        // The small documents of the background clients would always replace the current version before a large one.
+        let _pause = (impairment == Impairment::ThinLinks).then(|| workload.pause());
+        if !round(&mut stage, &links, impairment, duration_min, &mut rng)? {
+            break;
+        }
+    }
+    if !workload.stop() {
+        return Err(io::Error::other("a client of the harness failed"));
+    }
+    stage.finish()
+}
+
+/// Runs one impairment. Returns false if the cluster does not recover after the repair.
+fn round(
+    stage: &mut Stage,
+    links: &Links,
+    impairment: Impairment,
+    duration_min: Duration,
+    rng: &mut StdRng,
+) -> io::Result<bool> {
+    let all = stage.all();
+    let Some(leader) = stage.leader() else { return Ok(false) };
+    stage.progress(&impairment.to_string());
+    let active = impairment.inject(&mut victims(stage, links, &all, Some(leader), false), leader, rng)?;
+    let timeout = impairment.write_timeout();
+    let client = || stage.client(PROGRESS_CLIENT, Patience { asked: Some(timeout), own: 2 * timeout });
+    thread::scope(|scope| {
+        let mut duration_min = duration_min;
+        if impairment == Impairment::ThinLinks {
+            let (client, node) = (client(), all[rng.random_range(0..all.len())]);
+            scope.spawn(move || write_large_document(client, node));
+            // The document needs this time to reach the leader and then the followers.
+            duration_min = duration_min.max(Duration::from_secs(3));
+        }
+        for &node in &active.writable {
+            let client = client();
+            scope.spawn(move || write_until_progress(client, node, duration_min));
+        }
+    });
+    let heal = if rng.random() { Heal::Resume } else { Heal::Reset };
+    active.repair(&mut victims(stage, links, &all, None, false), heal)?;
+    Ok(stage.serve(&all))
+}
+
+fn write_until_progress(mut client: Client, node: usize, duration_min: Duration) {
+    let began = Instant::now();
+    let (mut in_a_row, mut last_progress) = (0, began);
+    while last_progress.elapsed() <= PROGRESS_WITHIN {
+        in_a_row =
+            if client.register(node, &Instance::unique("progress")).is_ok() { in_a_row + 1 } else { 0 };
+        if in_a_row >= WRITES_IN_A_ROW {
+            if began.elapsed() >= duration_min {
+                return;
+            }
+            last_progress = Instant::now();
+        }
+        thread::sleep(WRITE_PAUSE);
+    }
+}
+
+fn write_large_document(mut client: Client, node: usize) {
+    let deadline = Instant::now() + PROGRESS_WITHIN;
+    while Instant::now() < deadline {
+        // A stale read needs no quorum, so that the write is attempted even if the cluster is stuck.
+        if let Outcome::Ok { seen: Seen::Document { version, .. } } = client.get_config(node, true, None) {
+            let marker = format!("{MARKER}large-{}", rand::random::<u64>());
+            if client.put_large_config(node, &marker, version, LARGE_DOCUMENT_BYTES).is_ok() {
+                return;
+            }
+        }
+        thread::sleep(WRITE_PAUSE);
+    }
+}
