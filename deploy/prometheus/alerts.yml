@@ -73,6 +73,13 @@ groups:
         annotations:
           summary: "the cluster has no leader: nothing can be registered or changed"
           runbook: docs/runbook.md#gogatenoleader
+      - alert: GogateWritesImpossible
+        expr: gogate_raft_writable == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write: nothing can be registered or changed at this node"
+          runbook: docs/runbook.md#gogatewritesimpossible
       - alert: GogateNodeAbsent
         expr: gogate_raft_absent == 1
         for: 1m

@@ -16,7 +16,7 @@ use super::{
     parts::{self, FailedPart, Unfit},
 };
 use crate::{
-    config::{Problem, check, document::Document},
+    config::{Problem, check, check_key_formats, document::Document},
     proxy::{Proxy, Reserved, RoutingTable},
 };
 
@@ -106,6 +106,15 @@ impl Ready {
         }
         Ok(self)
     }
+}
+
+/// Refuses a new document with a key that the release of the cluster's stored format cannot read.
+pub(super) async fn check_format(cluster: &Cluster, content: Arc<str>) -> Result<(), Unfit> {
+    let (format, current) = cluster.read(|state| (state.format(), state.documents().current().cloned()));
+    let checked = tokio::task::spawn_blocking(move || {
+        check_key_formats(&content, current.as_ref().map_or("", |current| &current.content), format)
+    });
+    checked.await.unwrap_or_else(|error| Err(format!("it could not be read: {error}"))).map_err(Unfit::Whole)
 }
 
 /// What the document says. A large one takes long: not on a thread that responds to calls.

@@ -175,7 +175,7 @@ fn permit(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), Ap
     let caller = if call.is_probe() {
         Caller::anybody(origin)
     } else {
-        access.identify(call.role.is_some(), &head.headers, origin)?
+        access.identify(call.role.is_some(), head.version, &head.headers, origin)?
     };
     received.caller = Some(caller.clone());
     call.check_role(&caller)?;

@@ -31,7 +31,7 @@ use tracing::{error, info, warn};
 
 use self::endpoints::{Changed, Endpoints};
 use super::{
-    activation::Ready,
+    activation::{Ready, check_format},
     certificates::Certificates,
     discovery::Discovery,
     leases::FirstLeases,
@@ -351,13 +351,23 @@ impl Publisher {
         self.ready = None;
         self.say_no_document(false).await;
         let known = self.published.proposed(&staged.content);
-        let (cluster, proxy, discovery) = (&self.cluster, &self.proxy, &self.discovery);
-        let made = Ready::make(cluster, proxy, discovery, staged.version, &staged.content, known).await;
+        let made = self.make_new(staged.version, &staged.content, known).await;
         if let Ok(ready) = &made {
             self.first_leases.wait(&ready.table, &self.proxy.table(), true).await;
         }
         let said = made.map(|ready| self.ready = Some(ready)).map_err(|unfit| unfit.to_string());
         self.cluster.ready(staged.version, said);
+    }
+
+    /// Validates and compiles a document that is not active yet.
+    async fn make_new(
+        &self,
+        version: u64,
+        content: &Arc<str>,
+        known: Option<Document>,
+    ) -> Result<Ready, Unfit> {
+        check_format(&self.cluster, content.clone()).await?;
+        Ready::make(&self.cluster, &self.proxy, &self.discovery, version, content, known).await
     }
 
     /// Says whether a document could run here, as of one that is staged, and keeps nothing of it. Here and nowhere
@@ -366,7 +376,7 @@ impl Publisher {
         let DryRun { content, reply } = dry_run;
         if !reply.is_closed() {
             self.say_no_document(false).await;
-            let made = Ready::make(&self.cluster, &self.proxy, &self.discovery, 0, &content, None).await;
+            let made = self.make_new(0, &content, None).await;
             // An error says that nobody waits for it any more.
             let _ = reply.send(made.map(drop).map_err(|unfit| unfit.to_string()));
             self.say_no_document(true).await;
@@ -513,6 +523,10 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     async fn cluster_of_one(folder: &tempfile::TempDir) -> Cluster {
+        cluster_in_format(folder, FORMAT).await
+    }
+
+    async fn cluster_in_format(folder: &tempfile::TempDir, format: u8) -> Cluster {
         let config = ClusterConfig {
             name: "n1".into(),
             data_dir: folder.path().join("data"),
@@ -528,7 +542,7 @@ mod tests {
             secret: None,
             tls: None,
             build: String::new(),
-            format: FORMAT,
+            format,
             timers: Timers::default(),
             waits_for: watch::Sender::default(),
         };
@@ -562,6 +576,21 @@ mod tests {
             certificates,
         );
         (proxy, publisher)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_document_with_a_key_of_a_newer_format_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster = cluster_in_format(&folder, 5).await;
+        cluster.propose(Command::RaiseFormat { to: 5 }, TIMEOUT).await.unwrap();
+        let (_, mut publisher) = publisher(&cluster);
+        let content = on_any_port("limits: { streams: 10 }");
+        let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
+        cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
+        publisher.publish(Work { staged: true, ..Work::default() }).await;
+        let Fate::Refused { reason } = cluster.fate(1, TIMEOUT).await else { panic!("it was not refused") };
+        assert!(reason.contains("`limits.streams` requires the storage format 6"), "{reason}");
+        cluster.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

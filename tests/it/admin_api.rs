@@ -282,6 +282,23 @@ fn a_page_whose_name_leads_to_this_node_reads_and_changes_nothing() {
 }
 
 #[test]
+fn a_call_without_host_is_accepted_over_http_1_0_only() {
+    let cluster = TestCluster::start(1);
+    for (version, headers, status) in [
+        ("HTTP/1.0", "", "200"),
+        ("HTTP/1.0", "host: evil.example\r\n", "403"),
+        ("HTTP/1.0", "origin: https://evil.example\r\n", "403"),
+        ("HTTP/1.1", "connection: close\r\n", "403"),
+    ] {
+        let mut stream = TcpStream::connect(cluster.admin(0)).unwrap();
+        stream.write_all(format!("GET /v1/services {version}\r\n{headers}\r\n").as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert_eq!(&response[9..12], status, "{version} with {headers:?}: {response}");
+    }
+}
+
+#[test]
 fn every_problem_of_a_registration_is_listed() {
     let cluster = TestCluster::start(1);
     let body = r#"{"name":"a b","address":"nowhere","ttl":"soon","weight":0}"#;

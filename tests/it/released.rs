@@ -29,13 +29,16 @@ const FREE: [&str; 10] = [
     "markdownDescription",
 ];
 
-/// The folders of all releases.
+/// Every release. They are listed by name, so that a missing directory fails the tests instead of skipping them.
+const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
+
+/// The directories of all releases.
 fn releases() -> Vec<PathBuf> {
     let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/released");
-    let mut releases: Vec<_> = fs::read_dir(all).unwrap().map(|entry| entry.unwrap().path()).collect();
-    releases.sort();
-    assert!(!releases.is_empty());
-    releases
+    let found: BTreeSet<_> = fs::read_dir(&all).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let releases = RELEASES.map(|version| all.join(version));
+    assert_eq!(found, releases.clone().into());
+    releases.into()
 }
 
 /// A file of each release that has it, which not every one has.

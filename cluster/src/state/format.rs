@@ -6,14 +6,17 @@
 //! new format ([`Command::format`]); it is proposed only once the cluster's format allows it. What a command does changes
 //! only with the format in the state, too: two builds with one log hold equal bytes.
 //!
+//! Release 0.1.0 has format 4, 0.2.0 has format 5, and 0.3.0 has format 6.
+//!
 //! | format | what is new |
 //! |---|---|
 //! | 2 | the first that a build of today reads |
 //! | 3 | [`Command::RaiseFormat`]: the cluster's format itself; a restored document does not come into force under a number that was refused |
 //! | 4 | [`Command::Lease`], and the leases of budgets in the state |
 //! | 5 | [`Command::RegisterLimited`], and who registered what in the state |
-//! | 6 | of the release to come: all that it adds shares this number; [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`], and who is held back in the state; the contents that the document has had; the chain over all entries, and its lineage; which instances near the nodes were there before; [`Command::Seal`], and the secrets in the state; [`Command::Check`], and the checks in the state; leases of [`ANY_BUDGET`] |
-//! | 7 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
+//! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`], and who is held back in the state; the contents that the document has had; the chain over all entries, and its lineage; which instances near the nodes were there before; [`Command::Seal`], and the secrets in the state; [`Command::Check`], and the checks in the state; leases of [`ANY_BUDGET`] |
+//! | 7 | no command yet. Everything that the next release adds shares this number |
+//! | 8 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use super::{
     budget::{ANY_BUDGET, ANY_BUDGET_SINCE, Grant},
@@ -21,7 +24,7 @@ use super::{
 };
 
 /// The newest format that this build understands.
-pub const FORMAT: u8 = if cfg!(feature = "next-format") { 7 } else { 6 };
+pub const FORMAT: u8 = if cfg!(feature = "next-format") { 8 } else { 7 };
 
 /// The oldest format that this build reads, and the one in which every cluster begins. What is older was never
 /// released.
@@ -58,7 +61,7 @@ impl Command {
             Self::Check(_) | Self::Restore { step: RestoreStep::Checks(_), .. } => 6,
             Self::Seal(_) | Self::Restore { step: RestoreStep::Sealed { .. }, .. } => SEALED_SINCE,
             #[cfg(feature = "next-format")]
-            Self::DeregisterCounted { .. } => 7,
+            Self::DeregisterCounted { .. } => 8,
             Self::Tick { .. }
             | Self::Register(_)
             | Self::Deregister { .. }
@@ -84,7 +87,7 @@ impl Command {
     #[cfg(feature = "next-format")]
     pub(crate) fn written_in(self, format: u8) -> Self {
         match self {
-            Self::Deregister { id } if format >= 7 => Self::DeregisterCounted { id },
+            Self::Deregister { id } if format >= 8 => Self::DeregisterCounted { id },
             Self::Once { key, fingerprint, command } => {
                 Self::Once { key, fingerprint, command: Box::new(command.written_in(format)) }
             }

@@ -94,7 +94,7 @@ pub struct State {
     /// Written from format 6 on. Its changes have no index: no reader of the registry or the document sees them.
     #[serde(skip)]
     sealed: Sealed,
-    /// Deregistrations since format 7; written from that one on.
+    /// Deregistrations since format 8; written from that one on.
     #[cfg(feature = "next-format")]
     #[serde(skip)]
     counted: u64,
@@ -570,7 +570,7 @@ impl State {
         if self.members.has(node) { spenders } else { (spenders + 1).max(2) }
     }
 
-    /// Deregistrations since format 7.
+    /// Deregistrations since format 8.
     #[cfg(feature = "next-format")]
     #[must_use]
     pub fn counted(&self) -> u64 {
@@ -632,7 +632,7 @@ impl State {
         self
     }
 
-    /// With what follows those from format 7 on.
+    /// With what follows those from format 8 on.
     #[cfg(feature = "next-format")]
     pub(crate) fn with_counted(self, counted: u64) -> Self {
         Self { counted, ..self }

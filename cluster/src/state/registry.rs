@@ -5,6 +5,7 @@
 //! tick ([`SPREAD_TICKS`]); `totals` is what the lives say that have a registrar. Neighbours: `State::apply` calls,
 //! `clock` says what time it is.
 
+mod addresses;
 mod checks;
 
 use std::{
@@ -16,6 +17,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, Serializer};
 
+use self::addresses::Addresses;
 pub(crate) use self::checks::KeptChecks;
 pub use self::checks::Listed;
 pub(super) use self::checks::{Effect, Planned};
@@ -50,7 +52,7 @@ pub struct Registry {
     services: Ids,
     deadlines: BTreeSet<(u64, Arc<str>)>,
     /// The addresses of those that live by heartbeats or have probes, and who has them.
-    addresses: BTreeSet<(Arc<str>, Arc<str>)>,
+    addresses: Addresses,
     /// The services that expire over several ticks, and how many instances at each.
     spread: BTreeMap<Arc<str>, usize>,
     /// What those have registered who may have only so much, by name.
@@ -339,15 +341,14 @@ impl Registry {
         if !instance.has_port() || was.is_some_and(|was| (&was.name, &was.address) == (name, address)) {
             return Vec::new();
         }
-        let address: Arc<str> = address.as_str().into();
-        let others =
-            self.addresses.range((address.clone(), "".into())..).take_while(|(of, _)| *of == address);
-        let is_other = |id: &Arc<str>| {
-            self.instances.get(id).is_some_and(|other| {
-                other.instance.name != *name && (other.deadline_ms.is_some() || other.has_failed(now_ms))
-            })
+        let can_be_held = |id: &&Arc<str>| {
+            self.instances
+                .get(*id)
+                .is_some_and(|other| other.deadline_ms.is_some() || other.has_failed(now_ms))
         };
-        let others: Vec<_> = others.map(|(_, id)| id.clone()).filter(is_other).collect();
+        // Every release reports the changes in the order of the ids.
+        let others: BTreeSet<_> =
+            self.addresses.of_other_services(address, name).filter(can_be_held).cloned().collect();
         let mut held = Vec::new();
         for id in others {
             self.held.add(id.clone(), HoldReason::AddressTaken, now_ms, None);
@@ -421,7 +422,7 @@ impl Registry {
         let Instance { id, name, .. } = &*life.instance;
         if let Some(deadline_ms) = life.deadline_ms {
             self.deadlines.insert((deadline_ms, id.clone()));
-            self.addresses.insert(life.instance.place());
+            self.addresses.insert(&life.instance);
         }
         self.services.entry(name.clone()).or_default().insert(id.clone());
         self.count(&life);
@@ -442,7 +443,7 @@ impl Registry {
         let Life { instance, deadline_ms, .. } = life;
         if let Some(deadline_ms) = deadline_ms {
             self.deadlines.remove(&(deadline_ms, instance.id.clone()));
-            self.addresses.remove(&instance.place());
+            self.addresses.remove(&instance);
         }
         self.held.remove(id, HoldReason::AddressTaken);
         self.held.remove(id, HoldReason::CheckFailed);
@@ -567,11 +568,6 @@ impl Instance {
     /// Consul's clients may register one that listens nowhere, such as a worker.
     fn has_port(&self) -> bool {
         !self.address.ends_with(":0")
-    }
-
-    /// Its address, and who has it.
-    fn place(&self) -> (Arc<str>, Arc<str>) {
-        (self.address.as_str().into(), self.id.clone())
     }
 }
 

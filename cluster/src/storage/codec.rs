@@ -186,7 +186,7 @@ const SECTIONS: &[Section] = &[
     },
     #[cfg(feature = "next-format")]
     Section {
-        since: 7,
+        since: 8,
         write: |state, bytes| extended(bytes, &state.counted()),
         read: |state, bytes| with(state, bytes, State::with_counted),
     },

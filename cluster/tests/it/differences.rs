@@ -4,6 +4,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Instant,
 };
 
 use gogate_cluster::{
@@ -362,5 +363,73 @@ async fn founders_whose_disks_are_from_before_the_first_vote_do_not_found_anew()
     let nodes = start_all(&places).await;
     eventually("all have what was left", || nodes.iter().all(|node| has(node, "first")).then_some(())).await;
     all_hold_the_same(&nodes).await;
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_majority_keeps_its_state_when_the_first_node_is_restored_to_when_it_was_alone() {
+    let places = places(3);
+    let first = places[0].start(&places[..1]).await.unwrap();
+    register(&first, "always").await;
+    first.shutdown().await;
+    let copy = Copy::of(&places[0]);
+    let mut nodes = vec![places[0].start(&places[..1]).await.unwrap()];
+    for place in &places[1..] {
+        nodes.push(place.start(&places[..1]).await.unwrap());
+    }
+    eventually("three nodes vote", || {
+        (nodes[0].status().members.iter().filter(|member| member.voter).count() == 3).then_some(())
+    })
+    .await;
+    write_and_keep(&nodes, "acknowledged", 20).await;
+
+    // The restored node believes that it is the only voter, and elects itself.
+    nodes.remove(0).shutdown().await;
+    copy.put_back(&places[0]);
+    nodes.push(places[0].start(&places[..1]).await.unwrap());
+    eventually("the restored node takes the majority's state", || {
+        has(&nodes[2], "acknowledged-19").then_some(())
+    })
+    .await;
+    all_hold_the_same(&nodes).await;
+    assert!(set_aside(&places[1]).is_empty() && set_aside(&places[2]).is_empty());
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
+    let places = third_is_ahead_by(1, ENTRIES_AHEAD).await;
+    let mut nodes = start_with_short_logs(&places[..2], &places).await;
+    write_and_keep(&nodes, "new", 1).await;
+    nodes.extend(start_with_short_logs(&places[2..], &places).await);
+    let deadline = Instant::now() + TIMEOUT;
+    while let Err(error) = nodes[2].linearizable(TIMEOUT).await {
+        assert!(Instant::now() < deadline, "no read succeeds: {error}");
+        tokio::task::yield_now().await;
+    }
+    assert!(has(&nodes[2], "new-0"), "the read misses an acknowledged write");
+    shutdown_all(nodes).await;
+}
+
+/// The third node has the write in its log, but may not have recorded that the write is committed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_write_of_a_log_is_saved_before_restored_nodes_replace_it() {
+    let places = places(3);
+    let nodes = start_all(&places).await;
+    eventually("the format has the chain", || (nodes[0].read(State::format) >= 6).then_some(())).await;
+    write_and_keep(&nodes, "always", 1).await;
+    shutdown_all(nodes).await;
+    let copies = [Copy::of(&places[0]), Copy::of(&places[1])];
+    let nodes = start_all(&places).await;
+    register(&nodes[2], "last").await;
+    shutdown_all(nodes).await;
+
+    copies.iter().zip(&places).for_each(|(copy, place)| copy.put_back(place));
+    let mut nodes = start_with_short_logs(&places[..2], &places).await;
+    write_and_keep(&nodes, "new", 5).await;
+    nodes.extend(start_with_short_logs(&places[2..], &places).await);
+    eventually("the third node follows", || has(&nodes[2], "new-4").then_some(())).await;
+    let saved = set_aside(&places[2]);
+    assert!(saved.iter().flat_map(|backup| &backup.instances).any(|instance| &*instance.id == "last"));
     shutdown_all(nodes).await;
 }

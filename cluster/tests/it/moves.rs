@@ -2,10 +2,11 @@
 
 use std::{net::TcpListener, time::Duration};
 
-use gogate_cluster::{Cluster, ClusterConfig};
+use gogate_cluster::{Cluster, ClusterConfig, state::Command};
 
 use crate::harness::{
-    Place, TIMEOUT, eventually, eventually_within, has, leader, places, register, shutdown_all, start_all,
+    Place, TIMEOUT, eventually, eventually_within, has, leader, places, register, registration, shutdown_all,
+    start_all,
 };
 
 /// Long enough for nodes that hear no leader to look for each other.
@@ -148,5 +149,63 @@ async fn a_copy_of_a_disk_beside_its_original_takes_part_in_nothing() {
     })
     .await;
     nodes.push(clone);
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_nodes_write_again_after_the_follower_has_moved() {
+    let places = places(2);
+    let mut nodes = start_all(&places).await;
+    register(&nodes[0], "before").await;
+    let moves = 1 - leader(&nodes).await;
+    nodes.remove(moves).shutdown().await;
+    nodes.push(Cluster::start(at_new_address(&places[moves], &addresses(&places))).await.unwrap());
+    register(&nodes[1], "after").await;
+    eventually("both have the write", || nodes.iter().all(|node| has(node, "after")).then_some(())).await;
+    shutdown_all(nodes).await;
+}
+
+/// The two nodes cannot distinguish this from a clone beside a partition, where the other side may be writing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_it() {
+    let places = places(3);
+    let nodes = start_all(&places).await;
+    register(&nodes[0], "before").await;
+    for node in &nodes {
+        node.linearizable(TIMEOUT).await.unwrap();
+    }
+    let id = nodes[1].node_id();
+    shutdown_all(nodes).await;
+    let config = at_new_address(&places[1], &addresses(&places));
+    let address = config.advertise.clone();
+    let nodes = vec![places[0].start(&places).await.unwrap(), Cluster::start(config).await.unwrap()];
+
+    let advice = eventually("the moved node names the command", || nodes[1].vote_problem()).await;
+    assert!(advice.contains(&format!("`gogate cluster add {address}`")), "{advice}");
+    let early = nodes[0].propose(Command::Register(registration("early")), Duration::from_secs(4)).await;
+    assert!(early.is_err(), "an unconfirmed node formed a majority: {early:?}");
+
+    assert_eq!(nodes[0].add_member(&address, false, TIMEOUT).await, Ok(id));
+    register(&nodes[1], "after").await;
+    assert_eq!(nodes[1].vote_problem(), None);
+    assert!(has(&nodes[1], "before"));
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_learner_keeps_its_vote_when_it_moves() {
+    let places = places(3);
+    let mut nodes = start_all(&places[..2]).await;
+    let as_learner = |config| ClusterConfig { learner: true, ..config };
+    let learner = Cluster::start(as_learner(places[2].config(&places[..2]))).await.unwrap();
+    let id = learner.node_id();
+    nodes[0].promote_member(id, TIMEOUT).await.unwrap();
+    eventually("it knows of its vote", || known_at(&learner, id)?.1.then_some(())).await;
+    learner.shutdown().await;
+
+    let config = as_learner(at_new_address(&places[2], &addresses(&places[..2])));
+    let known = Some((config.advertise.clone(), true));
+    nodes.push(Cluster::start(config).await.unwrap());
+    eventually("it votes at its new address", || (known_at(&nodes[0], id) == known).then_some(())).await;
     shutdown_all(nodes).await;
 }

@@ -15,7 +15,7 @@ use std::{
 use arc_swap::ArcSwap;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use gogate_cluster::state::Registrar;
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName, Version, header};
 use tokio::sync::watch;
 
 use super::{
@@ -150,11 +150,12 @@ impl Access {
     pub(super) fn identify(
         &self,
         is_required: bool,
+        version: Version,
         headers: &HeaderMap,
         origin: &Origin,
     ) -> Result<Caller, ApiError> {
         let has_another_login = headers.contains_key(TOKEN) && headers.contains_key(header::AUTHORIZATION);
-        self.find_caller(is_required, headers, origin).map_err(|error| match error {
+        self.find_caller(is_required, version, headers, origin).map_err(|error| match error {
             // A browser that gets 401 forgets the password that it has sent, and asks for it again.
             ApiError::Unauthenticated { .. } if has_another_login => {
                 ApiError::NotAllowed { detail: error.to_string() }
@@ -166,6 +167,7 @@ impl Access {
     fn find_caller(
         &self,
         is_required: bool,
+        version: Version,
         headers: &HeaderMap,
         origin: &Origin,
     ) -> Result<Caller, ApiError> {
@@ -174,7 +176,7 @@ impl Access {
         let mut validity = Validity::default();
         let who = match &**known {
             Known::Anyone => {
-                self.hosts.check_host(headers)?;
+                self.hosts.check_host(version, headers)?;
                 None
             }
             _ if !is_required => None,
@@ -530,7 +532,9 @@ mod tests {
     fn callers_are_told_by_token_or_certificate() {
         let access = access();
         let who = |headers: &HeaderMap, names: &[&str]| {
-            access.identify(true, headers, &origin(names)).map(|caller| caller.name().map(str::to_owned))
+            access
+                .identify(true, Version::HTTP_11, headers, &origin(names))
+                .map(|caller| caller.name().map(str::to_owned))
         };
         assert_eq!(who(&with("bearer  registering "), &[]), Ok(Some("g".into())));
         assert_eq!(who(&HeaderMap::new(), &["x", "c.internal"]), Ok(Some("c".into())));
@@ -545,7 +549,7 @@ mod tests {
         let mut twice = with("Bearer registering");
         twice.append(header::AUTHORIZATION, "Bearer registering".parse().unwrap());
         assert!(who(&twice, &[]).is_err());
-        let open = access.identify(false, &with("Bearer wrong"), &origin(&[])).unwrap();
+        let open = access.identify(false, Version::HTTP_11, &with("Bearer wrong"), &origin(&[])).unwrap();
         assert_eq!(open.name(), None);
     }
 
@@ -561,8 +565,9 @@ mod tests {
     #[test]
     fn a_registrar_is_limited_to_its_services() {
         let access = access();
-        let caller =
-            |token: &str| access.identify(true, &with(&format!("Bearer {token}")), &origin(&[])).unwrap();
+        let caller = |token: &str| {
+            access.identify(true, Version::HTTP_11, &with(&format!("Bearer {token}")), &origin(&[])).unwrap()
+        };
         let (reader, registrar) = (caller("reading"), caller("registering"));
         assert_eq!((reader.role(), registrar.role()), (Role::Read, Role::Register));
         assert!(registrar.check_service("api").is_ok());

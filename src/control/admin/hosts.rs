@@ -8,7 +8,7 @@
 
 use std::net::IpAddr;
 
-use http::{HeaderMap, header};
+use http::{HeaderMap, Version, header};
 
 use super::error::ApiError;
 use crate::config::problem::shown;
@@ -39,7 +39,11 @@ impl Hosts {
     }
 
     /// Refuses a call by a name that is not this node's.
-    pub(super) fn check_host(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+    pub(super) fn check_host(&self, version: Version, headers: &HeaderMap) -> Result<(), ApiError> {
+        // `Host` is optional in HTTP/1.0. Browsers always send it, so such a call cannot be DNS rebinding.
+        if version == Version::HTTP_10 && !headers.contains_key(header::HOST) {
+            return Ok(());
+        }
         let called = text(headers, header::HOST).unwrap_or_default();
         let host = host_of(called);
         let is_name = |name: &String| name.eq_ignore_ascii_case(host);
@@ -100,7 +104,8 @@ mod tests {
 
     #[test]
     fn a_node_is_called_by_its_address_or_one_of_its_names() {
-        let is_taken = |host: &str| hosts().check_host(&headers(&[(header::HOST, host)])).is_ok();
+        let is_taken =
+            |host: &str| hosts().check_host(Version::HTTP_11, &headers(&[(header::HOST, host)])).is_ok();
         for own in
             ["127.0.0.1:7070", "[::1]:7070", "[::1]", "10.0.0.1", "localhost:1", "N1:7070", "box.internal"]
         {
@@ -123,7 +128,7 @@ mod tests {
         ] {
             assert!(!is_taken(foreign), "{foreign}");
         }
-        assert!(hosts().check_host(&HeaderMap::new()).is_err());
+        assert!(hosts().check_host(Version::HTTP_11, &HeaderMap::new()).is_err());
     }
 
     #[test]

@@ -384,7 +384,9 @@ impl Registry {
         for check in life.checks() {
             self.check_ids.entry(check.definition.id.clone()).or_default().insert(id.clone());
         }
-        self.addresses.extend(life.has_only_probes().then(|| life.instance.place()));
+        if life.has_only_probes() {
+            self.addresses.insert(&life.instance);
+        }
         self.checks_due.extend(life.checks_due_ms().map(|due_ms| (due_ms, id.clone())));
     }
 
@@ -403,7 +405,7 @@ impl Registry {
             super::remove_from(&mut self.check_ids, &check.definition.id, id);
         }
         if life.has_only_probes() {
-            self.addresses.remove(&life.instance.place());
+            self.addresses.remove(&life.instance);
         }
         if let Some(due_ms) = life.checks_due_ms() {
             self.checks_due.remove(&(due_ms, id.clone()));

@@ -1,0 +1,121 @@
+//! A majority that can communicate makes progress, and a node that cannot write reports it (P10).
+
+use std::{net::TcpListener, time::Duration};
+
+use futures_util::future::try_join_all;
+use gogate_cluster::{Cluster, ClusterConfig, state::Command};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    sync::mpsc,
+    task::JoinSet,
+    time::Instant,
+};
+
+use crate::harness::{
+    Gate, Place, TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all,
+};
+
+/// Starts nodes that are reached only through `addresses`.
+async fn start_behind(places: &[Place], addresses: &[String]) -> Vec<Cluster> {
+    let start = |(place, address): (&Place, &String)| {
+        let config = place.config(places);
+        Cluster::start(ClusterConfig { advertise: address.clone(), peers: addresses.to_vec(), ..config })
+    };
+    let nodes = try_join_all(places.iter().zip(addresses).map(start)).await.unwrap();
+    register(&nodes[0], "first").await;
+    nodes
+}
+
+async fn start_behind_gates(places: &[Place]) -> (Vec<Cluster>, Vec<Gate>) {
+    let mut gates = Vec::new();
+    for place in places {
+        gates.push(Gate::before(place.address.clone()).await);
+    }
+    let addresses: Vec<_> = gates.iter().map(|gate| gate.address.clone()).collect();
+    (start_behind(places, &addresses).await, gates)
+}
+
+/// Forwards connections to `target`, and delays the bytes of each direction by `delay`.
+async fn long_link(listener: TcpListener, target: String, delay: Duration) {
+    listener.set_nonblocking(true).unwrap();
+    let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+    let mut connections = JoinSet::new();
+    while let Ok((near, _)) = listener.accept().await {
+        let Ok(far) = tokio::net::TcpStream::connect(&target).await else { continue };
+        let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
+        connections.spawn(copy_delayed(from_near, to_far, delay));
+        connections.spawn(copy_delayed(from_far, to_near, delay));
+    }
+}
+
+async fn copy_delayed(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, delay: Duration) {
+    let (sender, mut in_flight) = mpsc::channel(256);
+    let read = async move {
+        let mut chunk = vec![0; 1 << 16];
+        while let Ok(length @ 1..) = from.read(&mut chunk).await {
+            if sender.send((Instant::now() + delay, chunk[..length].to_vec())).await.is_err() {
+                break;
+            }
+        }
+    };
+    let write = async move {
+        while let Some((arrival, chunk)) = in_flight.recv().await {
+            tokio::time::sleep_until(arrival).await;
+            if to.write_all(&chunk).await.is_err() {
+                break;
+            }
+        }
+    };
+    tokio::join!(read, write);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
+    let places = places(3);
+    let (mut links, mut addresses) = (JoinSet::new(), Vec::new());
+    for place in &places {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        addresses.push(listener.local_addr().unwrap().to_string());
+        links.spawn(long_link(listener, place.address.clone(), Duration::from_millis(150)));
+    }
+    let mut nodes = start_behind(&places, &addresses).await;
+    nodes.remove(leader(&nodes).await).shutdown().await;
+    register(&nodes[0], "after").await;
+    nodes[1].linearizable(TIMEOUT).await.unwrap();
+    assert!(has(&nodes[1], "first") && has(&nodes[1], "after"));
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_without_a_majority_steps_down_and_reports_that_writes_are_impossible() {
+    let places = places(3);
+    let (nodes, gates) = start_behind_gates(&places).await;
+    let old = &nodes[leader(&nodes).await];
+    gates.iter().for_each(Gate::shut);
+    eventually("no node leads, and all report it", || {
+        nodes.iter().all(|node| !node.metrics().is_leader && node.write_problem().is_some()).then_some(())
+    })
+    .await;
+    gates.iter().for_each(Gate::open);
+    register(old, "after").await;
+    eventually("writes are possible again", || old.write_problem().is_none().then_some(())).await;
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followers_write_although_a_firewall_blocks_calls_to_the_leader() {
+    let places = places(3);
+    let (nodes, gates) = start_behind_gates(&places).await;
+    let blocked = leader(&nodes).await;
+    gates[blocked].shut();
+    for follower in (0..3).filter(|node| *node != blocked) {
+        // A write that was sent into the firewall waits for its whole timeout.
+        let deadline = Instant::now() + TIMEOUT;
+        let write = || Command::Register(registration(&format!("at-{follower}")));
+        while let Err(error) = nodes[follower].propose(write(), Duration::from_secs(2)).await {
+            assert!(Instant::now() < deadline, "no write succeeds: {error}");
+        }
+    }
+    gates[blocked].open();
+    shutdown_all(nodes).await;
+}

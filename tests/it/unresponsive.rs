@@ -1,0 +1,27 @@
+//! A node that stops responding, as after a power cut, does not delay the others.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use crate::harness::{TestCluster, eventually};
+
+/// The leader logs this when it has waited for a node until the timeout.
+const WAITED: &str = "node does not respond: the document is activated without it";
+
+#[test]
+fn documents_are_activated_without_waiting_for_a_node_that_is_known_to_be_unresponsive() {
+    let cluster = TestCluster::start(3);
+    let leader = cluster.leader();
+    let (other, paused) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.signal(paused, Signal::STOP);
+    let waits = || [leader, other].map(|node| cluster.log(node).matches(WAITED).count());
+    let mut version = 0;
+    eventually(Duration::from_secs(60), "a document is activated without a wait", || {
+        version += 1;
+        let before = waits();
+        cluster.apply(leader, &format!("routes: [{{ name: r{version}, respond: {{ status: 200 }} }}]"));
+        if waits() == before { Ok(()) } else { Err(format!("version {version} waited for the node")) }
+    });
+    cluster.signal(paused, Signal::CONT);
+}
