@@ -27,7 +27,7 @@ use crate::{
 
 pub use fault::Nemesis;
 pub use impairment::Impairment;
-pub use restores::{FIRST_NODE, grow_from_first};
+pub use restores::{FIRST_NODE, grow_from_first, join_first};
 pub use saved_states::SavedStates;
 pub use victims::{Victims, start_and_tell};
 

@@ -46,6 +46,11 @@ pub fn grow_from_first(
     victims.processes.kill(&[FIRST_NODE])?;
     victims.processes.reap(&[FIRST_NODE])?;
     prepare(victims)?;
+    join_first(victims)
+}
+
+/// Starts the first node, and lets the others join it with empty disks. Returns false if the cluster does not form.
+pub fn join_first(victims: &mut Victims<'_>) -> io::Result<bool> {
     for node in victims.others(FIRST_NODE) {
         victims.processes.renew(node, Joins::ByItself)?;
     }

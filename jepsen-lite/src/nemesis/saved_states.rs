@@ -11,6 +11,9 @@ use crate::{
 /// The beginning of the name of a saved state, which is a file in the data directory.
 const FILE_PREFIX: &str = "set-aside";
 
+/// The beginning of the name of a file with uncommitted writes. Raft replaces such writes after any fail-over.
+const UNCOMMITTED_PREFIX: &str = "set-aside-uncommitted";
+
 const METRIC: &str = "\ngogate_replica_differences_total ";
 
 /// The saved states that one node had at a certain moment.
@@ -28,8 +31,15 @@ impl SavedStates {
         Ok(Self { node, files, times_logged: processes.times_logged(node, FILE_PREFIX) })
     }
 
+    /// Returns whether the node has since given up a state that it had applied.
+    pub fn has_discarded(&self, processes: &Processes) -> io::Result<bool> {
+        let added = self.added(processes)?;
+        let uncommitted = processes.read_files(self.node, UNCOMMITTED_PREFIX)?;
+        Ok(added.iter().any(|file| !uncommitted.contains(file)))
+    }
+
     /// Returns the contents of the files that the node has saved since.
-    pub fn added(&self, processes: &Processes) -> io::Result<Vec<Vec<u8>>> {
+    fn added(&self, processes: &Processes) -> io::Result<Vec<Vec<u8>>> {
         let mut files = processes.read_files(self.node, FILE_PREFIX)?;
         files.retain(|file| !self.files.contains(file));
         Ok(files)

@@ -112,7 +112,7 @@ fn round(stage: &mut Stage, links: &Links, nemesis: Nemesis, rng: &mut StdRng) -
     let victims = victims(stage, links, &all, leader, false);
     // A node that takes the majority's state would hide from the clients that its own was wrong.
     for (node, saved) in all.iter().zip(saved) {
-        if fault.diverged() != Some(*node) && !saved.added(victims.processes)?.is_empty() {
+        if fault.diverged() != Some(*node) && saved.has_discarded(victims.processes)? {
             let problem =
                 format!("it discarded its state after {nemesis:?}, although it agreed with the majority");
             victims.finding(*node, &problem);

@@ -9,7 +9,7 @@ use std::{io, path::Path, thread, time::Duration};
 use super::{Stage, faults::victims};
 use crate::{
     history::{Event, FaultKind},
-    nemesis::{self, FIRST_NODE, SERVES_WITHIN, Victims, grow_from_first, start_and_tell},
+    nemesis::{self, FIRST_NODE, SERVES_WITHIN, Victims, grow_from_first, join_first, start_and_tell},
     processes::Joins,
     workload::{Site, Workload},
 };
@@ -37,10 +37,7 @@ pub(super) fn run(
     let new = stage.processes.program(FIRST_NODE).to_owned();
     all.iter().for_each(|node| stage.processes.set_program(*node, old));
     let links = stage.links()?;
-    // The log of a recovered cluster lacks its beginning, so every node that joins needs a snapshot. Otherwise a leader sends
-    // a snapshot only after 100,000 entries.
-    let recover = |cluster: &mut Victims<'_>| cluster.processes.recover(FIRST_NODE);
-    if !grow_from_first(&mut victims(&mut stage, &links, &all, None, false), recover)? {
+    if !form_recovered(&mut victims(&mut stage, &links, &all, None, false))? {
         return stage.finish();
     }
     stage.progress("the old release serves");
@@ -76,6 +73,18 @@ pub(super) fn run(
         stage.serve(&all);
     }
     stage.finish()
+}
+
+/// Forms a cluster whose log lacks its beginning, so that every node that joins needs a snapshot. Otherwise a leader sends a
+/// snapshot only after 100,000 entries. Only a cluster of several nodes can be recovered.
+fn form_recovered(cluster: &mut Victims<'_>) -> io::Result<bool> {
+    if !grow_from_first(cluster, |_| Ok(()))? {
+        return Ok(false);
+    }
+    cluster.processes.kill(&cluster.nodes)?;
+    cluster.processes.reap(&cluster.nodes)?;
+    cluster.processes.recover(FIRST_NODE)?;
+    join_first(cluster)
 }
 
 impl Upgrade<'_> {
@@ -136,11 +145,10 @@ impl Upgrade<'_> {
         let received = cluster.expect(leader, "it took no snapshot", || {
             probe.json(leader, "POST", "/v1/cluster/snapshot")["nodes"][cluster.processes.name(leader)]
                 .is_u64()
-        }) && cluster.expect(SPARE, "it did not start", || probe.probe(SPARE, "/healthz"))
-            && cluster.expect(SPARE, "it was not added", || {
-                probe.member(leader, name).is_object() || probe.add(leader, name, address, true).is_ok()
-            })
-            && cluster.expect(SPARE, "it received no snapshot", || cluster.processes.has_snapshot(SPARE))
+        }) && cluster.expect(SPARE, "it was not added", || {
+            probe.member(leader, name).is_object() || probe.add(leader, name, address, true).is_ok()
+        }) && cluster
+            .expect(SPARE, "it received no snapshot", || cluster.processes.has_snapshot(SPARE))
             && cluster.expect(SPARE, "it is not ready", || probe.probe(SPARE, "/readyz"))
             && cluster.expect(SPARE, "its instances differ from the leader's", || {
                 let _pause = self.workload.pause();
