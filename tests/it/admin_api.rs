@@ -288,7 +288,7 @@ fn a_call_without_host_is_accepted_over_http_1_0_only() {
         ("HTTP/1.0", "", "200"),
         ("HTTP/1.0", "host: evil.example\r\n", "403"),
         ("HTTP/1.0", "origin: https://evil.example\r\n", "403"),
-        ("HTTP/1.1", "connection: close\r\n", "403"),
+        ("HTTP/1.1", "connection: close\r\n", "400"),
     ] {
         let mut stream = TcpStream::connect(cluster.admin(0)).unwrap();
         stream.write_all(format!("GET /v1/services {version}\r\n{headers}\r\n").as_bytes()).unwrap();

@@ -352,7 +352,11 @@ async fn a_node_that_gets_a_snapshot_tells_its_watchers_to_look_again_and_goes_o
     }
     gates[away].open.send_replace(true);
 
-    let told = next_change(&mut watcher).await;
+    // The message that was in flight when the gate shut may still arrive before the snapshot.
+    let mut told = next_change(&mut watcher).await;
+    while matches!(told, Notification::Events(_)) {
+        told = next_change(&mut watcher).await;
+    }
     assert!(matches!(told, Notification::Reset), "{told:?}");
     let mut reached = look(&mut watcher, &nodes[away], known).await;
     assert!(reached > 40);
