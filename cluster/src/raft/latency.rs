@@ -59,14 +59,21 @@ impl Latency {
         self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn record_round_trip(&self, peer: NodeId, round_trip: Duration) {
-        let (mut measurements, now) = (self.measurements(), Instant::now());
-        if !measurements.round_trips.contains_key(&peer) {
-            measurements.round_trips.retain(|_, (_, measured)| now - *measured < SAMPLE_AGE_MAX);
+    /// Records a call to `peer`. A short partition delays all calls that are in flight, and must count as one outlier.
+    pub(super) fn record_round_trip(&self, peer: NodeId, started: Instant, ended: Instant) {
+        let round_trips = &mut self.measurements().round_trips;
+        if !round_trips.contains_key(&peer) {
+            // The estimate starts from that of the other peers, because the first sample may be an outlier too.
+            let usual = round_trips.values().map(|(samples, _)| samples.median()).max();
+            round_trips.retain(|_, (_, measured)| ended - *measured < SAMPLE_AGE_MAX);
+            round_trips.insert(peer, (Samples(usual.map(|usual| [usual; 3])), started));
         }
-        let (samples, measured) = measurements.round_trips.entry(peer).or_insert((Samples::default(), now));
-        samples.record(round_trip);
-        *measured = now;
+        if let Some((samples, measured)) =
+            round_trips.get_mut(&peer).filter(|(_, measured)| started >= *measured)
+        {
+            samples.record(ended - started);
+            *measured = ended;
+        }
     }
 
     /// Marks the start of the log writer's work, or with `None` its end.
@@ -116,14 +123,27 @@ mod tests {
     fn timeouts_ignore_one_outlier_and_follow_a_lasting_change() {
         let (latency, ms) = (Latency::default(), Duration::from_millis);
         assert_eq!(latency.extend(ms(300)), ms(300));
-        latency.record_round_trip(2, ms(1));
-        latency.record_round_trip(2, ms(900));
+        let start = Instant::now();
+        let call = |peer, from, to| latency.record_round_trip(peer, start + ms(from), start + ms(to));
+        call(2, 0, 1);
+        call(2, 100, 1000);
         assert_eq!(latency.round_trip(), ms(1));
-        latency.record_round_trip(2, ms(300));
-        latency.record_round_trip(3, ms(2));
+        call(2, 1000, 1300);
+        call(3, 1000, 1002);
+        call(3, 1100, 1102);
         latency.record_sync(ms(100));
         assert_eq!([2, 3, 4].map(|peer| latency.round_trip_to(peer)), [ms(300), ms(2), ms(0)]);
         assert_eq!(latency.extend(ms(300)), ms(1900));
+    }
+
+    #[test]
+    fn calls_that_one_partition_delays_do_not_extend_timeouts() {
+        let (latency, ms, start) = (Latency::default(), Duration::from_millis, Instant::now());
+        latency.record_round_trip(2, start, start + ms(1));
+        for (peer, from) in [(2, 100), (2, 200), (2, 300), (3, 100), (3, 200)] {
+            latency.record_round_trip(peer, start + ms(from), start + ms(1900));
+        }
+        assert_eq!(latency.round_trip(), ms(1));
     }
 
     #[test]

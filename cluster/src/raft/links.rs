@@ -296,7 +296,7 @@ impl Link {
         let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
         let reply = reply.inspect_err(|status| self.note(status))?;
         if let Some(target) = &self.target {
-            self.shared.latency.record_round_trip(target.id, started.elapsed());
+            self.shared.latency.record_round_trip(target.id, started, Instant::now());
         }
         Ok(reply.into_inner())
     }

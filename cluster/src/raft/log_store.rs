@@ -164,7 +164,8 @@ impl RaftLog {
         let (durable, durable_end) = watch::channel(Some(tail.next()));
         let (taken, taken_bytes) = watch::channel(0);
         let saved_vote = watch::Sender::new(Some(tail.vote.unwrap_or_default()));
-        let shared = Arc::new(Shared { store, tail: Mutex::new(tail), saved_vote });
+        let shared =
+            Arc::new(Shared { store, tail: Mutex::new(tail), saved_vote, failure: watch::Sender::new(None) });
         let (writer, writes) = mpsc::channel(WRITER_QUEUE);
         let own = Writer::new(shared.clone(), formats, fsync, latency, durable, taken);
         let thread = thread::Builder::new()

@@ -428,11 +428,16 @@ impl Core {
         }
     }
 
-    /// Resolves when the core task has ended, with the reason.
+    /// Resolves with the reason when the core task has ended, or its log has failed. The library is not notified if a leader's
+    /// own append fails, because that append was reported before it was written.
     pub(crate) async fn stopped(&self) -> String {
         // These change seldom, the others with every entry; both end with the core.
         let mut roles = self.raft.server_metrics();
-        while roles.changed().await.is_ok() {}
+        tokio::select! {
+            biased;
+            error = self.log.failed() => return format!("the log cannot be written: {error}"),
+            () = async { while roles.changed().await.is_ok() {} } => {}
+        }
         match &self.raft.metrics().borrow().running_state {
             Ok(()) => "the consensus core is gone".to_owned(),
             Err(fatal) => fatal.to_string(),

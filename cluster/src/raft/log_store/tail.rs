@@ -31,6 +31,8 @@ pub(super) struct Shared {
     pub(super) tail: Mutex<Tail>,
     /// The vote that is on the disk. Its value is `None` once the node has stopped.
     pub(super) saved_vote: watch::Sender<Option<Vote<NodeId>>>,
+    /// The error of the first write that failed.
+    pub(super) failure: watch::Sender<Option<String>>,
 }
 
 /// What is known without reading the disk.

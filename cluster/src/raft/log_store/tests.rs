@@ -84,6 +84,17 @@ impl LogStore for SlowDisk {
 }
 
 #[tokio::test]
+async fn a_failed_sync_of_a_leaders_append_is_reported_without_another_write() {
+    let (mut log, barrier) = SlowDisk::open();
+    let view = log.view();
+    log.blocking_append([batch(0, true)]).await.unwrap();
+    let mut failed = std::pin::pin!(view.failed());
+    assert!(poll!(&mut failed).is_pending());
+    barrier.send(false).unwrap();
+    assert!(failed.await.contains("full"));
+}
+
+#[tokio::test]
 async fn what_a_leader_proposes_is_replicated_at_once_and_durable_after_its_barrier() {
     let (mut log, barrier) = SlowDisk::open();
     let (mut first, mut second) = (log.durable(), log.durable());

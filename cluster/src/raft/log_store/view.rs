@@ -20,6 +20,7 @@ use crate::{
 pub(in crate::raft) struct LogView {
     shared: Weak<Shared>,
     saved_vote: watch::Sender<Option<Vote<NodeId>>>,
+    failure: watch::Sender<Option<String>>,
 }
 
 /// How a leader's message relates to this node's log.
@@ -39,7 +40,11 @@ pub(in crate::raft) enum Fit {
 
 impl LogView {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
-        Self { shared: Arc::downgrade(shared), saved_vote: shared.saved_vote.clone() }
+        Self {
+            shared: Arc::downgrade(shared),
+            saved_vote: shared.saved_vote.clone(),
+            failure: shared.failure.clone(),
+        }
     }
 
     fn shared(&self) -> io::Result<Arc<Shared>> {
@@ -62,6 +67,13 @@ impl LogView {
         async move {
             let _ = saved.wait_for(|saved| saved.is_none_or(|saved| saved.leader_id > vote.leader_id)).await;
         }
+    }
+
+    /// Completes with the error when a write to the disk has failed.
+    pub(in crate::raft) async fn failed(&self) -> String {
+        // This view holds a sender, so the channel stays open.
+        let mut failure = self.failure.subscribe();
+        failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()).unwrap_or_default()
     }
 
     /// Ends all calls that wait with [`Self::superseded`], so that their tasks release the log.

@@ -259,6 +259,7 @@ impl Writer {
         if let Err(error) = &result {
             tracing::error!(%error, "the log cannot be written: this node leaves the consensus");
             self.broken = true;
+            self.shared.failure.send_replace(Some(error.to_string()));
             self.durable.send_replace(None);
         }
         result
