@@ -85,7 +85,7 @@ impl Differing {
         let (index, file) = (self.divergence.index, file.display());
         tracing::error!(
             index, %file,
-            "this node held another state than the majority, and takes theirs; its own can be read with `gogate cluster restore`"
+            "this node held another state than the majority, and takes theirs; acknowledged writes may now exist only in this backup file"
         );
         node.differences.note(format!("differed from the majority at entry {index}: kept in {file}"));
         Ok(())

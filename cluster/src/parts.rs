@@ -115,16 +115,18 @@ pub(crate) async fn open_node(
         timers: timers.clone(),
         unreachable: Arc::<Notify>::default(),
     };
+    let admission =
+        Admission::new(profile.clone(), group.clone(), replica.clone(), proposer.clone(), timers.replacement);
+    let admission = Arc::new(admission);
     let duties = Duties::new(
         group.clone(),
         replica.clone(),
         proposer.clone(),
         inbox.clone(),
         asks.clone(),
+        admission.clone(),
         timers.silence,
     );
-    let admission =
-        Admission::new(profile.clone(), group.clone(), replica.clone(), proposer.clone(), timers.replacement);
     let node = Node {
         id,
         profile: profile.clone(),

@@ -235,9 +235,9 @@ fn leaderless(value: &Value) -> String {
     let responding = voters.iter().filter(|node| node["state"] != "unreachable").count();
     let needed = voters.len() / 2 + 1;
     let next = if responding < needed {
-        "start one of the others; if they are lost for good, see `gogate cluster recover --help`"
+        "start one of the others, or confirm a moved one with `gogate cluster add ADDRESS`; if they are lost for good, see `gogate cluster recover --help`"
     } else {
-        "an election is in progress"
+        "an election is in progress; if it lasts, `/readyz?verbose` at each node shows why it does not vote"
     };
     format!(
         "no leader: traffic is served, but nothing can be changed. {responding} of {} voters respond, {needed} are required: {next}",

@@ -18,6 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use gogate_proto::v1;
 use tokio::sync::Mutex;
 
@@ -29,7 +30,7 @@ use crate::{
         newcomers::Newcomers,
     },
     profile::Profile,
-    raft::{Core, Link, Membership, Replica},
+    raft::{Link, Membership, Replica},
     state::{Command, NewNode, NodeId, Outcome},
     storage::codec::NodeRecord,
 };
@@ -199,8 +200,8 @@ impl Admission {
 
     /// Writes a member's new address into the membership. The caller holds [`Self::claim`].
     ///
-    /// A voter is demoted first and requests its vote again, so that a process which may still run at the old address counts for
-    /// nothing. If the others are no majority without the voter, its move must have been confirmed (`membership::moves`).
+    /// Unless the move was confirmed (`membership::moves`), a voter is demoted first and requests its vote again, so that a process
+    /// which may still run at the old address counts for nothing.
     pub(crate) async fn relocate(&self, id: NodeId, to: NodeRecord, process: u64) -> Result<(), NotYet> {
         let membership = self.group.core.roles().membership();
         let Some(known) = membership.nodes.get(&id) else { return Ok(()) };
@@ -209,20 +210,36 @@ impl Admission {
             let [voters] = membership.voters.as_slice() else {
                 return Err(NotYet::Retry("the voters are changing".to_owned()));
             };
-            if id != self.group.id() && voters.contains(&id) {
-                let limit = RESPONSIVE_WITHIN + self.group.latency().round_trip();
-                let mut responsive = self.group.responsive_voters(&membership, limit);
-                responsive.remove(&id);
-                if membership.is_majority(&responsive) {
-                    let others = voters.iter().copied().filter(|voter| *voter != id).collect();
-                    self.within_timeout(self.group.core.demote_others(others)).await?;
-                } else if self.group.links.moved_to(id, &known.peer).as_ref() != Some(&to.peer) {
+            let is_confirmed = self.group.links.moved_to(id, &known.peer).as_ref() == Some(&to.peer);
+            if id != self.group.id() && voters.contains(&id) && !is_confirmed {
+                if !membership.is_majority(&self.voters_responding_now(&membership, id).await) {
                     return Err(NotYet::Retry("the other voters are no majority".to_owned()));
                 }
+                let others = voters.iter().copied().filter(|voter| *voter != id).collect();
+                self.within_timeout(self.group.core.demote_others(others)).await?;
             }
         }
         tracing::info!(node = id, name = to.name, from = known.peer, to = to.peer, "a node has moved");
         self.within_timeout(self.group.core.set_node(id, to)).await
+    }
+
+    /// Returns this node and the voters other than `moved` that respond to a new call.
+    ///
+    /// A demotion that the remaining voters cannot commit blocks all writes and elections. Recent heartbeats do not rule that out,
+    /// because a voter may just have stopped, and a new leader assumes that all voters respond.
+    async fn voters_responding_now(&self, membership: &Membership, moved: NodeId) -> BTreeSet<NodeId> {
+        let recent =
+            self.group.responsive_voters(membership, RESPONSIVE_WITHIN + self.group.latency().round_trip());
+        let mut calls = Vec::new();
+        for (id, record) in membership.other_voters(self.group.id()) {
+            if id != moved && recent.contains(&id) {
+                let link = self.group.links.member(id, record);
+                calls.push(
+                    async move { self.process_at(link.address(), record.incarnation).await.map(|_| id) },
+                );
+            }
+        }
+        join_all(calls).await.into_iter().flatten().chain([self.group.id()]).collect()
     }
 
     async fn within_timeout(&self, change: impl Future<Output = Result<(), String>>) -> Result<(), NotYet> {
@@ -252,7 +269,7 @@ impl Admission {
         match original.filter(|(original, _)| *original != process) {
             None => Ok(()),
             Some((_, at)) => Err(format!(
-                "node {id} (`{}`) runs at {at}, and the node at {address} has a copy of its data: stop one of them, or give the new one an empty data folder",
+                "node {id} (`{}`) runs at {at}, and the node at {address} has a copy of its data: stop one of them, or give the new one an empty data folder and its own `node.name`",
                 known.name
             )),
         }
@@ -410,13 +427,30 @@ impl Admission {
         Ok(())
     }
 
-    /// Takes nodes out of the group, whatever they are in it.
+    /// Removes nodes from the group: the voters in one change, and then the learners in another. The caller holds [`Self::claim`].
     pub(crate) async fn take_out(
         &self,
         nodes: BTreeSet<NodeId>,
         membership: &Membership,
     ) -> Result<(), String> {
-        take_out(&self.group.core, nodes, membership).await
+        let [voters] = membership.voters.as_slice() else {
+            return Err("the voters are changing".to_owned());
+        };
+        let left: BTreeSet<_> = voters.difference(&nodes).copied().collect();
+        if left.is_empty() {
+            return Err("no voter would be left".to_owned());
+        }
+        if left.len() < voters.len() {
+            self.group.core.change_voters(left).await?;
+        }
+        let followers: BTreeSet<_> = nodes
+            .into_iter()
+            .filter(|id| membership.nodes.contains_key(id) && !voters.contains(id))
+            .collect();
+        if !followers.is_empty() {
+            self.group.core.remove_learners(followers).await?;
+        }
+        Ok(())
     }
 }
 
@@ -444,28 +478,4 @@ async fn pass_on(leader: &Link, mut request: v1::JoinRequest) -> v1::JoinReply {
             v1::JoinReply { retry, ..v1::JoinReply::default() }
         }
     }
-}
-
-/// Takes nodes out of the group: voters in one change, then those without a vote in another.
-pub(crate) async fn take_out(
-    core: &Core,
-    nodes: BTreeSet<NodeId>,
-    membership: &Membership,
-) -> Result<(), String> {
-    let [voters] = membership.voters.as_slice() else {
-        return Err("the voters are changing".to_owned());
-    };
-    let left: BTreeSet<_> = voters.difference(&nodes).copied().collect();
-    if left.is_empty() {
-        return Err("no voter would be left".to_owned());
-    }
-    if left.len() < voters.len() {
-        core.change_voters(left).await?;
-    }
-    let followers: BTreeSet<_> =
-        nodes.into_iter().filter(|id| membership.nodes.contains_key(id) && !voters.contains(id)).collect();
-    if !followers.is_empty() {
-        core.remove_learners(followers).await?;
-    }
-    Ok(())
 }

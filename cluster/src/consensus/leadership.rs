@@ -122,9 +122,18 @@ impl Leadership {
         if self.election.suspension() == Some(Suspension::Outdated) {
             return Some(Suspension::Outdated.to_string());
         }
+        // A voter can be elected in the middle of its own demotion. The library would step down on a timer, which is turned off.
+        if !membership.is_voter(self.group.id()) && *self.replica.applied().borrow() >= membership.index {
+            return Some("it is no longer a voter".to_owned());
+        }
         let limit = 2 * (self.timers.campaign_max + self.group.latency().round_trip());
         let responsive = self.group.responsive_voters(membership, limit);
-        (!membership.is_majority(&responsive)).then(|| "no majority responds".to_owned())
+        let reason = if self.group.latency().is_disk_stalled() {
+            "its disk is stalled"
+        } else {
+            "no majority responds"
+        };
+        (!membership.is_majority(&responsive)).then(|| reason.to_owned())
     }
 
     /// Returns when the last responses of a majority expire, or `None` if this node is a majority by itself.

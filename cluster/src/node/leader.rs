@@ -16,7 +16,7 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use crate::{
     budgets::asks::Asks,
-    consensus::{admission, batch::Proposer, group::Group},
+    consensus::{admission::Admission, batch::Proposer, group::Group},
     node::inbox::Inbox,
     raft::{Replica, Roles},
     state::{Change, ChangeKind, Command, ELAPSED_MS_MAX, NewNode, SPREAD_TICKS, TICK_PERIOD},
@@ -45,6 +45,7 @@ pub(crate) struct Duties {
     proposer: Proposer,
     inbox: Arc<Inbox>,
     asks: Arc<Asks>,
+    admission: Arc<Admission>,
     /// The services that were reported to expire over several ticks.
     spread: Mutex<BTreeSet<Arc<str>>>,
     /// How long a temporary node may be silent.
@@ -60,9 +61,10 @@ impl Duties {
         proposer: Proposer,
         inbox: Arc<Inbox>,
         asks: Arc<Asks>,
+        admission: Arc<Admission>,
         silence_max: Duration,
     ) -> Self {
-        Self { group, replica, proposer, inbox, asks, spread: Mutex::default(), silence_max }
+        Self { group, replica, proposer, inbox, asks, admission, spread: Mutex::default(), silence_max }
     }
 
     fn timeout(&self) -> Duration {
@@ -242,21 +244,22 @@ impl Duties {
         let retired: BTreeSet<_> = self.replica.read(|state| state.members().retired().collect());
         let left: BTreeSet<_> = membership.nodes.keys().copied().filter(|id| retired.contains(id)).collect();
         // Itself it cannot take out: an operator's removal hands over first.
-        if !left.is_empty() && !left.contains(&self.group.core.id()) {
-            let _ = tokio::time::timeout(
-                self.timeout(),
-                admission::take_out(&self.group.core, left, &membership),
-            )
-            .await;
+        if !left.is_empty()
+            && !left.contains(&self.group.core.id())
+            && let Some(_one_at_a_time) = self.admission.claim()
+        {
+            let _ = tokio::time::timeout(self.timeout(), self.admission.take_out(left, &membership)).await;
         }
     }
 
     /// A leader that died between the two steps of a change of voters left two sets of them.
     async fn finish_change(&self, roles: &Roles) {
         let membership = roles.membership();
-        if let [_, wanted] = membership.voters.as_slice() {
-            // Refused while somebody else is at it, which is as good; without a quorum it would never end, and the
-            // ticks with it.
+        // A change that still holds the claim completes itself, and may want to keep the former voters as learners.
+        if let [_, wanted] = membership.voters.as_slice()
+            && let Some(_one_at_a_time) = self.admission.claim()
+        {
+            // Without a majority the change would never end, and would block the ticks.
             let _ = tokio::time::timeout(self.timeout(), self.group.core.change_voters(wanted.clone())).await;
         }
     }

@@ -55,7 +55,7 @@ pub(crate) struct Node {
     pub(crate) unlogged: UnloggedHeartbeats,
     pub(crate) asks: Arc<Asks>,
     pub(crate) owners: Arc<Owners>,
-    pub(crate) admission: Admission,
+    pub(crate) admission: Arc<Admission>,
     pub(crate) commit: Arc<Durations>,
     pub(crate) fsync: Arc<Durations>,
     pub(crate) report: Arc<Mutex<Report>>,

@@ -161,6 +161,7 @@ pub(crate) fn vote_problem(node: &Node) -> Option<String> {
     let address = &node.profile.configured.advertise;
     match node.election.suspension()? {
         Suspension::CatchingUp => None,
+        Suspension::UnconfirmedMove if node.copied.borrow().is_some() => None,
         Suspension::UnconfirmedMove => Some(format!(
             "this node does not vote at its new address until all other voters confirm it; if it has moved and is not a copy of a node that still runs, confirm that with `gogate cluster add {address}`"
         )),
@@ -258,9 +259,10 @@ pub(crate) async fn ask_members<T, F: Future<Output = Option<T>>>(
     members.into_iter().map(with_result).collect()
 }
 
-/// Extends the timeout of a call by the round trips of connecting and authenticating.
+/// Extends the timeout of a call by the round trips of connecting and authenticating. The extension is at most a second,
+/// because an operator waits for these calls.
 pub(crate) fn with_connection_setup(node: &Node, timeout: Duration) -> Duration {
-    timeout + 3 * node.group.latency().round_trip()
+    timeout + Duration::from_secs(1).min(3 * node.group.latency().round_trip())
 }
 
 /// Requests another node's status. The caller sets the timeout.

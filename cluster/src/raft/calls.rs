@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::{Core, convert, log_store::Fit, trail::HashAt, types::TypeConfig};
 use crate::{
-    state::{Command, Lineage, NodeId},
+    state::{Command, Lineage, NodeId, Seal},
     storage::codec::{self, Batch},
 };
 
@@ -23,6 +23,19 @@ pub(crate) struct CheckedAppend {
     request: Option<AppendEntriesRequest<TypeConfig>>,
     /// Whether the entries replace writes that may have been acknowledged.
     pub(crate) replaces_writes: bool,
+}
+
+/// Returns whether a client may have requested `command`. Nodes propose the other commands themselves, and repeat them if
+/// they are lost.
+fn is_write(command: &Command) -> bool {
+    !matches!(
+        command,
+        Command::Tick { .. }
+            | Command::Lease(_)
+            | Command::AdmitNode(_)
+            | Command::RaiseFormat { .. }
+            | Command::Seal(Seal::Wrap { .. } | Seal::Request { .. } | Seal::Grant { .. })
+    )
 }
 
 fn vote_of(message: Option<&v1::Vote>) -> Result<Vote<NodeId>, Status> {
@@ -120,7 +133,6 @@ impl Core {
     /// Returns whether the log, from index `from` on, holds a write that a leader may have acknowledged.
     async fn has_writes_from(&self, from: u64) -> Result<bool, Status> {
         let entries = self.log.entries(from..u64::MAX).await.map_err(stopped)?;
-        let is_write = |command: &Command| !matches!(command, Command::Tick { .. } | Command::Lease(_));
         Ok(entries.iter().any(|entry| {
             let leader = entry.log_id.leader_id;
             // Only the leader of an entry acknowledges it, and this process has not committed its own entry.

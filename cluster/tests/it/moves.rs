@@ -193,6 +193,31 @@ async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_outlives_a_dead_and_a_moved_voter_writes_after_the_operator_confirms_the_move() {
+    let places = places(3);
+    let mut nodes = start_all(&places).await;
+    let leads = leader(&nodes).await;
+    let moves = (leads + 1) % 3;
+    for node in &nodes {
+        node.linearizable(TIMEOUT).await.unwrap();
+    }
+    let id = nodes[moves].node_id();
+    let survivor = nodes.remove(leads);
+    shutdown_all(nodes).await;
+    let config = at_new_address(&places[moves], &addresses(&places));
+    let address = config.advertise.clone();
+    let moved = Cluster::start(config).await.unwrap();
+    // The survivor must be the new leader, which has not yet noticed that the third voter is dead.
+    moved.hold_back();
+    eventually("the survivor steps down", || survivor.status().leader.is_none().then_some(())).await;
+
+    assert_eq!(survivor.add_member(&address, false, TIMEOUT).await, Ok(id));
+    register(&moved, "after").await;
+    assert_eq!(known_at(&survivor, id), Some((address, true)));
+    shutdown_all(vec![survivor, moved]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_learner_keeps_its_vote_when_it_moves() {
     let places = places(3);
     let mut nodes = start_all(&places[..2]).await;
