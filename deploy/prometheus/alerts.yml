@@ -87,6 +87,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} takes no part in the cluster, because its disk failed"
           runbook: docs/runbook.md#gogatenodeabsent
+      - alert: GogateReplicaDiverged
+        expr: increase(gogate_replica_differences_total[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} held another state than the other nodes: acknowledged writes may be lost"
+          runbook: docs/runbook.md#gogatereplicadiverged
       - alert: GogateNodeLags
         expr: max by (job, peer) (gogate_raft_peer_lag) > 1000
         for: 5m
