@@ -213,8 +213,7 @@ fn the_rules_of_requests_hold() {
         get("/").header("authorization", "a").header("authorization", "b"),
         Request::get("http://a:b@c/"),
     ] {
-        let response = client.send(request, "");
-        assert_eq!(client.read(response).err(), Some(Reason::PROTOCOL_ERROR));
+        assert_eq!(client.ask(request, "").0, 400);
     }
     for (request, expected) in [
         (Request::builder().method("TRACE").uri("http://a.example/"), 501),
@@ -225,6 +224,21 @@ fn the_rules_of_requests_hold() {
         assert_eq!(client.ask(request, "").0.as_u16(), expected);
     }
     assert_eq!(client.ask(get("/"), "").0, 200, "the connection goes on");
+}
+
+#[test]
+fn many_refused_requests_do_not_close_the_connection() {
+    let upstream = Upstream::echo();
+    let gateway = Gateway::start(&document(&[upstream.address]));
+    let mut client = Client::connect(gateway.address());
+    for _ in 0..10 {
+        let responses: Vec<_> =
+            (0..100).map(|_| client.send(get("/").header("host", "b.example"), "")).collect();
+        for response in responses {
+            assert_eq!(client.read(response).unwrap().0.status(), 400);
+        }
+    }
+    assert_eq!(client.ask(get("/"), "").0, 200);
 }
 
 #[test]
@@ -430,6 +444,29 @@ fn chain(endpoint: SocketAddr) -> (Gateway, Gateway) {
     let mut document = document(&[behind.address()]);
     service(&mut document).protocol = ServiceProtocol::Http2;
     (Gateway::start_with(1, Duration::ZERO, &document), behind)
+}
+
+#[test]
+fn a_response_head_above_the_limit_from_an_http2_service_becomes_502() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let mut document = document(&[listener.local_addr().unwrap()]);
+    service(&mut document).protocol = ServiceProtocol::Http2;
+    runtime.spawn(async move {
+        while let Ok((tcp, _)) = listener.accept().await {
+            let mut connection = h2::server::handshake(tcp).await.unwrap();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                let kilobytes = request.uri().path()[1..].parse().unwrap();
+                // HPACK sends each repetition of the header as one byte.
+                let head =
+                    (0..kilobytes).fold(Response::builder(), |head, _| head.header("x-a", "a".repeat(1000)));
+                respond.send_response(head.body(()).unwrap(), true).unwrap();
+            }
+        }
+    });
+    let gateway = Gateway::start(&document);
+    let mut client = Client::connect(gateway.address());
+    assert_eq!(["/50", "/100"].map(|path| client.ask(get(path), "").0.as_u16()), [200, 502]);
 }
 
 #[test]

@@ -177,8 +177,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
     let stays = *keep_alive && !closes && end != End::Connection && reader.skip_body();
     let buffers = &client.worker.buffers;
     let bytes = {
-        let mut out = buffers.scratch.borrow_mut();
-        out.clear();
+        let mut out = buffers.scratch.borrow_empty();
         out.extend_from_slice(reader.take_unsaid());
         write_head(&mut out, &head, body.lines.take(), &asked, end, stays, &buffers.date);
         Rc::from(&out[..])

@@ -16,6 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, Stream};
+use socket2::SockRef;
 
 use crate::{
     config::document::Limits,
@@ -31,7 +32,7 @@ use crate::{
             frame::Code,
             session::{Request, Session},
         },
-        worker::{deadline::Wait, io::Io, socket},
+        worker::{deadline::Wait, error::ProxyError, io::Io, memory, socket},
     },
 };
 
@@ -45,6 +46,10 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// What is read at a turn: other connections of the thread have theirs.
 const TURN_BYTES: usize = 32 << 10;
+
+/// Maximum number of unsent bytes in the kernel. Every frame waits behind them, so on a slow link a longer queue would delay
+/// window updates and the turns of other streams by minutes.
+const KERNEL_UNSENT_MAX: u32 = 128 << 10;
 
 /// The reasons in `gogate_rejections_total` of a connection that was closed for [`RESETS_MAX`], and of one that sent
 /// frames that ask for nothing.
@@ -78,6 +83,8 @@ struct Streams<'a, F> {
 
 /// Serves a client until either side has had enough. `first`: what was read of the connection already.
 pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first: Bytes, permit: Permit) {
+    // Without this option the connection still works, with a longer queue.
+    let _ = SockRef::from(io.tcp()).set_tcp_notsent_lowat(KERNEL_UNSENT_MAX.min(memory::waiting_max()));
     let now = client.worker.deadlines.ticked();
     let session = Rc::new(RefCell::new(Session::new(Arc::clone(&limits), now)));
     let wire = Wire { client: &client, io: &io, session: &session };
@@ -142,8 +149,12 @@ impl Wire<'_> {
 
     fn receive(self, bytes: &[u8]) {
         let worker = &self.client.worker;
-        if self.session.borrow_mut().receive(bytes, worker.deadlines.ticked()) == Err(Code::EnhanceYourCalm) {
+        let mut session = self.session.borrow_mut();
+        if session.receive(bytes, worker.deadlines.ticked()) == Err(Code::EnhanceYourCalm) {
             worker.metrics.reject(FLOOD);
+        }
+        for _ in 0..session.take_shed_streams() {
+            worker.metrics.reject(ProxyError::OutOfMemory.row().reason);
         }
     }
 
@@ -152,9 +163,13 @@ impl Wire<'_> {
         let mut session = self.session.borrow_mut();
         while let bytes @ [_, ..] = session.unsent() {
             let written = self.io.poll_write(cx, bytes);
-            *has_moved |= self.io.has_moved() || written.is_ready();
+            let now = self.client.worker.deadlines.ticked();
+            if self.io.has_moved() || written.is_ready() {
+                *has_moved = true;
+                session.sent(0, now);
+            }
             match ready!(written) {
-                Ok(bytes) => session.sent(bytes),
+                Ok(bytes) => session.sent(bytes, now),
                 Err(_) => {
                     session.fail(None);
                     break;
@@ -244,7 +259,7 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
     fn count(&mut self, ended: Ended) {
         match ended {
             Ended::Responded => self.resets = self.resets.saturating_sub(1),
-            Ended::Cancelled => {}
+            Ended::Cancelled | Ended::Refused => {}
             Ended::Reset => self.count_reset(),
         }
     }

@@ -43,6 +43,9 @@ pub(super) enum Ended {
     Responded,
     /// The client gave it up after it had waited for it: a deadline, or a user who left the page.
     Cancelled,
+    /// Its head was refused with a response. A balancer passes on such requests from any visitor, so they are not held against
+    /// the connection.
+    Refused,
     /// The client gave it up at once, or broke a rule.
     Reset,
 }
@@ -83,8 +86,7 @@ pub(super) async fn exchange(
         Ok(admitted) => admitted,
         Err(refusal) => {
             Box::pin(refuse(&client, &stream, &refusal, is_head)).await;
-            // Who sends nothing else is treated like one who only resets.
-            return Ended::Reset;
+            return if session.borrow().is_cancelled(id) { given_up() } else { Ended::Refused };
         }
     };
     let body = if place.is_some() {
@@ -162,17 +164,19 @@ async fn pass_over(client: &Client, stream: &ClientStream, linger: Linger) {
     linger.run(client, read).await;
 }
 
-/// A head that breaks the rules ends its stream; one that only asks for too much is told so.
+/// Responds to a request whose head is malformed or exceeds a limit.
 async fn refuse(client: &Client, stream: &ClientStream, refusal: &ProxyError, is_head: bool) {
     let id =
         record::refuse(&client.worker, &client.listener, client.peer.ip.as_bytes(), Version::HTTP_2, refusal);
     client.worker.unrouted.count(OTHER, refusal.row().status.as_u16(), Duration::ZERO);
-    if matches!(refusal, ProxyError::Malformed(_)) {
-        return stream.reset(Code::Protocol);
-    }
     let (head, content) = refusal.response(&id).into_parts();
     if stream.respond(&head, is_head).is_ok() && !is_head {
         send_piece(client, stream, content, true, client.keep_alive.into()).await;
+    }
+    if !stream.has_ended() {
+        pass_over(client, stream, Linger::UPLOAD).await;
+    } else if matches!(refusal, ProxyError::Malformed(_)) {
+        stream.report_malformed();
     }
 }
 
@@ -205,14 +209,28 @@ async fn send_piece(
     patience: Limit,
 ) -> Option<()> {
     let mut unsent = stream.send_data(data, is_last).ok()?;
+    let mut limit = patience;
     while unsent > 0 {
         let less = poll_fn(|cx| match stream.watch(cx) {
             Ok(left) if left == unsent => Poll::Pending,
             left => Poll::Ready(left.ok()),
         });
-        unsent = client.deadline.within(patience, less).await??;
+        match client.deadline.within(limit, less).await {
+            Some(left) => (unsent, limit) = (left?, patience),
+            None => limit = remaining_patience(client, stream, patience)?,
+        }
     }
     Some(())
+}
+
+/// Returns how much longer a stream that has timed out may wait for its turn. On a slow connection with many responses a turn
+/// can take minutes, and the client is not idle as long as it reads the other responses.
+fn remaining_patience(client: &Client, stream: &ClientStream, patience: Limit) -> Option<Limit> {
+    let now = client.worker.deadlines.now();
+    let time = patience.time.saturating_sub(now.saturating_duration_since(stream.queue_moved_at()?));
+    let is_over =
+        time.is_zero() || patience.until.is_some_and(|until| until <= now) || client.deadline.is_evicted();
+    (!is_over).then_some(Limit { time, ..patience })
 }
 
 /// What HTTP/1 says by framing, said in fields.

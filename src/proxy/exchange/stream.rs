@@ -8,6 +8,7 @@ use std::{
     cell::{Cell, RefCell},
     rc::Rc,
     task::{Context, Poll, ready},
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -52,6 +53,11 @@ impl ClientStream {
         self.session.borrow_mut().watch(self.id, cx)
     }
 
+    /// Returns when the connection last sent response data, if this stream waits only for its turn.
+    pub(crate) fn queue_moved_at(&self) -> Option<Instant> {
+        self.session.borrow().queue_moved_at(self.id)
+    }
+
     /// Whether the client has given up before all of its body was taken.
     pub(crate) fn is_upload_cancelled(&self) -> bool {
         !self.has_ended.get() && self.session.borrow().is_cancelled(self.id)
@@ -87,6 +93,11 @@ impl ClientStream {
     /// Ends the stream without a whole response.
     pub(crate) fn reset(&self, code: Code) {
         self.session.borrow_mut().reset(self.id, code);
+    }
+
+    /// Reports the request as malformed, after its response.
+    pub(crate) fn report_malformed(&self) {
+        self.session.borrow_mut().report_malformed(self.id);
     }
 
     /// The next piece of the body, none at the end.

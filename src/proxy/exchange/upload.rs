@@ -27,7 +27,11 @@ use crate::{
         },
         head::headers,
         upstream::{SelectedEndpoint, body::Streamed, local_endpoint::LocalEndpoint},
-        worker::{error::ProxyError, metrics::RouteMetrics},
+        worker::{
+            error::ProxyError,
+            memory::{self, UsedMemory},
+            metrics::RouteMetrics,
+        },
     },
 };
 
@@ -76,6 +80,7 @@ struct Kept {
     bytes: Vec<u8>,
     /// How much of it the current endpoint has been sent.
     sent: usize,
+    memory: UsedMemory,
 }
 
 /// How fast a client sends, counted only while it is the client that everyone waits for: the time that it may
@@ -335,6 +340,7 @@ impl Kept {
         let data = frame.data_ref().filter(|data| self.bytes.len() + data.len() <= KEPT_MAX)?;
         self.bytes.extend_from_slice(data);
         self.sent = self.bytes.len();
+        self.memory.resize(memory::counted(self.bytes.capacity()));
         Some(self)
     }
 }

@@ -74,7 +74,7 @@ struct Head {
 }
 
 /// A head, the interim ones before it included.
-const HEAD_BYTES_MAX: usize = 64 << 10;
+pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
 
 const SPEAKS_HTTP2: &str =
     "the endpoint speaks HTTP/2: write `protocol: h2c` for its service (`h2` with `tls`)";

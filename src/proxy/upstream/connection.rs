@@ -18,7 +18,7 @@ use crate::proxy::{
         http2::Http2,
         outgoing::{Head, Outgoing, ResponseError},
     },
-    worker::io::Io,
+    worker::{io::Io, reuse::Reusable},
 };
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ impl Connection {
     /// Whether it can carry another request.
     pub(crate) fn is_usable(&self) -> bool {
         match self {
-            Self::Http1(connection) => connection.is_usable(),
+            Self::Http1(connection) => connection.is_reusable(),
             // The next request has a stream of its own.
             Self::Http2(_) => false,
         }

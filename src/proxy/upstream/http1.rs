@@ -33,6 +33,7 @@ use crate::proxy::{
     worker::{
         buffers::Buffers,
         io::Io,
+        reuse::Reusable,
         sending::{Sending, Unsent},
     },
 };
@@ -83,12 +84,6 @@ impl Http1 {
             idle_since: Instant::now(),
             kept_for: Duration::MAX,
         }
-    }
-
-    /// Whether the last response is whole, and nothing stands in the way of another request.
-    pub(crate) fn is_usable(&self) -> bool {
-        let is_free = self.responses.has_ended() && self.responses.is_persistent() && self.request.is_done();
-        is_free && !self.write_closed && !self.over && self.read.is_empty() && self.io.is_quiet()
     }
 
     /// Before the first call of [`Http1::poll_head`] for a request.
@@ -196,6 +191,32 @@ impl Http1 {
     /// The socket, after a response of 101, and what came behind that response.
     pub(crate) fn into_tunnel(self) -> Option<(Io, Bytes)> {
         (self.responses.has_switched() && self.request.is_done()).then_some((self.io, self.read))
+    }
+}
+
+impl Reusable for Http1 {
+    fn is_reusable(&self) -> bool {
+        let Self {
+            io,
+            responses,
+            read,
+            request,
+            write_closed,
+            over,
+            // The worker's buffers are borrowed empty.
+            buffers: _,
+            // `begin` resets these fields.
+            keeps_lines: _,
+            lines: _,
+            received: _,
+            // The pool decides by these fields.
+            is_private: _,
+            reused: _,
+            idle_since: _,
+            kept_for: _,
+        } = self;
+        let is_free = responses.has_ended() && responses.is_persistent() && request.is_done();
+        is_free && !write_closed && !over && read.is_empty() && io.is_reusable()
     }
 }
 

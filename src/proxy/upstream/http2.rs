@@ -26,9 +26,12 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::task::AbortHandle;
 
 use crate::proxy::{
-    framing::response::Part,
+    framing::response::{HEAD_BYTES_MAX, Part},
     upstream::{body::RequestBody, gathering::Gathering, outgoing::ResponseError},
-    worker::{io::Io, memory},
+    worker::{
+        io::Io,
+        memory::{self, UsedMemory},
+    },
 };
 
 /// After so long in silence an endpoint is asked whether it is still there, and again as often. By TCP: servers of gRPC
@@ -78,6 +81,8 @@ pub(crate) struct Http2 {
     left: Option<u64>,
     /// The endpoint has done nothing with it.
     is_refused: bool,
+    /// Counts the stream's window while the client is sent a chunk, because `h2` then buffers what the endpoint sends.
+    memory: UsedMemory,
 }
 
 /// The request's body on its way.
@@ -121,7 +126,9 @@ impl Session {
                 // It counts for a connection's life, also frames that were on their way when a client gave its request up.
                 .max_local_error_reset_streams(None)
                 .initial_max_send_streams(NOT_TOLD)
-                .initial_window_size(STREAM_WINDOW.min(memory::waiting_max()))
+                .max_header_list_size(HEAD_BYTES_MAX as u32)
+                .initial_window_size(stream_window())
+                .max_send_buffer_size(stream_window() as usize)
                 .initial_connection_window_size(CONNECTION_WINDOW)
                 .handshake(wire.clone())
         );
@@ -180,6 +187,7 @@ impl Session {
             has_received: false,
             left: None,
             is_refused: false,
+            memory: UsedMemory::default(),
         }
     }
 }
@@ -188,6 +196,11 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.driver.abort();
     }
+}
+
+/// Returns how much of a body `h2` buffers for one stream, in each direction.
+fn stream_window() -> u32 {
+    STREAM_WINDOW.min(memory::waiting_max())
 }
 
 /// Moves a connection's frames.
@@ -275,7 +288,11 @@ impl Http2 {
         if let Poll::Ready(Err(_)) = self.sending.poll(cx) {
             return Poll::Ready(Err(ResponseError::Body));
         }
-        match ready!(self.poll_response(cx)) {
+        let response = self.poll_response(cx);
+        let may_buffer = matches!(response, Poll::Ready(Ok(Some(Part::Body(_))))) && !self.has_ended();
+        let bytes = if may_buffer { self.left.unwrap_or(u64::MAX).min(stream_window().into()) } else { 0 };
+        self.memory.resize(memory::counted(bytes as usize));
+        match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
             Err(error) => Poll::Ready(Err(self.failed(&error))),
         }

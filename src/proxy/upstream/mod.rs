@@ -24,6 +24,8 @@ pub(super) mod outlier;
 pub(super) mod plan;
 pub(super) mod pool;
 pub(super) mod retry;
+#[cfg(test)]
+mod reuse_tests;
 pub(super) mod sticky;
 pub(super) mod target;
 pub(super) mod transport;

@@ -4,7 +4,7 @@
 //! Invariant: what frames the body is this gateway's own word, made from the body; fields that say otherwise are left
 //! out. Neighbours: `exchange` makes it, `forward` decides where it goes, `connection` sends it.
 
-use std::{cell::RefCell, rc::Rc};
+use std::rc::Rc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 
@@ -15,7 +15,10 @@ use crate::proxy::{
         trace_context::{TRACEPARENT, TraceContext, is_well_formed},
     },
     upstream::{body::RequestBody, transport::Transport},
-    worker::sending::{Framing, write_field},
+    worker::{
+        reuse::SharedBuffer,
+        sending::{Framing, write_field},
+    },
 };
 
 /// A request that can be sent.
@@ -63,7 +66,7 @@ impl Outgoing {
         headers: &HeaderMap,
         client: Option<ClientFields<'_>>,
         body: RequestBody,
-        scratch: &RefCell<Vec<u8>>,
+        scratch: &SharedBuffer,
         transport: &Transport,
     ) -> Self {
         let (logs_in, keeps_lines) = (connection_login::is_sent(headers), false);
@@ -79,8 +82,7 @@ impl Outgoing {
                 keeps_lines,
             };
         }
-        let mut head = scratch.borrow_mut();
-        head.clear();
+        let mut head = scratch.borrow_empty();
         let target = target.path_and_query().map_or("/", |target| target.as_str());
         for piece in [method.as_str(), " ", target, " HTTP/1.1\r\n"] {
             head.extend_from_slice(piece.as_bytes());
@@ -212,7 +214,7 @@ mod tests {
             headers.append(*name, HeaderValue::from_static(value));
         }
         let body = RequestBody::whole(Bytes::from_static(body.as_bytes()));
-        let (target, scratch) = (Uri::from_static("/a?b"), RefCell::default());
+        let (target, scratch) = (Uri::from_static("/a?b"), SharedBuffer::default());
         let outgoing = Outgoing::new(method, &target, &headers, None, body, &scratch, &Transport::default());
         let Head::Http1(head) = outgoing.head else { panic!("it is HTTP/1") };
         String::from_utf8(head.to_vec()).unwrap()

@@ -16,6 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::proxy::worker::{
     io::Io,
     memory::{self, UsedMemory},
+    reuse::SharedBuffer,
 };
 
 /// So much may be read at once, and so much at least there is room for.
@@ -23,14 +24,14 @@ const BLOCK: usize = 128 << 10;
 const READ_MIN: usize = 64 << 10;
 /// A read of so many bytes is passed on with the block it is in, a smaller one as a copy: it must not hold the block.
 const SHARED_MIN: usize = 32 << 10;
-/// Pieces from this size on are counted.
-const COUNTED_MIN: usize = 4 << 10;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Buffers {
     /// Where small writes are put together.
-    pub(crate) scratch: RefCell<Vec<u8>>,
-    block: RefCell<BytesMut>,
+    pub(crate) scratch: SharedBuffer,
+    block: SharedBuffer<BytesMut>,
+    /// Limits each read, in addition to the limit that the free memory sets.
+    read_max: usize,
     pub(crate) date: Date,
 }
 
@@ -63,7 +64,22 @@ impl Date {
     }
 }
 
+impl Default for Buffers {
+    fn default() -> Self {
+        Self::with_read_max(BLOCK)
+    }
+}
+
 impl Buffers {
+    pub(crate) fn with_read_max(read_max: usize) -> Self {
+        Self {
+            scratch: SharedBuffer::default(),
+            block: SharedBuffer::default(),
+            read_max,
+            date: Date::default(),
+        }
+    }
+
     /// Reads some of what is there into `read`, which holds nothing any more, and at most `bytes_max`; 0: the other
     /// side has ended.
     pub(crate) fn poll_read(
@@ -76,10 +92,10 @@ impl Buffers {
         // Even empty it would hold the block that it was read with.
         *read = Bytes::new();
         let mut block = self.block();
-        let bytes_max = bytes_max.min(memory::read_max());
+        let bytes_max = bytes_max.min(self.read_max).min(memory::read_max());
         let taken = ready!(io.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
         *read = if taken >= SHARED_MIN { block.split().freeze() } else { Bytes::copy_from_slice(&block) };
-        if taken >= COUNTED_MIN {
+        if memory::counted(taken) > 0 {
             let bytes = std::mem::take(read);
             *read = Bytes::from_owner(Counted { bytes, _memory: UsedMemory::new(taken) });
         }
@@ -102,9 +118,7 @@ impl Buffers {
 
     /// The block, empty.
     fn block(&self) -> RefMut<'_, BytesMut> {
-        let mut block = self.block.borrow_mut();
-        // Here and not after a read: one that fails may have brought bytes, too, and they are another connection's.
-        block.clear();
+        let mut block = self.block.borrow_empty();
         // It is this worker's again once everything that was passed on with it is gone.
         if block.capacity() < READ_MIN && !block.try_reclaim(READ_MIN) {
             *block = BytesMut::with_capacity(BLOCK);

@@ -15,14 +15,16 @@ use tokio::{io::Interest, net::TcpStream};
 use crate::proxy::worker::{
     descriptors::{Descriptors, Used},
     memory::{self, UsedMemory},
+    reuse::Reusable,
 };
 
 /// The worker's buffer, and the most that a direction copies at once.
 pub(crate) const BUFFER_BYTES: usize = 16 << 10;
 /// What a pipe holds at most, if the system grants it.
-pub(crate) const PIPE_BYTES: usize = 256 << 10;
+const PIPE_BYTES: usize = 256 << 10;
 /// Empty pipes that a worker keeps; more are closed, for each is two descriptors.
 const PIPES_KEPT: usize = 16;
+const SPLICE_FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE);
 
 /// What the relays of a worker share.
 #[derive(Debug)]
@@ -34,7 +36,9 @@ pub(crate) struct Copying {
 #[derive(Debug)]
 pub(crate) struct Pipe {
     read: OwnedFd,
-    pub(crate) write: OwnedFd,
+    write: OwnedFd,
+    /// The number of bytes in the pipe.
+    buffered: usize,
     _used: Used,
     _memory: UsedMemory,
 }
@@ -51,26 +55,40 @@ impl Pipe {
         let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // The system may grant less: then more is moved in smaller pieces.
         let _ = fcntl_setpipe_size(&write, PIPE_BYTES);
-        Ok(Self { read, write, _used: used, _memory: UsedMemory::new(PIPE_BYTES) })
+        Ok(Self { read, write, buffered: 0, _used: used, _memory: UsedMemory::new(PIPE_BYTES) })
     }
 
-    /// Moves some of the `left` bytes in it to a socket.
-    pub(crate) fn poll_empty(
-        &self,
-        cx: &mut Context<'_>,
-        to: &TcpStream,
-        left: usize,
-    ) -> Poll<io::Result<usize>> {
+    /// Moves the bytes that a socket has received into the pipe, and returns their number.
+    pub(crate) fn fill(&mut self, from: &TcpStream) -> io::Result<usize> {
+        let moved = from.try_io(Interest::READABLE, || {
+            Ok(splice(from, None, &self.write, None, PIPE_BYTES, SPLICE_FLAGS)?)
+        })?;
+        self.buffered += moved;
+        Ok(moved)
+    }
+
+    /// Moves some of the pipe's bytes to a socket, and returns their number.
+    pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>, to: &TcpStream) -> Poll<io::Result<usize>> {
         loop {
             ready!(to.poll_write_ready(cx))?;
-            let flags = SpliceFlags::NONBLOCK | SpliceFlags::MOVE;
-            let moved =
-                to.try_io(Interest::WRITABLE, || Ok(splice(&self.read, None, to, None, left, flags)?));
+            let moved = to.try_io(Interest::WRITABLE, || {
+                Ok(splice(&self.read, None, to, None, self.buffered, SPLICE_FLAGS)?)
+            });
             match moved {
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-                moved => return Poll::Ready(moved),
+                moved => return Poll::Ready(moved.inspect(|moved| self.buffered -= moved)),
             }
         }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.buffered == 0
+    }
+}
+
+impl Reusable for Pipe {
+    fn is_reusable(&self) -> bool {
+        self.is_empty()
     }
 }
 
@@ -89,10 +107,10 @@ impl Copying {
         }
     }
 
-    /// Keeps an empty pipe for the next one who needs it.
+    /// Keeps a pipe for another relay, or closes the pipe if it is not empty.
     pub(crate) fn give_back(&self, pipe: Pipe) {
         let mut pipes = self.pipes.borrow_mut();
-        if pipes.len() < PIPES_KEPT {
+        if pipes.len() < PIPES_KEPT && pipe.is_reusable() {
             pipes.push(pipe);
         }
     }

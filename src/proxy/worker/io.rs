@@ -4,7 +4,7 @@
 //! `socket` and `tls` do the work.
 
 use std::{
-    io::{self, ErrorKind, IoSlice},
+    io::{self, IoSlice},
     task::{Context, Poll},
 };
 
@@ -12,7 +12,11 @@ use bytes::BufMut;
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 
-use crate::proxy::worker::{socket, tls::TlsStream};
+use crate::proxy::worker::{
+    reuse::{Reusable, SharedBuffer},
+    socket,
+    tls::TlsStream,
+};
 
 /// A connection, whatever protects it.
 #[derive(Debug)]
@@ -57,7 +61,7 @@ impl Io {
         &self,
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
-        scratch: &mut Vec<u8>,
+        scratch: &SharedBuffer,
     ) -> Poll<io::Result<usize>> {
         match self {
             Self::Tcp(tcp) => socket::poll_write_pieces(tcp, cx, pieces, scratch),
@@ -93,14 +97,13 @@ impl Io {
         self.say_end();
         Ok(shutdown(self.tcp(), Shutdown::Write)?)
     }
+}
 
-    /// Whether the other side has said nothing, not even that it ends. No system call unless there is news.
-    pub(crate) fn is_quiet(&self) -> bool {
+impl Reusable for Io {
+    fn is_reusable(&self) -> bool {
         match self {
-            Self::Tcp(tcp) => {
-                matches!(tcp.try_read(&mut [0]), Err(error) if error.kind() == ErrorKind::WouldBlock)
-            }
-            Self::Tls(stream) => stream.is_quiet(),
+            Self::Tcp(tcp) => tcp.is_reusable(),
+            Self::Tls(stream) => stream.is_reusable(),
         }
     }
 }

@@ -3,8 +3,7 @@
 //! Job: [`memory_max`] says what the machine has, or the control group that the process runs in, as containers and systemd
 //! units do. Bounds on what strangers can make the process hold are derived from it. [`UsedMemory`] counts what connections
 //! hold; the more that is, the less of a body is read at once ([`read_max`]), and before the system would end the process,
-//! clients are refused ([`is_spent`]). Neighbours: `buffers`, `tls`, `gathering` and `permit` count; `descriptors`,
-//! `policy::compress` and the admin API derive bounds of their own.
+//! clients are refused ([`is_spent`]).
 
 use std::{
     fs,
@@ -21,12 +20,14 @@ const SHARE: usize = 2;
 const SLOW_CLIENTS: usize = 2_048;
 /// What is read of a body at once however little there is.
 const READ_MIN: usize = 4 << 10;
+/// The smallest buffer that is counted.
+const COUNTED_MIN: usize = 4 << 10;
 
 /// What connections have, of all workers.
 static USED: AtomicUsize = AtomicUsize::new(0);
 
 /// Memory that a connection or a piece of a body has, counted as long as it has it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct UsedMemory(usize);
 
 // === impl UsedMemory ===
@@ -36,12 +37,31 @@ impl UsedMemory {
         USED.fetch_add(bytes, Ordering::Relaxed);
         Self(bytes)
     }
+
+    /// Changes the number of counted bytes.
+    pub(crate) fn resize(&mut self, bytes: usize) {
+        if bytes != self.0 {
+            // The addition wraps, so it also subtracts.
+            USED.fetch_add(bytes.wrapping_sub(self.0), Ordering::Relaxed);
+            self.0 = bytes;
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0
+    }
 }
 
 impl Drop for UsedMemory {
     fn drop(&mut self) {
-        USED.fetch_sub(self.0, Ordering::Relaxed);
+        self.resize(0);
     }
+}
+
+/// Returns how many bytes of a buffer to count. Small buffers are left out, so that small requests do not contend for the
+/// counter that all workers share.
+pub(crate) fn counted(bytes: usize) -> usize {
+    if bytes < COUNTED_MIN { 0 } else { bytes }
 }
 
 // === what is left ===
@@ -49,6 +69,11 @@ impl Drop for UsedMemory {
 /// Whether what can do with less should.
 pub(crate) fn is_tight() -> bool {
     USED.load(Ordering::Relaxed) > connections_max() / 2
+}
+
+/// Returns how many more bytes connections can use before memory is tight.
+pub(crate) fn spare() -> usize {
+    (connections_max() / 2).saturating_sub(USED.load(Ordering::Relaxed))
 }
 
 /// Whether a new client gets memory only in the place of one that waits.
@@ -59,6 +84,11 @@ pub(crate) fn is_scarce() -> bool {
 /// Whether there is none for another request.
 pub(crate) fn is_spent() -> bool {
     USED.load(Ordering::Relaxed) > connections_max()
+}
+
+/// Returns whether even running requests must not buffer more. Refusing new requests usually prevents this.
+pub(crate) fn is_exhausted() -> bool {
+    USED.load(Ordering::Relaxed) > connections_max() / 16 * 17
 }
 
 /// How much of a body may be read at once: it is held as long as its receiver is slow.

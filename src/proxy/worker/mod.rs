@@ -20,9 +20,11 @@ pub(super) mod memory;
 pub(super) mod metrics;
 pub(super) mod refused;
 pub(super) mod relay;
+pub(super) mod reuse;
 pub(super) mod sending;
 pub(super) mod socket;
 pub(super) mod tls;
+mod tls_records;
 
 use std::{cell::Cell, rc::Rc};
 

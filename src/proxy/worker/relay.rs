@@ -16,15 +16,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::pipe::{SpliceFlags, splice};
-use tokio::{
-    io::{Interest, ReadBuf},
-    net::TcpStream,
-};
+use tokio::{io::ReadBuf, net::TcpStream};
 
 use crate::proxy::worker::{
     Worker,
-    copying::{BUFFER_BYTES, Copying, PIPE_BYTES, Pipe},
+    copying::{BUFFER_BYTES, Copying, Pipe},
     deadline::{Deadline, Wait},
     error::ProxyError,
     io::Io,
@@ -106,7 +102,7 @@ enum DirectionState {
 enum Held {
     Nothing,
     Bytes { bytes: Vec<u8>, written: usize, _memory: UsedMemory },
-    Pipe { pipe: Pipe, left: usize },
+    Pipe(Pipe),
 }
 
 enum CopyStep {
@@ -293,7 +289,7 @@ impl Direction {
                 (_, DirectionState::Ended | DirectionState::WriteClosed | DirectionState::Reset) => {
                     return Ok(moved);
                 }
-                (Held::Bytes { .. } | Held::Pipe { .. }, _) => self.flush(cx, to, copying),
+                (Held::Bytes { .. } | Held::Pipe(_), _) => self.flush(cx, to, copying),
                 (Held::Nothing, DirectionState::Ending) => {
                     if other == DirectionState::Ended {
                         // The relay ends with this poll, and closing the socket sends the end.
@@ -370,15 +366,12 @@ impl Direction {
                 }
                 Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
             },
-            Held::Pipe { pipe, left } => match ready!(pipe.poll_empty(cx, to.tcp(), *left)) {
-                Ok(more) => {
-                    *left -= more;
-                    (more, *left == 0)
-                }
+            Held::Pipe(pipe) => match ready!(pipe.poll_drain(cx, to.tcp())) {
+                Ok(more) => (more, pipe.is_empty()),
                 Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
             },
         };
-        if done && let Held::Pipe { pipe, .. } = std::mem::replace(&mut self.held, Held::Nothing) {
+        if done && let Held::Pipe(pipe) = std::mem::replace(&mut self.held, Held::Nothing) {
             copying.give_back(pipe);
         }
         Poll::Ready(Ok(CopyStep::Moved(written)))
@@ -393,25 +386,22 @@ impl Direction {
     ) -> Poll<io::Result<CopyStep>> {
         loop {
             ready!(from.poll_read_ready(cx))?;
-            let Ok(pipe) = copying.pipe() else {
+            let Ok(mut pipe) = copying.pipe() else {
                 // Out of descriptors, perhaps: copying needs none.
                 self.copies_only = true;
                 return Poll::Ready(Ok(CopyStep::Again));
             };
-            let flags = SpliceFlags::NONBLOCK | SpliceFlags::MOVE;
-            let moved = from
-                .try_io(Interest::READABLE, || Ok(splice(from, None, &pipe.write, None, PIPE_BYTES, flags)?));
-            match moved {
+            match pipe.fill(from) {
                 Ok(0) => {
                     copying.give_back(pipe);
                     return Poll::Ready(Ok(CopyStep::End));
                 }
-                Ok(left) => {
+                Ok(moved) => {
                     // What comes in small pieces is cheaper to copy.
-                    if left < BUFFER_BYTES {
+                    if moved < BUFFER_BYTES {
                         self.full_reads = 0;
                     }
-                    self.held = Held::Pipe { pipe, left };
+                    self.held = Held::Pipe(pipe);
                     return Poll::Ready(Ok(CopyStep::Again));
                 }
                 Err(error) => {

@@ -6,7 +6,6 @@
 //! it, `http1` responses.
 
 use std::{
-    cell::RefCell,
     io::{IoSlice, Write},
     pin::Pin,
     rc::Rc,
@@ -17,11 +16,13 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, header};
 use http_body::Body;
 
-use crate::proxy::worker::{io::Io, socket};
+use crate::proxy::worker::{io::Io, reuse::SharedBuffer, socket};
 
 /// Chunks up to this size are put together, as many as are there and fit.
 const SMALL_MAX: usize = 1 << 10;
 const TOGETHER_MAX: usize = 3 << 10;
+/// Further names in a `Trailer` header are ignored, because a parsed name takes many times the memory of its text.
+const ANNOUNCED_TRAILERS_MAX: usize = 64;
 
 /// What is still to be written of a message.
 pub(crate) struct Sending<B> {
@@ -82,7 +83,8 @@ impl Framing {
     pub(crate) fn chunks(head: &HeaderMap) -> Self {
         let lists = head.get_all(header::TRAILER).iter();
         let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
-        Self::Chunks(names.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok()).collect())
+        let names = names.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok());
+        Self::Chunks(names.take(ANNOUNCED_TRAILERS_MAX).collect())
     }
 }
 
@@ -149,7 +151,7 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
         &mut self,
         io: &Io,
         cx: &mut Context<'_>,
-        scratch: &RefCell<Vec<u8>>,
+        scratch: &SharedBuffer,
     ) -> Poll<Result<(), Unsent>> {
         (self.is_blocked, self.has_progressed) = (false, false);
         while !self.is_done() {
@@ -173,10 +175,8 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
             let is_last =
                 self.ends_connection && self.body.as_ref().is_none_or(|body| body.ended && !body.failed);
             let written = match io {
-                Io::Tcp(tcp) if is_last => {
-                    socket::poll_write_last(tcp, cx, &pieces, &mut scratch.borrow_mut())
-                }
-                _ => io.poll_write_pieces(cx, &pieces, &mut scratch.borrow_mut()),
+                Io::Tcp(tcp) if is_last => socket::poll_write_last(tcp, cx, &pieces, scratch),
+                _ => io.poll_write_pieces(cx, &pieces, scratch),
             };
             self.is_blocked = written.is_pending();
             self.has_progressed |= self.is_blocked && io.has_moved();

@@ -23,7 +23,10 @@ use tokio::{
     net::{TcpSocket, TcpStream},
 };
 
-use crate::proxy::worker::descriptors::{Descriptors, Used};
+use crate::proxy::worker::{
+    descriptors::{Descriptors, Used},
+    reuse::SharedBuffer,
+};
 
 /// Several pieces of so many bytes together are copied into one: a copy of a few kilobytes costs less than the
 /// kernel's work for a list of pieces.
@@ -127,16 +130,16 @@ pub(crate) fn poll_write_pieces(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
     pieces: &[IoSlice<'_>],
-    scratch: &mut Vec<u8>,
+    scratch: &SharedBuffer,
 ) -> Poll<io::Result<usize>> {
     let mut full = pieces.iter().filter(|piece| !piece.is_empty());
     if let (Some(only), None) = (full.next(), full.next()) {
         return poll_write(tcp, cx, only);
     }
     if pieces.iter().map(|piece| piece.len()).sum::<usize>() <= COPIED_MAX {
-        scratch.clear();
+        let mut scratch = scratch.borrow_empty();
         pieces.iter().for_each(|piece| scratch.extend_from_slice(piece));
-        return poll_write(tcp, cx, scratch);
+        return poll_write(tcp, cx, &scratch);
     }
     loop {
         ready!(tcp.poll_write_ready(cx))?;
@@ -152,14 +155,14 @@ pub(crate) fn poll_write_last(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
     pieces: &[IoSlice<'_>],
-    scratch: &mut Vec<u8>,
+    scratch: &SharedBuffer,
 ) -> Poll<io::Result<usize>> {
     if pieces.iter().map(|piece| piece.len()).sum::<usize>() > COPIED_MAX {
         return poll_write_pieces(tcp, cx, pieces, scratch);
     }
-    scratch.clear();
+    let mut scratch = scratch.borrow_empty();
     pieces.iter().for_each(|piece| scratch.extend_from_slice(piece));
-    let written = ready!(poll_write_before_end(tcp, cx, scratch))?;
+    let written = ready!(poll_write_before_end(tcp, cx, &scratch))?;
     if written == scratch.len() {
         // A receiver that is gone needs no end.
         let _ = shutdown(tcp, Shutdown::Write);

@@ -16,7 +16,7 @@ use bytes::BufMut;
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{Connection, ProtocolVersion};
 
-use crate::proxy::worker::{memory::UsedMemory, socket};
+use crate::proxy::worker::{memory::UsedMemory, reuse::Reusable, socket, tls_records::RecordPosition};
 
 /// Bytes that are encrypted at once.
 const UNSENT_MAX: usize = 128 << 10;
@@ -39,11 +39,12 @@ pub(crate) struct TlsStream {
     taken: Cell<usize>,
     /// The receiver has taken something since somebody asked.
     has_moved: Cell<bool>,
+    received: Cell<RecordPosition>,
     _memory: UsedMemory,
 }
 
 /// The socket as the session reads and writes it.
-struct Wire<'a>(&'a TcpStream);
+struct Wire<'a>(&'a TlsStream);
 
 // === impl TlsStream ===
 
@@ -55,6 +56,7 @@ impl TlsStream {
             session: RefCell::new(session),
             taken: Cell::new(0),
             has_moved: Cell::new(false),
+            received: Cell::default(),
             _memory: UsedMemory::new(SESSION_BYTES),
         }
     }
@@ -134,25 +136,7 @@ impl TlsStream {
     pub(crate) fn say_end(&self) {
         let mut session = self.session.borrow_mut();
         session.send_close_notify();
-        while session.wants_write() && matches!(session.write_tls(&mut Wire(&self.tcp)), Ok(1..)) {}
-    }
-
-    /// Whether nothing has come but what concerns the session alone.
-    pub(crate) fn is_quiet(&self) -> bool {
-        let mut session = self.session.borrow_mut();
-        loop {
-            match session.read_tls(&mut Wire(&self.tcp)) {
-                Ok(1..) => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return true,
-                Ok(_) | Err(_) => return false,
-            }
-            if !session
-                .process_new_packets()
-                .is_ok_and(|state| state.plaintext_bytes_to_read() == 0 && !state.peer_has_closed())
-            {
-                return false;
-            }
-        }
+        while session.wants_write() && matches!(session.write_tls(&mut Wire(self)), Ok(1..)) {}
     }
 
     /// Reads the wire once, and takes what that brings as it is understood: the session holds little more than a record.
@@ -167,6 +151,7 @@ impl TlsStream {
             let length_max = buffer.remaining_mut().min(READ_MAX);
             let length = ready!(socket::poll_read(&self.tcp, cx, &mut &mut read[..length_max]))?;
             let (mut left, mut taken) = (&read[..length], None);
+            self.received.set(self.received.get().after(left));
             loop {
                 let is_over = session.read_tls(&mut left)? == 0;
                 self.understand(cx, session)?;
@@ -183,7 +168,7 @@ impl TlsStream {
     fn poll_fill(&self, cx: &mut Context<'_>, session: &mut Connection) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.tcp.poll_read_ready(cx))?;
-            match session.read_tls(&mut Wire(&self.tcp)) {
+            match session.read_tls(&mut Wire(self)) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 read => {
                     let read = read?;
@@ -205,7 +190,7 @@ impl TlsStream {
     fn poll_flush(&self, cx: &mut Context<'_>, session: &mut Connection) -> Poll<io::Result<()>> {
         while session.wants_write() {
             ready!(self.tcp.poll_write_ready(cx))?;
-            match session.write_tls(&mut Wire(&self.tcp)) {
+            match session.write_tls(&mut Wire(self)) {
                 Ok(0) => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                 Ok(_) => self.has_moved.set(true),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -213,6 +198,28 @@ impl TlsStream {
             }
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+impl Reusable for TlsStream {
+    /// Consumes records that concern only the session, such as session tickets.
+    fn is_reusable(&self) -> bool {
+        let Self { tcp: _, session, taken: unfinished_write, has_moved: _, received, _memory } = self;
+        let mut session = session.borrow_mut();
+        // The session is checked before the socket, because a read may have decrypted more than its caller had room for.
+        while session
+            .process_new_packets()
+            .is_ok_and(|state| state.plaintext_bytes_to_read() == 0 && !state.peer_has_closed())
+        {
+            match session.read_tls(&mut Wire(self)) {
+                Ok(1..) => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return received.get().is_between_records() && unfinished_write.get() == 0;
+                }
+                Ok(0) | Err(_) => break,
+            }
+        }
+        false
     }
 }
 
@@ -243,17 +250,19 @@ fn take(session: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Result
 
 impl Read for Wire<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.try_read(buffer)
+        let length = self.0.tcp.try_read(buffer)?;
+        self.0.received.set(self.0.received.get().after(&buffer[..length]));
+        Ok(length)
     }
 }
 
 impl Write for Wire<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.try_write(bytes)
+        self.0.tcp.try_write(bytes)
     }
 
     fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write_vectored(pieces)
+        self.0.tcp.try_write_vectored(pieces)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -40,9 +40,9 @@ impl Credit {
     }
 
     /// This side has reset a stream, of whose body a whole window may be on its way.
-    pub(super) fn count_reset(&mut self, stream: &Stream, window: u32) {
+    pub(super) fn count_reset(&mut self, stream: &Stream) {
         if !stream.has_received_all {
-            self.earn(window as usize);
+            self.earn(stream.body.credit() as usize);
         }
     }
 

@@ -50,6 +50,7 @@ pub(crate) enum Code {
     FrameSize = 6,
     RefusedStream = 7,
     Cancel = 8,
+    Compression = 9,
     EnhanceYourCalm = 11,
 }
 
@@ -111,43 +112,47 @@ pub(super) fn length(begin: &[u8]) -> Result<usize, Code> {
     if payload > PAYLOAD_MAX { Err(Code::FrameSize) } else { Ok(HEAD + payload) }
 }
 
-/// Reads a whole frame. None: it is malformed.
-pub(super) fn read(frame: &[u8]) -> Option<Frame<'_>> {
-    let (&[_, _, _, kind, flags, id @ ..], payload) = frame.split_first_chunk::<HEAD>()?;
+/// Parses a whole frame.
+pub(super) fn read(frame: &[u8]) -> Result<Frame<'_>, Code> {
+    let (&[_, _, _, kind, flags, id @ ..], payload) =
+        frame.split_first_chunk::<HEAD>().ok_or(Code::FrameSize)?;
     let (id, has) = (number(id), |flag: u8| flags & flag != 0);
-    let unpadded = || match payload {
-        _ if !has(PADDED) => Some(payload),
-        [padding, rest @ ..] => Some(&rest[..rest.len().checked_sub(usize::from(*padding))?]),
-        [] => None,
-    };
-    let depends_on_itself = |&[other @ .., _weight]: &[u8; 5]| number(other) == id;
-    Some(match (kind, id, payload.len()) {
-        (DATA, 1.., length) => {
-            Frame::Data { id, data: unpadded()?, length: length as u32, is_last: has(END_STREAM) }
+    let depends_on_itself = |fields: &[u8]| fields.first_chunk().is_some_and(|other| number(*other) == id);
+    Ok(match (kind, id, payload) {
+        (DATA, 1.., _) => {
+            let (_, data) = unpad(payload, has(PADDED), 0)?;
+            Frame::Data { id, data, length: payload.len() as u32, is_last: has(END_STREAM) }
         }
         (HEADERS, 1.., _) => {
-            let (priority, piece) = unpadded()?.split_at_checked(if has(HAS_PRIORITY) { 5 } else { 0 })?;
-            let depends_on_itself = priority.try_into().is_ok_and(depends_on_itself);
-            let start = BlockStart { id, is_last: has(END_STREAM), depends_on_itself };
+            let (priority, piece) = unpad(payload, has(PADDED), if has(HAS_PRIORITY) { 5 } else { 0 })?;
+            let start =
+                BlockStart { id, is_last: has(END_STREAM), depends_on_itself: depends_on_itself(priority) };
             Frame::Headers { start, piece, is_whole: has(END_HEADERS) }
         }
         (CONTINUATION, 1.., _) => Frame::Continuation { id, piece: payload, is_whole: has(END_HEADERS) },
-        (PRIORITY, 1.., _) => {
-            Frame::Priority { id, depends_on_itself: depends_on_itself(payload.try_into().ok()?) }
+        (PRIORITY, 1.., [_, _, _, _, _]) => {
+            Frame::Priority { id, depends_on_itself: depends_on_itself(payload) }
         }
-        (RST_STREAM, 1.., 4) => Frame::Reset { id },
-        (SETTINGS, 0, 0) if has(ACK) => Frame::SettingsAck,
-        (SETTINGS, 0, length) if !has(ACK) && length % 6 == 0 => Frame::Settings(payload.as_chunks().0),
-        (PING, 0, 8) => Frame::Ping { payload, is_ack: has(ACK) },
-        (GOAWAY, 0, 8..) => Frame::GoAway,
-        (WINDOW_UPDATE, ..) => {
-            let increment = Some(number(payload.try_into().ok()?)).filter(|increment| *increment > 0)?;
-            Frame::WindowUpdate { id, increment }
+        (RST_STREAM, 1.., [_, _, _, _]) => Frame::Reset { id },
+        (SETTINGS, 0, []) if has(ACK) => Frame::SettingsAck,
+        (SETTINGS, 0, _) if !has(ACK) && payload.len() % 6 == 0 => Frame::Settings(payload.as_chunks().0),
+        (PING, 0, _) if payload.len() == 8 => Frame::Ping { payload, is_ack: has(ACK) },
+        (GOAWAY, 0, _) if payload.len() >= 8 => Frame::GoAway,
+        (WINDOW_UPDATE, _, &[a, b, c, d]) => Frame::WindowUpdate { id, increment: number([a, b, c, d]) },
+        (PRIORITY | RST_STREAM, 1.., _) | (SETTINGS | PING | GOAWAY, 0, _) | (WINDOW_UPDATE, ..) => {
+            return Err(Code::FrameSize);
         }
-        // PUSH_PROMISE among them, which only servers send.
-        (..=CONTINUATION, ..) => return None,
+        // The frame is on a wrong stream, or is a PUSH_PROMISE, which only servers send.
+        (..=CONTINUATION, ..) => return Err(Code::Protocol),
         _ => Frame::Unknown,
     })
+}
+
+/// Removes a payload's padding, and splits the rest into `fixed` bytes of mandatory fields and the content.
+fn unpad(mut payload: &[u8], is_padded: bool, fixed: usize) -> Result<(&[u8], &[u8]), Code> {
+    let padding = if is_padded { *payload.split_off_first().ok_or(Code::FrameSize)? } else { 0 };
+    let (fields, rest) = payload.split_at_checked(fixed).ok_or(Code::FrameSize)?;
+    Ok((fields, &rest[..rest.len().checked_sub(padding.into()).ok_or(Code::Protocol)?]))
 }
 
 /// A number behind a reserved bit.

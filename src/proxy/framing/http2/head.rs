@@ -66,6 +66,9 @@ impl Fields {
     fn keep(&mut self, field: Field) -> Result<(), ProxyError> {
         let (name, value) = match field {
             Field::Regular(name, value) => (name, value),
+            Field::Invalid { .. } => {
+                return Err(ProxyError::Malformed("a header's name or value has a forbidden character"));
+            }
             Field::Pseudo(name, value) => {
                 let is_new = self.pseudo[name as usize].replace(value).is_none();
                 let misplaced =
@@ -187,10 +190,7 @@ mod tests {
         let limits = Limits { headers: 5, uri_bytes: 30, ..Limits::default() };
         let mut fields = Fields::default();
         for (name, value) in lines {
-            fields.add(
-                Field::named(name.as_bytes()).and_then(|field| field.with(value.as_bytes())).unwrap(),
-                &limits,
-            );
+            fields.add(Field::named(name.as_bytes()).with(value.as_bytes()), &limits);
         }
         fields.into_request(false, &limits).map_err(|error| error.row().status.as_u16())
     }
@@ -258,6 +258,9 @@ mod tests {
             (&[("host", "b")][..], 400),
             (&[("host", "a"), ("host", "a")], 400),
             (&[("x", " a")], 400),
+            (&[("x", "a\x1b")], 400),
+            (&[("X", "a")], 400),
+            (&[(":method", "GE T")], 400),
             (&[(":authority", "a:b@c")], 400),
             (&[(":path", "/a#b")], 400),
             (&[(":protocol", "websocket")], 400),

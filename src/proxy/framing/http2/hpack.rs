@@ -1,7 +1,7 @@
 //! Fields as HTTP/2 compresses them (RFC 7541).
 //!
 //! Job: [`Decoder`] reads the field blocks of a client, and [`Encoder`] writes ours. Invariant: each has a table of at most
-//! [`TABLE_MAX`] bytes, and in it only valid fields with bytes of their own. Neighbours: `head` judges what is read, `output` frames what is written.
+//! [`TABLE_MAX`] bytes, whose fields own their bytes. Neighbours: `head` judges what is read, `output` frames what is written.
 
 use std::collections::VecDeque;
 
@@ -103,11 +103,17 @@ static STATIC: [Field; 61] = [
 /// The index of the first `:status` there.
 const STATUS: usize = 8;
 
-/// A field whose name and value are valid by themselves.
+/// A decoded field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Field {
     Pseudo(Pseudo, Bytes),
     Regular(HeaderName, HeaderValue),
+    /// A field whose name or value HTTP forbids. It is valid HPACK, so it takes its place in the table, and a later field may
+    /// refer to its name.
+    Invalid {
+        name: Bytes,
+        value_length: u32,
+    },
 }
 
 /// The names that begin with a colon.
@@ -159,23 +165,44 @@ impl Pseudo {
 }
 
 impl Field {
-    /// One of this name without a value.
-    pub(super) fn named(name: &[u8]) -> Option<Self> {
-        if name.iter().all(|byte| is_token(*byte) && !byte.is_ascii_uppercase()) {
-            return Some(Self::Regular(HeaderName::from_bytes(name).ok()?, HeaderValue::from_static("")));
-        }
-        Pseudo::ALL.into_iter().find(|known| known.name().as_bytes() == name).map(|name| pseudo(name, ""))
+    /// Returns a field with this name and an empty value.
+    pub(super) fn named(name: &[u8]) -> Self {
+        let field = if name.iter().all(|byte| is_token(*byte) && !byte.is_ascii_uppercase()) {
+            HeaderName::from_bytes(name).ok().map(|name| Self::Regular(name, HeaderValue::from_static("")))
+        } else {
+            Pseudo::ALL.into_iter().find(|known| known.name().as_bytes() == name).map(|name| pseudo(name, ""))
+        };
+        field.unwrap_or_else(|| Self::invalid(name, b""))
     }
 
-    /// One of the same name with this value.
-    pub(super) fn with(&self, value: &[u8]) -> Option<Self> {
+    /// Returns a field with the same name and this value.
+    pub(super) fn with(&self, value: &[u8]) -> Self {
         match self {
-            Self::Regular(name, _) => Some(Self::Regular(name.clone(), HeaderValue::from_bytes(value).ok()?)),
-            Self::Pseudo(Pseudo::Method, _) if Method::from_bytes(value).is_err() => None,
+            Self::Regular(name, _) => match HeaderValue::from_bytes(value) {
+                Ok(value) => Self::Regular(name.clone(), value),
+                Err(_) => Self::invalid(name.as_ref(), value),
+            },
             Self::Pseudo(name, _) => {
-                str::from_utf8(value).ok().map(|_| Self::Pseudo(*name, Bytes::copy_from_slice(value)))
+                let is_valid = match name {
+                    Pseudo::Method => Method::from_bytes(value).is_ok(),
+                    _ => str::from_utf8(value).is_ok(),
+                };
+                if is_valid {
+                    Self::Pseudo(*name, Bytes::copy_from_slice(value))
+                } else {
+                    Self::invalid(name.name().as_bytes(), value)
+                }
             }
+            Self::Invalid { name, .. } => match Self::named(name) {
+                Self::Invalid { .. } => Self::invalid(name, value),
+                valid => valid.with(value),
+            },
         }
+    }
+
+    #[cold]
+    fn invalid(name: &[u8], value: &[u8]) -> Self {
+        Self::Invalid { name: Bytes::copy_from_slice(name), value_length: value.len() as u32 }
     }
 
     /// What it counts for, in a table and in a head.
@@ -183,6 +210,7 @@ impl Field {
         match self {
             Self::Pseudo(name, value) => OVERHEAD + name.name().len() + value.len(),
             Self::Regular(name, value) => OVERHEAD + name.as_str().len() + value.len(),
+            Self::Invalid { name, value_length } => OVERHEAD + name.len() + *value_length as usize,
         }
     }
 }
@@ -233,8 +261,8 @@ impl Decoder {
             let form = forms.into_iter().find(|form| begins_with(block, *form))?;
             let field = match number(block, form)? {
                 index if form == INDEXED => table.get(index)?.clone(),
-                0 => Field::named(string(block, &mut scratch)?)?.with(string(block, &mut scratch)?)?,
-                index => table.get(index)?.with(string(block, &mut scratch)?)?,
+                0 => Field::named(string(block, &mut scratch)?).with(string(block, &mut scratch)?),
+                index => table.get(index)?.with(string(block, &mut scratch)?),
             };
             if form == INCREMENTAL_INDEXING {
                 table.add(field.clone());

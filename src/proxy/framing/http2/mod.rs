@@ -11,6 +11,7 @@ mod hpack;
 mod huffman;
 mod output;
 mod receive;
+mod request_body;
 pub(crate) mod session;
 mod stream;
 #[cfg(test)]

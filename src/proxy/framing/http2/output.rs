@@ -28,6 +28,7 @@ pub(super) struct Output {
     bytes: Vec<u8>,
     sent: usize,
     data_max: usize,
+    has_data: bool,
     pub(super) encoder: Encoder,
     /// What the client takes of all streams together.
     pub(super) window: u32,
@@ -39,6 +40,7 @@ impl Output {
             bytes: Vec::new(),
             sent: 0,
             data_max: DATA_MAX.min(memory::waiting_max() as usize),
+            has_data: false,
             encoder: Encoder::default(),
             window: frame::WINDOW_DEFAULT,
         }
@@ -54,7 +56,7 @@ impl Output {
         self.sent += bytes;
         if self.sent == self.bytes.len() {
             self.bytes.clear();
-            self.sent = 0;
+            (self.sent, self.has_data) = (0, false);
         }
     }
 
@@ -64,6 +66,11 @@ impl Output {
             self.bytes = Vec::new();
         }
         self.bytes.capacity()
+    }
+
+    /// Returns whether the buffer contains response data, and not only control frames.
+    pub(super) fn has_data(&self) -> bool {
+        self.has_data
     }
 
     pub(super) fn takes_data(&self) -> bool {
@@ -132,6 +139,7 @@ impl Output {
         let length = stream.unsent.len().min(room).min(frame::PAYLOAD_MAX);
         stream.has_sent_all = stream.is_last && length == stream.unsent.len();
         self.write(frame::DATA, flag(frame::END_STREAM, stream.has_sent_all), id, &stream.unsent[..length]);
+        self.has_data |= length > 0;
         stream.unsent.advance(length);
         if stream.unsent.is_empty() {
             // Even empty it would hold the block that it was read with.

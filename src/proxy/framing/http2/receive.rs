@@ -6,11 +6,15 @@
 
 use std::{mem, time::Instant};
 
-use crate::proxy::framing::http2::{
-    frame::{self, BlockStart, Code, Frame},
-    head::Fields,
-    session::{LAST_PING, Phase, Request, Session},
-    stream::Stream,
+use crate::proxy::{
+    framing::http2::{
+        frame::{self, BlockStart, Code, Frame},
+        head::Fields,
+        request_body::RequestBody,
+        session::{LAST_PING, Phase, Request, Session},
+        stream::Stream,
+    },
+    worker::memory,
 };
 
 /// A field block of up to so many times `limits.header_bytes` gets 431; a larger one is not worth reading.
@@ -22,6 +26,7 @@ impl Session {
         if self.has_failed() {
             return Ok(());
         }
+        self.received_at = now;
         let received = self
             .take_frames(bytes)
             .and_then(|()| check(self.credit.spend(bytes.len(), now), Code::EnhanceYourCalm));
@@ -53,7 +58,7 @@ impl Session {
     }
 
     fn take_frame(&mut self, bytes: &[u8]) -> Result<(), Code> {
-        let frame = frame::read(bytes).ok_or(Code::Protocol)?;
+        let frame = frame::read(bytes)?;
         check(self.input.has_settings || matches!(frame, Frame::Settings(_)), Code::Protocol)?;
         if let Some((start, mut block, size)) = self.input.block.take() {
             let Frame::Continuation { id, piece, is_whole } = frame else { return Err(Code::Protocol) };
@@ -87,12 +92,15 @@ impl Session {
                 self.give_up(id);
             }
             Frame::Settings(settings) => self.take_settings(settings)?,
-            Frame::SettingsAck => self.windows.is_changing = false,
             Frame::Ping { payload, is_ack: false } => self.output.write(frame::PING, frame::ACK, 0, payload),
             Frame::Ping { payload: LAST_PING, .. } if self.phase == Phase::Closing => self.accept_no_more(),
             Frame::GoAway if self.phase == Phase::Open => self.phase = Phase::Leaving,
             Frame::WindowUpdate { id, increment } => self.open_window(id, increment)?,
-            Frame::Priority { .. } | Frame::Ping { .. } | Frame::GoAway | Frame::Unknown => {}
+            Frame::SettingsAck
+            | Frame::Priority { .. }
+            | Frame::Ping { .. }
+            | Frame::GoAway
+            | Frame::Unknown => {}
         }
         Ok(())
     }
@@ -102,11 +110,12 @@ impl Session {
         id > self.last_id || id.is_multiple_of(2)
     }
 
-    /// The stream that a part of a request belongs to. None: it has closed.
-    fn receiving(&mut self, id: u32) -> Result<Option<&mut Stream>, Code> {
-        let stream = self.streams.get_mut(&id).filter(|stream| !stream.is_closed());
-        check(stream.as_ref().is_none_or(|stream| !stream.has_received_all), Code::Protocol)?;
-        Ok(stream)
+    /// Returns the stream that a frame continues, or `None` if it is closed. Resets a stream whose request has already ended.
+    fn receiving(&mut self, id: u32) -> Option<&mut Stream> {
+        if self.streams.get(&id)?.has_received_all {
+            self.reset(id, Code::StreamClosed);
+        }
+        self.streams.get_mut(&id).filter(|stream| !stream.is_closed())
     }
 
     fn take_block(&mut self, start: BlockStart, block: &[u8]) -> Result<(), Code> {
@@ -117,13 +126,14 @@ impl Session {
             fields.size <= size_max
         });
         check(fields.size <= size_max, Code::EnhanceYourCalm)?;
-        check(read.is_some() && id % 2 == 1, Code::Protocol)?;
+        check(read.is_some(), Code::Compression)?;
+        check(id % 2 == 1, Code::Protocol)?;
         if id > self.last_id {
             self.last_id = id;
             self.begin(start, fields, block.len());
             return Ok(());
         }
-        let Some(stream) = self.receiving(id)? else {
+        let Some(stream) = self.receiving(id) else {
             return check(self.reset.contains(&id), Code::Protocol);
         };
         match fields.into_trailers() {
@@ -153,8 +163,8 @@ impl Session {
             return self.refuse(id, Code::RefusedStream);
         }
         let (is_head, head) = (fields.is_head(), fields.into_request(is_last, &self.limits));
-        let promised = head.as_ref().ok().and_then(|head| head.length);
-        self.streams.insert(id, Stream::new(promised, is_last, self.initial_window));
+        let body = RequestBody::new(head.as_ref().ok().and_then(|head| head.length), self.received_at);
+        self.streams.insert(id, Stream::new(body, is_last, self.initial_window));
         self.requests.push_back(Request { id, is_head, head });
         (self.open, self.last_accepted) = (self.open + 1, id);
         self.credit.count_request(bytes);
@@ -162,23 +172,27 @@ impl Session {
 
     fn take_data(&mut self, id: u32, data: &[u8], length: u32, is_last: bool) -> Result<(), Code> {
         check(!self.is_idle(id), Code::Protocol)?;
-        self.windows.room = self.windows.room.checked_sub(length).ok_or(Code::FlowControl)?;
-        let window = self.windows.stream_max;
-        let Some(stream) = self.receiving(id)? else {
-            self.windows.taken += length;
+        self.renew_connection_window(length);
+        let Some(stream) = self.receiving(id) else {
             if !self.reset.contains(&id) {
                 self.refuse(id, Code::StreamClosed);
             }
             return Ok(());
         };
-        stream.received += length;
-        check(length == 0 || stream.received <= window, Code::FlowControl)?;
-        if stream.add(data, is_last) {
-            self.credit.count_data(data.len());
-            self.release(id, length - data.len() as u32);
-            self.settle(id);
-        } else {
+        let (padding, was_counted) = (length - data.len() as u32, stream.body.reserved() > 0);
+        check(stream.body.charge(length, padding), Code::FlowControl)?;
+        if !stream.add(data, is_last) {
             self.reset(id, Code::Protocol);
+        } else if !was_counted && stream.body.reserved() > 0 && memory::is_exhausted() {
+            // The request was admitted while there was memory, but none is left now that its body arrives.
+            self.shed_streams += 1;
+            self.reset(id, Code::EnhanceYourCalm);
+        } else {
+            self.credit.count_data(data.len());
+            if padding > 0 {
+                self.update_window(id);
+            }
+            self.settle(id);
         }
         Ok(())
     }
@@ -189,7 +203,8 @@ impl Session {
             match (u16::from_be_bytes([high, low]), u32::from_be_bytes(value)) {
                 (frame::HEADER_TABLE_SIZE, size) => self.output.encoder.allow(size as usize),
                 (frame::INITIAL_WINDOW_SIZE, window @ ..=frame::NUMBER_MAX) => self.initial_window = window,
-                (frame::INITIAL_WINDOW_SIZE, _) | (frame::ENABLE_PUSH, 2..) => return Err(Code::Protocol),
+                (frame::INITIAL_WINDOW_SIZE, _) => return Err(Code::FlowControl),
+                (frame::ENABLE_PUSH, 2..) => return Err(Code::Protocol),
                 (frame::MAX_FRAME_SIZE, size) => {
                     check((frame::PAYLOAD_MAX..1 << 24).contains(&(size as usize)), Code::Protocol)?;
                 }
@@ -210,11 +225,13 @@ impl Session {
 
     fn open_window(&mut self, id: u32, increment: u32) -> Result<(), Code> {
         if id == 0 {
+            check(increment > 0, Code::Protocol)?;
             self.output.window += increment;
             return check(self.output.window <= frame::NUMBER_MAX, Code::FlowControl);
         }
         check(!self.is_idle(id), Code::Protocol)?;
         match self.streams.get_mut(&id).map(|stream| stream.widen(increment.into())) {
+            Some(true) if increment == 0 => self.reset(id, Code::Protocol),
             Some(true) => self.settle(id),
             Some(false) => self.reset(id, Code::FlowControl),
             None => {}

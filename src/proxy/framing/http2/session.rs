@@ -26,20 +26,25 @@ use crate::{
             head::RequestHead,
             hpack::Decoder,
             output::Output,
+            request_body::INITIAL_WINDOW,
             stream::Stream,
         },
-        worker::{error::ProxyError, memory::UsedMemory},
+        worker::{
+            error::ProxyError,
+            memory::{self, UsedMemory},
+        },
     },
 };
 
-/// What a client may send of a body before somebody takes it, at first.
-pub(super) const STREAM_WINDOW: u32 = 64 << 10;
-/// The same, once some of its bodies were taken.
-const STREAM_WINDOW_MAX: u32 = 4 << 20;
+/// The connection's receive window. Each stream's own window limits its buffer, so this window is as large as the protocol
+/// allows and is renewed when data arrives. Otherwise stalled streams could use it up.
+const CONNECTION_WINDOW: u32 = frame::NUMBER_MAX;
 /// Streams of which it is remembered that this side has reset them.
 const RESET_MAX: usize = 256;
 /// What the tables of fields may take.
 const TABLES_BYTES: usize = 8 << 10;
+/// The memory of a running request without its bodies: its state, and its connection to an endpoint.
+const STREAM_BYTES: usize = 12 << 10;
 /// The PING whose reply says that the client knows of the end.
 pub(super) const LAST_PING: &[u8] = b"last ids";
 
@@ -68,9 +73,16 @@ pub(crate) struct Session {
     /// What the client takes of a new stream.
     pub(super) initial_window: u32,
 
-    pub(super) windows: Windows,
+    /// The bytes of DATA frames that arrived since the connection's window was renewed.
+    unrenewed: u32,
+    /// When the client last sent something.
+    pub(super) received_at: Instant,
+    /// When the client last accepted bytes of an output buffer that contained response data.
+    data_sent_at: Instant,
+    /// The number of streams that were reset for lack of memory and are not reported yet.
+    pub(super) shed_streams: u32,
     /// Counts what waits here between two turns.
-    memory: (usize, UsedMemory),
+    memory: UsedMemory,
 }
 
 /// How near its end a connection is.
@@ -100,22 +112,6 @@ pub(super) struct Input {
     pub(super) decoder: Decoder,
 }
 
-/// What the client may send.
-#[derive(Debug)]
-pub(super) struct Windows {
-    /// On all streams together, and what it is to get back.
-    pub(super) room: u32,
-    pub(super) taken: u32,
-    /// On each stream, as it was last told.
-    stream: u32,
-    /// The most that it was ever told: clients send what a window allowed when they asked, even after they have acknowledged a smaller one.
-    pub(super) stream_max: u32,
-    /// It has not acknowledged the last SETTINGS yet.
-    pub(super) is_changing: bool,
-    /// Bytes of bodies that somebody took.
-    uploaded: u64,
-}
-
 /// A stream that the client has begun.
 #[derive(Debug)]
 pub(crate) struct Request {
@@ -136,13 +132,11 @@ impl Session {
         let mut output = Output::new();
         output.write_settings(&[
             (frame::MAX_CONCURRENT_STREAMS, limits.streams),
-            (frame::INITIAL_WINDOW_SIZE, STREAM_WINDOW),
+            (frame::INITIAL_WINDOW_SIZE, INITIAL_WINDOW),
             (frame::MAX_HEADER_LIST_SIZE, u32::try_from(limits.header_bytes).unwrap_or(u32::MAX)),
             (frame::ENABLE_CONNECT_PROTOCOL, 1),
         ]);
-        // So much that a stream that nobody reads takes nothing from the others.
-        let room = STREAM_WINDOW * limits.streams;
-        output.write_window_update(0, room - frame::WINDOW_DEFAULT);
+        output.write_window_update(0, CONNECTION_WINDOW - frame::WINDOW_DEFAULT);
         Self {
             limits,
             phase: Phase::Open,
@@ -158,15 +152,11 @@ impl Session {
             last_id: 0,
             last_accepted: 0,
             initial_window: frame::WINDOW_DEFAULT,
-            windows: Windows {
-                room,
-                taken: 0,
-                stream: STREAM_WINDOW,
-                stream_max: STREAM_WINDOW,
-                is_changing: true,
-                uploaded: 0,
-            },
-            memory: (TABLES_BYTES, UsedMemory::new(TABLES_BYTES)),
+            unrenewed: 0,
+            received_at: now,
+            data_sent_at: now,
+            shed_streams: 0,
+            memory: UsedMemory::new(TABLES_BYTES),
         }
     }
 
@@ -189,11 +179,15 @@ impl Session {
         mem::take(&mut self.early_resets)
     }
 
+    /// Returns how many streams were reset for lack of memory since the last call.
+    pub(crate) fn take_shed_streams(&mut self) -> u32 {
+        mem::take(&mut self.shed_streams)
+    }
+
     /// What is to be sent now. Until [`Session::sent`], the next call begins with the same bytes.
     pub(crate) fn unsent(&mut self) -> &[u8] {
         if !self.has_failed() {
             self.send_in_turns();
-            self.fit_windows();
         }
         if self.phase == Phase::Leaving && self.streams.is_empty() {
             self.accept_no_more();
@@ -201,7 +195,11 @@ impl Session {
         self.output.unsent()
     }
 
-    pub(crate) fn sent(&mut self, bytes: usize) {
+    /// Records that the client accepted output. `bytes` is 0 if a TLS write made progress but is not complete.
+    pub(crate) fn sent(&mut self, bytes: usize, now: Instant) {
+        if self.output.has_data() {
+            self.data_sent_at = now;
+        }
         self.output.advance(bytes);
     }
 
@@ -213,9 +211,7 @@ impl Session {
         let block = self.input.block.as_ref().map_or(0, |(_, block, _)| block.capacity());
         // Encrypted, what is being sent is there twice.
         let bytes = TABLES_BYTES + 2 * self.output.shrink() + self.input.partial.capacity() + block;
-        if bytes != self.memory.0 {
-            self.memory = (bytes, UsedMemory::new(bytes));
-        }
+        self.memory.resize(bytes + self.streams.len() * STREAM_BYTES);
     }
 
     /// Asks the client to begin no more requests, without losing those that are on their way (RFC 9113, section 6.8).
@@ -274,27 +270,11 @@ impl Session {
         }
     }
 
-    /// Gives the client back what was taken. Once some of its bodies were, its streams share half of the connection's window, so that uploads
-    /// from afar are as fast as over HTTP/1. The other half is for streams that come.
-    fn fit_windows(&mut self) {
-        let Self { windows, output, .. } = self;
-        if windows.taken > windows.room / 2 {
-            output.write_window_update(0, windows.taken);
-            windows.room += mem::take(&mut windows.taken);
-        }
-        if windows.uploaded < u64::from(STREAM_WINDOW) || windows.is_changing {
-            return;
-        }
-        let share = STREAM_WINDOW * self.limits.streams / 2 / (self.open as u32).next_power_of_two();
-        let window = share.clamp(STREAM_WINDOW, STREAM_WINDOW_MAX);
-        if window != windows.stream {
-            (windows.stream, windows.stream_max, windows.is_changing) =
-                (window, window.max(windows.stream_max), true);
-            output.write_settings(&[(frame::INITIAL_WINDOW_SIZE, window)]);
-            // What was too little to give back may be all of a smaller window.
-            for (id, stream) in &mut self.streams {
-                give_back(output, *id, stream, window);
-            }
+    /// Counts a DATA frame against the connection's window, and renews the window long before it is used up.
+    pub(super) fn renew_connection_window(&mut self, length: u32) {
+        self.unrenewed += length;
+        if self.unrenewed > CONNECTION_WINDOW / 4 {
+            self.output.write_window_update(0, mem::take(&mut self.unrenewed));
         }
     }
 }
@@ -310,7 +290,7 @@ impl Session {
     ) -> Poll<Result<Option<Frame<Bytes>>, Reset>> {
         let stream = self.streams.get_mut(&id).ok_or(Reset)?;
         // What came before a reset counts: it may be the last message of a WebSocket.
-        let Some(piece) = stream.pieces.pop_front() else {
+        let Some(piece) = stream.body.pop() else {
             if stream.is_reset {
                 return Poll::Ready(Err(Reset));
             }
@@ -320,9 +300,7 @@ impl Session {
             stream.wait(cx.waker());
             return Poll::Pending;
         };
-        self.windows.uploaded += piece.len() as u64;
-        // It is on its way to the endpoint before the next piece is asked for.
-        self.release(id, piece.len() as u32);
+        self.update_window(id);
         Poll::Ready(Ok(Some(Frame::data(piece.into()))))
     }
 
@@ -343,6 +321,12 @@ impl Session {
         Ok(stream.unsent.len())
     }
 
+    /// Returns when the connection last sent response data, if this stream waits only for its turn. Returns `None` if the
+    /// client keeps the stream's own window closed.
+    pub(crate) fn queue_moved_at(&self, id: u32) -> Option<Instant> {
+        self.streams.get(&id).filter(|stream| stream.can_send()).map(|_| self.data_sent_at)
+    }
+
     /// Sends a head or, without a status, trailers. All data before them must have been sent.
     pub(crate) fn send_fields(
         &mut self,
@@ -352,6 +336,10 @@ impl Session {
         is_last: bool,
     ) -> Result<(), Reset> {
         live(&mut self.streams, id)?.has_sent_all = is_last;
+        // Hints are optional, and a service may send any number of them to a client that does not read.
+        if status == Some(StatusCode::EARLY_HINTS) && self.output.is_full() {
+            return Ok(());
+        }
         self.output.write_fields(id, status, fields, is_last);
         if is_last {
             self.settle(id);
@@ -377,9 +365,16 @@ impl Session {
     /// Ends a stream before its time, unless it is over.
     pub(crate) fn reset(&mut self, id: u32, code: Code) {
         if let Some(stream) = self.streams.get(&id).filter(|stream| !stream.is_closed()) {
-            self.credit.count_reset(stream, self.windows.stream_max);
+            self.credit.count_reset(stream);
             self.refuse(id, code);
             self.give_up(id);
+        }
+    }
+
+    /// Reports a malformed request as an error of its stream, after the response (RFC 9113, section 8.1.1).
+    pub(crate) fn report_malformed(&mut self, id: u32) {
+        if live(&mut self.streams, id).is_ok_and(|stream| stream.is_closed()) {
+            self.refuse(id, Code::Protocol);
         }
     }
 
@@ -387,11 +382,10 @@ impl Session {
     pub(crate) fn finish(&mut self, id: u32) {
         let Some(stream) = self.streams.remove(&id) else { return };
         if !stream.is_closed() {
-            self.credit.count_reset(&stream, self.windows.stream_max);
+            self.credit.count_reset(&stream);
             self.refuse(id, if stream.has_sent_all { Code::NoError } else { Code::Cancel });
         }
         self.open -= usize::from(stream.is_open);
-        self.windows.taken += stream.received - stream.taken;
         if stream.is_queued {
             self.queue.retain(|queued| *queued != id);
         }
@@ -419,12 +413,13 @@ impl Session {
         }
     }
 
-    /// So many bytes that came on a stream are gone from here.
-    pub(super) fn release(&mut self, id: u32, bytes: u32) {
-        self.windows.taken += bytes;
-        if let Some(stream) = self.streams.get_mut(&id) {
-            stream.taken += bytes;
-            give_back(&mut self.output, id, stream, self.windows.stream);
+    /// Sends a WINDOW_UPDATE for a stream, if one is due.
+    pub(super) fn update_window(&mut self, id: u32) {
+        if let Ok(stream) = live(&mut self.streams, id)
+            && !stream.has_received_all
+            && let Some(increment) = stream.body.update_window(self.received_at, memory::spare)
+        {
+            self.output.write_window_update(id, increment);
         }
     }
 
@@ -440,12 +435,4 @@ impl Session {
 
 fn live(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, Reset> {
     streams.get_mut(&id).filter(|stream| !stream.is_reset).ok_or(Reset)
-}
-
-/// Opens a stream's window again once half of it is used up.
-fn give_back(output: &mut Output, id: u32, stream: &mut Stream, window: u32) {
-    if stream.taken >= window / 2 && !stream.has_received_all && !stream.is_reset {
-        output.write_window_update(id, stream.taken);
-        stream.received -= mem::take(&mut stream.taken);
-    }
 }

@@ -1,19 +1,15 @@
 //! What a connection of HTTP/2 knows of one stream.
 //!
-//! Job: [`Stream`] has a request's body until somebody takes it, and one piece of the response until the client does. Invariant: the
-//! first is no larger than the largest window that was announced. Neighbours: `receive` fills it, `session` and `output` empty it.
+//! Job: [`Stream`] has a request's body until somebody takes it, and one piece of the response until the client does.
 
 use std::{collections::VecDeque, task::Waker};
 
 use bytes::Bytes;
 use http::HeaderMap;
 
-use crate::proxy::framing::http2::frame;
+use crate::proxy::framing::http2::{frame, request_body::RequestBody};
 
-/// Frames of a body are put together up to this size: a frame of one byte takes one byte.
-const PIECE_MAX: usize = 32 << 10;
-
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Stream {
     /// By either side, or with its connection.
     pub(super) is_reset: bool,
@@ -25,13 +21,8 @@ pub(super) struct Stream {
     waker: Option<Waker>,
 
     pub(super) has_received_all: bool,
-    /// What Content-Length has promised and has not come.
-    promised: Option<u64>,
-    pub(super) pieces: VecDeque<Vec<u8>>,
+    pub(super) body: RequestBody,
     pub(super) trailers: Option<Box<HeaderMap>>,
-    /// Bytes that the client has not got back for its window, and those of them that are gone from here.
-    pub(super) received: u32,
-    pub(super) taken: u32,
 
     pub(super) has_sent_all: bool,
     /// What the client takes. SETTINGS may make it less than nothing.
@@ -44,9 +35,22 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// One whose head has come.
-    pub(super) fn new(promised: Option<u64>, has_received_all: bool, window: u32) -> Self {
-        Self { is_open: true, has_received_all, promised, window: window.into(), ..Self::default() }
+    /// Returns a stream whose head has arrived.
+    pub(super) fn new(body: RequestBody, has_received_all: bool, window: u32) -> Self {
+        Self {
+            is_reset: false,
+            is_cancelled: false,
+            is_open: true,
+            waker: None,
+            has_received_all,
+            body,
+            trailers: None,
+            has_sent_all: false,
+            window: window.into(),
+            unsent: Bytes::new(),
+            is_last: false,
+            is_queued: false,
+        }
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -55,7 +59,7 @@ impl Stream {
 
     /// Whether all of the request was given back.
     pub(super) fn is_read(&self) -> bool {
-        self.has_received_all && !self.is_reset && self.pieces.is_empty() && self.trailers.is_none()
+        self.has_received_all && !self.is_reset && self.body.is_empty() && self.trailers.is_none()
     }
 
     /// Whether it has data that its own window has room for.
@@ -78,16 +82,8 @@ impl Stream {
 
     /// Takes some of the body. False: Content-Length says otherwise (RFC 9113, section 8.1.1).
     pub(super) fn add(&mut self, data: &[u8], is_last: bool) -> bool {
-        if let Some(promised) = &mut self.promised {
-            match promised.checked_sub(data.len() as u64) {
-                Some(left) if left == 0 || !is_last => *promised = left,
-                _ => return false,
-            }
-        }
-        match self.pieces.back_mut() {
-            Some(piece) if piece.len() + data.len() <= PIECE_MAX => piece.extend_from_slice(data),
-            _ if data.is_empty() => {}
-            _ => self.pieces.push_back(data.to_vec()),
+        if !self.body.push(data, is_last) {
+            return false;
         }
         self.has_received_all = is_last;
         self.wake();

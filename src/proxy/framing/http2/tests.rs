@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     sync::Arc,
     task::{Context, Poll, Waker},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -16,7 +16,8 @@ use super::{
         self, ACK, Code, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, RST_STREAM, SETTINGS,
         WINDOW_UPDATE,
     },
-    session::{Reset, STREAM_WINDOW, Session},
+    request_body::{INITIAL_WINDOW, WINDOW_MAX},
+    session::{Reset, Session},
 };
 use crate::config::document::Limits;
 
@@ -88,7 +89,7 @@ impl Pair {
             let length = frame::length(bytes).unwrap();
             let (kind, flags, id, payload) =
                 (bytes[3], bytes[4], number(&bytes[5..]), bytes[frame::HEAD..length].to_vec());
-            self.session.sent(length);
+            self.session.sent(length, self.now);
             if kind == WINDOW_UPDATE {
                 assert!(number(&payload) > 0);
                 *self.windows.entry(id).or_default() += i64::from(number(&payload));
@@ -96,7 +97,11 @@ impl Pair {
                 let setting =
                     payload.chunks(6).find(|setting| setting[1] == frame::INITIAL_WINDOW_SIZE as u8);
                 let window = i64::from(number(&setting.unwrap()[2..]));
-                self.windows.range_mut(1..).for_each(|(_, left)| *left += window - self.initial);
+                assert_eq!(
+                    self.initial,
+                    i64::from(frame::WINDOW_DEFAULT),
+                    "only the handshake sets the initial window"
+                );
                 self.initial = window;
                 let _ = self.send(SETTINGS, ACK, 0, &[]);
             }
@@ -161,7 +166,7 @@ fn bodies_that_nobody_takes_hold_up_no_other() {
     let mut pair = Pair::new(4);
     for id in [1, 3, 5] {
         pair.begin(id, 0);
-        assert_eq!(pair.upload(id, 1 << 20), STREAM_WINDOW as usize);
+        assert_eq!(pair.upload(id, 1 << 20), INITIAL_WINDOW as usize);
     }
     for id in (7..100).step_by(2) {
         pair.begin(id, 0);
@@ -169,24 +174,101 @@ fn bodies_that_nobody_takes_hold_up_no_other() {
             let sent = pair.upload(id, 1 << 20);
             assert!(sent > 0 && pair.take(id) == sent, "{id}: {sent}");
         }
-        // What is left of a stream goes back to the connection.
         pair.upload(id, 30_000);
         pair.session.finish(id);
     }
 }
 
 #[test]
-fn windows_grow_with_uploads_and_shrink_with_streams_and_nobody_is_left_without_one() {
+fn uploads_that_stall_with_large_windows_block_no_other_upload() {
     let mut pair = Pair::new(128);
-    pair.begin(1, 0);
-    pair.upload(1, 1 << 20);
-    pair.take(1);
-    // Less than half of the new window, and more than all of the next.
-    assert_eq!(pair.upload(1, 1 << 20), 1 << 20);
-    pair.take(1);
-    (3..40).step_by(2).for_each(|id| pair.begin(id, 0));
-    assert_eq!(pair.upload(1, 1 << 20), 128 << 10);
-    assert_eq!(pair.send(DATA, 0, 1, b"allowed before"), Ok(()));
+    for id in (1..20).step_by(2) {
+        pair.begin(id, 0);
+        for _ in 0..2 {
+            pair.upload(id, usize::MAX);
+            pair.take(id);
+        }
+        assert!(pair.upload(id, usize::MAX) > WINDOW_MAX as usize / 2);
+    }
+    pair.begin(21, 0);
+    assert_eq!(
+        pair.upload(21, usize::MAX),
+        INITIAL_WINDOW as usize,
+        "a new stream does not inherit a window"
+    );
+}
+
+#[test]
+fn the_connection_window_is_renewed_for_uploads_that_exceed_it() {
+    let mut pair = Pair::new(1);
+    for _ in 0..3 * (frame::NUMBER_MAX >> 14) {
+        pair.session.renew_connection_window(1 << 14);
+        *pair.windows.get_mut(&0).unwrap() -= 1 << 14;
+        pair.read();
+        assert!((1 << 30..=frame::NUMBER_MAX.into()).contains(&pair.windows[&0]));
+    }
+}
+
+#[test]
+fn an_invalid_header_fails_only_its_request_and_keeps_the_table_intact() {
+    let mut pair = Pair::new(10);
+    // Both invalid fields enter the table. The last two requests refer to the first of them: whole, and by its name.
+    let fields: [&[u8]; 4] = [b"\x40\x03x-a\x02a\x1b", b"\x40\x03X-B\x01b", b"\xbf", b"\x0f\x30\x02ok"];
+    let heads = [1, 3, 5, 7].into_iter().zip(fields).map(|(id, field)| {
+        pair.send(HEADERS, END_HEADERS | END_STREAM, id, &[POST, field].concat()).unwrap();
+        let head = pair.session.next_request().unwrap().head;
+        head.map(|head| head.parts.headers["x-a"].clone()).map_err(|error| error.row().status.as_u16())
+    });
+    assert_eq!(heads.collect::<Vec<_>>(), [Err(400), Err(400), Err(400), Ok("ok".parse().unwrap())]);
+}
+
+#[test]
+fn broken_frames_are_reported_with_their_own_error_codes() {
+    for (kind, flags, id, payload, expected) in [
+        (HEADERS, END_HEADERS, 3, &b"\x80"[..], Code::Compression),
+        (HEADERS, END_HEADERS | 0x20, 3, b"\0\0\0", Code::FrameSize),
+        (PING, 0, 0, &[0; 7], Code::FrameSize),
+        (PING, 0, 1, &[0; 8], Code::Protocol),
+        (RST_STREAM, 0, 1, &[0; 3], Code::FrameSize),
+        (SETTINGS, ACK, 0, &[0; 6], Code::FrameSize),
+        (SETTINGS, 0, 0, &initial_window(1 << 31), Code::FlowControl),
+        (WINDOW_UPDATE, 0, 0, &[0; 5], Code::FrameSize),
+        (WINDOW_UPDATE, 0, 0, &[0; 4], Code::Protocol),
+    ] {
+        let mut pair = Pair::new(10);
+        pair.begin(1, 0);
+        assert_eq!(pair.send(kind, flags, id, payload), Err(expected), "{kind} {payload:?}");
+    }
+}
+
+#[test]
+fn an_error_of_one_stream_resets_only_that_stream() {
+    for (kind, payload, code) in
+        [(DATA, &b"late"[..], Code::StreamClosed), (WINDOW_UPDATE, &[0; 4], Code::Protocol)]
+    {
+        let mut pair = Pair::new(10);
+        pair.begin(1, END_STREAM);
+        pair.send(kind, 0, 1, payload).unwrap();
+        assert_eq!(pair.read(), [(RST_STREAM, 0, 1, vec![0, 0, 0, code as u8])]);
+    }
+}
+
+#[test]
+fn only_response_data_counts_as_progress_for_a_stream_that_waits_for_its_turn() {
+    let (mut pair, minute) = (Pair::new(10), Duration::from_secs(60));
+    let start = pair.now;
+    for id in [1, 3] {
+        pair.begin(id, END_STREAM);
+        pair.respond(id, 1 << 20);
+    }
+    pair.now += minute;
+    pair.read();
+    assert_eq!(pair.session.queue_moved_at(1), None, "its own window is closed");
+    assert_eq!(pair.session.queue_moved_at(3), Some(start + minute));
+    pair.now += minute;
+    pair.send(PING, 0, 0, &[0; 8]).unwrap();
+    pair.read();
+    assert_eq!(pair.session.queue_moved_at(3), Some(start + minute));
 }
 
 #[test]
@@ -200,18 +282,17 @@ fn who_sends_more_than_a_window_allows_is_sent_away() {
 #[test]
 fn an_upload_that_was_on_its_way_when_it_was_refused_is_no_flood() {
     let mut pair = Pair::new(128);
-    pair.begin(1, 0);
-    pair.upload(1, 1 << 20);
-    pair.take(1);
-    pair.session.finish(1);
     for id in [3, 5] {
-        pair.read();
         pair.begin(id, 0);
+        for _ in 0..2 {
+            pair.upload(id, usize::MAX);
+            pair.take(id);
+        }
         if id == 3 {
             pair.session.reset(id, Code::Internal);
         }
         pair.session.finish(id);
-        assert_eq!(pair.upload(id, 8 << 20), 4 << 20);
+        assert!(pair.upload(id, usize::MAX) > WINDOW_MAX as usize / 2);
     }
 }
 
@@ -287,6 +368,18 @@ fn what_asks_for_nothing_is_a_flood_by_its_rate_not_by_its_total() {
 }
 
 #[test]
+fn early_hints_do_not_accumulate_for_a_client_that_does_not_read() {
+    let mut pair = Pair::new(1);
+    pair.begin(1, END_STREAM);
+    for _ in 0..50_000 {
+        pair.session.send_fields(1, Some(StatusCode::EARLY_HINTS), &HeaderMap::new(), false).unwrap();
+    }
+    pair.respond(1, 5);
+    assert!(pair.session.unsent().len() < 200 << 10);
+    assert_eq!(pair.data(), [(1, 5)]);
+}
+
+#[test]
 fn who_asks_and_does_not_read_has_to_wait() {
     let mut pair = Pair::new(10);
     while pair.session.takes_input() {
@@ -359,13 +452,13 @@ fn no_input_in_any_order_loses_a_place_or_a_byte_of_the_window() {
                 _ => pair.session.reset(id, Code::Internal),
             }
             sent += pair.data().iter().map(|(_, bytes)| bytes).sum::<usize>();
-            let Session { streams, open, windows, output, .. } = &pair.session;
+            let Session { streams, open, output, .. } = &pair.session;
             assert_eq!(sent + output.window as usize, allowed);
             assert!(output.window == 0 || streams.values().all(|stream| !stream.can_send()), "{streams:?}");
             assert_eq!(*open, streams.values().filter(|stream| !stream.is_closed()).count());
-            let held: u32 = streams.values().map(|stream| stream.received - stream.taken).sum();
-            assert_eq!(windows.room + windows.taken + held, STREAMS * STREAM_WINDOW);
-            assert_eq!(pair.windows[&0], i64::from(windows.room));
+            for (id, stream) in streams.iter().filter(|(_, stream)| !stream.has_received_all) {
+                assert_eq!(pair.windows[id], i64::from(stream.body.credit()));
+            }
         }
     });
 }

@@ -3,11 +3,13 @@
 use std::future::poll_fn;
 
 use bytes::Bytes;
-use h2::client::{ResponseFuture, SendRequest};
+use h2::client::{Builder, ResponseFuture, SendRequest};
 use http::{HeaderMap, Request, header};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic_health::pb::HealthCheckRequest;
+
+use crate::proxy::framing::response::HEAD_BYTES_MAX;
 
 /// `HealthCheckResponse { status: SERVING }` as a gRPC message.
 const SERVING: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
@@ -84,7 +86,8 @@ async fn ask<T>(
     exchange: impl AsyncFnOnce(&mut SendRequest<Bytes>) -> Result<T, h2::Error>,
 ) -> Result<T, String> {
     let failed = |error: h2::Error| format!("the connection failed: {error}");
-    let (mut requests, connection) = h2::client::handshake(stream).await.map_err(failed)?;
+    let (mut requests, connection) =
+        Builder::new().max_header_list_size(HEAD_BYTES_MAX as u32).handshake(stream).await.map_err(failed)?;
     let exchange = async {
         poll_fn(|cx| requests.poll_ready(cx)).await?;
         exchange(&mut requests).await

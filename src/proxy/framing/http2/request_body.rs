@@ -1,0 +1,241 @@
+//! The buffer and the flow-control window of one request body.
+//!
+//! Every stream starts with [`INITIAL_WINDOW`], which never changes after the handshake: some clients hang when SETTINGS raises
+//! it, and others fail when SETTINGS lowers it. A window grows only by WINDOW_UPDATE, in proportion to what the service has
+//! recently read. A window is a promise of memory, so it counts against the node's limit.
+
+use std::{collections::VecDeque, time::Instant};
+
+use crate::proxy::worker::memory::{self, UsedMemory};
+
+/// The window of a new stream. It exceeds the protocol's default, so data that a client sends before it has our SETTINGS fits.
+pub(super) const INITIAL_WINDOW: u32 = 64 << 10;
+/// The largest window, which allows 40 MiB per second at a round trip of 100 ms.
+pub(super) const WINDOW_MAX: u32 = 4 << 20;
+/// The window is this many times what the service has recently read, so it reaches the maximum in two round trips.
+const GROWTH: u32 = 8;
+/// A window grows by at most the spare memory divided by this number, so that later uploads get a share too.
+const SPARE_SHARE: usize = 8;
+/// DATA frames are joined into chunks of at most this size, so that a frame of one byte takes one byte of memory.
+const CHUNK_MAX: usize = 32 << 10;
+
+#[derive(Debug)]
+pub(super) struct RequestBody {
+    chunks: VecDeque<Vec<u8>>,
+    /// The bytes in `chunks`.
+    buffered: u32,
+    /// The bytes that the client may still send.
+    credit: u32,
+    /// The bytes that were consumed since the last WINDOW_UPDATE.
+    consumed: u32,
+    /// The bytes that are still to come, or `None` if the request has no Content-Length and has not ended.
+    expected: Option<u64>,
+    /// The consumed bytes, halved every second.
+    recent: u32,
+    halved_at: Instant,
+    memory: UsedMemory,
+}
+
+impl RequestBody {
+    /// `length` is the request's Content-Length.
+    pub(super) fn new(length: Option<u64>, now: Instant) -> Self {
+        Self {
+            chunks: VecDeque::new(),
+            buffered: 0,
+            credit: INITIAL_WINDOW,
+            consumed: 0,
+            expected: length,
+            recent: 0,
+            halved_at: now,
+            memory: UsedMemory::default(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
+    /// Returns how many bytes the client may have in flight.
+    pub(super) fn credit(&self) -> u32 {
+        self.credit
+    }
+
+    /// Returns how many bytes count against the node's memory limit.
+    pub(super) fn reserved(&self) -> usize {
+        self.memory.bytes()
+    }
+
+    /// Deducts a DATA frame from the window. Returns false if the frame exceeds the window.
+    pub(super) fn charge(&mut self, length: u32, padding: u32) -> bool {
+        let Some(credit) = self.credit.checked_sub(length) else { return false };
+        (self.credit, self.consumed) = (credit, self.consumed + padding);
+        true
+    }
+
+    /// Buffers received data. Returns false if the data contradicts Content-Length (RFC 9113, section 8.1.1).
+    pub(super) fn push(&mut self, data: &[u8], is_last: bool) -> bool {
+        match self.expected.map(|expected| expected.checked_sub(data.len() as u64)) {
+            Some(Some(left)) if left == 0 || !is_last => self.expected = Some(left),
+            Some(_) => return false,
+            None => self.expected = is_last.then_some(0),
+        }
+        let mut rest = data;
+        if let Some(chunk) = self.chunks.back_mut() {
+            // Every chunk but the last is filled completely, because unused capacity is not counted.
+            let length = CHUNK_MAX.min(chunk.len() + data.len());
+            rest = &data[length - chunk.len()..];
+            chunk.reserve_exact(length.next_power_of_two() - chunk.len());
+            chunk.extend_from_slice(&data[..length - chunk.len()]);
+        }
+        if !rest.is_empty() {
+            self.chunks.push_back(rest.to_vec());
+        }
+        self.buffered += data.len() as u32;
+        if self.reserved() == 0 {
+            self.count_memory();
+        }
+        true
+    }
+
+    /// Takes the next chunk for the service. The caller has passed on the previous chunk.
+    pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
+        let chunk = self.chunks.pop_front();
+        let length = chunk.as_ref().map_or(0, |chunk| chunk.len() as u32);
+        (self.buffered, self.consumed) = (self.buffered - length, self.consumed + length);
+        if chunk.is_none() || self.expected == Some(0) {
+            self.count_memory();
+        }
+        chunk
+    }
+
+    /// Returns the increment of a WINDOW_UPDATE, if one is due. `spare` is the memory that the node has for larger windows.
+    pub(super) fn update_window(&mut self, now: Instant, spare: impl FnOnce() -> usize) -> Option<u32> {
+        let promised = self.credit + self.buffered;
+        let window = promised + self.consumed;
+        // Large windows are updated in larger steps, because each update costs a write.
+        if self.consumed < (INITIAL_WINDOW / 2).max(window / 16) {
+            return None;
+        }
+        let wanted = u64::from(self.record_consumption(now)) * u64::from(GROWTH);
+        let useful = self.expected.map_or(u64::MAX, |expected| expected.saturating_add(self.buffered.into()));
+        let affordable = u64::from(window) + (spare() / SPARE_SHARE) as u64;
+        let window =
+            wanted.min(useful).min(affordable).clamp(INITIAL_WINDOW.into(), WINDOW_MAX.into()) as u32;
+        // Granted credit cannot be taken back, so a window shrinks by not renewing it.
+        let increment = window.saturating_sub(promised);
+        self.credit += increment;
+        self.count_memory();
+        (increment > 0).then_some(increment)
+    }
+
+    /// Moves the consumed bytes into the recent consumption, and returns the recent consumption.
+    fn record_consumption(&mut self, now: Instant) -> u32 {
+        let mut consumed = std::mem::take(&mut self.consumed);
+        if let seconds @ 1.. = now.saturating_duration_since(self.halved_at).as_secs().min(31) as u32 {
+            // Bytes that trickled in over several seconds must not look like a burst.
+            (self.recent, consumed, self.halved_at) = (self.recent >> seconds, consumed / seconds, now);
+        }
+        self.recent = (self.recent + consumed).min(WINDOW_MAX);
+        self.recent
+    }
+
+    /// Counts all that the buffer can come to hold, and one chunk on its way to the service.
+    ///
+    /// A body is counted only while it buffers data or has a grown window. Otherwise idle WebSockets, or requests that never send
+    /// their bodies, could use up the limit without using any memory.
+    fn count_memory(&mut self) {
+        let buffered = self.buffered as usize;
+        let window = (self.credit + self.consumed) as usize + buffered;
+        let bytes = if window <= INITIAL_WINDOW as usize && memory::counted(buffered) == 0 {
+            0
+        } else {
+            window
+                .min(self.expected.map_or(window, |expected| buffered + expected.min(window as u64) as usize))
+        };
+        self.memory.resize(bytes + bytes.min(CHUNK_MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const PLENTY: usize = 1 << 30;
+
+    fn send(body: &mut RequestBody, bytes: u32) {
+        for frame in vec![0; bytes as usize].chunks(16 << 10) {
+            assert!(body.charge(frame.len() as u32, 0) && body.push(frame, false));
+        }
+    }
+
+    /// Sends `bytes`, has the service read them, and returns the client's window afterwards.
+    fn transfer(body: &mut RequestBody, bytes: u32, now: Instant, spare: usize) -> u32 {
+        send(body, bytes);
+        while body.pop().is_some() {
+            body.update_window(now, || spare);
+        }
+        body.credit()
+    }
+
+    #[test]
+    fn the_window_reaches_its_maximum_in_two_round_trips_and_is_counted() {
+        let now = Instant::now();
+        let mut body = RequestBody::new(None, now);
+        assert_eq!(transfer(&mut body, INITIAL_WINDOW, now, PLENTY), 512 << 10);
+        assert!(transfer(&mut body, 512 << 10, now, PLENTY) > WINDOW_MAX / 8 * 7);
+        assert!(body.reserved() >= body.credit() as usize);
+    }
+
+    #[test]
+    fn the_window_does_not_grow_without_spare_memory_or_beyond_the_body() {
+        let now = Instant::now();
+        assert_eq!(transfer(&mut RequestBody::new(None, now), INITIAL_WINDOW, now, 0), INITIAL_WINDOW);
+        assert_eq!(
+            transfer(&mut RequestBody::new(Some(200 << 10), now), INITIAL_WINDOW, now, PLENTY),
+            136 << 10
+        );
+    }
+
+    #[test]
+    fn a_stream_that_becomes_slow_returns_its_memory() {
+        let mut now = Instant::now();
+        let mut body = RequestBody::new(None, now);
+        assert_eq!(body.reserved(), 0);
+        transfer(&mut body, INITIAL_WINDOW, now, PLENTY);
+        for _ in 0..200 {
+            now += Duration::from_secs(2);
+            transfer(&mut body, 4 << 10, now, PLENTY);
+        }
+        assert!(body.credit() <= INITIAL_WINDOW, "{}", body.credit());
+        assert_eq!(body.reserved(), 0);
+    }
+
+    proptest! {
+        #[test]
+        fn buffered_data_is_counted_and_a_client_never_waits_for_a_service_that_has_read_everything(
+            length in prop::option::of(0..20_u64 << 20),
+            steps in prop::collection::vec((0..300_u32 << 10, 0..12_usize, 0..3_u64, 0..16_usize << 20), 0..40),
+        ) {
+            let mut now = Instant::now();
+            let mut body = RequestBody::new(length, now);
+            for (bytes, reads, seconds, spare) in steps {
+                let bytes = u64::from(bytes.min(body.credit())).min(body.expected.unwrap_or(u64::MAX));
+                send(&mut body, bytes as u32);
+                now += Duration::from_secs(seconds);
+                for _ in 0..reads {
+                    body.pop();
+                    body.update_window(now, || spare);
+                }
+                let buffered = body.chunks.iter().map(Vec::len).sum();
+                prop_assert!(body.chunks.iter().map(Vec::capacity).sum::<usize>() <= buffered + CHUNK_MAX);
+                prop_assert!(body.reserved() >= memory::counted(buffered));
+                prop_assert!(body.credit() as usize + buffered <= WINDOW_MAX as usize);
+                prop_assert!(body.credit() > 0 || buffered > 0);
+            }
+        }
+    }
+}

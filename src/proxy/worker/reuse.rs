@@ -1,0 +1,59 @@
+//! The rule for connections and buffers that pass from one client to another: no byte of the earlier use may remain.
+//!
+//! A connection or a pipe is kept only if it is [`Reusable`]. A buffer that connections share is a [`SharedBuffer`], which can
+//! only be borrowed empty. `upstream/reuse_tests.rs` tests both with random splits, errors, cancellations and memory limits.
+
+use std::{
+    cell::{RefCell, RefMut},
+    io::ErrorKind,
+};
+
+use bytes::BytesMut;
+use tokio::net::TcpStream;
+
+/// One layer of a connection, or a pipe, that can hold bytes.
+pub(crate) trait Reusable {
+    /// Returns whether neither this layer nor a layer below it holds a byte, an end or an error in either direction.
+    ///
+    /// The check may consume a leftover byte, so the caller must drop a value that fails it. An implementation destructures
+    /// `self` without `..`, so that a new buffer does not compile until it is checked here.
+    fn is_reusable(&self) -> bool;
+}
+
+impl Reusable for TcpStream {
+    /// Makes a system call only if the socket was reported as readable.
+    fn is_reusable(&self) -> bool {
+        matches!(self.try_read(&mut [0]), Err(error) if error.kind() == ErrorKind::WouldBlock)
+    }
+}
+
+/// A buffer that all connections of a worker use in turn.
+#[derive(Debug, Default)]
+pub(crate) struct SharedBuffer<B = Vec<u8>>(RefCell<B>);
+
+/// A growable buffer of bytes.
+pub(crate) trait Buffer {
+    fn clear(&mut self);
+}
+
+impl Buffer for Vec<u8> {
+    fn clear(&mut self) {
+        self.clear();
+    }
+}
+
+impl Buffer for BytesMut {
+    fn clear(&mut self) {
+        self.clear();
+    }
+}
+
+impl<B: Buffer> SharedBuffer<B> {
+    /// Borrows the buffer, which is empty. It is cleared here and not after each use, because a use that fails or panics
+    /// leaves another connection's bytes behind.
+    pub(crate) fn borrow_empty(&self) -> RefMut<'_, B> {
+        let mut buffer = self.0.borrow_mut();
+        buffer.clear();
+        buffer
+    }
+}
