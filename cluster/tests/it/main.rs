@@ -1,6 +1,7 @@
 //! The cluster crate from outside.
 #![allow(clippy::unwrap_used, reason = "a test ends where it finds something else than it expects")]
 
+mod apply_cost;
 mod backup;
 mod budget_properties;
 mod differences;

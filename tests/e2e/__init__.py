@@ -1,0 +1,1 @@
+"""System tests that run the gogate binary against real clients."""

@@ -1,0 +1,38 @@
+"""Request bodies that no service reads must not get a node with little memory killed."""
+
+import pytest
+
+MEMORY = 128 << 20
+
+
+def open_upload(connection):
+    return connection.post("/busy", 1 << 30)
+
+
+def open_websocket(connection):
+    stream = connection.request("CONNECT", "/", [(":protocol", "websocket"), ("sec-websocket-version", "13")], has_body=True)
+    connection.read_until(lambda: stream.status)
+    assert stream.status == 200
+    return stream
+
+
+@pytest.mark.parametrize("open_stream", [open_upload, open_websocket])
+@pytest.mark.parametrize(("clients", "streams_each"), [(80, 1), (16, 100)])
+def test_a_node_survives_stalled_request_bodies(start_gateway, connect, open_stream, clients, streams_each):
+    gateway = start_gateway(memory=MEMORY)
+    observer = connect(gateway.plain_port)
+    connections = [connect(gateway.plain_port) for _ in range(clients)]
+    # All streams are open before any data is sent, so refusing new requests is not enough to keep the limit.
+    streams = [[open_stream(connection) for _ in range(streams_each)] for connection in connections]
+    for connection in connections:
+        connection.round_trip()
+    for connection, own_streams in zip(connections, streams, strict=True):
+        connection.send_until_stalled(own_streams)
+
+    probe = observer.request("GET", "/")
+    observer.read_until(probe.is_over)
+    if streams_each == 1:
+        assert probe.status == 200
+        assert not any(stream.is_over() for [stream] in streams)
+    else:
+        assert probe.status in (200, 503)
