@@ -362,7 +362,8 @@ fn a_new_document_and_a_drain_lose_no_stream() {
 
 #[test]
 fn the_last_response_of_a_connection_reaches_a_client_that_writes_while_it_reads() {
-    const LENGTH: usize = 300_000;
+    // More than the client's receive buffer takes, so the rest waits in the gateway's socket, which holds 128 KiB.
+    const LENGTH: usize = 200_000;
     let upstream = Upstream::start(|mut peer| {
         peer.request();
         peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n{}", "x".repeat(LENGTH)));
