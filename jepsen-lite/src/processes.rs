@@ -220,6 +220,14 @@ impl Processes {
         run(command.arg(format!("http://{admin}")).arg(backup))
     }
 
+    /// Confirms a voter's new address as an operator would, with `gogate cluster add`. Waits for at most a second.
+    pub fn confirm_move(&self, node: usize) -> io::Result<()> {
+        let Node { program, admin, advertise, .. } = &self.nodes[node];
+        let mut command = Command::new("timeout");
+        command.arg("1").arg(program).args(["cluster", "add", "--admin"]);
+        run(command.arg(format!("http://{admin}")).arg(advertise.to_string()))
+    }
+
     /// Returns the contents of the files in a node's data directory whose names begin with `prefix`.
     pub fn read_files(&self, node: usize, prefix: &str) -> io::Result<Vec<Vec<u8>>> {
         let node = &self.nodes[node];

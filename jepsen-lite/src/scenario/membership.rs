@@ -6,7 +6,9 @@
 //! when, `checker::membership` judges.
 
 use std::{
-    io, thread,
+    io,
+    net::SocketAddr,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -46,6 +48,8 @@ pub(super) struct Members {
     client: Client,
     /// By place.
     states: Vec<MemberState>,
+    /// The advertised address of each place at the start.
+    first_addresses: Vec<SocketAddr>,
     /// Begun, with an unknown outcome, at this place.
     pending: Option<(Change, usize)>,
     bag: Vec<Kind>,
@@ -108,7 +112,8 @@ impl Members {
             states[stage.processes.by_name(&member.name)?] = MemberState::Voter(id);
         }
         let rng = StdRng::seed_from_u64(seed.wrapping_add(2000));
-        Some(Self { client, states, pending: None, bag: Vec::new(), rng })
+        let first_addresses = (0..states.len()).map(|place| stage.processes.peer(place).1).collect();
+        Some(Self { client, states, first_addresses, pending: None, bag: Vec::new(), rng })
     }
 
     /// The places of those that take part for certain.
@@ -253,6 +258,9 @@ impl Members {
     /// Asks a member for the change, and then who the members are. `again`: it may have been done already.
     fn carry_out(&mut self, stage: &Stage, change: Change, place: usize, again: bool) {
         stage.progress(&format!("{change:?}"));
+        if again && matches!(change, Change::Replace { .. }) {
+            self.confirm_moves(stage);
+        }
         let before = self.states[place];
         if !matches!(change, Change::Transfer { .. }) {
             self.states[place] = MemberState::Unsure;
@@ -276,6 +284,17 @@ impl Members {
             _ => outcome.clone(),
         };
         self.note(change, place, before, again, &outcome, &known);
+    }
+
+    /// Confirms the addresses of moved voters. Beside a dead voter, a moved voter waits for the operator (docs/design/consensus.md).
+    fn confirm_moves(&self, stage: &Stage) {
+        for (place, first) in self.first_addresses.iter().enumerate() {
+            if matches!(self.states[place], MemberState::Voter(_)) && stage.processes.peer(place).1 != *first
+            {
+                // A failure is ignored, because the call is repeated until the replacement is done.
+                let _ = stage.processes.confirm_move(place);
+            }
+        }
     }
 
     fn note(
