@@ -43,7 +43,7 @@ const CONNECTION_WINDOW: u32 = frame::NUMBER_MAX;
 const RESET_MAX: usize = 256;
 /// What the tables of fields may take.
 const TABLES_BYTES: usize = 8 << 10;
-/// The memory of a running request without its bodies: its state, and its connection to an endpoint.
+/// The estimated memory of a running request's state and endpoint connection. Bodies are counted separately.
 const STREAM_BYTES: usize = 12 << 10;
 /// The PING whose reply says that the client knows of the end.
 pub(super) const LAST_PING: &[u8] = b"last ids";
@@ -75,9 +75,9 @@ pub(crate) struct Session {
 
     /// The bytes of DATA frames that arrived since the connection's window was renewed.
     unrenewed: u32,
-    /// When the client last sent something.
+    /// The time of the last read from the client.
     pub(super) received_at: Instant,
-    /// When the client last accepted bytes of an output buffer that contained response data.
+    /// The time of the last write that made progress while response data was waiting.
     data_sent_at: Instant,
     /// The number of streams that were reset for lack of memory and are not reported yet.
     pub(super) shed_streams: u32,

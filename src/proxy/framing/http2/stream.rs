@@ -1,6 +1,6 @@
-//! What a connection of HTTP/2 knows of one stream.
+//! The state of one HTTP/2 stream.
 //!
-//! Job: [`Stream`] has a request's body until somebody takes it, and one piece of the response until the client does.
+//! A [`Stream`] buffers the request body until the service reads the body, and one response chunk until the chunk is sent.
 
 use std::{collections::VecDeque, task::Waker};
 
