@@ -243,7 +243,7 @@ impl Cluster {
         };
         let nodes = (0..count).map(node).collect();
         Self {
-            start: Instant::now(),
+            start: tokio::time::Instant::now().into_std(),
             budget: "all".into(),
             state,
             nodes,

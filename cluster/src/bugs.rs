@@ -1,6 +1,7 @@
-//! Bugs that can be put in on purpose, to see whether `jepsen-lite` finds them. Only with the feature `bugs`, which no
-//! build that is shipped has; without it every question here is a constant no, and the variable is refused.
-//! `.ci/bugs` has each of them found.
+//! Bugs that can be enabled on purpose, to check that `jepsen-lite` and the simulation find them.
+//!
+//! They exist only with the feature `bugs`, which no shipped build has. Without it, every check here is the constant `false` and
+//! the variable is refused. `.ci/bugs` runs `jepsen-lite` against the first eight, and `.ci/simulate bugs` simulates all of them.
 //!
 //! `GOGATE_BUG` names one:
 //!
@@ -14,13 +15,20 @@
 //! | `forwarded-twice` | a follower passes a write on again when the leader's response did not come |
 //! | `lease-from-answer` | a lease of a budget is counted from when the node reads it in its replica, not from when it asked for it |
 //! | `floors-for-each` | every node has the floors of all as its own |
+//! | `claim-believed` | a node discards its state for any node that claims to lead another history |
+//! | `clone-votes` | a node votes at an address that is not confirmed |
+//! | `probe-truncates` | any append of a new leader truncates the log after the commit hint, and no file is saved |
+//! | `index-only-read` | a linearizable read compares the leader's index, but not its history |
+//! | `fixed-call-timeout` | an append is abandoned after 75 ms |
+//! | `leader-stays` | a leader that no majority answers does not step down |
 
 #[cfg(feature = "bugs")]
 mod put_in {
-    use std::{
-        sync::OnceLock,
-        time::{Instant, SystemTime},
-    };
+    use std::{sync::OnceLock, time::UNIX_EPOCH};
+
+    use tokio::time::Instant;
+
+    use crate::platform;
 
     /// Whether this bug is put in.
     pub(crate) fn is(bug: &str) -> bool {
@@ -32,19 +40,18 @@ mod put_in {
 
     /// The time by which ticks are stamped.
     pub(crate) fn now() -> Instant {
-        static START: OnceLock<(Instant, SystemTime)> = OnceLock::new();
-        let (instant, wall) = START.get_or_init(|| (Instant::now(), SystemTime::now()));
-        match SystemTime::now().duration_since(*wall) {
-            Ok(passed) if is("wall-clock") => *instant + passed,
-            Err(_) if is("wall-clock") => *instant,
-            _ => Instant::now(),
+        static ORIGIN: OnceLock<Instant> = OnceLock::new();
+        if !is("wall-clock") {
+            return Instant::now();
         }
+        *ORIGIN.get_or_init(Instant::now)
+            + platform::wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 }
 
 #[cfg(not(feature = "bugs"))]
 mod put_in {
-    use std::time::Instant;
+    use tokio::time::Instant;
 
     pub(crate) const fn is(_bug: &str) -> bool {
         false

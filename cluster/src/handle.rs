@@ -5,7 +5,7 @@
 
 use std::{
     sync::{Arc, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use gogate_proto::v1;
 use tokio::{
     sync::{broadcast, mpsc, watch},
     task::JoinHandle,
+    time::Instant,
 };
 
 use crate::{
@@ -38,6 +39,7 @@ use crate::{
     participation::{self, Session, Shown},
     parts::{Settings, Stores, Tasks, open_node},
     peers,
+    platform::{self, Listener},
     profile::{NodeSettings, role_name},
     raft::Links,
     state::{Change, ChangeKind, Command, Fate, Heartbeat, NodeId, Outcome, PART_BYTES, State},
@@ -80,7 +82,19 @@ pub struct SealedChanges {
 impl Cluster {
     /// Opens the store, serves the peers, forms the group or joins it. Returns once this node has its id and
     /// its last known state is readable; it does not wait for a leader.
-    pub async fn start(config: ClusterConfig) -> Result<Self, StartError> {
+    pub async fn start(mut config: ClusterConfig) -> Result<Self, StartError> {
+        let listener = config.listener.take().map(platform::listener).transpose().map_err(|error| {
+            let problem = format!("cannot listen on the peer port: {error}");
+            StartError::Bootstrap { cluster: config.cluster_name.clone(), problem }
+        })?;
+        Self::start_with_listener(config, listener).await
+    }
+
+    /// Like [`Self::start`], but serves the peers on `listener` and ignores [`ClusterConfig::listener`].
+    pub async fn start_with_listener(
+        config: ClusterConfig,
+        listener: Option<Box<dyn Listener>>,
+    ) -> Result<Self, StartError> {
         let ClusterConfig {
             name,
             data_dir,
@@ -89,7 +103,6 @@ impl Cluster {
             peers,
             learner,
             temporary,
-            listener,
             strangers,
             advertise,
             admin,
@@ -222,7 +235,7 @@ impl Cluster {
 
     /// Stores `bytes` in parts that nobody sees yet; the upload's number, and how many parts it has.
     async fn store(&self, bytes: &Bytes, deadline: Instant) -> Result<(u64, u32), ProposeError> {
-        let upload = rand::random();
+        let upload = platform::random();
         let node = self.node();
         let parts = (0..).zip(bytes.chunks(PART_BYTES)).map(|(part, chunk)| {
             let command = Command::StorePart { upload, part, bytes: bytes.slice_ref(chunk) };

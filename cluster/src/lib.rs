@@ -6,8 +6,12 @@
 //! asked to be stale; P5 an outcome that is not known is said to be unknown.
 //!
 //! Raft does not show here: `raft/` alone names the library, `storage/` alone names the disk, `state/` names neither a
-//! clock nor a file. Reading order: `handle`, then `state/mod`, then `consensus/batch` and `consensus/election`.
+//! clock nor a file, and [`platform`] wraps the rest of the operating system for the simulation in `tests/sim`.
+//! Reading order: `handle`, then `state/mod`, then `consensus/batch` and `consensus/election`.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests run on the real operating system"))]
+
+pub mod platform;
 pub mod state;
 pub mod storage;
 

@@ -6,20 +6,17 @@
 //! is what was last known, and never goes back; a store in which a write failed is written anew as a whole before it is
 //! used (`storage::renewal`). A node whose state is not the majority's sets it aside and starts over. Neighbours: `handle` starts it and is the callers' side, `node` is what runs.
 
-use std::{
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use crate::{
     error::StartError,
     membership::bootstrap::NodeIdentity,
     node::{Divergence, Node, set_aside},
     parts::{Settings, Stores, Tasks, open_node},
+    platform::{self, ThreadEnd},
     storage::{DataDir, StorageError},
 };
 
@@ -47,7 +44,7 @@ pub(crate) struct Session {
     stop: watch::Sender<bool>,
     /// [`own`], which ends when `stop` turned true and they have.
     tasks: JoinHandle<()>,
-    writer: thread::JoinHandle<()>,
+    writer: ThreadEnd,
 }
 
 /// What a node held that was not what the majority holds.
@@ -129,12 +126,12 @@ impl Session {
 }
 
 /// Returns when the data folder of a node whose core has ended is closed.
-pub(crate) async fn close(writer: thread::JoinHandle<()>, dir: Option<DataDir>) {
+pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
     // The writer ends when the library's last task has let go of the log, which waits for one call at most.
-    let closed = tokio::task::spawn_blocking(move || {
-        if writer.join().is_err() {
-            tracing::error!("the log's writer panicked");
-        }
+    if writer.await.is_err() {
+        tracing::error!("the log's writer panicked");
+    }
+    let closed = platform::spawn_blocking(move || {
         if let Some(dir) = dir {
             dir.snapshots.close();
         }
@@ -281,7 +278,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     settings: &Settings,
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, StartError> {
-    match tokio::task::spawn_blocking(work).await {
+    match platform::spawn_blocking(work).await {
         Ok(done) => done.map_err(StartError::from),
         Err(error) => {
             Err(StartError::DataDir { path: settings.data_dir.clone(), problem: error.to_string() })

@@ -7,7 +7,6 @@
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex, atomic::AtomicU64},
-    thread,
 };
 
 use tokio::{
@@ -38,8 +37,9 @@ use crate::{
         leader::Duties,
         readiness::Readiness,
     },
+    platform::ThreadEnd,
     raft::{Core, RaftLog, Replica, StateMachine},
-    storage::{DataDir, Formats, SledLog, Snapshots},
+    storage::{DataDir, Formats, LogStore, Snapshots},
 };
 
 /// What stays the same however often the data folder is opened.
@@ -66,18 +66,18 @@ pub(crate) struct Parts {
 /// What of a data folder its parts use.
 pub(crate) struct Stores {
     pub(crate) formats: Arc<Formats>,
-    pub(crate) log: Arc<SledLog>,
+    pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Arc<Snapshots>,
 }
 
 /// Makes the parts over an opened data folder: afterwards the last known state is readable. Also returns the
-/// log writer's thread, which ends when nothing uses the log any more. What callers told the node `before` stays.
+/// end of the log writer's thread, which comes when nothing uses the log any more. What callers told the node `before` stays.
 pub(crate) async fn open_node(
     node_identity: &Arc<NodeIdentity>,
     settings: &Settings,
     stores: Stores,
     before: Option<&Node>,
-) -> Result<(Parts, thread::JoinHandle<()>), StartError> {
+) -> Result<(Parts, ThreadEnd), StartError> {
     let (profile, links, timers) = (&node_identity.profile, node_identity.links.clone(), &settings.timers);
     let (id, votes_from) = (profile.identity().node, profile.identity().votes_from);
     let configured = &profile.configured;

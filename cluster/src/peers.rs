@@ -8,9 +8,8 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::TcpListener,
     sync::{Arc, Mutex, PoisonError, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::stream;
@@ -18,7 +17,10 @@ use gogate_proto::v1::{
     self,
     peer_server::{Peer, PeerServer},
 };
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::{
+    sync::{Semaphore, mpsc, watch},
+    time::Instant,
+};
 use tonic::{Request, Response, Status, service::interceptor::InterceptedService, transport::Server};
 
 use crate::{
@@ -26,6 +28,7 @@ use crate::{
     error::ProposeError,
     membership::{bootstrap::NodeIdentity, manage, moves},
     node::{Node, activation, comparison, heartbeats, set_aside},
+    platform::Listener,
     raft::{
         message_position,
         stream::{Shown, accept},
@@ -76,14 +79,12 @@ pub(crate) struct Service {
 
 /// Serves `listener` until `stop` turns true. Calls that wait then are dropped.
 pub(crate) async fn serve(
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     strangers_max: usize,
     tls: Option<Arc<PeerTls>>,
     node_identity: Arc<NodeIdentity>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), String> {
-    listener.set_nonblocking(true).map_err(|error| error.to_string())?;
-    let listener = tokio::net::TcpListener::from_std(listener).map_err(|error| error.to_string())?;
     let (ready, mut accepted) = mpsc::channel(ACCEPTED_MAX);
     let incoming = stream::poll_fn(move |context| {
         accepted.poll_recv(context).map(|stream| stream.map(Ok::<_, io::Error>))

@@ -3,6 +3,7 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::{
+    platform,
     secret::PeerSecret,
     state::NodeId,
     storage::{Identity, codec::NodeRecord},
@@ -52,7 +53,7 @@ impl Profile {
     pub(crate) fn new(configured: NodeSettings, identity: &Identity) -> Self {
         Self {
             configured,
-            process: rand::random_range(1..=u64::MAX),
+            process: platform::random_range(1..=u64::MAX),
             current: RwLock::new(Arc::new(IdentitySnapshot::of(identity))),
         }
     }

@@ -12,11 +12,12 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use gogate_proto::v1;
+use tokio::time::Instant;
 
 use crate::{consensus::group::Group, raft::Membership, state::NodeId};
 

@@ -15,12 +15,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use gogate_proto::v1;
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
     compatibility,
@@ -110,7 +110,7 @@ impl Admission {
     /// The right to change the members, once nobody else is at it: a node that wants a vote asks again and again, which
     /// is short. None: not by `deadline`.
     pub(crate) async fn claim_by(&self, deadline: Instant) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        tokio::time::timeout_at(deadline.into(), self.busy.lock()).await.ok()
+        tokio::time::timeout_at(deadline, self.busy.lock()).await.ok()
     }
 
     /// The right to change the members, if nobody else is at it.

@@ -15,12 +15,13 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinSet,
+    time::Instant,
 };
 
 use crate::{
@@ -184,7 +185,7 @@ impl Proposer {
             }
             mpsc::error::TrySendError::Closed(_) => not_done(STOPPING.to_owned()),
         })?;
-        match tokio::time::timeout_at(deadline.into(), replied).await {
+        match tokio::time::timeout_at(deadline, replied).await {
             Ok(Ok(reply)) => reply,
             // The batcher is gone, or busy: it may have handed the command over.
             Ok(Err(_)) | Err(_) => Err(unknown(now.elapsed())),
@@ -493,7 +494,7 @@ impl Batcher {
         let commit = self.commit.clone();
         self.flights.spawn(async move {
             let latest = flight.latest_deadline();
-            match tokio::time::timeout_at(latest.into(), reply).await {
+            match tokio::time::timeout_at(latest, reply).await {
                 Ok(Ok(outcomes)) => {
                     commit.record(begun.elapsed());
                     flight.done(outcomes);

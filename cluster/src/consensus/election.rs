@@ -13,16 +13,18 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use gogate_proto::v1;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
+    bugs,
     config::Timers,
     consensus::group::Group,
+    platform,
     raft::{LEARNER_HEARTBEAT, Link, PROBE_TIMEOUT, Replica, Roles, message_position},
     state::NodeId,
     storage::codec::LogPosition,
@@ -76,7 +78,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn between(min: Duration, max: Duration) -> Duration {
-    if min < max { rand::random_range(min..max) } else { min }
+    if min < max { platform::random_range(min..max) } else { min }
 }
 
 // === impl Suspension ===
@@ -126,6 +128,7 @@ impl Election {
         if let Some(record) = membership.nodes.get(&self.group.id()).filter(|_| membership.nodes.len() > 1)
             && *self.group.links.moved_to(self.group.id(), &record.peer).as_ref().unwrap_or(&record.peer)
                 != self.advertise
+            && !bugs::is("clone-votes")
         {
             return Some(Suspension::UnconfirmedMove);
         }
@@ -352,7 +355,7 @@ impl Election {
         };
         tokio::select! {
             () = decided => {}
-            () = sleep_until(deadline.into()) => {}
+            () = sleep_until(deadline) => {}
         }
     }
 

@@ -3,10 +3,11 @@
 //! Invariant: `NotDone` is returned only if the leader said so or was never reached; a connection that breaks
 //! in the middle leaves the outcome unknown. Neighbours: `batch` makes the calls, `heartbeats` has its own.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use gogate_proto::v1;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
@@ -56,7 +57,7 @@ pub(crate) async fn to_leader(
             false => Forwarded::Unknown,
         },
         // The call's own timeout starts only when there is a connection.
-        () = tokio::time::sleep_until(deadline.into()) => Forwarded::Unknown,
+        () = tokio::time::sleep_until(deadline) => Forwarded::Unknown,
     }
 }
 

@@ -4,20 +4,17 @@
 //! therefore hears the leader equally often on a long link, behind a large entry, and with a slow disk. Heartbeats only keep
 //! elections from starting. No commit or read relies on them.
 
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use gogate_proto::v1;
 use tokio::{
     sync::Notify,
-    time::{MissedTickBehavior, interval},
+    time::{Instant, MissedTickBehavior, interval},
 };
 
 use crate::{
+    bugs,
     config::Timers,
     consensus::{
         election::{Election, Suspension},
@@ -133,7 +130,7 @@ impl Leadership {
         } else {
             "no majority responds"
         };
-        (!membership.is_majority(&responsive)).then(|| reason.to_owned())
+        (!membership.is_majority(&responsive) && !bugs::is("leader-stays")).then(|| reason.to_owned())
     }
 
     /// Returns when the last responses of a majority expire, or `None` if this node is a majority by itself.

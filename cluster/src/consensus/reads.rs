@@ -11,6 +11,7 @@ use gogate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
+    bugs,
     consensus::{
         forward,
         group::{Group, Leader},
@@ -53,7 +54,7 @@ impl Reader {
             let leader: v1::ReadIndexReply = replied.await.map_err(|_| "this node is stopping".to_owned())?;
             self.replica.reaches(leader.index).await;
             match self.replica.held_at(leader.index) {
-                _ if leader.entries == 0 => return Ok(()),
+                _ if leader.entries == 0 || bugs::is("index-only-read") => return Ok(()),
                 Some(own) if own.hash == leader.entries => return Ok(()),
                 Some(_) => return Err("this node's state differs from the leader's".to_owned()),
                 // A snapshot has skipped the index. The next round has a later one.

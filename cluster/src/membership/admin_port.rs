@@ -7,11 +7,10 @@ use std::{io, time::Duration};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
     time::timeout,
 };
 
-use crate::node::Node;
+use crate::{node::Node, platform};
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const RESPONSE_BYTES_MAX: u64 = 1024;
@@ -40,7 +39,7 @@ pub(crate) async fn advice(node: &Node, address: &str) -> Option<String> {
 
 /// Asks as a liveness probe does, without any credential.
 async fn is_admin_port(address: &str) -> io::Result<bool> {
-    let mut stream = TcpStream::connect(address).await?;
+    let mut stream = platform::connect(address, PROBE_TIMEOUT).await?;
     stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
     let mut response = Vec::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;

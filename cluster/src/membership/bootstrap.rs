@@ -48,18 +48,19 @@ mod node_identity;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use gogate_proto::v1;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 use tonic::{Code, Status};
 
 pub(crate) use self::node_identity::NodeIdentity;
 use crate::{
     error::StartError,
     node::Node,
+    platform,
     profile::{NodeSettings, role_name},
     raft::never_sent,
     state::{NodeId, OLDEST},
@@ -108,7 +109,7 @@ pub(crate) async fn first_start(
             seen.sort_in(node_identity, reply)?;
         }
         // Another one each round: who was removed, or is cut off, does not know whom to pass it on to.
-        if let Some(member) = seen.members.get(rand::random_range(0..seen.members.len().max(1))) {
+        if let Some(member) = seen.members.get(platform::random_range(0..seen.members.len().max(1))) {
             match join(node_identity, member).await? {
                 None => return Ok(()),
                 Some(reason) => {

@@ -4,14 +4,14 @@
 //! whether it was removed, and one that moved say where it is. Neighbours: `admission` replies on the leader, `bootstrap`
 //! asks before there is a node, `manage` is what operators ask for, `moves` confirms a move without a leader.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::Instant;
 
 use crate::{
     membership::bootstrap::{self, NodeIdentity},
     node::Node,
+    platform,
     raft::Membership,
     state::NodeId,
 };
@@ -125,8 +125,8 @@ fn whom_to_ask(
     let leader = leader.and_then(|leader| membership.nodes.get(&leader));
     let others: Vec<_> =
         membership.nodes.iter().filter(|(id, _)| **id != own).map(|(_, node)| node).collect();
-    let member = leader.or_else(|| others.get(rand::random_range(0..others.len().max(1))).copied());
+    let member = leader.or_else(|| others.get(platform::random_range(0..others.len().max(1))).copied());
     // Those that are known may all have moved.
-    let configured = node_identity.some_peer().filter(|_| leader.is_none() && rand::random());
+    let configured = node_identity.some_peer().filter(|_| leader.is_none() && platform::random());
     configured.or_else(|| member.map(|member| member.peer.clone())).or_else(|| node_identity.some_peer())
 }

@@ -19,11 +19,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use gogate_proto::v1::{self, manage_request};
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 use tonic::Code;
 
 use crate::{
@@ -310,7 +310,7 @@ pub(crate) async fn transfer_when_unreachable(node: Arc<Node>, unreachable: Arc<
         let deadline = Instant::now() + UNREACHABLE_TRANSFER_TIMEOUT;
         // The outcome is ignored, because the new leader cannot reach this node to announce itself.
         let _ = transfer(&node, None, deadline).await;
-        tokio::time::sleep_until(deadline.into()).await;
+        tokio::time::sleep_until(deadline).await;
     }
 }
 

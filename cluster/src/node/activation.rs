@@ -8,12 +8,10 @@
 //! what is staged in the state, so a new leader begins anew; a leader that was deposed proposes in vain.
 //! Neighbours: `state::config` stages, `readiness` is a node's own response.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use gogate_proto::v1;
+use tokio::time::Instant;
 
 use crate::{
     node::{

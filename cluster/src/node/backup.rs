@@ -17,6 +17,7 @@ use crate::{
     consensus::batch::{checks_weight, instance_weight},
     error::{ManageError, ProposeError},
     node::Node,
+    platform,
     profile::Profile,
     state::{Checks, Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, State, Version},
     storage::codec,
@@ -219,7 +220,7 @@ async fn carry<P: Future<Output = Result<Outcome, ProposeError>>>(
     deadline: Instant,
     propose: impl Fn(Command, Duration) -> P,
 ) -> Result<u64, ManageError> {
-    let restore = rand::random();
+    let restore = platform::random();
     let last = steps.len() as u64 - 1;
     for (part, step) in (0..).zip(steps) {
         let command = Command::Restore { restore, part, step };

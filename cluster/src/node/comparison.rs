@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use gogate_proto::v1;
 
 use crate::{
+    bugs,
     node::{Divergence, Node},
     raft::{HashAt, Membership},
     state::NodeId,
@@ -128,6 +129,9 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
         let is_ahead = reply.follows.is_some() && reply.last_log < applied;
         if !differs && !is_ahead && (refused.is_none() || refused != reply.follows) {
             return Some(Verdict::Confirmed);
+        }
+        if bugs::is("claim-believed") && differs && reply.follows.is_some_and(|vote| vote.node == id) {
+            return Some(Verdict::Diverged(Divergence { index, majority_index: reply.last_log }));
         }
         if differs && grown.is_some() && node.election.mark_outdated() {
             tracing::error!(

@@ -20,11 +20,12 @@
 
 use std::{
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use gogate_proto::v1;
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::{
@@ -241,7 +242,7 @@ async fn take<K: Future<Output = Result<(), ()>>>(
         return Ok(taken);
     }
     let leads = async {
-        tokio::time::sleep_until(node.inbox.next_round().into()).await;
+        tokio::time::sleep_until(node.inbox.next_round()).await;
         node.reader.catch_up().await.map_err(drop)?;
         node.inbox.ticked(ticks).await;
         Ok(())

@@ -8,12 +8,15 @@ use std::{
     collections::{BTreeMap, VecDeque},
     mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
-use crate::{consensus::batch::heartbeat_weight, raft::Roles, state::Heartbeat};
+use crate::{consensus::batch::heartbeat_weight, platform, raft::Roles, state::Heartbeat};
 
 /// Instances whose heartbeat waits for the next tick; beyond, whoever passes more on is told to come again.
 const INBOX_MAX: usize = 500_000;
@@ -108,7 +111,7 @@ impl UnloggedHeartbeat {
 impl Inbox {
     pub(crate) fn new(roles: Roles) -> Self {
         Self {
-            id: rand::random(),
+            id: platform::random(),
             roles,
             waiting: Mutex::default(),
             ticked: watch::Sender::new(0),

@@ -23,6 +23,7 @@ use crate::{
     bugs,
     consensus::group::Leader,
     node::Node,
+    platform,
     state::{ANY_BUDGET, ANY_BUDGET_SINCE, LEASE, NodeId, State, floor, places},
 };
 
@@ -82,7 +83,7 @@ impl Lease {
 impl Leases {
     pub(crate) fn new(node: watch::Receiver<Arc<Node>>) -> Self {
         let id = node.borrow().id;
-        let questions = Questions::new(id, u64::from(rand::random::<u32>()) << 16);
+        let questions = Questions::new(id, u64::from(platform::random::<u32>()) << 16);
         Self { node, questions }
     }
 
@@ -95,7 +96,7 @@ impl Leases {
     /// Tells the leader of what this node has use for, by budget as parts of the whole, and what it holds beyond its
     /// leases. Takes no longer than a moment; what comes of it shows in the state.
     pub async fn ask(&mut self, wanted: BTreeMap<Arc<str>, u32>, held: BTreeMap<Arc<str>, u32>, weight: u32) {
-        let ask = Ask { held, ..self.questions.ask(wanted, weight, Instant::now()) };
+        let ask = Ask { held, ..self.questions.ask(wanted, weight, now()) };
         let node = self.node.borrow().clone();
         let link = match node.group.leader() {
             Leader::Here { .. } => return node.asks.put(node.id, ask),
@@ -128,6 +129,11 @@ impl Leases {
     }
 }
 
+/// Returns the runtime's time as the standard type, in which the limiters keep their deadlines.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 fn messages(parts: BTreeMap<Arc<str>, u32>) -> Vec<v1::Want> {
     parts.into_iter().map(|(budget, part)| v1::Want { budget: budget.to_string(), part }).collect()
 }
@@ -149,7 +155,7 @@ impl Questions {
         let answered = self.asked.iter().position(|(number, _)| *number == holding.ask);
         let until = answered.map(|place| {
             self.asked.drain(..place);
-            let from = if bugs::is("lease-from-answer") { Instant::now() } else { self.asked[0].1 };
+            let from = if bugs::is("lease-from-answer") { now() } else { self.asked[0].1 };
             from + LEASE
         });
         let (any, needs_all_names) = (holding.parts.remove(ANY_BUDGET).unwrap_or(0), !self.takes_any);

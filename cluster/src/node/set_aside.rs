@@ -1,22 +1,20 @@
 //! Saves what a node is about to lose as a backup file in its data directory (docs/design/consensus.md).
 
-use std::{
-    io,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{io, time::UNIX_EPOCH};
 
 use bytes::Bytes;
 use tonic::Status;
 
 use crate::{
     node::{Node, backup::Backup},
+    platform,
     state::State,
     storage::DataDir,
 };
 
 /// Returns the contents of a backup file for `state`.
 pub(crate) fn backup_file(node: &Node, state: &State) -> Bytes {
-    let made_at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let made_at = platform::wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
     Backup::of(&node.profile, state, u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX)).encode()
 }
 
@@ -29,7 +27,7 @@ pub(crate) async fn save_uncommitted(node: &Node) -> Result<(), Status> {
     let saved = async {
         let backup = backup_file(node, &node.group.core.state_of_whole_log().await?);
         let path = node.data_dir.clone();
-        tokio::task::spawn_blocking(move || DataDir::save_uncommitted(&path, &backup))
+        platform::spawn_blocking(move || DataDir::save_uncommitted(&path, &backup))
             .await?
             .map_err(io::Error::other)
     };

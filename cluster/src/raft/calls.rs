@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::{Core, convert, log_store::Fit, trail::HashAt, types::TypeConfig};
 use crate::{
+    bugs,
     state::{Command, Lineage, NodeId, Seal},
     storage::codec::{self, Batch},
 };
@@ -88,6 +89,7 @@ impl Core {
         }
         let replaces_writes = match fit {
             Fit::Continues => false,
+            Fit::Mismatch if bugs::is("probe-truncates") => false,
             // The library would truncate the log here, before anything shows that the leader shares its committed part.
             Fit::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false }),
             Fit::Replaces(from) => self.has_writes_from(from).await?,

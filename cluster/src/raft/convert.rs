@@ -10,8 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::types::{Proposal, TypeConfig};
 use crate::{
-    state::NodeId,
-    storage::codec::{EntryRecord, LogPosition, MembershipRecord, NodeRecord, PayloadRecord, VoteRecord},
+    state::{self, NodeId},
+    storage::codec::{
+        self, EntryRecord, LogPosition, MembershipRecord, NodeRecord, PayloadRecord, VoteRecord,
+    },
 };
 
 /// An error as the library wants it.
@@ -43,6 +45,11 @@ pub(super) fn entry_record(entry: &Entry<TypeConfig>) -> EntryRecord {
         EntryPayload::Membership(membership) => PayloadRecord::Membership(membership_record(membership)),
     };
     EntryRecord { position: position(entry.log_id), payload }
+}
+
+/// Returns the hash of an entry as the log stores it.
+pub(super) fn entry_digest(entry: &Entry<TypeConfig>) -> [u8; 32] {
+    state::digest(&codec::encode(&entry_record(entry)))
 }
 
 pub(super) fn entry(record: EntryRecord) -> Entry<TypeConfig> {

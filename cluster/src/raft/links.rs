@@ -9,10 +9,11 @@ use std::{
         Arc, Mutex, PoisonError, RwLock,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use gogate_proto::v1::peer_client::PeerClient;
+use tokio::time::Instant;
 use tonic::{
     Code, Request, Response, Status,
     metadata::{AsciiMetadataValue, MetadataValue},
@@ -21,7 +22,7 @@ use tonic::{
 
 use super::{
     latency::Latency,
-    stream::{CONNECT_TIMEOUT, Connector, Proof, Way},
+    stream::{Connector, Proof, Way},
     unproven::UnprovenMembers,
     wire::{
         KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER,
@@ -199,13 +200,15 @@ impl fmt::Debug for Links {
 
 impl Shared {
     fn connect_lazily(&self, address: &str, endpoint: Endpoint) -> Channel {
-        let proof = match (&self.tls, &self.secret) {
-            (Some(tls), _) => Proof::Tls(tls.clone()),
-            (None, Some(secret)) => Proof::Secret(secret.clone(), self.unproven.clone()),
-            (None, None) => return endpoint.connect_lazy(),
+        let (proof, endpoint) = match (&self.tls, &self.secret) {
+            (Some(tls), _) => (Proof::Tls(tls.clone()), endpoint.connect_timeout(HANDSHAKE_TIMEOUT)),
+            (None, Some(secret)) => (
+                Proof::Secret(secret.clone(), self.unproven.clone()),
+                endpoint.connect_timeout(HANDSHAKE_TIMEOUT),
+            ),
+            (None, None) => (Proof::None, endpoint),
         };
-        let connector = Connector::new(address, proof, &self.refusals);
-        endpoint.connect_timeout(HANDSHAKE_TIMEOUT).connect_with_connector_lazy(connector)
+        endpoint.connect_with_connector_lazy(Connector::new(address, proof, &self.refusals))
     }
 }
 
@@ -213,11 +216,7 @@ fn endpoint(address: &str) -> Endpoint {
     // The configuration was validated. A malformed address fails like an address without a listener.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://0.0.0.0:0"));
-    endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
+    endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES)
 }
 
 // === impl Link ===

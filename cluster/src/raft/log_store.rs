@@ -44,7 +44,6 @@ use std::{
     io,
     ops::{Bound, RangeBounds},
     sync::{Arc, Mutex, atomic::Ordering},
-    thread,
 };
 
 use openraft::{
@@ -65,6 +64,7 @@ use super::{
 };
 use crate::{
     metrics::Durations,
+    platform::{self, ThreadEnd},
     state::NodeId,
     storage::{Formats, LogStore, StorageError, codec},
 };
@@ -144,7 +144,7 @@ impl RaftLog {
         fsync: Arc<Durations>,
         latency: Arc<Latency>,
         covered: watch::Receiver<Option<u64>>,
-    ) -> Result<(Self, thread::JoinHandle<()>), StorageError> {
+    ) -> Result<(Self, ThreadEnd), StorageError> {
         let tail = Tail::load(store.as_ref())?;
         if let Some(purged) = tail.purged {
             if *covered.borrow() < Some(purged.index) {
@@ -168,9 +168,7 @@ impl RaftLog {
             Arc::new(Shared { store, tail: Mutex::new(tail), saved_vote, failure: watch::Sender::new(None) });
         let (writer, writes) = mpsc::channel(WRITER_QUEUE);
         let own = Writer::new(shared.clone(), formats, fsync, latency, durable, taken);
-        let thread = thread::Builder::new()
-            .name("raft-log".to_owned())
-            .spawn(move || own.run(writes))
+        let thread = platform::spawn_thread("raft-log", own.run(writes))
             .map_err(|source| StorageError::Io { path: "the log's writer thread".into(), source })?;
         let durable = Durable { end: durable_end };
         Ok((Self { shared, writer, covered, durable, taken: taken_bytes }, thread))

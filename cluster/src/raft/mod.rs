@@ -64,6 +64,7 @@ use self::{
 };
 use crate::{
     config::Timers,
+    platform,
     state::{NodeId, Outcome, State},
     storage::codec::{self, Batch, LogPosition, NodeRecord},
 };
@@ -279,7 +280,7 @@ impl Core {
             }
             Ok::<_, codec::CodecError>(state)
         };
-        tokio::task::spawn_blocking(replay).await?.map_err(io::Error::other)
+        platform::spawn_blocking(replay).await?.map_err(io::Error::other)
     }
 
     /// Stops the library, and returns the final [`Self::state_of_whole_log`] and the index of the last entry.

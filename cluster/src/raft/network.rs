@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use openraft::{
         VoteRequest, VoteResponse,
     },
 };
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Response, Status};
 
 use super::{
@@ -36,6 +36,7 @@ use super::{
     types::TypeConfig,
 };
 use crate::{
+    bugs,
     state::NodeId,
     storage::{
         Identity,
@@ -277,6 +278,10 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError<Infallible>> {
         let superseded = self.context.log.superseded(rpc.vote);
+        if bugs::is("fixed-call-timeout") {
+            let timeout = tokio::time::sleep(Duration::from_millis(75));
+            return unless(timeout, self.append(rpc)).await.map_err(|status| self.rpc_error(&status));
+        }
         unless(superseded, self.append(rpc)).await.map_err(|status| self.rpc_error(&status))
     }
 

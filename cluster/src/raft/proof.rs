@@ -15,17 +15,18 @@
 //! | the called | 0 and the MAC of [`ANSWER`]; or [`ANOTHER_SECRET`]; or [`ANOTHER_ADDRESS`] |
 
 use std::{
+    future::poll_fn,
     io,
-    net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
 use aws_lc_rs::hmac::{self, HMAC_SHA256, Key};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadBuf};
 
-use crate::secret::PeerSecret;
+use crate::{
+    platform::{self, Socket},
+    secret::PeerSecret,
+};
 
 /// No HTTP/2 begins with its first byte.
 const HELLO: &[u8; 16] = b"gogate proof v1\n";
@@ -57,14 +58,14 @@ pub(super) enum Unproven {
 
 /// Proves to whoever listens at `address` that this node knows the secret, and has it prove the same.
 pub(super) async fn call(
-    stream: &mut TcpStream,
+    stream: &mut dyn Socket,
     secret: &PeerSecret,
     address: &str,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let shown = secret.shown();
     let key = key(shown.as_encoded_bytes());
     stream.write_all(HELLO).await?;
-    let mut nonces: Nonces = rand::random();
+    let mut nonces: Nonces = platform::random();
     stream.read_exact(&mut nonces[..RANDOM_BYTES]).await?;
     // A build that proves nothing speaks HTTP/2 at once, and begins with its settings.
     if nonces[3] == 4 && nonces[4..9] == [0; 5] {
@@ -91,19 +92,21 @@ pub(super) async fn call(
 /// Proves itself to a caller who begins as [`call`] does; any other may speak at once. `own` is the address that others
 /// are told. Returns whether the caller proved itself.
 pub(super) async fn respond(
-    stream: &mut TcpStream,
+    stream: &mut dyn Socket,
     secret: Option<&PeerSecret>,
     own: &str,
 ) -> io::Result<bool> {
     let mut hello = [0; HELLO.len()];
-    if stream.peek(&mut hello[..1]).await? == 0 || hello[0] != HELLO[0] {
+    let (first_byte, socket) = (&mut hello[..1], &mut *stream);
+    let peeked = poll_fn(move |context| socket.poll_peek(context, &mut ReadBuf::new(first_byte))).await?;
+    if peeked == 0 || hello[0] != HELLO[0] {
         return Ok(false);
     }
     stream.read_exact(&mut hello).await?;
     if hello != *HELLO {
         return Err(io::Error::other("it speaks another protocol"));
     }
-    let mut nonces: Nonces = rand::random();
+    let mut nonces: Nonces = platform::random();
     stream.write_all(&nonces[..RANDOM_BYTES]).await?;
     stream.read_exact(&mut nonces[RANDOM_BYTES..]).await?;
     let mut reached: Reached = [0; 18];
@@ -155,9 +158,7 @@ fn bytes_of(address: SocketAddr) -> Reached {
 fn is_neighbours(reached: &Reached, port: u16) -> bool {
     let mut ip = [0; 16];
     ip.copy_from_slice(&reached[..16]);
-    let bound = UdpSocket::bind((Ipv6Addr::from(ip).to_canonical(), 0));
-    reached[16..] == port.to_be_bytes()
-        && bound.map_or_else(|error| error.kind() != io::ErrorKind::AddrNotAvailable, |_| true)
+    reached[16..] == port.to_be_bytes() && platform::is_local_address(Ipv6Addr::from(ip).to_canonical())
 }
 
 fn signed(claim: u8, nonces: &Nonces, reached: &Reached, name: &str) -> Vec<u8> {
@@ -166,7 +167,7 @@ fn signed(claim: u8, nonces: &Nonces, reached: &Reached, name: &str) -> Vec<u8> 
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 

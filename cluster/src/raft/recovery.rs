@@ -22,7 +22,7 @@ use crate::{
     error::StartError,
     state::{Command, FORMAT, NewNode, NodeId, State},
     storage::{
-        DataDir, Identity, LogStore, Meta, Owner, Snapshot, StorageError,
+        DataDir, Identity, Meta, Owner, Snapshot, StorageError,
         codec::{
             self, Batch, CodecError, EntryRecord, LogPosition, MembershipRecord, NodeRecord, PayloadRecord,
         },

@@ -6,9 +6,9 @@
 
 use std::{
     collections::BTreeSet,
-    io,
+    io::{self, SeekFrom},
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use gogate_proto::v1;
@@ -16,7 +16,11 @@ use openraft::{
     Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership,
     storage::RaftStateMachine,
 };
-use tokio::sync::{broadcast, watch};
+use tokio::{
+    io::{AsyncReadExt, AsyncSeekExt},
+    sync::{broadcast, watch},
+    time::Instant,
+};
 
 use super::{
     convert::{self, Failure},
@@ -25,9 +29,10 @@ use super::{
     types::{Outcomes, TypeConfig},
 };
 use crate::{
+    platform,
     state::{self, Change, ChangeKind, Frozen, NodeId, State},
     storage::{
-        self, Formats, Snapshots, StorageError,
+        self, Formats, OpenFile, Snapshots, StorageError,
         codec::{self, Batch, LogPosition, NodeRecord},
     },
 };
@@ -335,7 +340,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut committed = Vec::new();
         for entry in entries {
-            let digest = state::digest(&codec::encode(&convert::entry_record(&entry)));
+            let digest = convert::entry_digest(&entry);
             let batch = match entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(proposal) => {
@@ -362,7 +367,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if let Some((index, state)) = checkpoint {
             let replica = self.replica.clone();
             // Ends by itself; whoever compares meanwhile does so with the one before.
-            tokio::task::spawn_blocking(move || replica.note_checkpoint(index, &state));
+            drop(platform::spawn_blocking(move || replica.note_checkpoint(index, &state)));
         }
         self.replica.set_applied(self.applied.map_or(0, |id| id.index));
         Ok(outcomes)
@@ -377,23 +382,26 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<tokio::fs::File>, Failure> {
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Box<dyn OpenFile>>, Failure> {
         let file = self.store.snapshots.begin_receiving().map_err(|error| convert::cannot_write(&error))?;
-        Ok(Box::new(tokio::fs::File::from_std(file)))
+        Ok(Box::new(file))
     }
 
     async fn install_snapshot(
         &mut self,
         _meta: &Meta,
-        snapshot: Box<tokio::fs::File>,
+        mut file: Box<Box<dyn OpenFile>>,
     ) -> Result<(), Failure> {
-        let mut file = snapshot.into_std().await;
+        let length = file.seek(SeekFrom::End(0)).await.map_err(|error| convert::cannot_write(&error))?;
+        let mut received = Vec::with_capacity(usize::try_from(length).unwrap_or_default());
+        file.rewind().await.map_err(|error| convert::cannot_write(&error))?;
+        file.read_to_end(&mut received).await.map_err(|error| convert::cannot_read(&error))?;
         let store = self.store.clone();
         let snapshot = blocking(move || {
             let _newest = store.newest();
-            let snapshot = store
-                .snapshots
-                .install(&mut file, |snapshot| store.formats.admit(codec::format_of(&snapshot.state)))?;
+            let snapshot = store.snapshots.install(&received.into(), |snapshot| {
+                store.formats.admit(codec::format_of(&snapshot.state))
+            })?;
             store.covered.send_replace(store.snapshots.newest_index());
             Ok(snapshot)
         })
@@ -414,7 +422,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work)
+    platform::spawn_blocking(work)
         .await
         .map_err(|error| convert::cannot_read(&error))?
         .map_err(|error| convert::cannot_write(&error))
@@ -431,7 +439,7 @@ impl SnapshotStore {
         let newest = self.newest();
         let Some(meta) = newest.clone() else { return Ok(None) };
         let Some(file) = self.snapshots.newest_file()? else { return Ok(None) };
-        Ok(Some(Snapshot { meta, snapshot: Box::new(tokio::fs::File::from_std(file)) }))
+        Ok(Some(Snapshot { meta, snapshot: Box::new(file) }))
     }
 
     fn keep(&self, meta: Meta, snapshot: &storage::Snapshot) -> Result<(), StorageError> {
@@ -454,7 +462,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let meta = SnapshotMeta {
             last_log_id: self.applied,
             last_membership: self.membership.clone(),
-            snapshot_id: format!("{index}-{:08x}", rand::random::<u32>()),
+            snapshot_id: format!("{index}-{:08x}", platform::random::<u32>()),
         };
         let (state, store) = (std::mem::take(&mut self.state), self.store.clone());
         let built = blocking(move || {

@@ -22,10 +22,9 @@ use std::{
 };
 
 use futures_util::{TryFutureExt, future::MapErr, task::AtomicWaker};
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
     sync::{mpsc, watch},
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
@@ -46,13 +45,14 @@ use super::{
     unproven::UnprovenMembers,
 };
 use crate::{
+    platform::{self, Listener, Socket},
     profile::Profile,
     secret::PeerSecret,
     tls::{PeerTls, certificate_is_for, host_name},
 };
 
 /// Timeout for the TCP handshake with a peer, which may be on another continent.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the other end may take to prove that it knows the secret.
 const PROVEN_WITHIN: Duration = Duration::from_millis(1500);
@@ -92,8 +92,8 @@ enum Owner {
 type End = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 enum Transport {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Plain(Box<dyn Socket>),
+    Tls(Box<TlsStream<Box<dyn Socket>>>),
 }
 
 /// The strangers that are connected, the longest first.
@@ -120,7 +120,7 @@ struct LetIn {
 
 /// Takes connections for ever and hands them on once they are ready.
 pub(crate) async fn accept(
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     strangers_max: usize,
     tls: Option<Arc<PeerTls>>,
     profile: Arc<Profile>,
@@ -138,7 +138,6 @@ pub(crate) async fn accept(
                 continue;
             }
         };
-        let _ = stream.set_nodelay(true);
         let (ready, told, profile) = (ready.clone(), told.clone(), profile.clone());
         let config = tls.as_ref().map(|tls| tls.server());
         let mut end = strangers.add(strangers_max).await;
@@ -149,7 +148,7 @@ pub(crate) async fn accept(
                         let mut stream = stream;
                         let configured = &profile.configured;
                         let secret = configured.secret.as_deref();
-                        let proved = proof::respond(&mut stream, secret, &configured.advertise).await?;
+                        let proved = proof::respond(&mut *stream, secret, &configured.advertise).await?;
                         // Without a secret there is nothing to prove.
                         let proved = proved || secret.is_none();
                         Ok((Transport::Plain(stream), proved))
@@ -342,6 +341,8 @@ impl AsyncWrite for Stream {
 /// By what both ends of a connection know that it leads where it should.
 #[derive(Clone)]
 pub(super) enum Proof {
+    /// The node has neither certificates nor a secret, so every peer is trusted.
+    None,
     Tls(Arc<PeerTls>),
     /// Who cannot prove it may be a member of an older release.
     Secret(Arc<PeerSecret>, Arc<UnprovenMembers>),
@@ -369,16 +370,17 @@ impl Connector {
         Self { address: address.to_owned(), proof, told: Arc::downgrade(told) }
     }
 
-    async fn connect(self, uri: Uri) -> Result<TokioIo<Stream>, BoxError> {
+    async fn connect(self) -> Result<TokioIo<Stream>, BoxError> {
         let Self { address, proof, told } = self;
-        let mut stream = dial(uri.clone()).await?;
+        let mut stream = platform::connect(&address, CONNECT_TIMEOUT).await?;
         let transport = match proof {
+            Proof::None => Transport::Plain(stream),
             Proof::Secret(secret, unproven) => {
-                let proved = timeout(PROVEN_WITHIN, proof::call(&mut stream, &secret, &address)).await;
+                let proved = timeout(PROVEN_WITHIN, proof::call(&mut *stream, &secret, &address)).await;
                 match proved.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into())) {
                     Ok(()) => unproven.note_proven(&address),
                     Err(error) if error.is::<Unproven>() || !unproven.allows(&address) => return Err(error),
-                    Err(_) => stream = dial(uri).await?,
+                    Err(_) => stream = platform::connect(&address, CONNECT_TIMEOUT).await?,
                 }
                 Transport::Plain(stream)
             }
@@ -399,14 +401,6 @@ impl Connector {
     }
 }
 
-async fn dial(uri: Uri) -> Result<TcpStream, BoxError> {
-    // It tries all addresses of a name, each for a part of the time.
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    Ok(connector.call(uri).await?.into_inner())
-}
-
 impl Service<Uri> for Connector {
     type Response = TokioIo<Stream>;
     type Error = BoxError;
@@ -416,8 +410,8 @@ impl Service<Uri> for Connector {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        Box::pin(self.clone().connect(uri))
+    fn call(&mut self, _: Uri) -> Self::Future {
+        Box::pin(self.clone().connect())
     }
 }
 

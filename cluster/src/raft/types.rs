@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     state::{NodeId, Outcome},
-    storage::codec::NodeRecord,
+    storage::{OpenFile, codec::NodeRecord},
 };
 
 openraft::declare_raft_types!(
@@ -16,7 +16,7 @@ openraft::declare_raft_types!(
         R = Outcomes,
         NodeId = NodeId,
         Node = NodeRecord,
-        SnapshotData = tokio::fs::File,
+        SnapshotData = Box<dyn OpenFile>,
 );
 
 /// An encoded batch on its way into the log.

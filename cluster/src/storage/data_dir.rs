@@ -5,25 +5,20 @@
 //! means that all of it was there.
 
 use std::{
-    env,
-    fs::{self, DirBuilder, Permissions},
     io,
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use tempfile::TempDir;
-
 use super::{
     codec::FORMAT,
+    disk::disk,
     error::StorageError,
-    folder::{FolderLock, lock_folder, read_from_disk, sync_folder, write_file},
+    files::{DirectoryLock, TemporaryDirectory},
     formats::Formats,
     identity::Identity,
     log::{LogStore, Meta},
     renewal,
-    sled::SledLog,
     snapshot::Snapshots,
 };
 
@@ -60,15 +55,15 @@ pub struct DataDir {
     /// Which formats it holds.
     pub formats: Arc<Formats>,
     /// The log.
-    pub log: Arc<SledLog>,
+    pub log: Arc<dyn LogStore>,
     /// The snapshots.
     pub snapshots: Arc<Snapshots>,
     /// Whether a vote, a log or a snapshot was there when it was opened.
     pub used: bool,
     path: PathBuf,
-    _lock: FolderLock,
+    _lock: DirectoryLock,
     /// Where it lies, if it is a copy: removed with this.
-    _copy: Option<TempDir>,
+    _copy: Option<TemporaryDirectory>,
 }
 
 // === impl DataDir ===
@@ -78,8 +73,9 @@ impl DataDir {
     pub fn open(path: &Path, owner: Owner<'_>) -> Result<Self, StorageError> {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
         let damaged = |problem: String| StorageError::Damaged { path: path.to_owned(), problem };
-        make_private(path).map_err(io)?;
-        let lock = lock_folder(path)?;
+        let disk = disk();
+        disk.create_private_directory(path).map_err(io)?;
+        let lock = disk.lock(path)?;
         let formats = Formats::open(path, owner.format)?;
         let known = Identity::load(path)?;
         if let Some(identity) = &known {
@@ -91,11 +87,11 @@ impl DataDir {
             Some(identity) if identity.starts_over => Some(start_over(path, identity)?),
             known => known,
         };
-        if known.is_some() && !SledLog::exists(&log_path) {
+        if known.is_some() && !disk.has_log(&log_path) {
             return Err(damaged("it has an identity, but its log is missing".to_owned()));
         }
-        read_from_disk(&log_path.join("db"))?;
-        let log = SledLog::open(&log_path)?;
+        disk.drop_cached_log(&log_path)?;
+        let log = disk.open_log(&log_path)?;
         let snapshots = Snapshots::open(&path.join("snapshots"))?;
         let covered = snapshots.newest_index().map_or(0, |index| index + 1);
         if log.first() > covered.max(1) {
@@ -104,7 +100,7 @@ impl DataDir {
                 log.first()
             )));
         }
-        let used = log.is_used()? || snapshots.newest_index().is_some();
+        let used = is_used(&*log)? || snapshots.newest_index().is_some();
         let identity = match known {
             Some(identity) => identity,
             None if used => {
@@ -112,22 +108,22 @@ impl DataDir {
             }
             None => {
                 let identity = Identity::new(owner.cluster_name, owner.name, owner.learner, owner.temporary);
-                sync_folder(path)?;
+                disk.sync_directory(path)?;
                 if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-                    sync_folder(parent)?;
+                    disk.sync_directory(parent)?;
                 }
                 identity.save(path)?;
                 identity
             }
         };
-        let (formats, log, snapshots) = (Arc::new(formats), Arc::new(log), Arc::new(snapshots));
+        let (formats, snapshots) = (Arc::new(formats), Arc::new(snapshots));
         Ok(Self { identity, formats, log, snapshots, used, path: path.to_owned(), _lock: lock, _copy: None })
     }
 
     /// Opens `path` again after its disk failed: the log is written anew. Makes nothing that is not there.
     pub fn reopen(path: &Path, format: u8) -> Result<Self, StorageError> {
         {
-            let _lock = lock_folder(path)?;
+            let _lock = disk().lock(path)?;
             renewal::renew(&path.join("log"))?;
         }
         Self::open_known(path, format)
@@ -136,12 +132,12 @@ impl DataDir {
     /// Has the node of `path` start over with an empty log, because what it held was not the cluster's. That stays beside
     /// it in a file, whose path is returned. It votes again once its log is as long as `votes_from`.
     pub fn set_aside(path: &Path, held: &[u8], votes_from: u64) -> Result<PathBuf, StorageError> {
-        let _lock = lock_folder(path)?;
+        let _lock = disk().lock(path)?;
         let Some(identity) = Identity::load(path)? else {
             return Err(StorageError::Refused { path: path.to_owned(), problem: NOBODYS.to_owned() });
         };
         let file = set_aside_file(path, SET_ASIDE)?;
-        write_file(&file, held)?;
+        disk().replace(&file, held)?;
         let identity = Identity { starts_over: true, votes_from, ..identity };
         identity.save(path)?;
         start_over(path, identity)?;
@@ -151,7 +147,7 @@ impl DataDir {
     /// Saves a backup of a running node's uncommitted entries in its data directory, and returns the file's path.
     pub(crate) fn save_uncommitted(path: &Path, backup: &[u8]) -> Result<PathBuf, StorageError> {
         let file = set_aside_file(path, SET_ASIDE_UNCOMMITTED)?;
-        write_file(&file, backup)?;
+        disk().replace(&file, backup)?;
         Ok(file)
     }
 
@@ -180,18 +176,17 @@ impl DataDir {
         let identity = Identity::load(path).ok()??;
         identity.check(path, owner.cluster_name, owner.name).ok()?;
         identity.node?;
-        // The first is there in an image without any folder of its own, too.
-        let places = [PathBuf::from("/dev/shm"), env::temp_dir()];
+        let disk = disk();
         let copied = |all: bool| {
-            places.iter().find_map(|place| {
-                let copy = tempfile::tempdir_in(place).ok()?;
+            disk.temporary_directories().find_map(|copy| {
+                let copy_path: &Path = (*copy).as_ref();
                 if all {
-                    copy_folder(path, copy.path()).ok()?;
+                    disk.copy_directory(path, copy_path).ok()?;
                 } else {
-                    SledLog::open(&copy.path().join("log")).ok()?;
-                    identity.save(copy.path()).ok()?;
+                    disk.open_log(&copy_path.join("log")).ok()?;
+                    identity.save(copy_path).ok()?;
                 }
-                let dir = Self::open(copy.path(), owner).ok()?;
+                let dir = Self::open(copy_path, owner).ok()?;
                 Some(Self { _copy: Some(copy), ..dir })
             })
         };
@@ -226,7 +221,7 @@ impl DataDir {
 fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError> {
     renewal::empty(&path.join("log"))?;
     Snapshots::remove_all(&path.join("snapshots"))?;
-    sync_folder(path)?;
+    disk().sync_directory(path)?;
     let identity = Identity { starts_over: false, ..identity };
     identity.save(path)?;
     Ok(identity)
@@ -236,57 +231,23 @@ fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError>
 fn set_aside_file(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let mut numbers = Vec::new();
-    for entry in fs::read_dir(path).map_err(io)? {
-        let name = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
+    for name in disk().list(path).map_err(io)? {
         let number = name.strip_prefix(prefix).and_then(|name| name.strip_suffix(SET_ASIDE_SUFFIX));
         numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
     }
     numbers.sort_unstable();
     let file = |number| path.join(format!("{prefix}{number}{SET_ASIDE_SUFFIX}"));
     let removed = (numbers.len() + 1).saturating_sub(SET_ASIDE_MAX);
-    numbers.iter().take(removed).try_for_each(|number| fs::remove_file(file(*number))).map_err(io)?;
+    numbers.iter().take(removed).try_for_each(|number| disk().remove_file(&file(*number))).map_err(io)?;
     Ok(file(numbers.last().map_or(1, |last| last + 1)))
 }
 
-/// Makes the folder for its owner alone: documents have secrets in them, and whoever may read the folder may lock it, so
-/// that no node starts. An empty one that somebody made for a node, as packages do, becomes so; what has other things in
-/// it may not be the node's alone.
-fn make_private(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    let is_open = fs::metadata(path)?.permissions().mode() & 0o077 != 0;
-    if is_open && fs::read_dir(path)?.next().is_none() {
-        // An error means that it is somebody else's, as a volume may be.
-        let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
-    }
-    Ok(())
-}
-
-fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(from)? {
-        let (from, to) = {
-            let entry = entry?;
-            (entry.path(), to.join(entry.file_name()))
-        };
-        if from.is_dir() {
-            fs::create_dir(&to)?;
-            copy_folder(&from, &to)?;
-        } else {
-            fs::copy(&from, &to)?;
+/// Returns whether anything was ever stored in `log`.
+fn is_used(log: &dyn LogStore) -> Result<bool, StorageError> {
+    for meta in Meta::ALL {
+        if log.get(meta)?.is_some() {
+            return Ok(true);
         }
     }
-    Ok(())
-}
-
-// === impl SledLog ===
-
-impl SledLog {
-    /// Whether anything was ever kept in it.
-    fn is_used(&self) -> Result<bool, StorageError> {
-        for meta in Meta::ALL {
-            if self.get(meta)?.is_some() {
-                return Ok(true);
-            }
-        }
-        Ok(self.first() > 0 || !self.indexes().is_empty())
-    }
+    Ok(log.first() > 0 || !log.indexes().is_empty())
 }

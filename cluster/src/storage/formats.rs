@@ -9,15 +9,16 @@
 //! The file is text, for people to read, with a checksum; where it is missing, all is of the oldest format.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
 
 use super::{
+    checked_text::{seal_text, unseal_text},
     codec::OLDEST,
+    disk::disk,
     error::StorageError,
-    folder::{seal_text, unseal_text, write_file},
 };
 use crate::BUILD;
 
@@ -38,7 +39,7 @@ impl Formats {
     /// Of a data folder, for a node that reads up to `understood`; refused if the folder holds more.
     pub fn open(data_dir: &Path, understood: u8) -> Result<Self, StorageError> {
         let path = data_dir.join(FILE);
-        let noted = match fs::read(&path) {
+        let noted = match disk().read(&path) {
             Ok(bytes) => {
                 let damaged = |problem| StorageError::Damaged { path: path.clone(), problem };
                 let text = unseal_text(&bytes).map_err(damaged)?;
@@ -80,7 +81,7 @@ impl Formats {
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         if format > *noted {
             let text = seal_text(&format!("format {format}, written by gogate {BUILD}"));
-            write_file(&self.path, text.as_bytes())?;
+            disk().replace(&self.path, text.as_bytes())?;
             *noted = format;
         }
         Ok(())
@@ -94,6 +95,8 @@ fn parse(text: &str) -> Option<(u8, &str)> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

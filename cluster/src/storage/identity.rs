@@ -4,16 +4,17 @@
 //! file is replaced whole and carries a checksum. It is text, for people to read: JSON and a line with the
 //! checksum. Neighbours: `bootstrap` fills in what the peers agree on, `storage` opens it first.
 
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::{collections::BTreeMap, io, path::Path};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
+    checked_text::{seal_text, unseal_text},
     codec::NodeRecord,
+    disk::disk,
     error::StorageError,
-    folder::{seal_text, unseal_text, write_file},
 };
-use crate::state::NodeId;
+use crate::{platform, state::NodeId};
 
 /// The file's name in the data folder.
 const FILE: &str = "identity";
@@ -77,9 +78,9 @@ struct Versioned<T> {
 impl Identity {
     /// One for a folder that has none.
     pub(super) fn new(cluster_name: &str, name: &str, learner: bool, temporary: bool) -> Self {
-        let upper = if temporary { TEMPORARY } else { rand::random_range(0..TEMPORARY) };
+        let upper = if temporary { TEMPORARY } else { platform::random_range(0..TEMPORARY) };
         Self {
-            incarnation: u64::from(upper) << 32 | u64::from(rand::random::<u32>()),
+            incarnation: u64::from(upper) << 32 | u64::from(platform::random::<u32>()),
             name: name.to_owned(),
             cluster_name: cluster_name.to_owned(),
             cluster_uuid: None,
@@ -102,7 +103,7 @@ impl Identity {
     /// What the folder says; `None` if it says nothing.
     pub fn load(data_dir: &Path) -> Result<Option<Self>, StorageError> {
         let path = data_dir.join(FILE);
-        match fs::read(&path) {
+        match disk().read(&path) {
             Ok(bytes) => {
                 Self::decode(&bytes).map(Some).map_err(|problem| StorageError::Damaged { path, problem })
             }
@@ -114,7 +115,7 @@ impl Identity {
     pub(super) fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
         let versioned = Versioned { format: FORMAT, identity: self };
         let json = serde_json::to_string_pretty(&versioned).expect("plain structs of strings and numbers");
-        write_file(&data_dir.join(FILE), seal_text(&json).as_bytes())
+        disk().replace(&data_dir.join(FILE), seal_text(&json).as_bytes())
     }
 
     /// Refuses a folder of somebody else.
@@ -148,7 +149,7 @@ impl Identity {
 
 /// The name of a new group.
 pub(crate) fn new_uuid() -> String {
-    let random: u128 = rand::random();
+    let random: u128 = platform::random();
     // Version 4, variant 1, as RFC 9562 has them.
     let bits = (random & !(0xf << 76) & !(0x3 << 62)) | (0x4 << 76) | (0x2 << 62);
     let hex = format!("{bits:032x}");
@@ -157,6 +158,8 @@ pub(crate) fn new_uuid() -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

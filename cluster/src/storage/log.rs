@@ -1,6 +1,6 @@
 //! What a log on a disk can do. Neighbours: `sled` and `memory` are two, `raft::log_store` writes.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 
@@ -30,6 +30,10 @@ impl Meta {
 pub trait LogStore: Send + Sync + 'static {
     /// The indexes that are there; empty: `0..0`.
     fn indexes(&self) -> Range<u64>;
+    /// Returns the index of the first record. An empty log returns the index after the last purged record, if it knows it.
+    fn first(&self) -> u64 {
+        self.indexes().start
+    }
     /// Adds records; the first one's index follows the last one that is there, or starts an empty log.
     fn append(&self, first: u64, records: &[Bytes]) -> Result<(), StorageError>;
     /// Removes every record from `index` on.
@@ -44,4 +48,9 @@ pub trait LogStore: Send + Sync + 'static {
     fn get(&self, meta: Meta) -> Result<Option<Bytes>, StorageError>;
     /// Returns when all that was written before is on the disk.
     fn barrier(&self) -> Result<(), StorageError>;
+    /// Returns how long the writer waits before the next barrier. A simulated disk reports its latency here, because it
+    /// cannot block in virtual time.
+    fn barrier_delay(&self) -> Option<Duration> {
+        None
+    }
 }

@@ -11,18 +11,12 @@
 //! | the old one is set aside | `log.old`, `log.new` | puts `log.new` in its place: it was durable before |
 //! | the new one has its name | `log`, `log.old` | removes `log.old` |
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
-
-use rustix::fs::statvfs;
+use std::path::{Path, PathBuf};
 
 use super::{
+    disk::disk,
     error::StorageError,
-    folder::sync_folder,
     log::{LogStore, Meta},
-    sled::SledLog,
 };
 
 /// Records that are copied at once.
@@ -31,7 +25,8 @@ const STEP: u64 = 32;
 /// Writes the log in `path` anew. The old one is replaced only when the new one is on the disk.
 pub(super) fn renew(path: &Path) -> Result<(), StorageError> {
     complete(path)?;
-    check_room(path)?;
+    // An attempt that must fail would repeatedly take the last free space from the other users of this disk.
+    disk().check_space_for_copy(path)?;
     replace(path, |from, to| {
         for meta in Meta::ALL {
             to.put(meta, from.get(meta)?.as_deref())?;
@@ -55,55 +50,34 @@ pub(super) fn empty(path: &Path) -> Result<(), StorageError> {
 
 fn replace(
     path: &Path,
-    fill: impl FnOnce(&SledLog, &SledLog) -> Result<(), StorageError>,
+    fill: impl FnOnce(&dyn LogStore, &dyn LogStore) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    if !SledLog::exists(path) {
+    let disk = disk();
+    if !disk.has_log(path) {
         // Opening it would form an empty one, and the node would have forgotten its votes.
         return Err(StorageError::Damaged { path: path.to_owned(), problem: "it is missing".to_owned() });
     }
     let (new, old) = beside(path);
     {
-        let (from, to) = (SledLog::open(path)?, SledLog::open(&new)?);
-        fill(&from, &to)?;
+        let (from, to) = (disk.open_log(path)?, disk.open_log(&new)?);
+        fill(&*from, &*to)?;
         to.barrier()?;
     }
-    sync_folder(path.parent().unwrap_or(Path::new(".")))?;
-    fs::rename(path, &old).map_err(|source| StorageError::Io { path: path.to_owned(), source })?;
+    disk.sync_parent(path)?;
+    disk.rename(path, &old).map_err(|source| StorageError::Io { path: path.to_owned(), source })?;
     complete(path)
-}
-
-/// A try that must fail would take the last of the room from whoever else uses this disk, again and again.
-fn check_room(path: &Path) -> Result<(), StorageError> {
-    let io = |source| StorageError::Io { path: path.to_owned(), source };
-    let Ok(file) = fs::metadata(path.join("db")) else {
-        // `replace` reports that it is missing.
-        return Ok(());
-    };
-    let needed = file.len();
-    let disk = statvfs(path).map_err(|error| io(error.into()))?;
-    // A disk without blocks, as a tmpfs without a size, does not say what it has.
-    if disk.f_blocks == 0 || disk.f_bavail.saturating_mul(disk.f_frsize) >= needed {
-        return Ok(());
-    }
-    let problem = format!("rewriting it needs {} MiB of free disk space", needed.div_ceil(1 << 20));
-    Err(io(io::Error::new(io::ErrorKind::StorageFull, problem)))
 }
 
 /// Brings to its end what a crash may have left of [`renew`].
 pub(super) fn complete(path: &Path) -> Result<(), StorageError> {
     let (new, old) = beside(path);
     let io = |source| StorageError::Io { path: path.to_owned(), source };
-    if old.exists() && !path.exists() {
-        fs::rename(&new, path).map_err(io)?;
-        sync_folder(path.parent().unwrap_or(Path::new(".")))?;
+    let disk = disk();
+    if disk.exists(&old) && !disk.exists(path) {
+        disk.rename(&new, path).map_err(io)?;
+        disk.sync_parent(path)?;
     }
-    for left in [new, old] {
-        match fs::remove_dir_all(left) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io(error)),
-            _ => {}
-        }
-    }
-    Ok(())
+    [new, old].iter().try_for_each(|left| disk.remove_directory(left)).map_err(io)
 }
 
 fn beside(path: &Path) -> (PathBuf, PathBuf) {
@@ -112,9 +86,12 @@ fn beside(path: &Path) -> (PathBuf, PathBuf) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use bytes::Bytes;
 
     use super::*;
+    use crate::storage::SledLog;
 
     fn record(index: u64) -> Bytes {
         Bytes::from(format!("record {index}").repeat(1000))

@@ -63,6 +63,8 @@
 //! below 80 MiB. 59,000 records purged at once: 70 MiB on the disk and 250 MiB of memory that glibc does not give back,
 //! so snapshots should come every few thousand entries. `Mode::LowSpace` costs no speed here and lets `db` shrink.
 
+#![expect(clippy::disallowed_methods, reason = "sled needs real files and threads, and is not simulated")]
+
 mod records;
 
 use std::{
@@ -87,9 +89,10 @@ use self::records::{CHUNK, Records, chunks, each_record, record_key, sled_error,
 use super::{
     codec,
     error::StorageError,
-    folder::{FolderLock, lock_folder, sync_folder, write_file},
+    files::{DirectoryLock, Files},
     frame, guard,
     log::{LogStore, Meta},
+    os_files::OsFiles,
 };
 use crate::bugs;
 
@@ -129,7 +132,7 @@ pub struct SledLog {
     unsynced_bytes: AtomicUsize,
     /// Set when a write or a barrier failed: what is on the disk is not known any more, so nothing is added.
     failed: AtomicBool,
-    _lock: FolderLock,
+    _lock: DirectoryLock,
 }
 
 /// What must be there: kept in memory, and rewritten by every batch. On the disk it may lack the newest records.
@@ -158,7 +161,7 @@ impl SledLog {
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
         fs::create_dir_all(path).map_err(io)?;
-        let lock = lock_folder(path)?;
+        let lock = OsFiles.lock(path)?;
         let durable = prepare(path)?;
         let db = open_sled(path)?;
         // sled never syncs this file, and does not open again if a power cut kept its length without its content.
@@ -192,16 +195,10 @@ impl SledLog {
                 Ok(())
             })?;
         }
-        sync_folder(path)?;
+        OsFiles.sync_directory(path)?;
         log.barrier()?;
         log.watermark.lock().unwrap_or_else(PoisonError::into_inner).file.sync_all().map_err(io)?;
         Ok(log)
-    }
-
-    /// The index of the first record that is there, or of the next one if there is none: what was purged lies
-    /// before it.
-    pub(super) fn first(&self) -> u64 {
-        self.head().first
     }
 
     /// Whether `path` holds a log that was formed.
@@ -282,6 +279,10 @@ impl LogStore for SledLog {
     fn indexes(&self) -> Range<u64> {
         let head = self.head();
         if head.first < head.next { head.first..head.next } else { 0..0 }
+    }
+
+    fn first(&self) -> u64 {
+        self.head().first
     }
 
     fn append(&self, first: u64, records: &[Bytes]) -> Result<(), StorageError> {
@@ -494,7 +495,7 @@ fn prepare(path: &Path) -> Result<u64, StorageError> {
             if db.exists() {
                 return Err(damaged("there is a `db` without its `watermark`"));
             }
-            write_file(&watermark, &Watermark::encode(0))?;
+            OsFiles.replace(&watermark, &Watermark::encode(0))?;
             0
         }
         Err(error) => return Err(io(error)),

@@ -7,8 +7,7 @@
 //! File: magic, version, index, length of the meta, length of the state; the meta; the state; crc32c over all.
 
 use std::{
-    fs::{self, File},
-    io::{self, Read, Seek, Write},
+    io,
     path::{Path, PathBuf},
     sync::{
         Mutex, PoisonError,
@@ -18,7 +17,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{error::StorageError, folder::sync_folder};
+use super::{disk::disk, error::StorageError, files::OpenFile};
 
 const MAGIC: &[u8; 8] = b"gogatesn";
 const VERSION: u8 = 1;
@@ -59,17 +58,17 @@ impl Snapshots {
     /// newest is found to be sound.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
-        if !path.exists() {
-            fs::create_dir_all(path).map_err(io)?;
-            sync_folder(path.parent().unwrap_or(Path::new(".")))?;
+        let disk = disk();
+        if !disk.exists(path) {
+            disk.create_directory(path).map_err(io)?;
+            disk.sync_parent(path)?;
         }
         // A killed process may have given the newest its name and no more; what it covers is removed from the log.
-        sync_folder(path)?;
+        disk.sync_directory(path)?;
         let mut indexes = Vec::new();
-        for entry in fs::read_dir(path).map_err(io)? {
-            let name = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
+        for name in disk.list(path).map_err(io)? {
             if name.ends_with(UNFINISHED) {
-                fs::remove_file(path.join(name)).map_err(io)?;
+                disk.remove_file(&path.join(name)).map_err(io)?;
             } else if let Some(index) = name.strip_suffix(SUFFIX) {
                 let index = index.parse().map_err(|_| StorageError::Damaged {
                     path: path.join(&name),
@@ -87,25 +86,23 @@ impl Snapshots {
         };
         snapshots.newest()?;
         indexes.retain(|index| Some(*index) != newest);
-        indexes.into_iter().try_for_each(|index| fs::remove_file(snapshots.file_path(index))).map_err(io)?;
+        indexes
+            .into_iter()
+            .try_for_each(|index| disk.remove_file(&snapshots.file_path(index)))
+            .map_err(io)?;
         Ok(snapshots)
     }
 
     /// Removes all of them from a folder that nobody has open.
     pub(super) fn remove_all(path: &Path) -> Result<(), StorageError> {
-        match fs::remove_dir_all(path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(StorageError::Io { path: path.to_owned(), source })
-            }
-            _ => Ok(()),
-        }
+        disk().remove_directory(path).map_err(|source| StorageError::Io { path: path.to_owned(), source })
     }
 
     /// The newest snapshot, read whole and checked.
     pub fn newest(&self) -> Result<Option<Snapshot>, StorageError> {
         let Some(index) = self.newest_index() else { return Ok(None) };
         let path = self.file_path(index);
-        let bytes = fs::read(&path).map_err(|source| StorageError::Io { path: path.clone(), source })?;
+        let bytes = disk().read(&path).map_err(|source| StorageError::Io { path: path.clone(), source })?;
         let snapshot = Snapshot::decode(&bytes.into())
             .and_then(|snapshot| match snapshot.index == index {
                 true => Ok(snapshot),
@@ -122,10 +119,10 @@ impl Snapshots {
     }
 
     /// The newest snapshot's file, to send it as it is. It stays readable when a newer one takes its place.
-    pub fn newest_file(&self) -> Result<Option<File>, StorageError> {
+    pub fn newest_file(&self) -> Result<Option<Box<dyn OpenFile>>, StorageError> {
         let Some(index) = self.newest_index() else { return Ok(None) };
         let path = self.file_path(index);
-        File::open(&path).map(Some).map_err(|source| StorageError::Io { path, source })
+        disk().open(&path).map(Some).map_err(|source| StorageError::Io { path, source })
     }
 
     /// Keeps a snapshot; returns when it is on the disk, and the older ones are gone. One that is older than
@@ -143,12 +140,12 @@ impl Snapshots {
         let unfinished = path.with_extension(&UNFINISHED[1..]);
         snapshot
             .write_to(&unfinished)
-            .and_then(|()| fs::rename(&unfinished, &path))
+            .and_then(|()| disk().rename(&unfinished, &path))
             .map_err(|source| StorageError::Io { path: path.clone(), source })?;
-        sync_folder(&self.path)?;
+        disk().sync_directory(&self.path)?;
         let older = newest.replace(snapshot.index).filter(|older| *older != snapshot.index);
         if let Some(older) = older.map(|index| self.file_path(index)) {
-            fs::remove_file(&older).map_err(|source| StorageError::Io { path: older, source })?;
+            disk().remove_file(&older).map_err(|source| StorageError::Io { path: older, source })?;
         }
         Ok(())
     }
@@ -161,32 +158,21 @@ impl Snapshots {
     }
 
     /// A file to receive a peer's snapshot into. It has no name: what is not installed is gone by itself.
-    pub fn begin_receiving(&self) -> Result<File, StorageError> {
+    pub fn begin_receiving(&self) -> Result<Box<dyn OpenFile>, StorageError> {
         let number = self.received.fetch_add(1, Ordering::Relaxed);
         let path = self.path.join(format!("received-{number}{UNFINISHED}"));
-        File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&path)
-            .and_then(|file| fs::remove_file(&path).map(|()| file))
-            .map_err(|source| StorageError::Io { path, source })
+        disk().create_unnamed(&path).map_err(|source| StorageError::Io { path, source })
     }
 
     /// Checks what was received and keeps it, as [`Snapshots::write`] does, if `admit` lets it in.
     pub fn install(
         &self,
-        received: &mut File,
+        received: &Bytes,
         admit: impl FnOnce(&Snapshot) -> Result<(), StorageError>,
     ) -> Result<Snapshot, StorageError> {
         let path = self.path.join("a received snapshot");
-        let io = |source| StorageError::Io { path: path.clone(), source };
-        let mut bytes = Vec::new();
-        received.rewind().map_err(io)?;
-        received.read_to_end(&mut bytes).map_err(io)?;
-        let snapshot = Snapshot::decode(&bytes.into())
-            .map_err(|problem| StorageError::Damaged { path: path.clone(), problem })?;
+        let snapshot =
+            Snapshot::decode(received).map_err(|problem| StorageError::Damaged { path, problem })?;
         admit(&snapshot)?;
         self.write(&snapshot)?;
         Ok(snapshot)
@@ -210,14 +196,9 @@ impl Snapshot {
             u32::try_from(self.meta.len()).map_err(|_| io::Error::other("its meta is above 4 GiB"))?;
         header.put_u32_le(meta_len);
         header.put_u64_le(self.state.len() as u64);
-        let mut crc = 0;
-        let mut file = File::create(path)?;
-        for part in [&header[..], &self.meta, &self.state] {
-            crc = crc32c::crc32c_append(crc, part);
-            file.write_all(part)?;
-        }
-        file.write_all(&crc.to_le_bytes())?;
-        file.sync_all()
+        let checked: [&[u8]; 3] = [&header, &self.meta, &self.state];
+        let crc = checked.into_iter().fold(0, crc32c::crc32c_append);
+        disk().write(path, &[&header, &self.meta, &self.state, &crc.to_le_bytes()])
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, String> {
@@ -251,6 +232,10 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
+
     use super::*;
 
     fn snapshot(index: u64) -> Snapshot {
@@ -289,30 +274,35 @@ mod tests {
         assert_eq!(names(folder.path()), ["00000000000000000007.snapshot"]);
     }
 
-    #[test]
-    fn one_is_received_in_pieces_and_installed() {
+    async fn contents(mut file: Box<dyn OpenFile>) -> Bytes {
+        let mut bytes = Vec::new();
+        file.rewind().await.unwrap();
+        file.read_to_end(&mut bytes).await.unwrap();
+        bytes.into()
+    }
+
+    #[tokio::test]
+    async fn one_is_received_in_pieces_and_installed() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let sender = Snapshots::open(from.path()).unwrap();
         sender.write(&snapshot(7)).unwrap();
-        let mut bytes = Vec::new();
-        sender.newest_file().unwrap().unwrap().read_to_end(&mut bytes).unwrap();
+        let bytes = contents(sender.newest_file().unwrap().unwrap()).await;
 
         let receiver = Snapshots::open(to.path()).unwrap();
         receiver.write(&snapshot(2)).unwrap();
         let mut file = receiver.begin_receiving().unwrap();
         for piece in bytes.chunks(1000) {
-            file.write_all(piece).unwrap();
+            file.write_all(piece).await.unwrap();
         }
-        assert_eq!(receiver.install(&mut file, |_| Ok(())).unwrap(), snapshot(7));
+        assert_eq!(receiver.install(&contents(file).await, |_| Ok(())).unwrap(), snapshot(7));
         assert_eq!(Snapshots::open(to.path()).unwrap().newest().unwrap(), Some(snapshot(7)));
 
-        let mut cut = receiver.begin_receiving().unwrap();
-        cut.write_all(&bytes[..bytes.len() / 2]).unwrap();
-        assert!(matches!(receiver.install(&mut cut, |_| Ok(())), Err(StorageError::Damaged { .. })));
+        let cut = bytes.slice(..bytes.len() / 2);
+        assert!(matches!(receiver.install(&cut, |_| Ok(())), Err(StorageError::Damaged { .. })));
         let refused = || StorageError::Refused { path: PathBuf::new(), problem: String::new() };
         sender.write(&snapshot(9)).unwrap();
-        let mut newer = sender.newest_file().unwrap().unwrap();
-        receiver.install(&mut newer, |_| Err(refused())).unwrap_err();
+        let newer = contents(sender.newest_file().unwrap().unwrap()).await;
+        receiver.install(&newer, |_| Err(refused())).unwrap_err();
         assert_eq!(receiver.newest().unwrap(), Some(snapshot(7)));
     }
 

@@ -11,7 +11,7 @@ use gogate_cluster::{
     Backup, Cluster,
     state::{Command, FORMAT, OLDEST, State},
     storage::{
-        DataDir, Identity, LogStore, Owner,
+        DataDir, Identity, Owner,
         codec::{self, Batch, EntryRecord, PayloadRecord},
     },
 };

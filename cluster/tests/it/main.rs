@@ -1,5 +1,6 @@
 //! The cluster crate from outside.
 #![allow(clippy::unwrap_used, reason = "a test ends where it finds something else than it expects")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real sockets, files and time")]
 
 mod apply_cost;
 mod backup;

@@ -1,10 +1,6 @@
 //! A majority is gone for good: one disk makes a new group.
 
-use gogate_cluster::{
-    Cluster,
-    state::Command,
-    storage::{DataDir, LogStore},
-};
+use gogate_cluster::{Cluster, state::Command, storage::DataDir};
 
 use crate::harness::{TIMEOUT, eventually, has, leader, places, register, shutdown_all, start_all};
 

@@ -2,11 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use gogate_cluster::{
-    Cluster, ClusterConfig,
-    state::State,
-    storage::{DataDir, LogStore},
-};
+use gogate_cluster::{Cluster, ClusterConfig, state::State, storage::DataDir};
 
 use crate::harness::{
     Place, TIMEOUT, eventually, has, leader, places, register_as, registration, shutdown_all,

@@ -6,16 +6,17 @@
 
 use std::{
     sync::{Arc, Mutex, PoisonError, RwLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use gogate_proto::v1;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 use tonic::Status;
 
 use crate::{
     error::StartError,
     node::Node,
+    platform,
     profile::{NodeSettings, Profile, role_name},
     raft::Links,
     state::NodeId,
@@ -250,7 +251,7 @@ impl NodeIdentity {
             .iter()
             .filter(|peer| **peer != self.profile.configured.advertise)
             .collect();
-        others.get(rand::random_range(0..others.len().max(1))).map(|peer| (*peer).clone())
+        others.get(platform::random_range(0..others.len().max(1))).map(|peer| (*peer).clone())
     }
 
     pub(super) fn error(&self, problem: String) -> StartError {
@@ -275,7 +276,7 @@ mod tests {
     use super::*;
     use crate::{
         state::FORMAT,
-        storage::{LogStore, Meta, Owner},
+        storage::{Meta, Owner},
     };
 
     fn dir(folder: &tempfile::TempDir) -> DataDir {

@@ -10,6 +10,7 @@ use openraft::{Entry, LogId, Vote};
 use tokio::sync::watch;
 
 use crate::{
+    platform,
     raft::{
         convert::{self, Failure},
         types::TypeConfig,
@@ -74,7 +75,7 @@ impl Shared {
         };
         let shared = self.clone();
         let (range, on_disk_end) = (on_disk.start..range.end, on_disk.end);
-        let mut entries = tokio::task::spawn_blocking(move || shared.read_disk(on_disk, bytes_max))
+        let mut entries = platform::spawn_blocking(move || shared.read_disk(on_disk, bytes_max))
             .await
             .map_err(|error| convert::cannot_read(&error))?
             .map_err(|error| convert::cannot_read(&error))?;

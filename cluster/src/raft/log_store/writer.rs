@@ -1,14 +1,13 @@
 //! The thread that writes the log. All appends that are queued when it wakes share one sync (group commit).
 
-use std::{
-    io,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::storage::LogFlushed;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::Instant,
+};
 
 use super::tail::Shared;
 use crate::{
@@ -109,20 +108,20 @@ impl Writer {
         }
     }
 
-    pub(super) fn run(mut self, mut writes: mpsc::Receiver<Write>) {
+    pub(super) async fn run(mut self, mut writes: mpsc::Receiver<Write>) {
         let mut appended = Vec::new();
         loop {
             let write = match writes.try_recv() {
                 Ok(write) => Some(write),
                 Err(mpsc::error::TryRecvError::Empty) if self.purge_some() => continue,
-                Err(_) => writes.blocking_recv(),
+                Err(_) => writes.recv().await,
             };
             let Some(write) = write else { break };
-            self.write(write, &mut appended);
+            self.write(write, &mut appended).await;
             while let Ok(write) = writes.try_recv() {
-                self.write(write, &mut appended);
+                self.write(write, &mut appended).await;
             }
-            self.flush(&mut appended);
+            self.flush(&mut appended).await;
             self.purge_some();
             if self.hinted.elapsed() >= HINT_PERIOD {
                 self.keep_hint();
@@ -140,7 +139,7 @@ impl Writer {
     }
 
     /// Carries out one write; appends wait in `appended` for the barrier that they share.
-    fn write(&mut self, write: Write, appended: &mut Vec<LogFlushed<TypeConfig>>) {
+    async fn write(&mut self, write: Write, appended: &mut Vec<LogFlushed<TypeConfig>>) {
         match write {
             Write::Append { first, format, records, flushed } => {
                 let formats = self.formats.clone();
@@ -169,18 +168,18 @@ impl Writer {
                     true => Ok(()),
                     false => self.attempt(|store| store.put(Meta::Vote, Some(&vote))),
                 };
-                let result = put.and_then(|()| self.barrier());
+                let result = if put.is_ok() { self.barrier().await } else { put };
                 // The barrier covers what was appended before, which may be told first.
                 match &result {
                     Ok(()) => appended.drain(..).for_each(|flushed| flushed.log_io_completed(Ok(()))),
-                    Err(_) => self.flush(appended),
+                    Err(_) => self.flush(appended).await,
                 }
                 report_result(done, result);
             }
             Write::Committed { position } => self.hint = Some(position),
             Write::KeepCommitted { done } => {
                 self.keep_hint();
-                report_result(done, self.barrier());
+                report_result(done, self.barrier().await);
             }
             Write::Truncate { from, done } => {
                 self.ends_at(self.end.min(from));
@@ -220,22 +219,27 @@ impl Writer {
         self.durable.send_modify(|durable| *durable = durable.map(|durable| durable.min(end)));
     }
 
-    fn flush(&mut self, appended: &mut Vec<LogFlushed<TypeConfig>>) {
+    async fn flush(&mut self, appended: &mut Vec<LogFlushed<TypeConfig>>) {
         if appended.is_empty() && *self.durable.borrow() == Some(self.end) {
             return;
         }
-        let result = self.barrier().map_err(|error| error.to_string());
+        let result = self.barrier().await.map_err(|error| error.to_string());
         for flushed in appended.drain(..) {
             flushed.log_io_completed(result.clone().map_err(io::Error::other));
         }
     }
 
-    fn barrier(&mut self) -> Result<(), StorageError> {
+    async fn barrier(&mut self) -> Result<(), StorageError> {
         if bugs::is("barrier-skipped") {
             self.durable.send_replace(Some(self.end));
             return Ok(());
         }
         let begun = Instant::now();
+        if let Some(delay) = self.shared.store.barrier_delay() {
+            self.latency.set_writing(Some(begun));
+            tokio::time::sleep(delay).await;
+            self.latency.set_writing(None);
+        }
         let result = self.attempt(LogStore::barrier);
         self.fsync.record(begun.elapsed());
         self.latency.record_sync(begun.elapsed());

@@ -1,0 +1,68 @@
+//! The disk of the current thread: the operating system's files with sled, unless a simulation has replaced them.
+
+use std::{cell::RefCell, io, path::Path, sync::Arc};
+
+use super::{
+    error::StorageError,
+    files::Files,
+    log::LogStore,
+    os_files::{OsFiles, read_from_disk},
+    sled::SledLog,
+};
+
+thread_local! {
+    static CURRENT: RefCell<Arc<dyn Disk>> = RefCell::new(Arc::new(OsFiles));
+}
+
+/// A file system that also stores logs. A log is a directory, which can be renamed, copied and removed while it is closed.
+pub trait Disk: Files {
+    /// Returns whether a log was created at `path`.
+    fn has_log(&self, path: &Path) -> bool;
+
+    /// Opens or creates the log at `path`.
+    fn open_log(&self, path: &Path) -> Result<Arc<dyn LogStore>, StorageError>;
+
+    /// Makes the next reads of the log at `path` come from the device, and not from the page cache.
+    fn drop_cached_log(&self, path: &Path) -> Result<(), StorageError>;
+
+    /// Returns an error if the disk has no space for a copy of the log at `path`.
+    fn check_space_for_copy(&self, path: &Path) -> Result<(), StorageError>;
+}
+
+/// Makes all cluster code on this thread use `disk`.
+pub fn install_disk(disk: Arc<dyn Disk>) {
+    CURRENT.set(disk);
+}
+
+/// Returns the disk of this thread.
+pub(super) fn disk() -> Arc<dyn Disk> {
+    CURRENT.with_borrow(Arc::clone)
+}
+
+impl Disk for OsFiles {
+    fn has_log(&self, path: &Path) -> bool {
+        SledLog::exists(path)
+    }
+
+    fn open_log(&self, path: &Path) -> Result<Arc<dyn LogStore>, StorageError> {
+        Ok(Arc::new(SledLog::open(path)?))
+    }
+
+    fn drop_cached_log(&self, path: &Path) -> Result<(), StorageError> {
+        read_from_disk(&path.join("db"))
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "this is the implementation for the operating system")]
+    fn check_space_for_copy(&self, path: &Path) -> Result<(), StorageError> {
+        let io = |source| StorageError::Io { path: path.to_owned(), source };
+        // A missing log is reported when it is opened.
+        let Ok(file) = std::fs::metadata(path.join("db")) else { return Ok(()) };
+        let space = rustix::fs::statvfs(path).map_err(|error| io(error.into()))?;
+        // A file system without blocks, such as a tmpfs without a size, does not report its free space.
+        if space.f_blocks == 0 || space.f_bavail.saturating_mul(space.f_frsize) >= file.len() {
+            return Ok(());
+        }
+        let problem = format!("rewriting it needs {} MiB of free disk space", file.len().div_ceil(1 << 20));
+        Err(io(io::Error::new(io::ErrorKind::StorageFull, problem)))
+    }
+}

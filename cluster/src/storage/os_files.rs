@@ -1,0 +1,179 @@
+//! The file system of a real node.
+
+#![expect(clippy::disallowed_methods, reason = "this module makes the calls that `Files` wraps")]
+
+use std::{
+    env,
+    fs::{self, DirBuilder, File, Permissions, TryLockError},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{Advice, fadvise};
+
+use super::{
+    error::StorageError,
+    files::{DirectoryLock, Files, OpenFile, TemporaryDirectory},
+};
+
+/// The operating system's files.
+pub(super) struct OsFiles;
+
+/// An open directory on which this process holds the lock.
+struct LockedDirectory(File);
+
+impl Drop for LockedDirectory {
+    fn drop(&mut self) {
+        // Closing is not enough, because a child process shares the descriptor until it has executed its program.
+        let _ = self.0.unlock();
+    }
+}
+
+impl Files for OsFiles {
+    fn exists(&self, path: &Path) -> bool {
+        path.exists()
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn OpenFile>> {
+        Ok(Box::new(tokio::fs::File::from_std(File::open(path)?)))
+    }
+
+    fn write(&self, path: &Path, chunks: &[&[u8]]) -> io::Result<()> {
+        let mut file = File::create(path)?;
+        chunks.iter().try_for_each(|chunk| file.write_all(chunk))?;
+        file.sync_all()
+    }
+
+    fn create_unnamed(&self, path: &Path) -> io::Result<Box<dyn OpenFile>> {
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
+        fs::remove_file(path)?;
+        Ok(Box::new(tokio::fs::File::from_std(file)))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        fs::create_dir_all(path)
+    }
+
+    /// The directory is private because documents contain secrets, and because any user who can read it can also lock it.
+    /// An empty directory that a package has created is made private too. One with contents may be shared on purpose.
+    fn create_private_directory(&self, path: &Path) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+        let is_open = fs::metadata(path)?.permissions().mode() & 0o077 != 0;
+        if is_open && fs::read_dir(path)?.next().is_none() {
+            // This fails if the directory belongs to another user, as a volume may.
+            let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
+        }
+        Ok(())
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        match fs::remove_dir_all(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn copy_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            let (from, to) = (entry.path(), to.join(entry.file_name()));
+            if from.is_dir() {
+                fs::create_dir(&to)?;
+                self.copy_directory(&from, &to)?;
+            } else {
+                fs::copy(&from, &to)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn temporary_directories(&self) -> Box<dyn Iterator<Item = TemporaryDirectory> + '_> {
+        // /dev/shm exists even in a container image that has no directories of its own.
+        let locations = [PathBuf::from("/dev/shm"), env::temp_dir()];
+        let create = |location| Some(Box::new(tempfile::tempdir_in(location).ok()?) as TemporaryDirectory);
+        Box::new(locations.into_iter().filter_map(create))
+    }
+
+    fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
+        File::open(path)
+            .and_then(|directory| directory.sync_all())
+            .map_err(|source| StorageError::Io { path: path.to_owned(), source })
+    }
+
+    fn lock(&self, path: &Path) -> Result<DirectoryLock, StorageError> {
+        let io = |source| StorageError::Io { path: path.to_owned(), source };
+        let directory = File::open(path).map_err(io)?;
+        match directory.try_lock() {
+            Ok(()) => Ok(Box::new(LockedDirectory(directory))),
+            Err(TryLockError::Error(error)) => Err(io(error)),
+            Err(TryLockError::WouldBlock) => Err(io(io::Error::new(
+                io::ErrorKind::WouldBlock,
+                "another gogate is using this folder: stop it, or give this one a folder of its own",
+            ))),
+        }
+    }
+}
+
+/// What is read of a file from now on is what its disk holds. A process that was killed may have left pages whose
+/// write-back had failed: the kernel takes them for clean, so no later sync writes them, and a power cut takes them
+/// away. Nothing is done if the file is not there.
+pub(super) fn read_from_disk(path: &Path) -> Result<(), StorageError> {
+    let io = |source| StorageError::Io { path: path.to_owned(), source };
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        file => file.map_err(io)?,
+    };
+    // Only clean pages are dropped.
+    file.sync_data().map_err(io)?;
+    fadvise(&file, 0, None, Advice::DontNeed).map_err(|error| io(error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::IoSliceMut;
+
+    use rustix::io::{Errno, ReadWriteFlags, preadv2};
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_read_from_its_disk_and_not_from_memory() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("db");
+        fs::write(&path, [7; 100_000]).unwrap();
+        // Only what is in memory.
+        let read = || {
+            let mut bytes = [0; 4096];
+            let file = File::open(&path).unwrap();
+            preadv2(&file, &mut [IoSliceMut::new(&mut bytes)], 0, ReadWriteFlags::NOWAIT)
+        };
+        if read().is_err() {
+            eprintln!("left out: this file system cannot tell");
+            return;
+        }
+        // The system may keep in memory what it is just busy with.
+        assert!((0..100).any(|_| {
+            read_from_disk(&path).unwrap();
+            read() == Err(Errno::AGAIN)
+        }));
+        assert_eq!(fs::read(&path).unwrap(), [7; 100_000]);
+        read_from_disk(&folder.path().join("missing")).unwrap();
+    }
+}
