@@ -325,6 +325,10 @@ impl Drop for Paused {
 // === impl Submission ===
 
 impl Submission {
+    fn is_tick(&self) -> bool {
+        matches!(self.commands.first(), Some(Command::Tick { .. }))
+    }
+
     fn reply(self, reply: Reply) {
         // The caller may have gone away.
         let _ = self.reply.send(reply);
@@ -395,9 +399,9 @@ impl Batcher {
 
     /// A tick goes first: its batch is stamped with the time after it.
     fn accept(&mut self, submission: Submission) {
-        match submission.commands.first() {
-            Some(Command::Tick { .. }) => self.pending.push_front(submission),
-            _ => self.pending.push_back(submission),
+        match submission.is_tick() {
+            true => self.pending.push_front(submission),
+            false => self.pending.push_back(submission),
         }
     }
 
@@ -415,8 +419,7 @@ impl Batcher {
             if submission.reply.is_closed() {
                 continue;
             }
-            let tick = matches!(submission.commands.first(), Some(Command::Tick { .. }));
-            if submission.origin == Origin::LeaderOnly && (!leading || paused && !tick) {
+            if submission.origin == Origin::LeaderOnly && (!leading || paused && !submission.is_tick()) {
                 submission.reply(Err(not_done(NOT_LEADER.to_owned())));
             } else if submission.give_up <= now {
                 submission.reply(Err(not_done(NO_LEADER.to_owned())));
@@ -463,7 +466,8 @@ impl Batcher {
             }
             let fits = flight.commands.len() + next.commands.len() <= BATCH_COMMANDS_MAX
                 && bytes + next.bytes <= BATCH_BYTES_MAX;
-            if !fits && !flight.commands.is_empty() {
+            // Only the first command of a batch is stamped with the elapsed time, and a retried write may be ahead of a tick.
+            if (!fits || next.is_tick()) && !flight.commands.is_empty() {
                 self.pending.push_front(next);
                 break;
             }
