@@ -241,6 +241,9 @@ async fn take<K: Future<Output = Result<(), ()>>>(
     if heartbeats.is_empty() {
         return Ok(taken);
     }
+    // If this node loses the leadership before its next tick, it may be the only one left to tell the next leader.
+    let ticked = *node.inbox.ticked.borrow();
+    node.unlogged.note(taken.inbox, ticks, ticked, heartbeats.to_vec(), begun);
     let leads = async {
         tokio::time::sleep_until(node.inbox.next_round()).await;
         node.reader.catch_up().await.map_err(drop)?;
