@@ -78,8 +78,7 @@ impl Leadership {
             let membership = roles.membership();
             tokio::select! {
                 _ = periods.tick() => {
-                    let others = membership.nodes.keys().copied().filter(|id| *id != self.group.id());
-                    liveness.advance(others, self.timers.heartbeat);
+                    liveness.advance(self.silence_per_period(&membership));
                     if let Some(reason) = self.reason_to_step_down(&membership) {
                         tracing::warn!(term, reason, "the leader steps down");
                         liveness.set_quorum_deadline(Some(Instant::now()));
@@ -102,6 +101,18 @@ impl Leadership {
             }
             liveness.set_quorum_deadline(self.quorum_deadline(&membership));
         }
+    }
+
+    /// Returns each other member with the time by which its silence grows in one heartbeat period.
+    ///
+    /// A learner responds only to ticks, and a leader with a stalled disk commits none. That silence is not counted, because
+    /// the next document would otherwise be activated without the learners.
+    fn silence_per_period(&self, membership: &Membership) -> impl Iterator<Item = (NodeId, Duration)> {
+        let is_stalled = self.group.latency().is_disk_stalled();
+        let others = membership.nodes.keys().copied().filter(|id| *id != self.group.id());
+        others.map(move |id| {
+            (id, if is_stalled && !membership.is_voter(id) { Duration::ZERO } else { self.timers.heartbeat })
+        })
     }
 
     /// Returns the members that get a heartbeat. A leader with a stalled disk sends none, so that another node takes over.

@@ -44,11 +44,11 @@ impl Liveness {
         *self.record() = Record::default();
     }
 
-    /// Adds `period` to the silence of `members` and forgets all other nodes. A new member starts as if it had just responded.
-    pub(crate) fn advance(&self, members: impl Iterator<Item = NodeId>, period: Duration) {
+    /// Adds to the silence of each of `members`, and forgets all other nodes. A new member starts as if it had just responded.
+    pub(crate) fn advance(&self, members: impl Iterator<Item = (NodeId, Duration)>) {
         let mut record = self.record();
         let mut before = std::mem::take(&mut record.members);
-        let aged = |id| match before.remove(&id) {
+        let aged = |(id, period)| match before.remove(&id) {
             Some(last) => (id, LastResponse { silence: last.silence + period, ..last }),
             None => (id, LastResponse::now()),
         };
@@ -103,12 +103,12 @@ mod tests {
     #[test]
     fn silence_grows_until_a_member_responds_or_leaves() {
         let (liveness, second) = (Liveness::default(), Duration::from_secs(1));
-        (0..3).for_each(|_| liveness.advance([2, 3].into_iter(), second));
+        (0..3).for_each(|_| liveness.advance([2, 3].into_iter().map(|id| (id, second))));
         liveness.record_response(2);
-        liveness.advance([2, 3, 4].into_iter(), second);
+        liveness.advance([2, 3, 4].into_iter().map(|id| (id, second)));
         assert_eq!([2, 3, 4].map(|id| liveness.silence_of(id)), [second, 3 * second, Duration::ZERO]);
         assert_eq!(liveness.silent_for(2 * second), [3].into());
-        liveness.advance([2].into_iter(), second);
+        liveness.advance([2].into_iter().map(|id| (id, second)));
         assert_eq!(liveness.silence_of(3), Duration::ZERO);
     }
 }
