@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use crate::{
     budgets::division::Ask,
     bugs,
-    consensus::group::Leader,
+    consensus::{election::Suspension, group::Leader},
     node::Node,
     platform,
     state::{ANY_BUDGET, ANY_BUDGET_SINCE, LEASE, NodeId, State, floor, places},
@@ -53,6 +53,8 @@ pub struct Lease {
 pub struct Leases {
     node: watch::Receiver<Arc<Node>>,
     questions: Questions,
+    /// No lease is requested before this time.
+    requests_from: Instant,
 }
 
 /// What a node has asked, and what it may spend by what came of it.
@@ -84,7 +86,7 @@ impl Leases {
     pub(crate) fn new(node: watch::Receiver<Arc<Node>>) -> Self {
         let id = node.borrow().id;
         let questions = Questions::new(id, u64::from(platform::random::<u32>()) << 16);
-        Self { node, questions }
+        Self { node, questions, requests_from: now() }
     }
 
     /// What this node may spend now. The caller puts it into force before it asks again.
@@ -96,8 +98,15 @@ impl Leases {
     /// Tells the leader of what this node has use for, by budget as parts of the whole, and what it holds beyond its
     /// leases. Takes no longer than a moment; what comes of it shows in the state.
     pub async fn ask(&mut self, wanted: BTreeMap<Arc<str>, u32>, held: BTreeMap<Arc<str>, u32>, weight: u32) {
-        let ask = Ask { held, ..self.questions.ask(wanted, weight, now()) };
         let node = self.node.borrow().clone();
+        // A node at a new address may be a clone. Its request would declare the original's lease ended, so it waits for that end.
+        if node.election.suspension() == Some(Suspension::UnconfirmedMove) {
+            self.requests_from = now() + LEASE;
+        }
+        if now() < self.requests_from {
+            return;
+        }
+        let ask = Ask { held, ..self.questions.ask(wanted, weight, now()) };
         let link = match node.group.leader() {
             Leader::Here { .. } => return node.asks.put(node.id, ask),
             Leader::There(link) => link,
