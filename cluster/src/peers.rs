@@ -278,16 +278,16 @@ impl Peer for Service {
         &self,
         request: Request<v1::SnapshotChunk>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
-        let node = self.check_voter(&request, request.get_ref().vote)?;
-        let message = request.into_inner();
-        let replaces_writes = node.group.core.check_snapshot(&message).await?;
-        if node.group.core.is_current(message.vote.as_ref()) {
+        let vote = request.get_ref().vote;
+        let node = self.check_voter(&request, vote)?;
+        let checked = node.group.core.check_snapshot(request.into_inner()).await?;
+        if node.group.core.is_current(vote.as_ref()) {
             node.election.record_leader_contact();
         }
-        if replaces_writes {
+        if checked.replaces_writes {
             set_aside::save_uncommitted(&node).await.map_err(|status| self.refuse(status))?;
         }
-        Ok(Response::new(node.group.core.install(message).await?))
+        Ok(Response::new(node.group.core.install(checked).await?))
     }
 
     async fn pre_vote(

@@ -8,7 +8,7 @@ use openraft::{
     CommittedLeaderId, EntryPayload, LogId, Vote,
     raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest},
 };
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 use tonic::Status;
 
 use super::{Core, convert, log_store::Fit, trail::HashAt, types::TypeConfig};
@@ -24,6 +24,17 @@ pub(crate) struct CheckedAppend {
     request: Option<AppendEntriesRequest<TypeConfig>>,
     /// Whether the entries replace writes that may have been acknowledged.
     pub(crate) replaces_writes: bool,
+    /// Keeps this node from electing itself, which would invalidate the check.
+    guard: OwnedRwLockReadGuard<()>,
+}
+
+/// A chunk of a leader's snapshot that does not contradict this node's history.
+pub(crate) struct CheckedSnapshot {
+    chunk: v1::SnapshotChunk,
+    /// Whether installing the snapshot replaces writes that may have been acknowledged.
+    pub(crate) replaces_writes: bool,
+    /// Keeps this node from electing itself, which would invalidate the check.
+    guard: OwnedRwLockReadGuard<()>,
 }
 
 /// Returns whether a client may have requested `command`. Nodes propose the other commands themselves, and repeat them if
@@ -59,6 +70,12 @@ impl Core {
         vote.zip(self.log.saved_vote()).is_some_and(|(vote, saved)| convert::message_vote(vote) >= saved)
     }
 
+    /// Returns whether this node has saved a higher vote than `vote`, so that the library rejects that leader's messages. The
+    /// result is an error while this node is stopping, because the library would still accept them.
+    fn is_deposed(&self, vote: &Vote<NodeId>) -> Result<bool, Status> {
+        Ok(*vote < self.log.saved_vote().ok_or_else(|| stopped("its log is closed"))?)
+    }
+
     /// Answers a leader's heartbeat without involving the library, which may be waiting for the disk.
     pub(crate) fn answer_heartbeat(&self, vote: Option<&v1::Vote>) -> Result<v1::AppendReply, Status> {
         let (vote, saved) =
@@ -82,20 +99,21 @@ impl Core {
             entries: entries.collect::<Result<_, _>>()?,
             leader_commit: message.commit.as_ref().map(convert::message_log_id),
         };
+        let guard = self.checked_messages.clone().read_owned().await;
         let fit = self.log.fit(&request).await.map_err(stopped)?;
         // The library rejects a deposed leader before it looks at the log.
-        if !self.is_current(message.vote.as_ref()) {
-            return Ok(CheckedAppend { request: Some(request), replaces_writes: false });
+        if self.is_deposed(&request.vote)? {
+            return Ok(CheckedAppend { request: Some(request), replaces_writes: false, guard });
         }
         let replaces_writes = match fit {
             Fit::Continues => false,
-            Fit::Mismatch if bugs::is("probe-truncates") => false,
+            Fit::Mismatch | Fit::Replaces(_) if bugs::is("probe-truncates") => false,
             // The library would truncate the log here, before anything shows that the leader shares its committed part.
-            Fit::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false }),
+            Fit::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
             Fit::Replaces(from) => self.has_writes_from(from).await?,
             Fit::Contradicts(index) => return Err(self.refuse_leader(&request.vote, index)),
         };
-        Ok(CheckedAppend { request: Some(request), replaces_writes })
+        Ok(CheckedAppend { request: Some(request), replaces_writes, guard })
     }
 
     /// Appends a leader's entries. `permit` is held until the library has handled them, even if the leader gives up.
@@ -105,9 +123,9 @@ impl Core {
         permit: OwnedSemaphorePermit,
     ) -> Result<v1::AppendReply, Status> {
         let Some(request) = checked.request else { return Ok(self.append_reply(Reply::Conflict(true))) };
-        let raft = self.raft.clone();
+        let (raft, guard) = (self.raft.clone(), checked.guard);
         let response = tokio::spawn(async move {
-            let _permit = permit;
+            let _held = (permit, guard);
             raft.append_entries(request).await
         });
         Ok(self.append_reply(match response.await.map_err(stopped)?.map_err(stopped)? {
@@ -145,33 +163,46 @@ impl Core {
         }))
     }
 
-    /// Refuses a snapshot that does not descend from the state that is applied here. Otherwise returns whether installing the
-    /// snapshot replaces writes that may have been acknowledged.
-    pub(crate) async fn check_snapshot(&self, message: &v1::SnapshotChunk) -> Result<bool, Status> {
-        if !self.is_current(message.vote.as_ref()) {
+    /// Refuses a snapshot that does not descend from the state that is applied here.
+    pub(crate) async fn check_snapshot(&self, chunk: v1::SnapshotChunk) -> Result<CheckedSnapshot, Status> {
+        let guard = self.checked_messages.clone().read_owned().await;
+        let replaces_writes = self.compare_snapshot(&chunk).await?;
+        Ok(CheckedSnapshot { chunk, replaces_writes, guard })
+    }
+
+    /// Returns whether installing the snapshot replaces writes, or an error if the snapshot is of another history.
+    async fn compare_snapshot(&self, message: &v1::SnapshotChunk) -> Result<bool, Status> {
+        if self.is_deposed(&vote_of(message.vote.as_ref())?)? {
             return Ok(false);
         }
         let record: convert::SnapshotRecord = decode("a snapshot's description", &message.meta)?;
         let Some(last) = record.last.map(convert::log_id) else { return Ok(false) };
-        if !message.lineage.is_empty()
-            && let Some(HashAt { index, hash }) = self.replica.lineage_at(last.index)
-            && decode::<Lineage>("a lineage", &message.lineage)?
-                .at(index)
-                .is_some_and(|theirs| theirs != hash)
+        let lineage = match message.lineage.is_empty() {
+            true => Lineage::default(),
+            false => decode("a lineage", &message.lineage)?,
+        };
+        if let Some(HashAt { index, hash }) = self.replica.lineage_at(last.index)
+            && lineage.at(index).is_some_and(|theirs| theirs != hash)
         {
             return Err(self.refuse_leader(&vote_of(message.vote.as_ref())?, index));
         }
         let committed = self.log.committed();
-        // A snapshot contains the entries of its last leader. It does not show which entries of earlier leaders it contains.
-        let contains_log = self.log.last().is_some_and(|own| own.leader_id == last.leader_id);
-        if !message.done || Some(last) <= committed || contains_log {
+        let uncommitted_from = committed.map_or(0, |id| id.index + 1);
+        if !message.done || Some(last) <= committed || !self.has_writes_from(uncommitted_from).await? {
             return Ok(false);
         }
-        self.has_writes_from(committed.map_or(0, |id| id.index + 1)).await
+        // A snapshot contains the entries of its last leader. It does not show which entries of earlier leaders it contains.
+        let Some(own) = self.log.last().filter(|own| own.leader_id == last.leader_id) else {
+            return Ok(true);
+        };
+        // A node with a restored disk can lead the same term a second time, with other entries.
+        let (state, end) = (self.state_of_whole_log().await.map_err(stopped)?, own.index.min(last.index));
+        Ok(state.lineage().at(end).zip(lineage.at(end)).is_some_and(|(own, theirs)| own != theirs))
     }
 
     /// Receives one chunk of a leader's snapshot.
-    pub(crate) async fn install(&self, message: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Status> {
+    pub(crate) async fn install(&self, checked: CheckedSnapshot) -> Result<v1::SnapshotReply, Status> {
+        let CheckedSnapshot { chunk: message, guard: _guard, .. } = checked;
         let request = InstallSnapshotRequest {
             vote: vote_of(message.vote.as_ref())?,
             meta: convert::snapshot_meta(decode("a snapshot's description", &message.meta)?),
@@ -179,9 +210,32 @@ impl Core {
             data: message.data.into(),
             done: message.done,
         };
+        if let Some(last) = request.meta.last_log_id.filter(|_| request.done) {
+            self.remove_entries_above(last, request.vote).await?;
+        }
         let response = self.raft.install_snapshot(request).await;
         let response = response.map_err(|error| Status::aborted(error.to_string()))?;
         Ok(v1::SnapshotReply { vote: Some(convert::vote_message(&response.vote)) })
+    }
+
+    /// Removes the entries that have a lower index than `snapshot`, the last entry of a leader's snapshot, but a higher term.
+    ///
+    /// A deposed leader left them, and they cannot be part of the committed history. The library assumes that there are none, and
+    /// the log would afterwards end before its own beginning.
+    async fn remove_entries_above(&self, snapshot: LogId<NodeId>, vote: Vote<NodeId>) -> Result<(), Status> {
+        let committed = self.log.committed();
+        if self.log.last().is_none_or(|last| last < snapshot || last.index >= snapshot.index)
+            || committed >= Some(snapshot)
+        {
+            return Ok(());
+        }
+        let entries =
+            self.log.entries(committed.map_or(0, |id| id.index + 1)..u64::MAX).await.map_err(stopped)?;
+        let Some(first) = entries.iter().find(|entry| entry.log_id > snapshot) else { return Ok(()) };
+        // The library truncates the log at the preceding entry of an append, if it has another entry there.
+        let prev_log_id = Some(LogId::new(snapshot.leader_id, first.log_id.index));
+        let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        self.raft.append_entries(request).await.map(drop).map_err(stopped)
     }
 
     /// Handles a candidate's request for a vote. While this node has a leader, the library refuses the request unless

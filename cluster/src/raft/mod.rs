@@ -43,7 +43,7 @@ use openraft::{
     error::{ClientWriteError, RaftError},
     metrics::{RaftMetrics, RaftServerMetrics},
 };
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
 pub(crate) use self::{
@@ -92,6 +92,8 @@ pub(crate) struct Core {
     transfer_term: Arc<AtomicU64>,
     /// The term of the saved vote when the log was opened.
     term_at_start: u64,
+    /// Read-locked from the check of a leader's entries or snapshot until the library has handled the message. See [`Core::elect`].
+    checked_messages: Arc<RwLock<()>>,
     known: Arc<KnownMembership>,
 }
 
@@ -146,6 +148,9 @@ const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 /// The library's timeout for any call. A chunk of a snapshot arrives within it at 70 kbit/s.
 const CALL_TIMEOUT_MS: u64 = 120_000;
 
+/// How long the election of the only voter may hold back the entries of another leader.
+const SOLE_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 // === impl Core ===
 
 impl Core {
@@ -188,6 +193,7 @@ impl Core {
             refused_leader: watch::Sender::new(None),
             transfer_term,
             term_at_start,
+            checked_messages: Arc::default(),
             known: Arc::default(),
         })
     }
@@ -271,12 +277,15 @@ impl Core {
         let replay = move || {
             let mut state = codec::decode_state(&codec::encode_state(&frozen))?;
             for entry in entries {
-                let EntryPayload::Normal(proposal) = entry.payload else { continue };
-                let Batch { since_tick_ms, commands } =
-                    codec::decode("a batch of commands", &proposal.batch)?;
-                for command in commands {
-                    state.apply(command, since_tick_ms, &mut Vec::new());
+                if let EntryPayload::Normal(proposal) = &entry.payload {
+                    let Batch { since_tick_ms, commands } =
+                        codec::decode("a batch of commands", &proposal.batch)?;
+                    for command in commands {
+                        state.apply(command, since_tick_ms, &mut Vec::new());
+                    }
                 }
+                let LogPosition { term, node, index } = convert::position(entry.log_id);
+                state.link((term, node), index, &convert::entry_digest(&entry));
             }
             Ok::<_, codec::CodecError>(state)
         };
@@ -313,9 +322,28 @@ impl Core {
     }
 
     /// Begins a campaign at once; only `election` decides when.
+    ///
+    /// The only voter of a cluster commits an entry without any message. If its disk was restored and the cluster has grown since,
+    /// that entry would invalidate the check of another leader's message. Such checks therefore wait until the entry is applied.
     pub(crate) async fn elect(&self) {
+        let is_alone = || self.roles().membership().is_majority(&[self.id].into());
         // An error means that the core has stopped, which `stopped` reports.
-        let _ = self.raft.trigger().elect().await;
+        let campaign = async || _ = self.raft.trigger().elect().await;
+        if !is_alone() {
+            return campaign().await;
+        }
+        let vote = self.log.saved_vote();
+        let _exclusive = self.checked_messages.write().await;
+        // The message that was in progress may have brought a leader.
+        if self.log.saved_vote() == vote {
+            let (last, mut metrics) = (self.log.last(), self.raft.data_metrics());
+            campaign().await;
+            let _ = tokio::time::timeout(
+                SOLE_ELECTION_TIMEOUT,
+                metrics.wait_for(|data| data.last_applied > last),
+            )
+            .await;
+        }
     }
 
     /// Writes the first membership. Repeating it is harmless.

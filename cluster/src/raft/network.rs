@@ -29,7 +29,7 @@ use tonic::{Response, Status};
 use super::{
     convert,
     learner::LearnerFeed,
-    links::{Link, Links},
+    links::{Link, Links, never_sent},
     liveness::Liveness,
     log_store::{Durable, LogView},
     state_machine::Replica,
@@ -203,12 +203,16 @@ impl PeerNetwork {
             self.dedicated.take_if(|(_, used)| used.elapsed() > DEDICATED_IDLE_MAX);
             self.link.client().append_entries(self.link.request(message, None)).await?.into_inner()
         };
-        let response = self.append_response(&reply)?;
+        let response = self.append_response(&reply, &rpc.vote)?;
         self.feed.record(&rpc, &response);
         Ok(response)
     }
 
-    fn append_response(&self, reply: &v1::AppendReply) -> Result<AppendEntriesResponse<NodeId>, Status> {
+    fn append_response(
+        &self,
+        reply: &v1::AppendReply,
+        own: &Vote<NodeId>,
+    ) -> Result<AppendEntriesResponse<NodeId>, Status> {
         use v1::append_reply::Result as Reply;
         let response = match reply
             .result
@@ -220,7 +224,9 @@ impl PeerNetwork {
             Reply::HigherVote(_) if self.context.replica.contradicts(reply.fingerprint) => {
                 return Err(Status::unavailable("the peer has applied another history"));
             }
-            Reply::HigherVote(vote) => return Ok(AppendEntriesResponse::HigherVote(reported_vote(&vote))),
+            Reply::HigherVote(vote) => {
+                return Ok(AppendEntriesResponse::HigherVote(reported_vote(&vote, own)));
+            }
         };
         self.context.liveness.record_response(self.link.id());
         Ok(response)
@@ -296,9 +302,10 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             offset: rpc.offset,
             data: rpc.data.into(),
             done: rpc.done,
-            lineage: match rpc.offset {
-                0 => self.context.replica.read(|state| codec::encode(state.lineage())),
-                _ => Bytes::new(),
+            // The receiver compares again at the end, because its own history may have continued during the transfer.
+            lineage: match rpc.offset == 0 || rpc.done {
+                true => self.context.replica.read(|state| codec::encode(state.lineage())),
+                false => Bytes::new(),
             },
         };
         let call =
@@ -308,7 +315,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         if rpc.done {
             self.dedicated = None;
         }
-        Ok(InstallSnapshotResponse { vote: reported_vote(&vote) })
+        Ok(InstallSnapshotResponse { vote: reported_vote(&vote, &rpc.vote) })
     }
 
     async fn vote(
@@ -323,7 +330,13 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             fingerprint: None,
         };
         let call = async {
-            let reply = self.link.client().vote(self.link.request(message, None)).await?.into_inner();
+            let send = async || self.link.client().vote(self.link.request(message, None)).await;
+            // An idle channel may report the failure of an earlier attempt to connect, and the library does not repeat the call.
+            let reply = match send().await {
+                Err(status) if never_sent(&status) => send().await,
+                reply => reply,
+            };
+            let reply = reply?.into_inner();
             let last_log = reply.last_log.as_ref().map(convert::message_log_id);
             Ok(VoteResponse::new(convert::message_vote(&required(reply.vote)?), last_log, reply.granted))
         };
@@ -352,12 +365,34 @@ async fn unless<T>(
     }
 }
 
-/// Converts a vote that a peer reports. The vote is taken as uncommitted, because this node follows a leader, and forwards
-/// writes to it, only after that leader's log has passed the checks in `calls`.
-fn reported_vote(message: &v1::Vote) -> Vote<NodeId> {
-    Vote::new(message.term, message.node)
+/// Converts a vote that a peer reports to the leader that holds `own`.
+///
+/// The vote is taken as uncommitted, because this node follows a leader, and forwards writes to it, only after that leader's log
+/// has passed the checks in `calls`.
+///
+/// A vote of a later term can name this node although it has not campaigned in that term: `Core::step_down` saves such a vote,
+/// and a restored disk has forgotten its campaigns. The library would keep leading with that vote, so the next higher vote is
+/// returned instead.
+fn reported_vote(message: &v1::Vote, own: &Vote<NodeId>) -> Vote<NodeId> {
+    let names_this_node = message.node == own.leader_id.node_id && message.term > own.leader_id.term;
+    Vote::new(message.term, message.node + u64::from(names_this_node))
 }
 
 fn required(vote: Option<v1::Vote>) -> Result<v1::Vote, Status> {
     vote.ok_or_else(|| Status::internal("a peer's response has no vote"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_vote_that_names_the_deposed_leader_is_not_taken_as_its_own() {
+        let own = Vote::new_committed(5, 2);
+        let reported = |term, node| reported_vote(&v1::Vote { term, node, committed: true }, &own);
+        assert_eq!(reported(7, 2), Vote::new(7, 3));
+        assert_eq!(reported(7, 1), Vote::new(7, 1));
+        // The response to a snapshot repeats the leader's own vote, which must not depose the leader.
+        assert!(reported(5, 2) < own);
+    }
 }
