@@ -6,6 +6,8 @@
 //! `gogate_cluster`. [`client`] is for programs that talk to a cluster, as the command line does; it knows
 //! neither plane. ARCHITECTURE.md is the map; `tests/it/tidy.rs` holds the rules.
 
+#![forbid(unsafe_code)]
+
 pub mod cli;
 pub mod config;
 pub mod console;

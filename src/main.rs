@@ -1,5 +1,7 @@
 //! The life of the process: parse, build, run, drain, exit code.
 
+#![forbid(unsafe_code)]
+
 use std::process::ExitCode;
 
 #[global_allocator]

@@ -9,6 +9,7 @@
 //! clock nor a file, and [`platform`] wraps the rest of the operating system for the simulation in `tests/sim`.
 //! Reading order: `handle`, then `state/mod`, then `consensus/batch` and `consensus/election`.
 
+#![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests run on the real operating system"))]
 
 pub mod platform;

@@ -5,6 +5,8 @@
 //! nodes), `history` (what is known), `checker` (what it means), `report` (what a person is told). Beside that,
 //! `check` judges logs of other programs: `logs`, `model`, `linearizability`.
 
+#![forbid(unsafe_code)]
+
 mod check;
 mod checker;
 mod client;

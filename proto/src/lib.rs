@@ -2,6 +2,8 @@
 //!
 //! Nothing is written by hand here; the comments are in the `.proto` files.
 
+#![forbid(unsafe_code)]
+
 /// `gogate.v1`: node to node (`peer.proto`); services and operators to a node (`control.proto`).
 #[allow(missing_docs, clippy::all)]
 pub mod v1 {

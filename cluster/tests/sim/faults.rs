@@ -1,0 +1,184 @@
+//! The faults that need no operator. Most are applied, last for a while, and are undone. A changed clock stays as it is.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::{
+    machine::{DRIFT_MAX, DiskFault, START_OF_RUN},
+    network::Impairment,
+    plan::Fault,
+    timeline::{note, now},
+    world::World,
+};
+
+/// A link from one machine to another.
+type Link = (usize, usize);
+
+/// Injects one of the plan's faults after the other, until the plan's duration has passed.
+pub async fn inject_faults(world: &World) {
+    loop {
+        world.sleep(world.millis(0..=5000)).await;
+        let Some(fault) = world.choose(&world.plan.faults).filter(|_| now() < world.plan.duration) else {
+            return;
+        };
+        // Short faults hit the races around an election, and long ones outlast the bound on progress.
+        let duration = match world.number(1..=10) {
+            1..=4 => world.millis(20..=1000),
+            5..=8 => world.millis(1000..=6000),
+            _ => world.millis(13_000..=25_000),
+        };
+        inject(world, fault, duration.min(world.plan.duration - now())).await;
+    }
+}
+
+async fn inject(world: &World, fault: Fault, duration: Duration) {
+    let (victim, all) = (world.victim(), world.in_service());
+    let others = without(&all, &[victim]);
+    // A slow network or disk affects either one machine or all of them.
+    let slow = if world.chance(0.5) { vec![victim] } else { all.clone() };
+    match fault {
+        Fault::Kill => stop(world, victim, false, world.sleep(duration)).await,
+        Fault::PowerCut => stop(world, victim, true, world.sleep(duration)).await,
+        Fault::PowerCutDuringWrite => {
+            let operations = world.number(1..=40) as u32;
+            world.machine(victim).disk.device().operations_until_power_cut = Some(operations);
+        }
+        Fault::PowerCutOfAll => {
+            let outage = |machine: &usize| stop(world, *machine, true, world.sleep(world.millis(20..=3000)));
+            join_all(all.iter().map(outage)).await;
+        }
+        Fault::Restart => restart(world, victim, world.sleep(duration)).await,
+        Fault::Pause => {
+            note(format_args!("m{victim} is paused for {duration:?}"));
+            world.machine(victim).pauses += 1;
+            world.sleep(duration).await;
+            world.machine(victim).pauses -= 1;
+        }
+        Fault::FullDisk => impair_disks(world, &[victim], DiskFault::Full, duration).await,
+        Fault::FailingDisk => impair_disks(world, &[victim], DiskFault::Failing, duration).await,
+        Fault::SlowDisks => {
+            impair_disks(world, &slow, DiskFault::Slow(world.millis(50..=400)), duration).await;
+        }
+        Fault::HangingDisk => {
+            impair_disks(world, &[victim], DiskFault::HangsUntil(now() + duration), duration).await;
+        }
+        Fault::Partition => {
+            let mut side = world.choose_several(&others, world.number(0..=others.len() as u64 / 2) as usize);
+            side.push(victim);
+            partition(world, &side, world.sleep(duration)).await;
+        }
+        Fault::OneWayPartition => {
+            let links = if world.chance(0.5) { links(&[victim], &others) } else { links(&others, &[victim]) };
+            impair_links(world, &links, Impairment::Cut, world.sleep(duration)).await;
+        }
+        Fault::PartialPartition if world.chance(0.5) => partial_partition(world, victim, duration).await,
+        Fault::PartialPartition => {
+            // A leader that reaches only a minority harms progress only if the partition lasts.
+            let duration = world.millis(13_000..=16_000).min(world.plan.duration - now());
+            partial_partition(world, world.leader(), duration).await;
+        }
+        Fault::Firewall => {
+            impair_links(world, &links(&others, &[victim]), Impairment::Firewall, world.sleep(duration))
+                .await;
+        }
+        Fault::Delay | Fault::Loss | Fault::ThinLinks => {
+            let impairment = match fault {
+                Fault::Delay => Impairment::Delay(world.millis(20..=150)),
+                Fault::Loss => Impairment::Loss(world.number(1..=5) as f64 / 100.0),
+                _ => Impairment::Bandwidth(world.number(2..=8) * 1_000_000),
+            };
+            impair_links(world, &both_ways(&slow, &all), impairment, world.sleep(duration)).await;
+        }
+        Fault::ClockDrift => {
+            let rate = 1.0 + DRIFT_MAX * (world.number(0..=20) as f64 / 10.0 - 1.0);
+            note(format_args!("the clock of m{victim} runs at {rate:.3} times the true speed"));
+            world.machine(victim).clock_rate = rate;
+        }
+        Fault::WallClockJump => {
+            let origin = START_OF_RUN - Duration::from_secs(3600) + world.millis(0..=7_200_000);
+            note(format_args!("the wall clock of m{victim} jumps"));
+            *world.machine(victim).wall_clock_origin.lock().unwrap() = origin;
+        }
+    }
+}
+
+/// Leaves `victim` a link to one other machine. Further machines may be isolated, so that a majority needs that one.
+async fn partial_partition(world: &World, victim: usize, duration: Duration) {
+    let (all, voters) = (world.in_service(), world.voters());
+    let others = without(&voters, &[victim]);
+    let spare = (voters.len() - 1) / 2;
+    let isolated = world.choose_several(&others, if world.chance(0.8) { spare.saturating_sub(1) } else { 0 });
+    let bridge = world.choose_several(&without(&others, &isolated), 1);
+    let mut cut = both_ways(&[victim], &without(&all, &bridge));
+    cut.extend(both_ways(&isolated, &all));
+    impair_links(world, &cut, Impairment::Cut, world.sleep(duration)).await;
+}
+
+/// Kills a machine's process, and keeps it stopped during `meanwhile`.
+pub async fn stop(world: &World, machine: usize, loses_power: bool, meanwhile: impl Future<Output = ()>) {
+    note(format_args!("m{machine} {}", if loses_power { "loses power" } else { "is killed" }));
+    world.machine(machine).kill(loses_power);
+    world.machine(machine).stops += 1;
+    world.network.borrow_mut().set_powered(machine, !loses_power);
+    meanwhile.await;
+    world.machine(machine).stops -= 1;
+    world.network.borrow_mut().set_powered(machine, true);
+}
+
+/// Shuts a node down in an orderly way, and keeps it stopped during `meanwhile`.
+pub async fn restart(world: &World, machine: usize, meanwhile: impl Future<Output = ()>) {
+    note(format_args!("m{machine} is shut down"));
+    world.machine(machine).stops += 1;
+    world.call(machine, async |cluster| cluster.shutdown().await).await;
+    stop(world, machine, false, meanwhile).await;
+    world.machine(machine).stops -= 1;
+}
+
+/// Separates `side` from all other machines during `meanwhile`.
+pub async fn partition(world: &World, side: &[usize], meanwhile: impl Future<Output = ()>) {
+    impair_links(world, &both_ways(side, &without(&world.in_service(), side)), Impairment::Cut, meanwhile)
+        .await;
+}
+
+async fn impair_links(
+    world: &World,
+    links: &[Link],
+    impairment: Impairment,
+    meanwhile: impl Future<Output = ()>,
+) {
+    let names = links.iter().map(|(from, to)| format!("{from}>{to}")).collect::<Vec<_>>().join(" ");
+    note(format_args!("{impairment:?} begins on the links {names}"));
+    links.iter().for_each(|link| world.network.borrow_mut().impair(*link, impairment));
+    meanwhile.await;
+    note(format_args!("{impairment:?} ends on the links {names}"));
+    links.iter().for_each(|link| world.network.borrow_mut().repair(*link, impairment));
+}
+
+async fn impair_disks(world: &World, machines: &[usize], fault: DiskFault, duration: Duration) {
+    note(format_args!("{fault:?} begins on the disks of the machines {machines:?}"));
+    machines.iter().for_each(|machine| world.machine(*machine).disk.device().faults.push(fault));
+    world.sleep(duration).await;
+    note(format_args!("{fault:?} ends on the disks of the machines {machines:?}"));
+    for machine in machines {
+        let disk = world.machine(*machine).disk.clone();
+        let faults = &mut disk.device().faults;
+        let position = faults.iter().position(|other| *other == fault).unwrap();
+        faults.remove(position);
+    }
+}
+
+pub fn without(machines: &[usize], excluded: &[usize]) -> Vec<usize> {
+    machines.iter().copied().filter(|machine| !excluded.contains(machine)).collect()
+}
+
+fn links(from: &[usize], to: &[usize]) -> Vec<Link> {
+    from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))).filter(|(from, to)| from != to).collect()
+}
+
+fn both_ways(one: &[usize], other: &[usize]) -> Vec<Link> {
+    let mut both = [links(one, other), links(other, one)].concat();
+    both.sort_unstable();
+    both.dedup();
+    both
+}

@@ -1,0 +1,227 @@
+//! A simulated log. It keeps the contract of `LogStore` and nothing more: writes reach the device in order, and only a barrier
+//! makes them durable.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    ops::Range,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use gogate_cluster::storage::{
+    DirectoryLock, LogStore, Meta, StorageError,
+    codec::{self, Batch, EntryRecord, LogPosition, PayloadRecord, VoteRecord},
+};
+use rand::{Rng, rngs::SmallRng};
+
+use super::device::Device;
+use crate::{plan::enabled_bug, timeline};
+
+/// A write of the node that the checks want to know about.
+pub enum DiskEvent {
+    Appended(EntryRecord),
+    /// The node saved a vote. If the vote is not committed, the node campaigned, granted it, or learned of a campaign.
+    Voted(VoteRecord),
+    /// The node saved this backup before it discarded writes.
+    SetAside(Bytes),
+}
+
+#[derive(Clone)]
+enum Write {
+    Append(u64, Bytes),
+    Truncate(u64),
+    Purge(u64),
+    Put(Meta, Option<Bytes>),
+}
+
+#[derive(Clone, Default)]
+pub struct LogContents {
+    records: BTreeMap<u64, Bytes>,
+    meta: BTreeMap<Meta, Bytes>,
+    /// The index after the last purged record.
+    purged_end: u64,
+}
+
+/// The stored form of a log.
+#[derive(Clone, Default)]
+pub struct LogFile {
+    pub durable: LogContents,
+    pub visible: LogContents,
+    unsynced: Vec<Write>,
+    /// The number of unsynced writes that the kernel has, so that they survive the end of the process.
+    in_kernel: usize,
+}
+
+/// An open log.
+pub struct SimLog {
+    pub file: Arc<Mutex<LogFile>>,
+    /// `None` for a log in memory.
+    pub device: Option<Arc<Mutex<Device>>>,
+    pub events: Arc<Mutex<Vec<DiskEvent>>>,
+    pub _lock: DirectoryLock,
+}
+
+/// The bug `sync-skipped` is in the code around sled, which is not simulated, so this log imitates it.
+fn skips_syncs() -> bool {
+    enabled_bug().is_some_and(|bug| bug == "sync-skipped")
+}
+
+impl fmt::Display for DiskEvent {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Appended(EntryRecord { position: LogPosition { term, node, index }, payload }) => {
+                let payload = match payload {
+                    PayloadRecord::Batch(batch) => {
+                        format!("{:?}", codec::decode::<Batch>("a batch", batch).unwrap())
+                    }
+                    other => format!("{other:?}"),
+                };
+                write!(formatter, "appends entry {index} of node {node} in term {term}: {payload:.400}")
+            }
+            Self::Voted(vote) => write!(formatter, "saves {vote:?}"),
+            Self::SetAside(_) => write!(formatter, "saves a backup file"),
+        }
+    }
+}
+
+impl LogContents {
+    fn apply(&mut self, write: Write) {
+        match write {
+            Write::Append(index, record) => _ = self.records.insert(index, record),
+            Write::Truncate(index) => _ = self.records.split_off(&index),
+            Write::Purge(index) => {
+                self.purged_end = self.purged_end.max(self.indexes().end.min(index + 1));
+                self.records = self.records.split_off(&(index + 1));
+            }
+            Write::Put(meta, Some(value)) => _ = self.meta.insert(meta, value),
+            Write::Put(meta, None) => _ = self.meta.remove(&meta),
+        }
+    }
+
+    fn indexes(&self) -> Range<u64> {
+        let ends = self.records.first_key_value().zip(self.records.last_key_value());
+        ends.map_or(0..0, |((first, _), (last, _))| *first..*last + 1)
+    }
+
+    /// Returns the position of the last entry, by which Raft compares two logs.
+    pub fn last_position(&self) -> Option<LogPosition> {
+        let purged = self.meta.get(&Meta::Purged).map(|bytes| codec::decode("a position", bytes).unwrap());
+        purged.max(self.records.values().next_back().map(|record| decode_entry(record).position))
+    }
+
+    /// Returns the term and the candidate of the saved vote.
+    pub fn vote(&self) -> Option<(u64, u64)> {
+        self.meta.get(&Meta::Vote).map(|bytes| decode_vote(bytes)).map(|vote| (vote.term, vote.node))
+    }
+}
+
+fn decode_entry(record: &[u8]) -> EntryRecord {
+    codec::decode("an entry", record).unwrap()
+}
+
+fn decode_vote(bytes: &[u8]) -> VoteRecord {
+    codec::decode("a vote", bytes).unwrap()
+}
+
+impl LogFile {
+    /// Loses a random number of the newest unsynced writes. An append of several records may be torn between two records.
+    /// Returns the number of lost writes.
+    pub fn crash(&mut self, loses_power: bool, rng: &mut SmallRng) -> usize {
+        let safe = if loses_power { 0 } else { self.in_kernel };
+        let kept = if rng.random() { safe } else { rng.random_range(safe..=self.unsynced.len()) };
+        let lost = self.unsynced.len() - kept;
+        self.unsynced.truncate(kept);
+        self.in_kernel = kept;
+        self.visible = self.durable.clone();
+        self.unsynced.iter().for_each(|write| self.visible.apply(write.clone()));
+        lost
+    }
+
+    fn sync(&mut self) {
+        self.in_kernel = self.unsynced.len();
+        if !skips_syncs() {
+            self.in_kernel = 0;
+            self.unsynced.drain(..).for_each(|write| self.durable.apply(write));
+        }
+    }
+}
+
+impl SimLog {
+    fn begin_operation(&self, needs_space: bool) -> Result<(), StorageError> {
+        let Some(device) = &self.device else { return Ok(()) };
+        let result = device.lock().unwrap().begin_operation(needs_space);
+        result.map_err(|source| StorageError::Io { path: "log".into(), source })
+    }
+
+    fn write(&self, write: Write) -> Result<(), StorageError> {
+        self.begin_operation(true)?;
+        let mut file = self.file.lock().unwrap();
+        file.visible.apply(write.clone());
+        file.unsynced.push(write);
+        Ok(())
+    }
+}
+
+impl LogStore for SimLog {
+    fn indexes(&self) -> Range<u64> {
+        self.file.lock().unwrap().visible.indexes()
+    }
+
+    fn first(&self) -> u64 {
+        let contents = &self.file.lock().unwrap().visible;
+        contents.records.keys().next().copied().unwrap_or(contents.purged_end)
+    }
+
+    fn append(&self, first: u64, records: &[Bytes]) -> Result<(), StorageError> {
+        let indexes = self.indexes();
+        if !indexes.is_empty() && first != indexes.end {
+            timeline::violation("a log has no gaps", format_args!("{first} is appended to {indexes:?}"));
+        }
+        for (index, record) in (first..).zip(records) {
+            self.write(Write::Append(index, record.clone()))?;
+            self.events.lock().unwrap().push(DiskEvent::Appended(decode_entry(record)));
+        }
+        Ok(())
+    }
+
+    fn truncate(&self, index: u64) -> Result<(), StorageError> {
+        if index < self.indexes().end {
+            timeline::note(format_args!("the log is truncated: {index}..{}", self.indexes().end));
+        }
+        self.write(Write::Truncate(index))
+    }
+
+    fn purge(&self, index: u64) -> Result<(), StorageError> {
+        self.write(Write::Purge(index))
+    }
+
+    fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError> {
+        Ok(self.file.lock().unwrap().visible.records.range(range).map(|(_, record)| record.clone()).collect())
+    }
+
+    fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError> {
+        // A log that is being rewritten receives the old vote before it has any other contents.
+        let is_copy = self.get(Meta::Vote)?.is_none() && self.indexes().is_empty();
+        self.write(Write::Put(meta, value.map(Bytes::copy_from_slice)))?;
+        if let Some(vote) = value.filter(|_| meta == Meta::Vote && !is_copy) {
+            self.events.lock().unwrap().push(DiskEvent::Voted(decode_vote(vote)));
+        }
+        Ok(())
+    }
+
+    fn get(&self, meta: Meta) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.file.lock().unwrap().visible.meta.get(&meta).cloned())
+    }
+
+    fn barrier(&self) -> Result<(), StorageError> {
+        self.begin_operation(false)?;
+        self.file.lock().unwrap().sync();
+        Ok(())
+    }
+
+    fn barrier_delay(&self) -> Option<Duration> {
+        Some(self.device.as_ref()?.lock().unwrap().sync_latency())
+    }
+}

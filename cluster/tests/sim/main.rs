@@ -1,0 +1,86 @@
+//! A deterministic simulation of the cluster (docs/design/simulation.md).
+//!
+//! The real nodes run on virtual time, with a simulated network and simulated disks, all on one thread. A seed decides the
+//! [`plan`] and every random choice, so a run can be repeated exactly. [`run`] is the best place to start reading.
+#![allow(clippy::unwrap_used, reason = "a panic ends the run and is reported with its seed")]
+
+mod faults;
+mod machine;
+mod network;
+mod operator;
+mod plan;
+mod real_clock;
+mod regressions;
+mod run;
+mod settling;
+mod sweep;
+mod timeline;
+mod workloads;
+mod world;
+
+use std::{str::FromStr, thread, time::Duration};
+
+use crate::{
+    plan::Plan,
+    run::{simulate, simulate_until},
+    sweep::sweep,
+};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// A sweep of this many seeds must reach every rare path.
+const SEEDS_FOR_COVERAGE: u64 = 500;
+
+#[expect(clippy::disallowed_methods, reason = "a test has no other way to receive arguments")]
+fn argument<T: FromStr>(name: &str) -> T {
+    let value = std::env::var(name).ok().and_then(|value| value.parse().ok());
+    value.unwrap_or_else(|| panic!("{name} is missing or invalid; `.ci/simulate` sets it"))
+}
+
+#[test]
+fn the_same_seed_gives_the_same_trace() {
+    let run = || simulate_until(Plan::from_seed(1), Duration::from_secs(15)).timeline;
+    // The runs share the processors, so that anything that depends on real time or on another thread differs.
+    let (first, second) = thread::scope(|scope| {
+        let first = scope.spawn(run);
+        let second = run();
+        (first.join().unwrap(), second)
+    });
+    assert_eq!(first.lines, second.lines);
+    assert_eq!(first.traffic_checksum, second.traffic_checksum);
+    assert_eq!(first.violation, None);
+}
+
+#[test]
+fn a_few_seeds_keep_the_invariants() {
+    let summary = sweep(2..5, 1);
+    assert!(summary.failures.is_empty(), "{}", summary.failures[0]);
+}
+
+#[test]
+#[ignore = "`.ci/simulate sweep` runs this with an optimised build"]
+fn a_range_of_seeds_keeps_the_invariants() {
+    let (first, count) = (argument("SIM_FIRST_SEED"), argument::<u64>("SIM_SEEDS"));
+    assert!(count > 0, "a sweep needs at least one seed");
+    let summary = sweep(first..first + count, argument("SIM_FAILURES_MAX"));
+    if let Some(report) = summary.failures.first() {
+        println!("\n{report}");
+    }
+    println!("{summary}");
+    assert!(summary.failures.is_empty());
+    assert!(
+        count < SEEDS_FOR_COVERAGE || summary.unreached_paths().is_empty(),
+        "no run has reached {:?}",
+        summary.unreached_paths()
+    );
+}
+
+#[test]
+#[ignore = "`.ci/simulate replay` runs this to print the timeline of a seed"]
+fn one_seed_keeps_the_invariants() {
+    let report =
+        simulate(Plan { shows_entries: argument("SIM_ENTRIES"), ..Plan::from_seed(argument("SIM_SEED")) });
+    println!("{report}");
+    assert_eq!(report.timeline.violation, None);
+}

@@ -1,0 +1,370 @@
+//! An operator who sets the cluster up and then changes it, one operation at a time, while the faults go on.
+
+use std::{
+    cell::{Cell, OnceCell},
+    time::Duration,
+};
+
+use futures_util::future::{join, join_all};
+use gogate_cluster::{
+    Cluster, ManageError,
+    state::{FORMAT, NodeId},
+};
+
+use crate::{
+    faults::{partition, restart, stop, without},
+    machine::{Settings, SimDisk},
+    network::{self, MACHINES_MAX},
+    plan::Operation,
+    settling::{ADMIN_TIMEOUT, RETRY_PAUSE, settle},
+    timeline::{note, now},
+    workloads::writes_in,
+    world::{Amnesiac, World},
+};
+
+const VOTERS_MAX: usize = 5;
+const NODES_MAX: usize = 7;
+
+/// Older formats have no hashes, by which nodes detect a restored disk (docs/design/consensus.md).
+const HASHES_SINCE: u8 = 6;
+
+pub struct Operator<'a> {
+    world: &'a World,
+    /// The first node's name, and its disk from when it was the only voter.
+    first_node: OnceCell<(String, SimDisk)>,
+}
+
+impl<'a> Operator<'a> {
+    /// Sets up the machines that form the cluster.
+    pub fn new(world: &'a World) -> Self {
+        let operator = Self { world, first_node: OnceCell::new() };
+        let founders = if world.plan.grows { 1 } else { world.plan.voters };
+        for _ in 0..founders {
+            operator.add_machine(Settings {
+                expect: founders,
+                peers: (0..founders).collect(),
+                ..operator.settings(false)
+            });
+        }
+        operator
+    }
+
+    /// Adds the remaining nodes, and then performs operations until the plan's duration has passed.
+    pub async fn run(&self) {
+        let (world, plan) = (self.world, &self.world.plan);
+        if plan.grows {
+            settle(world).await;
+            let first = world.machine(0);
+            self.first_node.get_or_init(|| (first.settings.name.clone(), first.disk.image()));
+        }
+        for index in world.in_service().len()..plan.voters + plan.learners {
+            self.add_machine(self.settings(index >= plan.voters));
+        }
+        loop {
+            settle(world).await;
+            world.sleep(world.millis(0..=5000)).await;
+            let Some(operation) = world.choose(&plan.operations).filter(|_| now() < plan.duration) else {
+                return;
+            };
+            self.perform(operation).await;
+        }
+    }
+
+    /// Performs an operation. Returns `None` if it does not suit the cluster as it is.
+    async fn perform(&self, operation: Operation) -> Option<()> {
+        let world = self.world;
+        let (victim, voters) = (world.victim(), world.voters());
+        let has_spare_machine = world.machines.borrow().len() < MACHINES_MAX;
+        let has_hashes = world.machines_where(|machine| machine.settings.format < HASHES_SINCE).is_empty();
+        match operation {
+            Operation::Add if has_spare_machine && world.in_service().len() < NODES_MAX => {
+                self.add(voters.len() >= VOTERS_MAX || world.chance(0.4)).await;
+            }
+            Operation::Promote if voters.len() < VOTERS_MAX => {
+                self.promote(world.choose(&without(&world.in_service(), &voters))?).await;
+            }
+            Operation::Remove if voters != [victim] => self.remove(victim).await,
+            // The other voters must be a majority without the lost disk.
+            Operation::ReplaceDisk if voters.len() >= 3 || !voters.contains(&victim) => {
+                self.replace_disk(victim).await;
+            }
+            Operation::Move if has_spare_machine => self.relocate(victim).await,
+            Operation::Clone if has_spare_machine && has_hashes && voters.len() >= 3 => {
+                self.clone_node(victim).await;
+            }
+            Operation::RestoreDisk if has_hashes => {
+                let image = self.take_image(victim);
+                world.sleep(world.millis(0..=8000)).await;
+                self.restore_disk(victim, &image).await;
+            }
+            Operation::RestoreDiskBesideLaggingNodes
+                if has_hashes && voters.len() >= 3 && voters.contains(&victim) =>
+            {
+                self.restore_disk_beside_lagging_nodes(victim).await;
+            }
+            Operation::RestoreFirstNode
+                if world.plan.format >= HASHES_SINCE && voters.len() >= 3 && voters.contains(&0) =>
+            {
+                let (name, image) = self.first_node.get()?;
+                // A node whose disk was replaced has the same name, but it is another member.
+                if self.node_id(0) == 1 && world.machine(0).settings.name == *name {
+                    self.restore_disk(0, image).await;
+                }
+            }
+            Operation::TransferLeadership => {
+                let target =
+                    world.choose(&voters).filter(|_| world.chance(0.5)).map(|machine| self.node_id(machine));
+                let result = world
+                    .call(victim, async move |cluster| cluster.transfer_leader(target, ADMIN_TIMEOUT).await);
+                note(format_args!("a transfer of the leadership returns {:?}", result.await?));
+            }
+            Operation::Snapshot => {
+                _ = world.call(victim, async |cluster| cluster.snapshot_all(ADMIN_TIMEOUT).await).await;
+            }
+            Operation::RestoreBackup => self.restore_backup(victim).await?,
+            Operation::Upgrade => self.upgrade().await,
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Returns the settings of a new node that joins the cluster.
+    fn settings(&self, learner: bool) -> Settings {
+        let world = self.world;
+        let name = format!("n{}", world.machines.borrow().len());
+        let format = world.in_service().iter().map(|machine| world.machine(*machine).settings.format).min();
+        Settings {
+            name,
+            expect: 0,
+            peers: world.in_service(),
+            learner,
+            format: format.unwrap_or(world.plan.format),
+        }
+    }
+
+    fn add_machine(&self, settings: Settings) -> usize {
+        let machine = self.world.add_machine(settings, self.world.new_disk());
+        self.world.machine(machine).is_changing = true;
+        machine
+    }
+
+    /// Starts a copy of `original`'s disk at another address.
+    fn add_copy(&self, original: usize) -> usize {
+        let world = self.world;
+        let settings =
+            Settings { expect: 0, peers: world.in_service(), ..world.machine(original).settings.clone() };
+        let (disk, is_voter) = { (self.take_image(original), world.machine(original).is_voter) };
+        let copy = world.add_machine(settings, disk);
+        let mut machine = world.machine(copy);
+        (machine.is_voter, machine.is_changing) = (is_voter, true);
+        copy
+    }
+
+    fn take_image(&self, machine: usize) -> SimDisk {
+        note(format_args!("the disk of m{machine} is copied"));
+        let disk = self.world.machine(machine).disk.clone();
+        disk.image()
+    }
+
+    fn node_id(&self, machine: usize) -> NodeId {
+        self.world.machine(machine).identity().unwrap().node.unwrap()
+    }
+
+    /// Switches a machine off for good, and removes its address from the node files.
+    fn retire(&self, machine: usize) {
+        note(format_args!("m{machine} is taken out of service"));
+        let world = self.world;
+        world.machine(machine).kill(false);
+        world.machine(machine).is_retired = true;
+        let peers = world.in_service();
+        for other in &peers {
+            let settings = &mut world.machine(*other).settings;
+            (settings.expect, settings.peers) = (0, peers.clone());
+        }
+    }
+
+    /// Repeats a call at random nodes until it succeeds.
+    async fn insist(&self, call: impl AsyncFn(Cluster) -> bool + Clone + 'static) {
+        let world = self.world;
+        loop {
+            let (machine, call) = (world.choose(&world.in_service()).unwrap(), call.clone());
+            if world.call(machine, async move |cluster| call(cluster).await).await == Some(true) {
+                return;
+            }
+            world.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Adds a node that either knows its peers, or waits for `gogate cluster add`.
+    async fn add(&self, learner: bool) {
+        if self.world.chance(0.5) {
+            self.add_machine(self.settings(learner));
+            return;
+        }
+        let machine = self.add_machine(Settings { peers: Vec::new(), ..self.settings(learner) });
+        self.insist(async move |cluster: Cluster| {
+            cluster.add_member(&network::address(machine), learner, ADMIN_TIMEOUT).await.is_ok()
+        })
+        .await;
+        let peers = self.world.in_service();
+        self.world.machine(machine).settings.peers = peers;
+    }
+
+    async fn promote(&self, machine: usize) {
+        note(format_args!("m{machine} is promoted"));
+        let id = self.node_id(machine);
+        self.insist(async move |cluster: Cluster| cluster.promote_member(id, ADMIN_TIMEOUT).await.is_ok())
+            .await;
+        self.world.machine(machine).is_voter = true;
+    }
+
+    async fn remove(&self, machine: usize) {
+        note(format_args!("m{machine} is removed"));
+        let id = self.node_id(machine);
+        self.world.machine(machine).is_changing = true;
+        self.insist(async move |cluster: Cluster| {
+            matches!(cluster.remove_member(id, ADMIN_TIMEOUT).await, Ok(_) | Err(ManageError::UnknownNode(_)))
+        })
+        .await;
+        self.world.sleep(self.world.millis(0..=5000)).await;
+        self.retire(machine);
+    }
+
+    async fn replace_disk(&self, machine: usize) {
+        let world = self.world;
+        let replace = async {
+            note(format_args!("m{machine} gets an empty disk"));
+            let (empty, peers) = (world.new_disk(), world.in_service());
+            let mut machine = world.machine(machine);
+            machine.disk.overwrite_with(&empty);
+            machine.is_changing = true;
+            machine.settings =
+                Settings { expect: 0, peers, learner: !machine.is_voter, ..machine.settings.clone() };
+        };
+        stop(world, machine, true, replace).await;
+    }
+
+    async fn relocate(&self, machine: usize) {
+        let world = self.world;
+        let relocate = async {
+            world.sleep(world.millis(0..=3000)).await;
+            note(format_args!("m{machine} moves"));
+            self.add_copy(machine);
+            self.retire(machine);
+        };
+        stop(world, machine, world.chance(0.5), relocate).await;
+    }
+
+    /// Runs a copy of a node for a while, often on the minority's side of a partition.
+    async fn clone_node(&self, original: usize) {
+        let world = self.world;
+        let (voters, leader, id) = (world.voters(), world.leader(), self.node_id(original));
+        note(format_args!("m{original} is cloned"));
+        let clone = self.add_copy(original);
+        world.machine(original).is_changing = true;
+        let mut side = world.choose_several(&without(&voters, &[original, leader]), voters.len() / 2);
+        side.push(clone);
+        let duration = world.millis(2000..=10_000);
+        let has_taken_over = || {
+            let is_confirmed =
+                world.machine(clone).identity().is_some_and(|identity| identity.moves.contains_key(&id));
+            is_confirmed && world.amnesiac.get().is_none() && !world.is_forked.get()
+        };
+        let end = now() + duration;
+        let run = async {
+            world.wait_until(|| now() >= end || has_taken_over()).await;
+            // All other voters have taken the original for dead, so the clone is that node with a restored disk.
+            if has_taken_over() {
+                world.amnesiac.set(Some(Amnesiac::new(clone, &world.machine(original).disk)));
+            }
+            world.wait_until(|| now() >= end).await;
+        };
+        if world.chance(0.6) {
+            partition(world, &side, run).await;
+        } else {
+            run.await;
+        }
+        let is_ahead = |one: usize, other: usize| {
+            let position = |machine| world.machine(machine).durable_position();
+            position(one) > position(other)
+        };
+        let (kept, stopped) = if is_ahead(clone, original) { (clone, original) } else { (original, clone) };
+        self.retire(stopped);
+        if world.amnesiac.get().is_some_and(|amnesiac| amnesiac.machine != kept) {
+            world.amnesiac.set(Some(Amnesiac::new(kept, &world.machine(stopped).disk)));
+        }
+    }
+
+    async fn restore_disk(&self, machine: usize, image: &SimDisk) {
+        let world = self.world;
+        let restore = async {
+            note(format_args!("the disk of m{machine} is restored"));
+            world.amnesiac.set(Some(Amnesiac::new(machine, &world.machine(machine).disk)));
+            world.machine(machine).disk.overwrite_with(image);
+            world.machine(machine).is_changing = true;
+            world.sleep(world.millis(0..=1000)).await;
+        };
+        stop(world, machine, true, restore).await;
+    }
+
+    /// Creates the situation that Raft cannot survive: a restored node and nodes that lag behind form a majority, while the
+    /// nodes that have the newest writes are down.
+    async fn restore_disk_beside_lagging_nodes(&self, restored: usize) {
+        let world = self.world;
+        let voters = world.voters();
+        let lagging = world.choose_several(&without(&voters, &[restored, world.leader()]), voters.len() / 2);
+        let current = without(&without(&voters, &lagging), &[restored]);
+        let image = self.take_image(restored);
+        let is_lagging = Cell::new(true);
+        let stop_lagging = join_all(
+            lagging
+                .iter()
+                .map(|machine| stop(world, *machine, false, world.wait_until(|| !is_lagging.get()))),
+        );
+        let outage =
+            |machine: &usize| stop(world, *machine, world.chance(0.5), world.sleep(world.millis(500..=5000)));
+        let restore = async {
+            if world.chance(0.6) {
+                world.sleep(world.millis(0..=3000)).await;
+            }
+            // Directly after an acknowledgement, the disks that have the write do not record yet that it is committed.
+            let (writes, end) = (&world.workloads.writes, now() + Duration::from_secs(2));
+            let acknowledged = writes.acknowledged();
+            world.wait_until(|| writes.acknowledged() > acknowledged || now() >= end).await;
+            is_lagging.set(false);
+            join(join_all(current.iter().map(outage)), self.restore_disk(restored, &image)).await;
+        };
+        join(stop_lagging, restore).await;
+    }
+
+    async fn restore_backup(&self, machine: usize) -> Option<()> {
+        let world = self.world;
+        let take_backup = async |cluster: Cluster| {
+            cluster.linearizable(ADMIN_TIMEOUT).await.ok().map(|()| cluster.backup(0))
+        };
+        let backup = world.call(machine, take_backup).await??;
+        world.sleep(world.millis(0..=3000)).await;
+        note(format_args!("a backup of index {} is restored", backup.index));
+        let replaced = world.workloads.writes.begin_backup_restore(&writes_in(&backup.instances));
+        world.is_restoring_backup.set(true);
+        let timeout = Duration::from_secs(20);
+        self.insist(async move |cluster: Cluster| {
+            cluster.restore(backup.clone(), true, timeout).await.is_ok()
+        })
+        .await;
+        world.is_restoring_backup.set(false);
+        world.workloads.writes.end_backup_restore(&replaced);
+        Some(())
+    }
+
+    /// Installs the current build on one machine after the other.
+    async fn upgrade(&self) {
+        let world = self.world;
+        for machine in world.machines_where(|machine| machine.settings.format < FORMAT) {
+            note(format_args!("m{machine} is upgraded"));
+            world.machine(machine).settings.format = FORMAT;
+            restart(world, machine, world.sleep(world.millis(0..=500))).await;
+            world.sleep(world.millis(0..=2000)).await;
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Derives the shape of a run from its seed: the cluster, the load, and which faults may happen.
+//!
+//! Each run enables a random subset of the faults (swarm testing). If all faults were always enabled, the frequent ones would
+//! keep the cluster from reaching the states in which the rare ones do harm.
+
+use std::{sync::LazyLock, time::Duration};
+
+use gogate_cluster::state::FORMAT;
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+/// A fault that needs no operator. Several of them may overlap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    Kill,
+    PowerCut,
+    PowerCutDuringWrite,
+    PowerCutOfAll,
+    Restart,
+    Pause,
+    FullDisk,
+    FailingDisk,
+    SlowDisks,
+    HangingDisk,
+    Partition,
+    OneWayPartition,
+    PartialPartition,
+    Firewall,
+    Delay,
+    Loss,
+    ThinLinks,
+    ClockDrift,
+    WallClockJump,
+}
+
+/// Something that an operator does. The operator waits for the cluster to settle after each one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    Add,
+    Promote,
+    Remove,
+    ReplaceDisk,
+    Move,
+    Clone,
+    RestoreDisk,
+    RestoreDiskBesideLaggingNodes,
+    RestoreFirstNode,
+    TransferLeadership,
+    Snapshot,
+    RestoreBackup,
+    Upgrade,
+}
+
+#[rustfmt::skip]
+const FAULTS: &[Fault] = {
+    use Fault::*;
+    &[
+        Kill, PowerCut, PowerCutDuringWrite, PowerCutOfAll, Restart, Pause, FullDisk, FailingDisk, SlowDisks, HangingDisk,
+        Partition, OneWayPartition, PartialPartition, Firewall, Delay, Loss, ThinLinks, ClockDrift, WallClockJump,
+    ]
+};
+
+#[rustfmt::skip]
+const OPERATIONS: &[Operation] = {
+    use Operation::*;
+    &[
+        Add, Promote, Remove, ReplaceDisk, Move, Clone, RestoreDisk, RestoreDiskBesideLaggingNodes, RestoreFirstNode,
+        TransferLeadership, Snapshot, RestoreBackup, Upgrade,
+    ]
+};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    pub seed: u64,
+    /// Faults begin until this time. The run then continues until the cluster has settled.
+    pub duration: Duration,
+    /// The time by which all machines advance at once, which is also the shortest latency of the network.
+    pub step: Duration,
+    pub jitter: Duration,
+    pub disk_latency: Duration,
+    pub voters: usize,
+    pub learners: usize,
+    /// The first node starts alone and the others join it. Otherwise all voters form the cluster together.
+    pub grows: bool,
+    pub has_secret: bool,
+    /// The newest format that the nodes understand at the start.
+    pub format: u8,
+    pub snapshot_entries: Option<u64>,
+    /// The longest pause between two calls of a client.
+    pub client_pause: Duration,
+    pub document_bytes: usize,
+    pub faults: Vec<Fault>,
+    pub concurrent_faults: usize,
+    pub operations: Vec<Operation>,
+    /// Adds every log entry and every vote to the timeline. This does not change the run.
+    pub shows_entries: bool,
+}
+
+/// Returns the deliberate bug of `cluster/src/bugs.rs` that the cluster runs with.
+#[expect(clippy::disallowed_methods, reason = "the cluster reads the same variable")]
+pub fn enabled_bug() -> Option<&'static str> {
+    static BUG: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("GOGATE_BUG").ok());
+    BUG.as_deref().filter(|bug| cfg!(feature = "bugs") && !bug.is_empty())
+}
+
+fn choose<T: Copy>(rng: &mut impl Rng, options: &[T]) -> T {
+    *options.choose(rng).unwrap()
+}
+
+fn subset<T: Copy>(rng: &mut impl Rng, all: &[T], sizes: &[usize]) -> Vec<T> {
+    let size = choose(rng, sizes);
+    all.choose_multiple(rng, size).copied().collect()
+}
+
+impl Plan {
+    pub fn from_seed(seed: u64) -> Self {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let millis = Duration::from_millis;
+        let operations = subset(rng, OPERATIONS, &[0, 1, 2, 2, 3, 5]);
+        Self {
+            seed,
+            duration: Duration::from_secs(60),
+            step: millis(choose(rng, &[2, 5, 5, 5, 10, 10])),
+            jitter: millis(choose(rng, &[0, 0, 5, 20])),
+            disk_latency: millis(choose(rng, &[1, 5, 30])),
+            voters: choose(rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5]),
+            learners: choose(rng, &[0, 0, 0, 1, 1, 2]),
+            grows: rng.random_bool(0.2) || operations.contains(&Operation::RestoreFirstNode),
+            has_secret: rng.random(),
+            format: if operations.contains(&Operation::Upgrade) {
+                rng.random_range(4..FORMAT)
+            } else {
+                FORMAT
+            },
+            snapshot_entries: choose(rng, &[None, Some(10), Some(60)]),
+            client_pause: millis(choose(rng, &[500, 1000, 2000])),
+            document_bytes: choose(rng, &[100, 100, 100, 100, 60_000, 300_000]),
+            faults: subset(rng, FAULTS, &[1, 2, 3, 5, 8, FAULTS.len()]),
+            concurrent_faults: choose(rng, &[1, 1, 2, 2, 3]),
+            operations,
+            shows_entries: false,
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Seeds with which the simulation found a fault in the cluster. Each of these tests failed without the fix.
+//!
+//! The runs are kept short, so that they fit into `cargo test`. A fault that appeared early keeps its seed, and the run ends soon
+//! after that time. For the other faults, a plan with only the relevant faults was searched for a seed.
+
+use std::time::Duration;
+
+use crate::{
+    plan::{Fault, Operation, Plan},
+    run::{simulate, simulate_until},
+};
+
+fn assert_holds_for(seed: u64, seconds: u64) {
+    let report = simulate_until(Plan::from_seed(seed), Duration::from_secs(seconds));
+    assert!(report.timeline.violation.is_none(), "{report}");
+}
+
+fn assert_holds(plan: Plan) {
+    let report = simulate(plan);
+    assert!(report.timeline.violation.is_none(), "{report}");
+}
+
+/// Returns a short plan for three voters with the given faults and operations.
+fn focused(seed: u64, faults: &[Fault], operations: &[Operation]) -> Plan {
+    Plan {
+        duration: Duration::from_secs(12),
+        step: Duration::from_millis(10),
+        voters: 3,
+        learners: 0,
+        grows: operations.contains(&Operation::RestoreFirstNode),
+        format: gogate_cluster::state::FORMAT,
+        document_bytes: 100,
+        faults: faults.to_vec(),
+        operations: operations.to_vec(),
+        ..Plan::from_seed(seed)
+    }
+}
+
+#[test]
+fn a_tick_behind_a_retried_write_does_not_advance_the_clock_by_two_seconds() {
+    assert_holds_for(92, 9);
+}
+
+#[test]
+fn a_clone_that_takes_over_waits_for_the_lease_of_the_original() {
+    assert_holds_for(1142, 16);
+}
+
+#[test]
+fn a_former_leader_passes_on_the_heartbeats_in_its_inbox() {
+    assert_holds(Plan {
+        concurrent_faults: 1,
+        ..focused(132, &[Fault::Kill], &[Operation::TransferLeadership])
+    });
+}
+
+#[test]
+fn a_learner_is_asked_about_a_document_after_the_disk_of_the_only_voter_hung() {
+    let plan = focused(47, &[Fault::HangingDisk], &[]);
+    assert_holds(Plan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
+}
+
+#[test]
+fn a_restored_first_node_does_not_elect_itself_while_it_handles_a_message_of_the_leader() {
+    assert_holds(focused(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));
+}
+
+#[test]
+fn a_node_that_stops_to_set_its_state_aside_accepts_no_unchecked_entries() {
+    assert_holds(focused(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));
+}
+
+#[test]
+fn a_snapshot_replaces_a_shorter_log_that_ends_in_a_later_term() {
+    let plan = focused(0, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
+    assert_holds(Plan { snapshot_entries: Some(10), ..plan });
+}
+
+#[test]
+fn writes_are_saved_before_the_snapshot_of_a_leader_that_leads_its_term_twice() {
+    let plan = focused(44, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
+    assert_holds(Plan { snapshot_entries: Some(10), ..plan });
+}

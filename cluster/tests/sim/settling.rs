@@ -1,0 +1,106 @@
+//! Waits until the cluster is what the operator wants it to be.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use gogate_cluster::{Cluster, Status};
+
+use crate::{
+    machine::Machine,
+    network,
+    timeline::{note, now, violation},
+    world::World,
+};
+
+pub const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
+pub const RETRY_PAUSE: Duration = Duration::from_millis(300);
+
+/// The operator waits this long for a move to be confirmed automatically.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Returns when every machine in service is a member in its intended role, and has made a linearizable read in the same term.
+///
+/// Meanwhile the operator confirms moves, as a node's warning tells the operator to do.
+pub async fn settle(world: &World) {
+    let mut next_help = now() + PATIENCE;
+    while !is_settled(world).await {
+        if now() >= next_help {
+            confirm_moves(world).await;
+            next_help = now() + PATIENCE;
+        }
+        world.sleep(RETRY_PAUSE).await;
+    }
+    note("the cluster has settled");
+    world.in_service().into_iter().for_each(|machine| world.machine(machine).is_changing = false);
+    world.amnesiac.set(None);
+    world.is_forked.set(false);
+    world.workloads.writes.end_fork();
+}
+
+/// Reports that the cluster does not settle although all faults have ended, with the status of each node.
+pub fn report_unsettled(world: &World) {
+    for machine in world.in_service() {
+        let describe = |cluster: &Cluster| {
+            let Status { node, leader, term, applied, format, members, .. } = cluster.status();
+            let members: Vec<_> =
+                members.iter().map(|member| (member.id, &member.peer, member.voter)).collect();
+            let problems = (cluster.write_problem(), cluster.vote_problem());
+            format!(
+                "node {node}, leader {leader:?}, term {term}, applied {applied}, format {format}, {members:?}, {problems:?}"
+            )
+        };
+        let status = world.machine(machine).inspect(describe);
+        note(format_args!("m{machine}: {}", status.as_deref().unwrap_or("has not started")));
+    }
+    violation("P10, the cluster recovers", "it has not settled, long after the last fault");
+}
+
+async fn is_settled(world: &World) -> bool {
+    let machines = world.in_service();
+    let mut intended: Vec<_> = machines
+        .iter()
+        .map(|machine| (network::address(*machine), world.machine(*machine).is_voter))
+        .collect();
+    intended.sort();
+    let format = machines.iter().map(|machine| world.machine(*machine).settings.format).min().unwrap();
+    let is_as_intended = |status: &Status| {
+        let mut members: Vec<_> =
+            status.members.iter().map(|member| (member.peer.clone(), member.voter)).collect();
+        members.sort();
+        members == intended && status.format == format && status.leader.is_some()
+    };
+    let looks_settled = |machine: &usize| {
+        world.machine(*machine).inspect(Cluster::status).is_some_and(|status| is_as_intended(&status))
+    };
+    if !machines.iter().all(|machine| looks_settled(machine) && may_vote(&world.machine(*machine))) {
+        return false;
+    }
+    let read =
+        async |cluster: Cluster| cluster.linearizable(ADMIN_TIMEOUT).await.ok().map(|()| cluster.status());
+    let statuses = join_all(machines.iter().map(|machine| world.call(*machine, read))).await;
+    let Some(statuses) = statuses.into_iter().map(Option::flatten).collect::<Option<Vec<_>>>() else {
+        return false;
+    };
+    statuses.iter().all(|status| {
+        is_as_intended(status) && (status.term, status.leader) == (statuses[0].term, statuses[0].leader)
+    })
+}
+
+/// A node that has set its state aside does not vote until its log is long enough, although it already serves reads.
+fn may_vote(machine: &Machine) -> bool {
+    let last_index = machine.durable_position().map_or(0, |position| position.index);
+    machine.identity().is_some_and(|identity| identity.votes_from <= last_index)
+}
+
+async fn confirm_moves(world: &World) {
+    let asks_for_confirmation =
+        |cluster: &Cluster| cluster.vote_problem().is_some_and(|problem| problem.contains("cluster add"));
+    for moved in world.machines_where(|machine| machine.inspect(asks_for_confirmation) == Some(true)) {
+        let learner = !world.machine(moved).is_voter;
+        let add = async move |cluster: Cluster| {
+            cluster.add_member(&network::address(moved), learner, ADMIN_TIMEOUT).await
+        };
+        let result = world.call(world.choose(&world.in_service()).unwrap(), add).await;
+        note(format_args!("the operator confirms the move of m{moved}: {result:?}"));
+    }
+}

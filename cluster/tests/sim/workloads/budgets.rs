@@ -1,0 +1,109 @@
+//! The shares of a budget that the nodes may spend never add up to more than the budget (P9).
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    rc::{Rc, Weak},
+    time::Duration,
+};
+
+use gogate_cluster::state::{LEASE, WHOLE};
+use rand::Rng;
+use tokio::{task::spawn_local, time::Instant};
+
+use super::workload::{Client, View, Workload};
+use crate::{
+    machine::{DRIFT_MAX, Machine},
+    timeline::{now, violation},
+};
+
+const BUDGET: &str = "requests";
+
+/// The interval between a node's requests for its lease.
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// The time after a join in which the first node may still use the whole budget. A node that restarts within it may not have
+/// stored that the join is committed.
+const JOIN_GRACE: Duration = Duration::from_secs(2);
+
+/// A node's floor in a cluster of two to four nodes. docs/limits.md allows this much more for each node that the others do not
+/// count, because it was removed or has just joined.
+const FLOOR_MAX: u32 = WHOLE / 128;
+
+#[derive(Default)]
+pub struct Budgets {
+    /// The share of each machine, for as long as its process runs.
+    shares: RefCell<BTreeMap<usize, Weak<RefCell<Share>>>>,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Share {
+    leased: u32,
+    /// The true time at which the lease ends.
+    until: Duration,
+    floor: u32,
+    /// The number of floors that the node has reserved.
+    places: u32,
+}
+
+impl Budgets {
+    async fn lease(self: Rc<Self>, mut client: Client) {
+        let share = Rc::new(RefCell::default());
+        self.shares.borrow_mut().insert(client.machine, Rc::downgrade(&share));
+        let mut leases = client.cluster.leases();
+        let (mut wanted, mut next_request) = (0, Instant::now());
+        loop {
+            let lease = leases.held();
+            let left = lease.until.map_or(Duration::ZERO, |until| Instant::from_std(until) - Instant::now());
+            // The leader's clock may be fast while this one is slow, and the overlap that results is allowed.
+            let until = (now() + left).saturating_sub(LEASE.mul_f64(2.0 * DRIFT_MAX));
+            share.replace(Share {
+                leased: lease.part(BUDGET),
+                until,
+                floor: lease.floor,
+                places: lease.places,
+            });
+            if next_request <= Instant::now() {
+                next_request = Instant::now() + PERIOD;
+                if client.rng.random_bool(0.1) {
+                    wanted = if client.rng.random() { 0 } else { client.rng.random_range(0..2 * WHOLE) };
+                }
+                leases.ask([(BUDGET.into(), wanted)].into(), BTreeMap::new(), 1).await;
+            }
+            let _ = tokio::time::timeout_at(next_request, leases.changed()).await;
+        }
+    }
+}
+
+impl Workload for Budgets {
+    fn start(self: Rc<Self>, client: Client) {
+        spawn_local(self.lease(client));
+    }
+
+    fn check(&self, view: &View<'_>) {
+        let shares = self.shares.borrow();
+        let shares =
+            shares.iter().filter_map(|(machine, share)| Some((*machine, *share.upgrade()?.borrow())));
+        let places = shares.clone().map(|(_, share)| share.places).min().unwrap_or(0);
+        // A single node has the whole budget until it learns that a second node has joined.
+        let is_joining = |machine: &Machine| machine.last_change + JOIN_GRACE >= now();
+        if (places == 1 && view.machines.iter().any(is_joining))
+            || view.was_forked(now().saturating_sub(LEASE))
+        {
+            return;
+        }
+        // A single node's floor is the whole budget, and its limiter spends no more than that.
+        let spendable =
+            |share: Share| WHOLE.min(share.floor + if now() < share.until { share.leased } else { 0 });
+        let uncounted = (shares.clone().count() as u32).saturating_sub(places);
+        if shares.clone().map(|(_, share)| spendable(share)).sum::<u32>() > WHOLE + uncounted * FLOOR_MAX {
+            let percent = |(machine, share)| {
+                format!("m{machine} {:.1} %", f64::from(spendable(share)) * 100.0 / f64::from(WHOLE))
+            };
+            violation(
+                "P9, leases stay within their budget",
+                shares.map(percent).collect::<Vec<_>>().join(", "),
+            );
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! A document is active everywhere or nowhere (P7), and it is never activated against a live node that cannot run it.
+
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
+
+use gogate_cluster::state::{ChangeKind, Command, NewDocument, Version};
+use rand::Rng;
+use tokio::task::spawn_local;
+
+use super::workload::{CALL_TIMEOUT, Client, View, Workload};
+use crate::timeline::{now, violation};
+
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// A node counts as live if it has had no fault for this long, because the leader needs some time to notice its return.
+const LIVE_AFTER: Duration = Duration::from_secs(8);
+
+pub struct Documents {
+    bytes: usize,
+    /// The decisions that the nodes reported in this step: the document if it was activated, or `None` if it was refused.
+    reports: RefCell<Vec<(u64, Option<Arc<Version>>)>>,
+    /// For each version, the hash of the activated document, or `None` if it was refused.
+    decisions: RefCell<BTreeMap<u64, Option<String>>>,
+}
+
+/// Returns the machine that cannot run a document. The document's author field names it.
+fn rejected_by(document: &Version) -> Option<usize> {
+    document.by.parse().ok()
+}
+
+impl Documents {
+    pub fn new(bytes: usize) -> Self {
+        Self { bytes, reports: RefCell::default(), decisions: RefCell::default() }
+    }
+
+    async fn propose(self: Rc<Self>, mut client: Client) {
+        loop {
+            client.pause(PAUSE_MAX).await;
+            let content = format!(
+                "{:x}{}",
+                client.rng.random::<u64>(),
+                "#".repeat(client.rng.random_range(0..self.bytes))
+            );
+            let by =
+                if client.rng.random() { client.rng.random_range(0..5).to_string() } else { String::new() };
+            let document =
+                NewDocument { expected: None, content: content.into(), by, at_ms: now().as_millis() as u64 };
+            // The outcome does not matter, because the nodes report what becomes of every staged document.
+            let _ = client.cluster.propose(Command::PutDocument(document), CALL_TIMEOUT).await;
+        }
+    }
+
+    /// Reports whether this node can run each staged document, and records the decisions.
+    async fn compile(self: Rc<Self>, client: Client) {
+        let mut changes = client.cluster.changes();
+        loop {
+            if let Some(staged) = client.cluster.read(|state| state.documents().staged().cloned()) {
+                let can_run = rejected_by(&staged) != Some(client.machine);
+                client
+                    .cluster
+                    .ready(staged.version, if can_run { Ok(()) } else { Err("no such file".to_owned()) });
+            }
+            let Some(changes) = changes.next().await else { return };
+            for change in changes.iter() {
+                let report = match change.kind {
+                    ChangeKind::Refused(version) => Some((version, None)),
+                    ChangeKind::Document(version) => client
+                        .cluster
+                        .read(|state| Some((version, Some(state.documents().get(version)?.clone())))),
+                    _ => None,
+                };
+                self.reports.borrow_mut().extend(report);
+            }
+        }
+    }
+}
+
+fn check_activation(document: &Version, view: &View<'_>) {
+    let since = Duration::from_millis(document.at_ms).saturating_sub(LIVE_AFTER);
+    let Some(machine) = rejected_by(document).and_then(|machine| view.machines.get(machine)) else { return };
+    let has_good_link = |other: usize| {
+        view.network.was_connected(machine.index, other, since)
+            && view.network.was_fast(machine.index, other, since)
+    };
+    let is_live = !machine.is_retired
+        && machine.last_down < since
+        && view.machines_since(since).all(|other| has_good_link(other.index));
+    if is_live && !view.was_forked(since) {
+        let details =
+            format_args!("version {} is active, although m{} cannot run it", document.version, machine.index);
+        violation("P7, a document is active everywhere or nowhere", details);
+    }
+}
+
+impl Workload for Documents {
+    fn start(self: Rc<Self>, mut client: Client) {
+        spawn_local(self.clone().compile(client.fork()));
+        spawn_local(self.propose(client));
+    }
+
+    fn check(&self, view: &View<'_>) {
+        let (reports, mut decisions) = (self.reports.take(), self.decisions.borrow_mut());
+        if view.was_forked(now()) {
+            return decisions.clear();
+        }
+        for (version, document) in reports {
+            let decision = document.as_ref().map(|document| document.sha256.clone());
+            match decisions.insert(version, decision.clone()) {
+                None => document.iter().for_each(|document| check_activation(document, view)),
+                Some(earlier) if earlier == decision => {}
+                Some(_) => violation(
+                    "P7, a document is active everywhere or nowhere",
+                    format_args!("the nodes disagree about version {version}"),
+                ),
+            }
+        }
+    }
+}

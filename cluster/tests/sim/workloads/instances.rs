@@ -1,0 +1,122 @@
+//! No instance expires early (P6).
+//!
+//! An instance lives for its TTL after its registration, whatever happens. A heartbeat is acknowledged once two nodes have it in
+//! memory, so it extends that time unless more than one machine fails, or the only voter does.
+
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
+
+use gogate_cluster::state::{ChangeKind, Command, Heartbeat, Outcome};
+use rand::Rng;
+use tokio::task::spawn_local;
+
+use super::workload::{CALL_TIMEOUT, Client, View, Workload, registration};
+use crate::{
+    machine::DRIFT_MAX,
+    timeline::{now, violation},
+};
+
+const TTL: Duration = Duration::from_secs(4);
+
+#[derive(Default)]
+pub struct Instances {
+    lifetimes: RefCell<Vec<Lifetime>>,
+    /// The instances that were renewed or have expired in this step.
+    changed: RefCell<BTreeSet<usize>>,
+}
+
+#[derive(Default)]
+struct Lifetime {
+    /// The start of the registration's call.
+    registered: Duration,
+    /// The start of the last call whose heartbeat was acknowledged.
+    renewed: Option<Duration>,
+    /// The time at which the first node reported the expiry.
+    expired: Option<Duration>,
+}
+
+/// Returns whether a heartbeat from the time `since` must have survived: all faults since then concern the same machine, and
+/// there was no fault at all if the cluster has only one voter.
+fn were_faults_tolerable(view: &View<'_>, since: Duration) -> bool {
+    let machines = view.machines_since(since);
+    let has_second_voter =
+        machines.clone().filter(|machine| machine.is_voter && !machine.is_changing).count() > 1;
+    machines.clone().any(|blamed| {
+        let others = machines.clone().filter(|machine| machine.index != blamed.index || !has_second_voter);
+        others.clone().all(|one| {
+            one.last_down < since
+                && others.clone().all(|other| view.network.was_connected(one.index, other.index, since))
+        })
+    })
+}
+
+impl Instances {
+    fn update(&self, number: usize, change: impl FnOnce(&mut Lifetime)) {
+        change(&mut self.lifetimes.borrow_mut()[number]);
+        self.changed.borrow_mut().insert(number);
+    }
+
+    /// Registers one instance after the other, and sends heartbeats for each one for a while.
+    async fn keep_alive(self: Rc<Self>, mut client: Client) {
+        loop {
+            client.pause(TTL).await;
+            let number = self.lifetimes.borrow().len();
+            self.lifetimes.borrow_mut().push(Lifetime { registered: now(), ..Lifetime::default() });
+            let command = Command::Register(registration(&format!("i{number}"), TTL));
+            let Ok(Outcome::Registered { instance, .. }) =
+                client.cluster.propose(command, CALL_TIMEOUT).await
+            else {
+                continue;
+            };
+            for _ in 0..client.rng.random_range(0..8) {
+                client.pause(TTL).await;
+                let (began, heartbeat) =
+                    (now(), Heartbeat { id: instance.id.clone(), epoch: instance.epoch, age_ms: 0 });
+                match client.cluster.forward_heartbeats(vec![heartbeat]).await {
+                    Ok(unknown) if unknown.is_empty() => {
+                        self.update(number, |lifetime| lifetime.renewed = Some(began));
+                    }
+                    Ok(_) => break,
+                    Err(_) => {}
+                }
+            }
+        }
+    }
+
+    async fn watch(self: Rc<Self>, client: Client) {
+        let mut changes = client.cluster.changes();
+        while let Some(changes) = changes.next().await {
+            for change in changes.iter() {
+                if let ChangeKind::Expired(instance) = &change.kind {
+                    self.update(instance.id[1..].parse().unwrap(), |lifetime| {
+                        _ = lifetime.expired.get_or_insert(now());
+                    });
+                }
+            }
+        }
+    }
+}
+
+impl Workload for Instances {
+    fn start(self: Rc<Self>, mut client: Client) {
+        spawn_local(self.clone().watch(client.fork()));
+        spawn_local(self.keep_alive(client));
+    }
+
+    fn check(&self, view: &View<'_>) {
+        for number in self.changed.take() {
+            let Lifetime { registered, renewed, expired } = self.lifetimes.borrow()[number];
+            let Some(expired) = expired else { continue };
+            if view.was_forked(registered) || view.was_backup_restored(registered) {
+                continue;
+            }
+            let promised =
+                renewed.filter(|renewed| were_faults_tolerable(view, *renewed)).unwrap_or(registered);
+            if expired < promised + TTL.mul_f64(1.0 - DRIFT_MAX) {
+                let details = format_args!(
+                    "i{number} was alive at {promised:?} and expired at {expired:?}, with a TTL of {TTL:?}"
+                );
+                violation("P6, no instance expires early", details);
+            }
+        }
+    }
+}

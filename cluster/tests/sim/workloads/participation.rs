@@ -1,0 +1,38 @@
+//! A node leaves the consensus only after an error of its disk, or to give up a forked history.
+//!
+//! A node rejoins by itself, so an internal error of the consensus core would otherwise pass unnoticed.
+
+use std::{cell::RefCell, collections::BTreeSet, time::Duration};
+
+use gogate_cluster::Cluster;
+
+use super::workload::{View, Workload};
+use crate::timeline::{now, violation};
+
+/// A hanging disk or a paused process can delay the reaction to an error for this long.
+const REACTION_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub struct Participation {
+    /// The machines whose nodes had left the consensus after the previous step.
+    absent: RefCell<BTreeSet<usize>>,
+}
+
+impl Workload for Participation {
+    fn check(&self, view: &View<'_>) {
+        let (mut absent, since) = (self.absent.borrow_mut(), now().saturating_sub(REACTION_MAX));
+        for machine in view.machines {
+            let Some(reason) = machine.inspect(Cluster::absence).flatten() else {
+                absent.remove(&machine.index);
+                continue;
+            };
+            let has_cause = machine.disk.device().last_error >= Some(since) || view.was_forked(since);
+            if absent.insert(machine.index) && !has_cause {
+                violation(
+                    "a healthy node stays in the consensus",
+                    format_args!("m{} has left: {reason}", machine.index),
+                );
+            }
+        }
+    }
+}

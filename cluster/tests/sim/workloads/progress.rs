@@ -1,0 +1,112 @@
+//! Progress (P10): a majority that is healthy and connected acknowledges writes, whatever happens to the other nodes.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+
+use gogate_cluster::storage::codec::{MembershipRecord, PayloadRecord};
+
+use super::{
+    workload::{View, Workload},
+    writes::Writes,
+};
+use crate::{
+    machine::{DiskEvent, Machine},
+    network,
+    timeline::{now, violation},
+};
+
+/// The time within which a write must succeed. It includes a client's call that hangs for 5 s, and the client's pause of 2 s.
+const BOUND: Duration = Duration::from_secs(12);
+
+/// The time within which a write must succeed if a link or a disk of the majority is slow.
+const SLOW_BOUND: Duration = Duration::from_secs(20);
+
+const CHECK_PERIOD: Duration = Duration::from_millis(500);
+
+pub struct Progress {
+    writes: Rc<Writes>,
+    /// For each machine, the last membership that it appended to its log.
+    memberships: RefCell<BTreeMap<usize, MembershipRecord>>,
+    last_membership_change: Cell<Duration>,
+    next_check: Cell<Duration>,
+}
+
+/// Returns whether `machines` are a majority of each set of voters in `membership`.
+fn is_majority(machines: &[&Machine], membership: &MembershipRecord) -> bool {
+    let addresses: BTreeSet<_> = machines.iter().map(|machine| network::address(machine.index)).collect();
+    membership.voters.iter().all(|voters| {
+        2 * voters.iter().filter(|id| addresses.contains(&membership.nodes[id].peer)).count() > voters.len()
+    })
+}
+
+fn all_pairs(machines: &[&Machine], holds: impl Fn(usize, usize) -> bool) -> bool {
+    machines.iter().all(|one| machines.iter().all(|other| holds(one.index, other.index)))
+}
+
+impl Progress {
+    pub fn new(writes: Rc<Writes>) -> Self {
+        Self {
+            writes,
+            memberships: RefCell::default(),
+            last_membership_change: Cell::default(),
+            next_check: Cell::new(BOUND),
+        }
+    }
+
+    /// Returns whether `machines` were a healthy, connected majority for so long that one of them should have written.
+    fn is_overdue(&self, machines: &[&Machine], view: &View<'_>) -> bool {
+        let since = now() - BOUND;
+        let is_fast = machines.iter().all(|machine| machine.last_slow <= since)
+            && all_pairs(machines, |one, other| view.network.was_fast(one, other, since));
+        let since = if is_fast { since } else { now().saturating_sub(SLOW_BOUND) };
+        let memberships = self.memberships.borrow();
+        // During a membership change the nodes disagree about the voters, and each of their views must have a majority.
+        let mut views = machines.iter().filter_map(|machine| memberships.get(&machine.index)).peekable();
+        machines
+            .iter()
+            .all(|machine| machine.last_down.max(self.writes.last_acknowledged(machine.index)) < since)
+            && !view.was_forked(since)
+            && self.last_membership_change.get() < since
+            && all_pairs(machines, |one, other| view.network.was_connected(one, other, since))
+            && views.peek().is_some()
+            && views.all(|membership| is_majority(machines, membership))
+    }
+}
+
+impl Workload for Progress {
+    fn observe_disk(&self, machine: usize, event: &DiskEvent) {
+        if let DiskEvent::Appended(entry) = event
+            && let PayloadRecord::Membership(membership) = &entry.payload
+        {
+            self.memberships.borrow_mut().insert(machine, membership.clone());
+            self.last_membership_change.set(now());
+        }
+    }
+
+    fn check(&self, view: &View<'_>) {
+        if now() < self.next_check.get() {
+            return;
+        }
+        self.next_check.set(now() + CHECK_PERIOD);
+        let is_idle = |machine: &&Machine| {
+            !machine.is_retired
+                && machine.last_down.max(self.writes.last_acknowledged(machine.index)) < now() - BOUND
+        };
+        let idle: Vec<_> = view.machines.iter().filter(is_idle).collect();
+        for subset in 1..1_u32 << idle.len() {
+            let machines: Vec<_> =
+                (0..idle.len()).filter(|bit| subset & 1 << bit != 0).map(|bit| idle[bit]).collect();
+            if self.is_overdue(&machines, view) {
+                let indexes: Vec<_> = machines.iter().map(|machine| machine.index).collect();
+                violation(
+                    "P10, a healthy majority makes progress",
+                    format_args!("machines {indexes:?} acknowledge no write"),
+                );
+            }
+        }
+    }
+}

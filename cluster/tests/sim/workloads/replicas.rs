@@ -1,0 +1,48 @@
+//! Replicas have equal state at equal indexes. The comparison covers every byte that a snapshot would contain.
+
+use std::{cell::RefCell, collections::BTreeMap};
+
+use gogate_cluster::{Cluster, storage::codec};
+
+use super::workload::{View, Workload};
+use crate::timeline::{now, violation};
+
+/// States are compared at the multiples of this index, because encoding every state would dominate the run.
+const INDEX_STRIDE: u64 = 8;
+
+#[derive(Default)]
+pub struct Replicas {
+    /// For each index, the first machine that was seen there and the checksum of its state.
+    checksums: RefCell<BTreeMap<u64, (usize, u32)>>,
+    /// For each machine, the index at which it was last compared.
+    compared: RefCell<BTreeMap<usize, u64>>,
+}
+
+fn checksum(cluster: &Cluster) -> u32 {
+    crc32c::crc32c(&codec::encode_state(&cluster.read(|state| state.freeze())))
+}
+
+impl Workload for Replicas {
+    fn check(&self, view: &View<'_>) {
+        if view.was_forked(now()) {
+            return self.checksums.borrow_mut().clear();
+        }
+        for machine in view.machines {
+            let Some(index) = machine.inspect(Cluster::applied) else { continue };
+            if index == 0
+                || index % INDEX_STRIDE != 0
+                || self.compared.borrow_mut().insert(machine.index, index) == Some(index)
+            {
+                continue;
+            }
+            let own = machine.inspect(checksum).unwrap();
+            let (first, expected) = *self.checksums.borrow_mut().entry(index).or_insert((machine.index, own));
+            if own != expected {
+                violation(
+                    "replicas are equal",
+                    format_args!("m{first} and m{} differ at index {index}", machine.index),
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! Durable writes (P2), linearizable reads (P4), honest outcomes (P5), and one acknowledging leader per term.
+//!
+//! Each write adds a new number to a set. Such a history is linearizable if every read contains all numbers that were
+//! acknowledged, or seen by another read, before that read began.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use gogate_cluster::{
+    Backup, ProposeError, Status,
+    state::{Command, Instance, NodeId, State},
+    storage::codec::{self, Batch, LogPosition, PayloadRecord},
+};
+use tokio::task::spawn_local;
+
+use super::workload::{CALL_TIMEOUT, Client, View, Workload, registration};
+use crate::{
+    machine::DiskEvent,
+    timeline::{now, violation},
+};
+
+pub struct Writes {
+    pause: Duration,
+    history: RefCell<History>,
+}
+
+#[derive(Default)]
+struct History {
+    writes: Vec<Write>,
+    /// Orders the starts and ends of calls within a step.
+    events: u64,
+    /// The last event of the previous step.
+    step_began_at: u64,
+    /// The writes that were acknowledged or refused in this step.
+    completed: Vec<usize>,
+    /// The reads that ended in this step. They are checked after the step, when it is known whether the history has forked.
+    reads: Vec<Read>,
+    leaders: BTreeMap<u64, NodeId>,
+    /// The event at which the history forked, while the fork lasts.
+    forked_at: Option<u64>,
+    is_restoring_backup: bool,
+    /// For each machine, the time at which it last acknowledged a write.
+    last_acknowledged: BTreeMap<usize, Duration>,
+}
+
+#[derive(Default)]
+struct Write {
+    /// The entry in which a leader proposed the write.
+    position: Option<LogPosition>,
+    /// The event at which the write was acknowledged, and its time.
+    acknowledged_at: Option<u64>,
+    acknowledged_time: Option<Duration>,
+    /// The event at which the write was acknowledged or first read.
+    visible_at: Option<u64>,
+    was_refused: bool,
+    guarantee: Guarantee,
+    is_in_file: bool,
+}
+
+struct Read {
+    machine: usize,
+    /// The events at which the read began and ended.
+    began: u64,
+    ended: u64,
+    seen: BTreeSet<usize>,
+    /// The node's view of the cluster at the end of the read.
+    status: Status,
+}
+
+/// What must become of a write once it is acknowledged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Guarantee {
+    #[default]
+    Survives,
+    /// A restored disk voted while no majority had the write.
+    SurvivesOrIsSaved,
+    /// No disk had the write any more, or a backup was being restored.
+    None,
+    /// A backup without the write was restored after the write was acknowledged.
+    Disappears,
+}
+
+fn number(id: &str) -> Option<usize> {
+    id.strip_prefix('w')?.parse().ok()
+}
+
+fn describe(position: Option<LogPosition>) -> String {
+    position.map_or("in no entry".to_owned(), |at| {
+        format!("entry {} of node {} in term {}", at.index, at.node, at.term)
+    })
+}
+
+/// Returns the numbers of the writes among `instances`.
+pub fn writes_in<'a>(instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> BTreeSet<usize> {
+    instances.into_iter().filter_map(|instance| number(&instance.id)).collect()
+}
+
+impl History {
+    fn next_event(&mut self) -> u64 {
+        self.events += 1;
+        self.events
+    }
+
+    fn begin_write(&mut self) -> usize {
+        let guarantee = match self.forked_at {
+            _ if self.is_restoring_backup => Guarantee::None,
+            Some(_) => Guarantee::SurvivesOrIsSaved,
+            None => Guarantee::Survives,
+        };
+        self.writes.push(Write { guarantee, ..Write::default() });
+        self.writes.len() - 1
+    }
+
+    fn check_read(&mut self, Read { machine, began, ended, seen, status }: Read) {
+        let forked_at = self.forked_at;
+        // If a restored disk lists its node as the only voter, that node serves reads without consulting any other.
+        if forked_at.is_some() && status.members.iter().filter(|member| member.voter).count() == 1 {
+            return;
+        }
+        for (number, write) in self.writes.iter_mut().enumerate() {
+            if seen.contains(&number) {
+                write.visible_at = Some(write.visible_at.map_or(ended, |at| at.min(ended)));
+                continue;
+            }
+            // Even while the history is forked, a leader's followers must see what that leader has acknowledged.
+            let is_from_leader = write
+                .position
+                .is_some_and(|at| Some(at.node) == status.leader && at.term >= status.term)
+                && forked_at.zip(write.acknowledged_at).is_some_and(|(forked, at)| forked < at && at < began);
+            let is_required = match write.guarantee {
+                Guarantee::Survives => write.visible_at.is_some_and(|at| at < began),
+                Guarantee::SurvivesOrIsSaved => is_from_leader,
+                Guarantee::None | Guarantee::Disappears => false,
+            };
+            if is_required {
+                violation(
+                    "P4, reads are linearizable",
+                    format_args!(
+                        "a read on m{machine} lacks w{number}, which is {}",
+                        describe(write.position)
+                    ),
+                );
+            }
+        }
+    }
+
+    fn check_outcome(&mut self, number: usize) {
+        let write = &self.writes[number];
+        let Some(LogPosition { term, node, .. }) = write.position else {
+            if write.acknowledged_at.is_some() {
+                violation("P2, writes are durable", format_args!("w{number} is acknowledged, but in no log"));
+            }
+            return;
+        };
+        if write.was_refused {
+            violation(
+                "P5, outcomes are honest",
+                format_args!("w{number} is in a log, but was reported as not written"),
+            );
+        }
+        if write.acknowledged_at.is_some() && write.guarantee == Guarantee::Survives {
+            let first = *self.leaders.entry(term).or_insert(node);
+            if first != node {
+                violation(
+                    "one leader per term",
+                    format_args!("nodes {first} and {node} acknowledge writes in term {term}"),
+                );
+            }
+        }
+    }
+}
+
+impl Writes {
+    pub fn new(pause: Duration) -> Self {
+        Self { pause, history: RefCell::default() }
+    }
+
+    /// Returns the last time at which `machine` acknowledged a write.
+    pub fn last_acknowledged(&self, machine: usize) -> Duration {
+        self.history.borrow().last_acknowledged.get(&machine).copied().unwrap_or_default()
+    }
+
+    pub fn acknowledged(&self) -> usize {
+        self.history.borrow().writes.iter().filter(|write| write.acknowledged_at.is_some()).count()
+    }
+
+    /// Weakens the guarantees because a restored disk has voted. The arguments are the last positions on the voters' disks, and
+    /// the last position on any disk.
+    pub fn begin_fork(&self, mut voters: Vec<Option<LogPosition>>, longest: Option<LogPosition>) {
+        voters.sort_unstable();
+        let on_majority = voters[(voters.len() - 1) / 2];
+        let history = &mut *self.history.borrow_mut();
+        history.forked_at = Some(history.next_event());
+        history.leaders.clear();
+        for write in &mut history.writes {
+            let is_safe = write.visible_at.is_some_and(|at| at <= history.step_began_at)
+                && write.position <= on_majority;
+            write.guarantee = write.guarantee.max(match write.position {
+                _ if is_safe => Guarantee::Survives,
+                position if position > longest && write.acknowledged_at.is_some() => Guarantee::None,
+                _ => Guarantee::SurvivesOrIsSaved,
+            });
+        }
+    }
+
+    pub fn end_fork(&self) {
+        self.history.borrow_mut().forked_at = None;
+    }
+
+    /// Gives up the writes that are not in `backup`, which is about to replace the state.
+    pub fn begin_backup_restore(&self, backup: &BTreeSet<usize>) -> Vec<usize> {
+        let history = &mut *self.history.borrow_mut();
+        history.is_restoring_backup = true;
+        let mut replaced = Vec::new();
+        for (number, write) in
+            history.writes.iter_mut().enumerate().filter(|(number, _)| !backup.contains(number))
+        {
+            write.guarantee = write.guarantee.max(Guarantee::None);
+            replaced.extend(write.visible_at.map(|_| number));
+        }
+        replaced
+    }
+
+    /// `replaced` is the result of [`Self::begin_backup_restore`].
+    pub fn end_backup_restore(&self, replaced: &[usize]) {
+        let history = &mut *self.history.borrow_mut();
+        history.is_restoring_backup = false;
+        replaced.iter().for_each(|number| history.writes[*number].guarantee = Guarantee::Disappears);
+    }
+
+    async fn write(self: Rc<Self>, mut client: Client) {
+        loop {
+            client.pause(self.pause).await;
+            let number = self.history.borrow_mut().begin_write();
+            let command = Command::Register(registration(&format!("w{number}"), Duration::ZERO));
+            let result = client.cluster.propose(command, CALL_TIMEOUT).await;
+            let history = &mut *self.history.borrow_mut();
+            let event = history.next_event();
+            let write = &mut history.writes[number];
+            match result {
+                Ok(_) => {
+                    (write.acknowledged_at, write.acknowledged_time) = (Some(event), Some(now()));
+                    write.visible_at.get_or_insert(event);
+                    history.last_acknowledged.insert(client.machine, now());
+                }
+                Err(ProposeError::NotDone { .. }) => write.was_refused = true,
+                Err(ProposeError::Unknown { .. }) => {}
+            }
+            history.completed.push(number);
+        }
+    }
+
+    /// Makes linearizable reads. The first one begins as soon as the node has started, when its state is least likely to be current.
+    async fn read(self: Rc<Self>, mut client: Client) {
+        loop {
+            let began = self.history.borrow_mut().next_event();
+            if client.cluster.linearizable(CALL_TIMEOUT).await.is_ok() {
+                let status = client.cluster.status();
+                let seen = client.cluster.read(|state| writes_in(state.registry().iter()));
+                let mut history = self.history.borrow_mut();
+                let ended = history.next_event();
+                history.reads.push(Read { machine: client.machine, began, ended, seen, status });
+            }
+            client.pause(2 * self.pause).await;
+        }
+    }
+}
+
+impl Workload for Writes {
+    fn start(self: Rc<Self>, mut client: Client) {
+        spawn_local(self.clone().write(client.fork()));
+        spawn_local(self.read(client));
+    }
+
+    fn observe_disk(&self, _: usize, event: &DiskEvent) {
+        let history = &mut *self.history.borrow_mut();
+        match event {
+            DiskEvent::Appended(entry) => {
+                let PayloadRecord::Batch(batch) = &entry.payload else { return };
+                for command in codec::decode::<Batch>("a batch", batch).unwrap().commands {
+                    let Command::Register(registration) = command else { continue };
+                    let Some(number) = number(&registration.id) else { continue };
+                    let first = *history.writes[number].position.get_or_insert(entry.position);
+                    if first != entry.position {
+                        violation(
+                            "P5, a write is proposed once",
+                            format_args!(
+                                "w{number} is {} and {}",
+                                describe(Some(first)),
+                                describe(Some(entry.position))
+                            ),
+                        );
+                    }
+                    history.completed.push(number);
+                }
+            }
+            DiskEvent::SetAside(file) => {
+                for number in writes_in(&Backup::decode(file).unwrap().instances) {
+                    history.writes[number].is_in_file = true;
+                }
+            }
+            DiskEvent::Voted(_) => {}
+        }
+    }
+
+    fn check(&self, _: &View<'_>) {
+        let history = &mut *self.history.borrow_mut();
+        while let Some(number) = history.completed.pop() {
+            history.check_outcome(number);
+        }
+        std::mem::take(&mut history.reads).into_iter().for_each(|read| history.check_read(read));
+        history.step_began_at = history.events;
+    }
+
+    fn check_final(&self, state: &State, read_at: Duration) {
+        let present = writes_in(state.registry().iter());
+        for (number, write) in self.history.borrow().writes.iter().enumerate() {
+            let is_lost =
+                write.acknowledged_time.is_some_and(|time| time < read_at) && !present.contains(&number);
+            let problem = match write.guarantee {
+                Guarantee::Survives if is_lost => "is lost",
+                Guarantee::SurvivesOrIsSaved if is_lost && !write.is_in_file => {
+                    "is lost, and in no saved file"
+                }
+                Guarantee::Disappears if present.contains(&number) => {
+                    "has survived the restore of an older backup"
+                }
+                _ => continue,
+            };
+            violation(
+                "P2, writes are durable",
+                format_args!("w{number}, which is {}, {problem}", describe(write.position)),
+            );
+        }
+    }
+}
