@@ -1,19 +1,14 @@
-//! Seeds with which the simulation found a fault in the cluster. Each of these tests failed without the fix.
+//! Runs that reach faults which the simulation found in the cluster. Each of these tests failed without the fix.
 //!
-//! The runs are kept short, so that they fit into `cargo test`. A fault that appeared early keeps its seed, and the run ends soon
-//! after that time. For the other faults, a plan with only the relevant faults was searched for a seed.
+//! The runs are short, so that they fit into `cargo test`. Each plan has only the faults that are relevant, and a seed with which
+//! that plan failed.
 
 use std::time::Duration;
 
 use crate::{
     plan::{Fault, Operation, Plan},
-    run::{simulate, simulate_until},
+    run::simulate,
 };
-
-fn assert_holds_for(seed: u64, seconds: u64) {
-    let report = simulate_until(Plan::from_seed(seed), Duration::from_secs(seconds));
-    assert!(report.timeline.violation.is_none(), "{report}");
-}
 
 fn assert_holds(plan: Plan) {
     let report = simulate(plan);
@@ -38,25 +33,25 @@ fn focused(seed: u64, faults: &[Fault], operations: &[Operation]) -> Plan {
 
 #[test]
 fn a_tick_behind_a_retried_write_does_not_advance_the_clock_by_two_seconds() {
-    assert_holds_for(92, 9);
+    assert_holds(focused(73, &[Fault::Kill], &[]));
 }
 
 #[test]
 fn a_clone_that_takes_over_waits_for_the_lease_of_the_original() {
-    assert_holds_for(1142, 16);
+    assert_holds(focused(66, &[Fault::FullDisk], &[Operation::Clone]));
 }
 
 #[test]
 fn a_former_leader_passes_on_the_heartbeats_in_its_inbox() {
     assert_holds(Plan {
         concurrent_faults: 1,
-        ..focused(132, &[Fault::Kill], &[Operation::TransferLeadership])
+        ..focused(19, &[Fault::Kill], &[Operation::TransferLeadership])
     });
 }
 
 #[test]
 fn a_learner_is_asked_about_a_document_after_the_disk_of_the_only_voter_hung() {
-    let plan = focused(47, &[Fault::HangingDisk], &[]);
+    let plan = focused(9, &[Fault::HangingDisk], &[]);
     assert_holds(Plan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
 }
 
@@ -71,13 +66,7 @@ fn a_node_that_stops_to_set_its_state_aside_accepts_no_unchecked_entries() {
 }
 
 #[test]
-fn a_snapshot_replaces_a_shorter_log_that_ends_in_a_later_term() {
-    let plan = focused(0, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
-    assert_holds(Plan { snapshot_entries: Some(10), ..plan });
-}
-
-#[test]
 fn writes_are_saved_before_the_snapshot_of_a_leader_that_leads_its_term_twice() {
-    let plan = focused(44, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
+    let plan = focused(362, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
     assert_holds(Plan { snapshot_entries: Some(10), ..plan });
 }

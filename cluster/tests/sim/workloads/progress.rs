@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use gogate_cluster::storage::codec::{MembershipRecord, PayloadRecord};
+use gogate_cluster::storage::codec::{LogPosition, MembershipRecord, PayloadRecord};
 
 use super::{
     workload::{View, Workload},
@@ -31,6 +31,8 @@ pub struct Progress {
     writes: Rc<Writes>,
     /// For each machine, the last membership that it appended to its log.
     memberships: RefCell<BTreeMap<usize, MembershipRecord>>,
+    /// The newest membership in any log. A node may have received it in a snapshot, and not as an entry.
+    newest: RefCell<Option<(LogPosition, MembershipRecord)>>,
     last_membership_change: Cell<Duration>,
     next_check: Cell<Duration>,
 }
@@ -52,6 +54,7 @@ impl Progress {
         Self {
             writes,
             memberships: RefCell::default(),
+            newest: RefCell::default(),
             last_membership_change: Cell::default(),
             next_check: Cell::new(BOUND),
         }
@@ -65,14 +68,14 @@ impl Progress {
         let since = if is_fast { since } else { now().saturating_sub(SLOW_BOUND) };
         let memberships = self.memberships.borrow();
         // During a membership change the nodes disagree about the voters, and each of their views must have a majority.
-        let mut views = machines.iter().filter_map(|machine| memberships.get(&machine.index)).peekable();
+        let mut views = machines.iter().filter_map(|machine| memberships.get(&machine.index));
         machines
             .iter()
             .all(|machine| machine.last_down.max(self.writes.last_acknowledged(machine.index)) < since)
             && !view.was_forked(since)
             && self.last_membership_change.get() < since
             && all_pairs(machines, |one, other| view.network.was_connected(one, other, since))
-            && views.peek().is_some()
+            && self.newest.borrow().as_ref().is_some_and(|(_, newest)| is_majority(machines, newest))
             && views.all(|membership| is_majority(machines, membership))
     }
 }
@@ -83,6 +86,10 @@ impl Workload for Progress {
             && let PayloadRecord::Membership(membership) = &entry.payload
         {
             self.memberships.borrow_mut().insert(machine, membership.clone());
+            let mut newest = self.newest.borrow_mut();
+            if newest.as_ref().is_none_or(|(position, _)| *position < entry.position) {
+                *newest = Some((entry.position, membership.clone()));
+            }
             self.last_membership_change.set(now());
         }
     }
