@@ -55,13 +55,9 @@ fn a_learner_is_asked_about_a_document_after_the_disk_of_the_only_voter_hung() {
     assert_holds(Plan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
 }
 
+/// The node must neither elect itself between the check of a message and its handling, nor skip the check while it stops.
 #[test]
-fn a_restored_first_node_does_not_elect_itself_while_it_handles_a_message_of_the_leader() {
-    assert_holds(focused(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));
-}
-
-#[test]
-fn a_node_that_stops_to_set_its_state_aside_accepts_no_unchecked_entries() {
+fn a_restored_first_node_handles_only_checked_messages_of_the_leader() {
     assert_holds(focused(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));
 }
 

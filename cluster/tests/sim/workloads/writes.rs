@@ -72,7 +72,7 @@ struct Read {
     status: Status,
 }
 
-/// What must become of a write once it is acknowledged.
+/// The guarantee that applies to a write once it is acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Guarantee {
     #[default]
