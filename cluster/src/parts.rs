@@ -70,8 +70,10 @@ pub(crate) struct Stores {
     pub(crate) snapshots: Arc<Snapshots>,
 }
 
-/// Makes the parts over an opened data folder: afterwards the last known state is readable. Also returns the
-/// end of the log writer's thread, which comes when nothing uses the log any more. What callers told the node `before` stays.
+/// Builds the node's components on an opened data directory, which makes the last known state readable.
+///
+/// The returned [`ThreadEnd`] belongs to the log writer's thread, which exits when nothing uses the log any more. When a node
+/// is reopened, `before` is its previous instance, and the new node takes over its callbacks, metrics and readiness.
 pub(crate) async fn open_node(
     node_identity: &Arc<NodeIdentity>,
     settings: &Settings,

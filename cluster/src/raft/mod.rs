@@ -148,7 +148,7 @@ const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 /// The library's timeout for any call. A chunk of a snapshot arrives within it at 70 kbit/s.
 const CALL_TIMEOUT_MS: u64 = 120_000;
 
-/// How long the election of the only voter may hold back the entries of another leader.
+/// The longest time for which another leader's messages wait while the only voter elects itself. See [`Core::elect`].
 const SOLE_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 // === impl Core ===

@@ -1,11 +1,11 @@
 //! Text files that end with a checksum line, so that people can read them and damage is detected.
 
-/// A text for people to read, with the line that says whether it is whole.
+/// Returns `text` followed by a line with its checksum.
 pub(super) fn seal_text(text: &str) -> String {
     format!("{text}\nchecksum {:08x}\n", crc32c::crc32c(text.as_bytes()))
 }
 
-/// The text that [`seal_text`] sealed, or what is wrong with it.
+/// Verifies and removes the checksum line that [`seal_text`] added. The error describes the damage.
 pub(super) fn unseal_text(bytes: &[u8]) -> Result<&str, String> {
     let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
     let (text, checksum) = text

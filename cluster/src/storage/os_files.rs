@@ -131,9 +131,10 @@ impl Files for OsFiles {
     }
 }
 
-/// What is read of a file from now on is what its disk holds. A process that was killed may have left pages whose
-/// write-back had failed: the kernel takes them for clean, so no later sync writes them, and a power cut takes them
-/// away. Nothing is done if the file is not there.
+/// Drops a file from the page cache, so that later reads return what is on the disk. A missing file is not an error.
+///
+/// A killed process may have left pages whose write-back failed. The kernel marks those pages as clean, so no later sync
+/// writes them, and a power cut would lose them.
 pub(super) fn read_from_disk(path: &Path) -> Result<(), StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let file = match File::open(path) {

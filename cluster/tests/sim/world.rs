@@ -37,7 +37,7 @@ pub struct World {
     rng: RefCell<SmallRng>,
 }
 
-/// A node whose disk is older than what the node has told the others. The history may fork if it votes (P2).
+/// A node with a restored disk, which has forgotten votes or entries that it acknowledged. Its vote may fork the history (P2).
 #[derive(Debug, Clone, Copy)]
 pub struct Amnesiac {
     pub machine: usize,

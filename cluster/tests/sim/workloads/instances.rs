@@ -34,8 +34,8 @@ struct Lifetime {
     expired: Option<Duration>,
 }
 
-/// Returns whether a heartbeat from the time `since` must have survived: all faults since then concern the same machine, and
-/// there was no fault at all if the cluster has only one voter.
+/// Returns whether a heartbeat that was sent at `since` must have survived the later faults. A heartbeat survives faults of one
+/// machine if the cluster has several voters. With a single voter, any fault may lose the heartbeat.
 fn were_faults_tolerable(view: &View<'_>, since: Duration) -> bool {
     let machines = view.machines_since(since);
     let has_second_voter =
