@@ -3,10 +3,7 @@
 //! Job: the whole public interface of the crate beside the state's own types. Invariants: every call is
 //! bounded by its deadline; what may have happened is `Unknown`, what cannot have happened is `NotDone`.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -462,13 +459,13 @@ impl Cluster {
     /// Tells what this node replies when it is asked which document it runs.
     pub fn report(&self, config_version: u64, config_error: String) {
         let node = self.node();
-        let mut report = node.report.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut report = node.report.lock();
         (report.config_version, report.config_error) = (config_version, config_error);
     }
 
     /// Tells why this node's own gateway file is refused; empty: it is not.
     pub fn report_file(&self, file_error: String) {
-        self.node().report.lock().unwrap_or_else(PoisonError::into_inner).file_error = file_error;
+        self.node().report.lock().file_error = file_error;
     }
 
     /// Says how this node replies when it is asked for its cluster-wide budgets. Only the first call counts.

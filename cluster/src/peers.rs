@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -17,6 +17,7 @@ use gogate_proto::v1::{
     self,
     peer_server::{Peer, PeerServer},
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, mpsc, watch},
     time::Instant,
@@ -212,7 +213,7 @@ impl Service {
     /// Logs each kind of refusal once a minute.
     fn refuse(&self, status: Status) -> Status {
         const KINDS_MAX: usize = 64;
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refused = self.refused.lock();
         refused.retain(|_, logged| logged.elapsed() < Duration::from_secs(60));
         if refused.len() < KINDS_MAX && !refused.contains_key(status.message()) {
             refused.insert(status.message().to_owned(), Instant::now());

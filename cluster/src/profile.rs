@@ -1,6 +1,8 @@
 //! Who this node is, for its peers.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 use crate::{
     platform,
@@ -59,13 +61,12 @@ impl Profile {
     }
 
     pub(crate) fn identity(&self) -> Arc<IdentitySnapshot> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     /// From now on this is who the node is.
     pub(crate) fn show(&self, identity: &Identity) {
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) =
-            Arc::new(IdentitySnapshot::of(identity));
+        *self.current.write() = Arc::new(IdentitySnapshot::of(identity));
     }
 
     /// Returns whether this node requests a vote when it has none.

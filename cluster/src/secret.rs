@@ -5,12 +5,10 @@
 //! `raft::proof` proves it before it is shown, `raft::network` shows, `peers` compares; who reads the file is
 //! not this crate's business.
 
-use std::{
-    fmt,
-    sync::{PoisonError, RwLock},
-};
+use std::fmt;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use parking_lot::RwLock;
 use tonic::metadata::AsciiMetadataValue;
 
 /// More than these are no secrets of a cluster.
@@ -38,24 +36,24 @@ impl PeerSecret {
     /// # Errors
     /// As of [`PeerSecret::new`]; nothing has changed then.
     pub fn replace(&self, lines: &str) -> Result<(), String> {
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = parse(lines)?;
+        *self.known.write() = parse(lines)?;
         Ok(())
     }
 
     /// What is shown to others.
     pub(crate) fn shown(&self) -> AsciiMetadataValue {
-        self.known.read().unwrap_or_else(PoisonError::into_inner)[0].clone()
+        self.known.read()[0].clone()
     }
 
     /// The first of which `is_it` says yes.
     pub(crate) fn find(&self, is_it: impl Fn(&[u8]) -> bool) -> Option<AsciiMetadataValue> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         known.iter().find(|known| is_it(known.as_encoded_bytes())).cloned()
     }
 
     /// Whether `given` is one of them.
     pub(crate) fn knows(&self, given: &[u8]) -> bool {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         // All are compared, whichever it is.
         let is_it =
             |known: &AsciiMetadataValue| verify_slices_are_equal(given, known.as_encoded_bytes()).is_ok();

@@ -5,11 +5,9 @@
 //! which the node is reached (`advertise`); nobody is asked by an end that has no certificate. Neighbours:
 //! `raft::stream` makes the connections; who reads the files is not this crate's business.
 
-use std::{
-    fmt,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::{fmt, sync::Arc};
 
+use parking_lot::RwLock;
 use tokio_rustls::rustls::{
     ClientConfig, ServerConfig,
     client::verify_server_name,
@@ -39,15 +37,15 @@ impl PeerTls {
 
     /// From now on connections are made and taken with these.
     pub fn replace(&self, client: Arc<ClientConfig>, server: Arc<ServerConfig>) {
-        *self.ends.write().unwrap_or_else(PoisonError::into_inner) = Ends { client, server };
+        *self.ends.write() = Ends { client, server };
     }
 
     pub(crate) fn client(&self) -> Arc<ClientConfig> {
-        self.ends.read().unwrap_or_else(PoisonError::into_inner).client.clone()
+        self.ends.read().client.clone()
     }
 
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
-        self.ends.read().unwrap_or_else(PoisonError::into_inner).server.clone()
+        self.ends.read().server.clone()
     }
 }
 

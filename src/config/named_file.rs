@@ -10,11 +10,12 @@ use std::{
     io::{self, Read},
     os::unix::fs::MetadataExt,
     path::Path,
-    sync::{Condvar, Mutex, PoisonError, mpsc::sync_channel},
+    sync::mpsc::sync_channel,
     thread,
     time::Duration,
 };
 
+use parking_lot::{Condvar, Mutex};
 use rustix::fs::{Mode, OFlags, open};
 
 use super::saved_text;
@@ -144,9 +145,8 @@ impl Changing {
 impl Reading {
     /// Waits for its turn: files that change together take all places for a moment.
     fn begin() -> io::Result<Self> {
-        let reads = READS.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = READ_ENDED.wait_timeout_while(reads, READ_TIMEOUT, |reads| *reads >= READS_MAX);
-        let (mut reads, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut reads = READS.lock();
+        READ_ENDED.wait_while_for(&mut reads, |reads| *reads >= READS_MAX, READ_TIMEOUT);
         if *reads >= READS_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
@@ -160,7 +160,7 @@ impl Reading {
 
 impl Drop for Reading {
     fn drop(&mut self) {
-        *READS.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+        *READS.lock() -= 1;
         READ_ENDED.notify_one();
     }
 }

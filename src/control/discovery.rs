@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -19,6 +19,7 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, MissedTickBehavior, sleep_until, timeout, timeout_at},
@@ -190,7 +191,7 @@ impl Discovery {
     /// Lookups that failed, by the services that wanted them.
     #[must_use]
     pub fn errors(&self) -> BTreeMap<String, u64> {
-        self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.errors.lock().clone()
     }
 }
 
@@ -232,10 +233,7 @@ impl Lookups {
                     known.services.clear();
                 }
                 let services: BTreeSet<_> = wanted.values().flatten().collect();
-                self.errors
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .retain(|service, _| services.contains(service));
+                self.errors.lock().retain(|service, _| services.contains(service));
                 for (name, services) in wanted {
                     self.known(name, Instant::now()).services = services;
                 }
@@ -327,7 +325,7 @@ impl Lookups {
             Err(failure) => (known.found.clone(), PERIOD_MAX, Some(failure.reason)),
         };
         let wait = if let Some(reason) = failure {
-            let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut errors = self.errors.lock();
             for service in &known.services {
                 *errors.entry(service.clone()).or_default() += 1;
             }

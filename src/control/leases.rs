@@ -9,11 +9,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use gogate_cluster::{BudgetReport, Cluster, Lease, Leases, state::LEASE};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tracing::{info, warn};
 
@@ -79,10 +80,6 @@ struct Watched {
 /// By budget, parts of the whole.
 type Parts = BTreeMap<Arc<str>, u32>;
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn is_divided(budget: &ClusterBudget) -> bool {
     !budget.is_by_key() && !budget.budget().is_small()
 }
@@ -108,7 +105,7 @@ impl FirstLeases {
         if is_staged {
             new.iter().for_each(|budget| budget.set_unspent(true));
         }
-        *lock(&self.staged) = Arc::downgrade(budgets);
+        *self.staged.lock() = Arc::downgrade(budgets);
         self.wanted.notify_one();
         let mut rounds = self.rounds.subscribe();
         let leased = rounds.wait_for(|_| new.iter().all(|budget| budget.was_leased()));
@@ -135,7 +132,7 @@ impl LeaseKeeper {
             Arc::new(Mutex::new(Usage { budgets: Vec::new(), looked: Instant::now(), on_floor: None }));
         let reported = Arc::downgrade(&usage);
         cluster.report_budgets_with(move || {
-            reported.upgrade().map_or_else(Vec::new, |usage| lock(&usage).report(Instant::now()))
+            reported.upgrade().map_or_else(Vec::new, |usage| usage.lock().report(Instant::now()))
         });
         Self {
             leases: cluster.leases(),
@@ -170,7 +167,7 @@ impl LeaseKeeper {
                 self.first_leases.wanted.notified().await;
                 continue;
             }
-            let (wanted, held) = lock(&self.usage).wanted(&lease, now);
+            let (wanted, held) = self.usage.lock().wanted(&lease, now);
             self.leases.ask(wanted, held, self.weight).await;
             tokio::select! {
                 () = tokio::time::sleep(PERIOD) => {}
@@ -182,13 +179,13 @@ impl LeaseKeeper {
 
     fn follow_tables(&mut self) {
         // In this order, or a table that comes into force in between could be in neither.
-        let staged = lock(&self.first_leases.staged).upgrade();
+        let staged = self.first_leases.staged.lock().upgrade();
         let running = self.proxy.table().cluster_budgets().clone();
         let sources = [Arc::downgrade(&running), staged.as_ref().map_or_else(Weak::new, Arc::downgrade)];
         if sources.iter().zip(&self.sources).all(|(new, old)| new.ptr_eq(old)) {
             return;
         }
-        let mut usage = lock(&self.usage);
+        let mut usage = self.usage.lock();
         usage.follow(&running, &staged.unwrap_or_default());
         usage.budgets.iter().for_each(|watched| watched.budget.ask_at(&self.owners));
         self.in_use.send_replace(!usage.budgets.is_empty());
@@ -200,7 +197,7 @@ impl LeaseKeeper {
             return;
         }
         let Lease { until, floor, places, .. } = *lease;
-        for Watched { budget, .. } in &lock(&self.usage).budgets {
+        for Watched { budget, .. } in &self.usage.lock().budgets {
             budget.share(BudgetShare { part: lease.part(&budget.name), until, floor, places }, now);
         }
         self.given = Some(lease.clone());
@@ -209,7 +206,7 @@ impl LeaseKeeper {
 
     /// Says once when the leases end without others, and once when there are some again.
     fn tell_floor(&mut self, lease: &Lease, now: Instant) {
-        let mut usage = lock(&self.usage);
+        let mut usage = self.usage.lock();
         let is_leased = lease.places == 1 || lease.until.is_some_and(|until| until > now);
         if usage.budgets.is_empty() || is_leased {
             if self.told {

@@ -10,7 +10,7 @@ pub mod history;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -112,8 +112,8 @@ pub struct Observer {
     proxy: Arc<Proxy>,
     docker: Arc<DockerStatus>,
     /// What was counted lately, the oldest first.
-    counted: std::sync::Mutex<VecDeque<(Instant, Arc<Counted>)>>,
-    history: std::sync::Mutex<History>,
+    counted: parking_lot::Mutex<VecDeque<(Instant, Arc<Counted>)>>,
+    history: parking_lot::Mutex<History>,
     traffic: Fresh<Bytes>,
     failures: Fresh<Bytes>,
     endpoints: Fresh<AllEndpoints>,
@@ -168,8 +168,8 @@ impl Observer {
         let observer = Arc::new(Self {
             proxy,
             docker,
-            counted: std::sync::Mutex::default(),
-            history: std::sync::Mutex::default(),
+            counted: parking_lot::Mutex::default(),
+            history: parking_lot::Mutex::default(),
             traffic: Fresh::default(),
             failures: Fresh::default(),
             endpoints: Fresh::default(),
@@ -190,7 +190,7 @@ impl Observer {
             tokio::time::sleep(history::PERIOD).await;
             let activity = self.proxy.activity().await;
             let before = std::mem::replace(&mut sampled, Instant::now());
-            self.history.lock().unwrap_or_else(PoisonError::into_inner).add(activity, sampled - before);
+            self.history.lock().add(activity, sampled - before);
         }
     }
 
@@ -200,7 +200,7 @@ impl Observer {
             TRAFFIC => self.traffic.get(async { json(&self.see_traffic().await) }).await,
             FAILURES => self.failures.get(async { json(&self.proxy.failures().await) }).await,
             HISTORY => {
-                return Some(json(&self.history.lock().unwrap_or_else(PoisonError::into_inner).samples));
+                return Some(json(&self.history.lock().samples));
             }
             docker::NOTICES => return Some(json(&self.docker.notices())),
             docker::DUTIES => return Some(json(&self.docker.duties())),
@@ -281,7 +281,7 @@ impl Observer {
     /// What was counted about [`WINDOW`] ago, and how long that is; what is counted now is kept for later.
     fn compare_with(&self, now: &Arc<Counted>) -> (Option<Arc<Counted>>, Duration) {
         let at = Instant::now();
-        let mut kept = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.counted.lock();
         kept.retain(|(before, _)| at.duration_since(*before) < WINDOW + STEP);
         let oldest = kept.front().map(|(before, counted)| (Arc::clone(counted), at.duration_since(*before)));
         if kept.back().is_none_or(|(last, _)| at.duration_since(*last) >= STEP) {

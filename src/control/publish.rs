@@ -11,7 +11,7 @@ mod endpoints;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -22,6 +22,7 @@ use gogate_cluster::{
     CertificateReport, Changes, Cluster, DryRun,
     state::{ChangeKind, Version},
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     task::JoinSet,
@@ -189,13 +190,13 @@ impl Published {
     /// Why the current document does not run here; empty if it does.
     #[must_use]
     pub fn error(&self) -> String {
-        self.error.lock().expect("nothing panics under this lock").clone()
+        self.error.lock().clone()
     }
 
     /// What of the document that runs does not, and why.
     #[must_use]
     pub fn failed_parts(&self) -> Vec<FailedPart> {
-        self.failed_parts.lock().expect("nothing panics under this lock").clone()
+        self.failed_parts.lock().clone()
     }
 
     /// The state of a certificate of the current document on this node.
@@ -219,17 +220,17 @@ impl Published {
     /// The services of the document that runs.
     #[must_use]
     pub fn services(&self) -> Arc<BTreeSet<String>> {
-        self.services.lock().expect("nothing panics under this lock").clone()
+        self.services.lock().clone()
     }
 
     /// Says that `content`, which is this document, is about to be proposed: it need not be read a second time.
     pub fn will_run(&self, content: Arc<str>, document: Document) {
-        *self.proposed.lock().expect("nothing panics under this lock") = Some((content, document));
+        *self.proposed.lock() = Some((content, document));
     }
 
     /// What `content` was read as, if it was the last.
     fn proposed(&self, content: &str) -> Option<Document> {
-        let mut proposed = self.proposed.lock().expect("nothing panics under this lock");
+        let mut proposed = self.proposed.lock();
         proposed.take_if(|(known, _)| **known == *content).map(|(_, document)| document)
     }
 
@@ -462,7 +463,7 @@ impl Publisher {
         let services = Arc::new(ready.services);
         let put = self.endpoints.put_in_force(ready.table, ready.reserved, services.clone());
         put.await.map_err(Unfit::Listener)?;
-        *self.published.services.lock().expect("nothing panics under this lock") = services;
+        *self.published.services.lock() = services;
         self.published.version.store(version.version, Ordering::Release);
         self.certificates.refresh().await;
         info!(version = version.version, by = %version.by, "gateway document active");
@@ -473,8 +474,8 @@ impl Publisher {
     }
 
     fn said(&self, version: u64, error: String, failed: Vec<FailedPart>) {
-        *self.published.failed_parts.lock().expect("nothing panics under this lock") = failed;
-        self.published.error.lock().expect("nothing panics under this lock").clone_from(&error);
+        *self.published.failed_parts.lock() = failed;
+        self.published.error.lock().clone_from(&error);
         self.cluster.report(version, error);
     }
 }
@@ -493,14 +494,14 @@ impl Pending {
             | ChangeKind::Checked(_)
             | ChangeKind::Expired(_) => return,
         };
-        let mut work = self.work.lock().expect("nothing panics under this lock");
+        let mut work = self.work.lock();
         work.whole |= whole;
         work.staged |= staged;
         self.added.notify_one();
     }
 
     fn take(&self) -> Work {
-        std::mem::take(&mut self.work.lock().expect("nothing panics under this lock"))
+        std::mem::take(&mut self.work.lock())
     }
 }
 

@@ -23,7 +23,7 @@ mod ring;
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{
-        Arc, Mutex, MutexGuard, RwLock,
+        Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -35,6 +35,7 @@ use gogate_cluster::{
     Changes,
     state::{Change, ChangeKind},
 };
+use parking_lot::{Mutex, RwLock};
 use ring::{Cursor, Found, Ring};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore, watch},
@@ -206,7 +207,7 @@ impl Watches {
             self.without_leader_ms.store(without_leader_ms, Ordering::Relaxed);
             let is_leaderless = heard.elapsed() >= LEADERLESS_MAX;
             if is_leaderless && !self.leaderless.swap(true, Ordering::SeqCst) {
-                self.topics().touch_all();
+                self.topics.lock().touch_all();
                 self.dirty.notify_one();
             } else if !is_leaderless {
                 self.leaderless.store(false, Ordering::SeqCst);
@@ -260,7 +261,7 @@ impl Watches {
             return Err(Refused::Full(watchers_max));
         }
         let service: Option<Arc<str>> = service.map(Into::into);
-        let (woken, snapshots) = self.topics().join(service.as_ref());
+        let (woken, snapshots) = self.topics.lock().join(service.as_ref());
         let heartbeat = Instant::now();
         let watcher = Watcher {
             watches: self.clone(),
@@ -278,7 +279,7 @@ impl Watches {
     /// Ends all watches, and refuses new ones.
     pub fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
-        let mut topics = self.topics();
+        let mut topics = self.topics.lock();
         topics.touch_all();
         for group in topics.drain() {
             group.send_replace(());
@@ -291,24 +292,20 @@ impl Watches {
         self.closed.load(Ordering::SeqCst)
     }
 
-    fn topics(&self) -> MutexGuard<'_, Topics> {
-        self.topics.lock().expect("nothing panics under this lock")
-    }
-
     fn read_ring<R>(&self, look: impl FnOnce(&Ring) -> R) -> R {
-        look(&self.ring.read().expect("nothing panics under this lock"))
+        look(&self.ring.read())
     }
 
     /// Takes in what one log entry changed.
     fn take(&self, changes: &[Change]) {
         let mut touched = Vec::new();
         {
-            let mut ring = self.ring.write().expect("nothing panics under this lock");
+            let mut ring = self.ring.write();
             for change in changes {
                 ring.push(change, |event| touched.extend(event.instance().map(|found| found.name.clone())));
             }
         }
-        let mut topics = self.topics();
+        let mut topics = self.topics.lock();
         if changes.iter().any(|change| change.kind == ChangeKind::Reset) {
             topics.touch_all();
         } else {
@@ -325,10 +322,10 @@ impl Watches {
         loop {
             tokio::select! {
                 () = self.dirty.notified() => {}
-                _ = heartbeat.tick() => self.topics().touch_all(),
+                _ = heartbeat.tick() => self.topics.lock().touch_all(),
             }
             let began = Instant::now();
-            let groups = self.topics().drain();
+            let groups = self.topics.lock().drain();
             let mut portion = 0;
             for group in groups {
                 portion += group.receiver_count();
@@ -540,7 +537,7 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.watches.topics().leave(self.service.as_ref());
+        self.watches.topics.lock().leave(self.service.as_ref());
         self.watches.watchers.fetch_sub(1, Ordering::AcqRel);
     }
 }
@@ -676,7 +673,7 @@ mod tests {
         assert!(matches!(first.await, Notification::Stopping));
         assert_eq!(watches.join(None).err(), Some(Refused::Stopping));
         drop(watchers);
-        assert!(watches.topics().services.is_empty(), "nothing is left of what nobody watches");
+        assert!(watches.topics.lock().services.is_empty(), "nothing is left of what nobody watches");
         assert_eq!(watches.watchers(), 0);
     }
 }

@@ -49,7 +49,7 @@ use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -57,6 +57,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use http::request::Parts;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use self::{
@@ -232,13 +233,13 @@ impl Proxy {
 
     /// Has tables use what another process listens on, until there is another call.
     pub fn take_over(&self, sockets: Sockets) {
-        *self.taken_over.lock().unwrap_or_else(PoisonError::into_inner) = sockets;
+        *self.taken_over.lock() = sockets;
     }
 
     /// Whether another process still serves what this one is to take over.
     #[must_use]
     pub fn is_taking_over(&self) -> bool {
-        !self.taken_over.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.taken_over.lock().is_empty()
     }
 
     /// Copies of all sockets that clients come in by.
@@ -349,7 +350,7 @@ impl Proxy {
     /// Has what the table knows from files and URLs kept fresh, and no longer what other tables did.
     fn keep_fresh(&self, table: &RoutingTable) {
         let kept = table.routing.kept();
-        let mut refresher = self.refresher.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refresher = self.refresher.lock();
         if refresher.is_none() && !kept.is_empty() {
             match FileRefresher::start() {
                 Ok(started) => *refresher = Some(started),
@@ -542,9 +543,9 @@ impl Proxy {
         }
     }
 
-    fn open_listeners(&self) -> std::sync::MutexGuard<'_, Vec<OpenListener>> {
+    fn open_listeners(&self) -> parking_lot::MutexGuard<'_, Vec<OpenListener>> {
         // The list is replaced whole, so a panic elsewhere cannot have left it half changed.
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// A table's listeners by name, and where this node opens them.
@@ -564,7 +565,7 @@ impl Proxy {
     }
 
     fn bind(&self, listener: &str, address: SocketAddr) -> Result<Bound, PublishError> {
-        let taken_over = self.taken_over.lock().unwrap_or_else(PoisonError::into_inner).at(address);
+        let taken_over = self.taken_over.lock().at(address);
         let (count, shares) = (self.workers.len(), self.config.shares_ports);
         Bound::new(address, count, taken_over, shares)
             .map_err(|error| PublishError::new(listener, address, &error))

@@ -9,13 +9,14 @@ use std::{
     io::{self, Write, stderr},
     panic::{self, PanicHookInfo},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread,
     time::Duration,
 };
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -81,8 +82,7 @@ impl LogWriter {
     /// Returns when all lines are written, or nobody reads them.
     pub fn flush(&self) {
         let waits = |waiting: &mut Waiting| waiting.is_writing || !waiting.lines.is_empty();
-        let written = self.0.changed.wait_timeout_while(self.0.lock(), CLOSE_WAIT, waits);
-        drop(written);
+        self.0.changed.wait_while_for(&mut self.0.lock(), waits, CLOSE_WAIT);
     }
 }
 
@@ -113,9 +113,8 @@ fn report(panic: &PanicHookInfo<'_>) -> String {
 // === impl Shared ===
 
 impl Shared {
-    /// What is in there is whole after every step.
     fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     fn add(&self, line: &[u8], bytes_max: usize) {
@@ -134,8 +133,8 @@ impl Shared {
         let mut lines = Vec::new();
         loop {
             let is_idle = |waiting: &mut Waiting| waiting.lines.is_empty();
-            let waiting = self.changed.wait_while(self.lock(), is_idle);
-            let mut waiting = waiting.unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.lock();
+            self.changed.wait_while(&mut waiting, is_idle);
             std::mem::swap(&mut lines, &mut waiting.lines);
             waiting.is_writing = true;
             drop(waiting);

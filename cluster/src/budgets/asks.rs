@@ -3,13 +3,10 @@
 //! Job: [`Asks`] gathers the questions, and makes grants of them for the log. Neighbours: `leases` asks, `division`
 //! divides, `leader` proposes.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use gogate_proto::v1;
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
@@ -40,13 +37,9 @@ fn of_messages(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
 // === impl Asks ===
 
 impl Asks {
-    fn latest(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Arc<Ask>, Instant)>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// What this node asks for, or another one.
     pub(crate) fn put(&self, node: NodeId, ask: Ask) {
-        self.latest().insert(node, (Arc::new(ask), Instant::now()));
+        self.latest.lock().insert(node, (Arc::new(ask), Instant::now()));
         self.news.notify_one();
     }
 
@@ -63,7 +56,7 @@ impl Asks {
 
     /// The leases to be proposed: all that were requested, or those that somebody lacks now.
     pub(crate) fn grants(&self, replica: &Replica, renew: bool) -> Vec<Grant> {
-        let mut latest = self.latest();
+        let mut latest = self.latest.lock();
         let now = Instant::now();
         latest.retain(|_, (_, asked)| now.saturating_duration_since(*asked) < ASK_AGE_MAX);
         let mut asks: BTreeMap<_, _> = latest.iter().map(|(node, (ask, _))| (*node, ask.clone())).collect();

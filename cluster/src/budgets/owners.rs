@@ -8,15 +8,11 @@
 //! respond is passed over for a while, and the next one begins with what it is told. What that costs in exactness is in
 //! docs/limits.md. Neighbours: `peers` hands on what other nodes tell; the count itself is the data plane's.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, sync::OnceLock, time::Duration};
 
 use futures_util::future::join_all;
 use gogate_proto::v1;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{consensus::group::Group, raft::Membership, state::NodeId};
@@ -89,7 +85,7 @@ impl Owners {
             if owner == group.id() {
                 match self.admit(budget, requests) {
                     Some(admitted) => return Some(admitted),
-                    None => self.silent().insert(owner, Instant::now()),
+                    None => self.silent.lock().insert(owner, Instant::now()),
                 };
                 continue;
             }
@@ -99,7 +95,7 @@ impl Owners {
             let call = client.admit(link.request(request, Some(ASK_TIMEOUT)));
             match tokio::time::timeout(ASK_TIMEOUT, call).await {
                 Ok(Ok(reply)) => return Some(reply.into_inner().admitted),
-                Ok(Err(_)) | Err(_) => self.silent().insert(owner, Instant::now()),
+                Ok(Err(_)) | Err(_) => self.silent.lock().insert(owner, Instant::now()),
             };
         }
         None
@@ -108,7 +104,7 @@ impl Owners {
     /// The members that were not silent just now.
     fn able(&self, membership: &Membership) -> Vec<NodeId> {
         let now = Instant::now();
-        let mut silent = self.silent();
+        let mut silent = self.silent.lock();
         silent.retain(|_, since| now.saturating_duration_since(*since) < PASSED_OVER);
         membership.nodes.keys().copied().filter(|id| !silent.contains_key(id)).collect()
     }
@@ -118,10 +114,6 @@ impl Owners {
         let v1::SpendRequest { budget, keys, requests } = request;
         let spent: Vec<Spent> = keys.into_iter().zip(requests).take(KEYS_MAX).collect();
         v1::SpendReply { used: self.count.get().map(|count| count(&budget, &spent)).unwrap_or_default() }
-    }
-
-    fn silent(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Tells the owners of these keys what this node admitted. Returns the keys whose owner responded, with what all nodes
@@ -147,7 +139,7 @@ impl Owners {
                         spent.into_iter().map(|(key, _)| key).zip(reply.into_inner().used).collect()
                     }
                     Ok(Err(_)) | Err(_) => {
-                        self.silent().insert(owner, Instant::now());
+                        self.silent.lock().insert(owner, Instant::now());
                         Vec::new()
                     }
                 }

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -18,6 +18,7 @@ use std::{
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use gogate_proto::v1;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
@@ -71,10 +72,6 @@ pub(crate) struct Election {
     is_outdated: AtomicBool,
     /// The log index from which this node may vote.
     votes_from: AtomicU64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn between(min: Duration, max: Duration) -> Duration {
@@ -163,7 +160,7 @@ impl Election {
 
     /// Records a message from a leader that this node accepts.
     pub(crate) fn record_leader_contact(&self) {
-        *lock(&self.leader_contact) = Instant::now();
+        *self.leader_contact.lock() = Instant::now();
     }
 
     /// Returns whether a leader was heard within the longest timeout before a campaign.
@@ -181,7 +178,7 @@ impl Election {
     fn silence(&self) -> Duration {
         let leader = self.group.core.roles().leader();
         let round_trip = leader.map_or(Duration::ZERO, |leader| self.group.latency().round_trip_to(leader));
-        lock(&self.leader_contact).elapsed().saturating_sub(2 * round_trip)
+        self.leader_contact.lock().elapsed().saturating_sub(2 * round_trip)
     }
 
     /// Returns whether this node is a working leader or hears one, so that no election is needed.
@@ -196,7 +193,7 @@ impl Election {
     /// Delays this node's own campaign by `needed`, plus a random time so that two nodes that yield do not collide again.
     fn yield_for(&self, needed: Duration) {
         let until = Instant::now() + needed + between(self.timers.campaign_min, self.timers.campaign_max) / 2;
-        let mut yields_until = lock(&self.yields_until);
+        let mut yields_until = self.yields_until.lock();
         *yields_until = until.max(*yields_until);
     }
 
@@ -216,7 +213,7 @@ impl Election {
         let (their_log, own_log) =
             (request.last_log.as_ref().map(message_position), self.group.core.last_log());
         let is_competing =
-            lock(&self.precedence).get(&candidate).is_some_and(|until| Instant::now() < *until);
+            self.precedence.lock().get(&candidate).is_some_and(|until| Instant::now() < *until);
         let reason = if let Some(suspension) = self.suspension() {
             return Some(suspension.to_string());
         } else if self.has_leader() {
@@ -323,14 +320,14 @@ impl Election {
                 self.campaign(&mut roles, failed_campaigns).await;
                 failed_campaigns = DOUBLINGS_MAX.min(failed_campaigns + 1);
             }
-            lock(&self.precedence).clear();
+            self.precedence.lock().clear();
             sleep(between(RETRY_MIN, RETRY_MAX)).await;
         }
     }
 
     /// Returns how long it takes until no leader was heard for `limit`, and this node no longer yields to a candidate.
     fn time_until_due(&self, limit: Duration) -> Duration {
-        let yields_for = lock(&self.yields_until).saturating_duration_since(Instant::now());
+        let yields_for = self.yields_until.lock().saturating_duration_since(Instant::now());
         limit.saturating_sub(self.silence()).max(yields_for)
     }
 
@@ -348,10 +345,10 @@ impl Election {
         let started = Instant::now();
         let deadline =
             started + self.group.latency().extend(self.timers.election_min * (1 << failed_campaigns));
-        lock(&self.precedence).values_mut().for_each(|until| *until = deadline);
+        self.precedence.lock().values_mut().for_each(|until| *until = deadline);
         self.group.core.elect().await;
         let decided = async {
-            while !roles.is_leader() && *lock(&self.leader_contact) < started && roles.changed().await {}
+            while !roles.is_leader() && *self.leader_contact.lock() < started && roles.changed().await {}
         };
         tokio::select! {
             () = decided => {}
@@ -393,12 +390,12 @@ impl Election {
                 transfer: false,
                 fingerprint: self.replica.fingerprint(),
             };
-            lock(&self.precedence).insert(link.id(), precedence);
+            self.precedence.lock().insert(link.id(), precedence);
             let reply = link.probe(link.client().pre_vote(link.request(request, None))).await;
             if reply.is_ok_and(|reply| reply.granted && !self.replica.contradicts(reply.fingerprint)) {
                 return Some(link.id());
             }
-            lock(&self.precedence).remove(&link.id());
+            self.precedence.lock().remove(&link.id());
             sleep(between(RETRY_MIN, RETRY_MAX)).await;
         }
         None

@@ -4,13 +4,10 @@
 //! together. Invariants: no two that wait have the same name or data; a node waits only while its call does. Neighbours:
 //! `admission` adds them.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use gogate_proto::v1;
+use parking_lot::Mutex;
 
 /// So many are added at once, in one entry; further ones ask again.
 const WAITING_MAX: usize = 256;
@@ -33,13 +30,9 @@ pub(crate) struct Waiting<'a> {
 // === impl Newcomers ===
 
 impl Newcomers {
-    fn by_name(&self) -> MutexGuard<'_, BTreeMap<String, v1::JoinRequest>> {
-        self.by_name.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// None: there is no room, or one like it waits.
     pub(crate) fn add<'a>(&'a self, request: &'a v1::JoinRequest) -> Option<Waiting<'a>> {
-        let mut waiting = self.by_name();
+        let mut waiting = self.by_name.lock();
         let is_like =
             |other: &v1::JoinRequest| other.name == request.name || other.incarnation == request.incarnation;
         if waiting.len() >= WAITING_MAX || waiting.values().any(is_like) {
@@ -53,12 +46,12 @@ impl Newcomers {
     pub(crate) async fn gather(&self, members: usize) -> Vec<v1::JoinRequest> {
         let members = u32::try_from(members).unwrap_or(u32::MAX);
         tokio::time::sleep(GATHER_PER_MEMBER.saturating_mul(members).min(GATHER_MAX)).await;
-        self.by_name().values().cloned().collect()
+        self.by_name.lock().values().cloned().collect()
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.newcomers.by_name().remove(self.name);
+        self.newcomers.by_name.lock().remove(self.name);
     }
 }

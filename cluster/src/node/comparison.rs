@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -104,7 +104,7 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
     async fn compare(&mut self, refused: Option<v1::Vote>) -> Option<Verdict> {
         let node = self.node.clone();
         let roles = node.group.core.roles();
-        let grown = node.grown_cluster.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let grown = node.grown_cluster.lock().clone();
         let grown = grown.filter(|grown| has_grown(&node, grown));
         let electorate = grown.clone().unwrap_or_else(|| roles.membership());
         let voters: Vec<_> = electorate.other_voters(node.id).collect();
@@ -192,7 +192,7 @@ pub(crate) fn respond(node: &Node, request: v1::CompareRequest) -> v1::CompareRe
     let nodes: BTreeMap<_, _> = request.voters.into_iter().take(REPORTED_VOTERS_MAX).map(record).collect();
     let reported = Membership { voters: vec![nodes.keys().copied().collect()], nodes, index: 0 };
     if has_grown(node, &reported) {
-        *node.grown_cluster.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(reported));
+        *node.grown_cluster.lock() = Some(Arc::new(reported));
     }
     describe(node, request.index)
 }

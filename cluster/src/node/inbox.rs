@@ -7,10 +7,11 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -120,16 +121,12 @@ impl Inbox {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes in heartbeats as old as they say. Of one instance the newest counts. Returns how many ticks were begun.
     pub(crate) fn put(&self, heartbeats: &[Heartbeat], now: Instant) -> Result<u64, String> {
         if self.roles.leading().is_none() {
             return Err("this node is not the leader".to_owned());
         }
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         if waiting.heartbeats.len() + heartbeats.len() > INBOX_MAX {
             return Err("too many heartbeats are waiting".to_owned());
         }
@@ -142,14 +139,14 @@ impl Inbox {
 
     /// Begins a tick: whatever is taken in from now on may come too late for it. Returns its number.
     pub(crate) fn begin_tick(&self) -> u64 {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.begun += 1;
         waiting.begun
     }
 
     /// Takes out all, or as many as fit into `bytes_max`, at least one; also whether that is all.
     pub(crate) fn take(&self, bytes_max: usize) -> (Part, bool) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         let rest = split_off_rest(&mut waiting.heartbeats, bytes_max);
         let is_all = rest.is_empty();
         (Part(mem::replace(&mut waiting.heartbeats, rest)), is_all)
@@ -157,7 +154,7 @@ impl Inbox {
 
     /// A part was not agreed on: its heartbeats wait for the next tick, unless newer ones came.
     pub(crate) fn put_back(&self, part: Part) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         for (id, heartbeat) in part.0 {
             keep_newest(&mut waiting.heartbeats, id, heartbeat);
         }
@@ -176,7 +173,7 @@ impl Inbox {
 
     /// When the next round for heartbeats begins: at once, unless there was one just now.
     pub(crate) fn next_round(&self) -> Instant {
-        let mut round = self.round.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut round = self.round.lock();
         let now = Instant::now();
         if *round <= now {
             *round = now.max(*round + ROUND_PERIOD);
@@ -222,14 +219,10 @@ impl Part {
 // === impl UnloggedHeartbeats ===
 
 impl UnloggedHeartbeats {
-    fn lately(&self) -> MutexGuard<'_, Lately> {
-        self.lately.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Remembers what an inbox took when so many ticks had been begun there, and forgets what it took before the
     /// last but one of the `ticked`, which are applied. What lies in a lost inbox stays until it is told again.
     pub(crate) fn note(&self, inbox: u64, ticks: u64, ticked: u64, heartbeats: Vec<Heartbeat>, now: Instant) {
-        let mut lately = self.lately();
+        let mut lately = self.lately.lock();
         if inbox != lately.inbox {
             self.other_inbox.notify_one();
         }
@@ -247,12 +240,12 @@ impl UnloggedHeartbeats {
     }
 
     pub(crate) fn note_inbox(&self, inbox: u64) {
-        self.lately().inbox = inbox;
+        self.lately.lock().inbox = inbox;
     }
 
     /// Takes out the oldest that other inboxes than `inbox` took.
     pub(crate) fn take_lost(&self, inbox: u64) -> Vec<UnloggedHeartbeat> {
-        let mut lately = self.lately();
+        let mut lately = self.lately.lock();
         let (mut lost, mut kept) = (Vec::new(), VecDeque::with_capacity(lately.heartbeats.len()));
         for heartbeat in lately.heartbeats.drain(..) {
             if heartbeat.inbox != inbox && lost.len() < AGAIN_MAX {
@@ -266,7 +259,7 @@ impl UnloggedHeartbeats {
     }
 
     pub(crate) fn put_back(&self, lost: Vec<UnloggedHeartbeat>) {
-        let mut lately = self.lately();
+        let mut lately = self.lately.lock();
         for heartbeat in lost.into_iter().rev() {
             lately.heartbeats.push_front(heartbeat);
         }
@@ -309,7 +302,7 @@ mod tests {
         let now = Instant::now();
         note(&unlogged, 7, 3, &["a"], now);
         note(&unlogged, 7, 3, &["b"], now);
-        assert_eq!(unlogged.lately().heartbeats.len(), 2, "the fourth tick carries them");
+        assert_eq!(unlogged.lately.lock().heartbeats.len(), 2, "the fourth tick carries them");
         note(&unlogged, 7, 4, &["c"], now);
         assert_eq!(ids(&unlogged.take_lost(0)), ["c"]);
     }

@@ -6,12 +6,9 @@
 //! Neighbours: `inbox` has the heartbeats, `batch` fills in the time, `state::clock` says why a late tick is harmless
 //! and an early one cannot be.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use crate::{
@@ -190,7 +187,7 @@ impl Duties {
     /// Says when most of a service begins and ends to expire.
     fn report_spread(&self) {
         let now: BTreeSet<Arc<str>> = self.replica.read(|state| state.registry().spread().cloned().collect());
-        let mut told = self.spread.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.spread.lock();
         for service in now.difference(&told) {
             tracing::warn!(%service, "more than half of a service's instances missed their heartbeats: they expire over {SPREAD_TICKS} s, except those that send one meanwhile");
         }

@@ -17,7 +17,7 @@ pub(super) mod status;
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -25,6 +25,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use gogate_proto::v1;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -130,11 +131,11 @@ impl Differences {
 
     /// Notes what became of the state that differed.
     pub(crate) fn note(&self, what: String) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = what;
+        *self.last.lock() = what;
     }
 
     fn last(&self) -> String {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last.lock().clone()
     }
 }
 
@@ -144,7 +145,7 @@ impl Node {
     /// What this node says of itself when it is asked.
     pub(crate) fn status_reply(&self, request: v1::StatusRequest) -> v1::StatusReply {
         let budgets = self.budgets.get().filter(|_| !request.without_budgets);
-        let report = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let report = self.report.lock().clone();
         v1::StatusReply {
             node: self.id,
             name: self.profile.configured.name.clone(),

@@ -2,11 +2,9 @@
 //!
 //! Neighbours: `activation` has every node asked, `peers` passes the question on, the control plane replies.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Dry runs that wait at a node; further ones wait at who asks for them.
@@ -59,13 +57,13 @@ impl Readiness {
     /// The dry runs that this node is asked for from now on. One holder at a time.
     pub(crate) fn dry_runs(&self) -> mpsc::Receiver<DryRun> {
         let (sender, dry_runs) = mpsc::channel(DRY_RUNS_MAX);
-        *self.dry_runs.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *self.dry_runs.lock() = Some(sender);
         dry_runs
     }
 
     /// Whether this node could run a document; none: it cannot say.
     pub(crate) async fn dry_run(&self, content: Arc<str>) -> Option<Result<(), String>> {
-        let sender = self.dry_runs.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let sender = self.dry_runs.lock().clone()?;
         let (reply, replied) = oneshot::channel();
         sender.send(DryRun { content, reply }).await.ok()?;
         replied.await.ok()

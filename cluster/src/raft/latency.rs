@@ -3,12 +3,9 @@
 //! The timeouts in [`Timers`](crate::Timers) suit a local network and a fast disk. Each is extended by the delays that the
 //! awaited step depends on, so that a cluster across regions needs no tuning and a local cluster fails over quickly.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::state::NodeId;
@@ -57,13 +54,9 @@ impl Samples {
 // === impl Latency ===
 
 impl Latency {
-    fn measurements(&self) -> MutexGuard<'_, Measurements> {
-        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a call to `peer`. A short partition delays all calls that are in flight, and must count as one outlier.
     pub(super) fn record_round_trip(&self, peer: NodeId, started: Instant, ended: Instant) {
-        let round_trips = &mut self.measurements().round_trips;
+        let round_trips = &mut self.measurements.lock().round_trips;
         if !round_trips.contains_key(&peer) {
             // The estimate starts from that of the other peers, because the first sample may be an outlier too.
             let usual = round_trips.values().map(|(samples, _)| samples.median()).max();
@@ -80,33 +73,37 @@ impl Latency {
 
     /// Marks the start of the log writer's work, or with `None` its end.
     pub(super) fn set_writing(&self, since: Option<Instant>) {
-        self.measurements().writing_since = since;
+        self.measurements.lock().writing_since = since;
     }
 
     pub(super) fn record_sync(&self, duration: Duration) {
-        self.measurements().syncs.record(duration);
+        self.measurements.lock().syncs.record(duration);
     }
 
     /// Returns the round trip to `peer`, or zero if it was not measured.
     pub(crate) fn round_trip_to(&self, peer: NodeId) -> Duration {
-        self.measurements().round_trips.get(&peer).map_or(Duration::ZERO, |(samples, _)| samples.median())
+        self.measurements
+            .lock()
+            .round_trips
+            .get(&peer)
+            .map_or(Duration::ZERO, |(samples, _)| samples.median())
     }
 
     /// Returns the round trip to the slowest peer that responded recently.
     pub(crate) fn round_trip(&self) -> Duration {
-        let measurements = self.measurements();
+        let measurements = self.measurements.lock();
         let recent = measurements.round_trips.values().filter(|(_, at)| at.elapsed() < SAMPLE_AGE_MAX);
         recent.map(|(samples, _)| samples.median()).max().unwrap_or_default()
     }
 
     /// Returns how long a sync of this node's disk takes.
     pub(crate) fn disk(&self) -> Duration {
-        self.measurements().syncs.median().min(DISK_LATENCY_MAX)
+        self.measurements.lock().syncs.median().min(DISK_LATENCY_MAX)
     }
 
     /// Returns whether the current disk write is taking much longer than usual.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        let measurements = self.measurements();
+        let measurements = self.measurements.lock();
         let limit = DISK_STALL + 2 * measurements.syncs.median().min(DISK_LATENCY_MAX);
         measurements.writing_since.is_some_and(|since| since.elapsed() > limit)
     }

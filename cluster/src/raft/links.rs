@@ -6,13 +6,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{
-        Arc, Mutex, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use gogate_proto::v1::peer_client::PeerClient;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tonic::{
     Code, Request, Response, Status,
@@ -117,7 +118,7 @@ impl Links {
     /// From now on calls name this cluster.
     pub(crate) fn set_cluster(&self, uuid: &str) {
         let value = AsciiMetadataValue::try_from(uuid).ok();
-        *self.shared.cluster.write().unwrap_or_else(PoisonError::into_inner) = value;
+        *self.shared.cluster.write() = value;
     }
 
     /// From now on these addresses are called even if nobody there proves to know the secret.
@@ -139,7 +140,7 @@ impl Links {
 
     /// Returns the connection to a member, at its confirmed address.
     pub(crate) fn member(&self, id: NodeId, node: &NodeRecord) -> Link {
-        let cluster = self.shared.cluster.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let cluster = self.shared.cluster.read().clone();
         let target = Target {
             id,
             cluster,
@@ -151,12 +152,12 @@ impl Links {
 
     /// Replaces the confirmed moves.
     pub(crate) fn set_moves(&self, moves: BTreeMap<NodeId, ConfirmedMove>) {
-        *self.shared.moves.write().unwrap_or_else(PoisonError::into_inner) = moves;
+        *self.shared.moves.write() = moves;
     }
 
     /// Returns a member's new address if its move away from `address` was confirmed.
     pub(crate) fn moved_to(&self, id: NodeId, address: &str) -> Option<String> {
-        let moves = self.shared.moves.read().unwrap_or_else(PoisonError::into_inner);
+        let moves = self.shared.moves.read();
         moves.get(&id).filter(|moved| moved.from == address).map(|moved| moved.to.clone())
     }
 
@@ -166,7 +167,7 @@ impl Links {
     }
 
     fn link(&self, address: &str, target: Option<Target>) -> Link {
-        let mut channels = self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.shared.channels.lock();
         let channel = match channels.get(address) {
             Some(channel) => channel.clone(),
             None => {
@@ -186,7 +187,7 @@ impl Links {
 
     /// Drops all shared connections.
     pub(crate) fn close(&self) {
-        self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.shared.channels.lock().clear();
     }
 }
 
@@ -242,7 +243,7 @@ impl Link {
         if !matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::NotFound) {
             return;
         }
-        let mut refusals = self.shared.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.shared.refusals.lock();
         if refusals.len() < REFUSALS_MAX && refusals.insert(format!("{} {}", self.address, status.message()))
         {
             tracing::warn!(peer = self.address, "a peer refuses this node: {}", status.message());

@@ -5,10 +5,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::state::NodeId;
@@ -35,18 +35,14 @@ struct LastResponse {
 // === impl Liveness ===
 
 impl Liveness {
-    fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Forgets all members, when this node stops leading.
     pub(crate) fn clear(&self) {
-        *self.record() = Record::default();
+        *self.record.lock() = Record::default();
     }
 
     /// Adds to the silence of each of `members`, and forgets all other nodes. A new member starts as if it had just responded.
     pub(crate) fn advance(&self, members: impl Iterator<Item = (NodeId, Duration)>) {
-        let mut record = self.record();
+        let mut record = self.record.lock();
         let mut before = std::mem::take(&mut record.members);
         let aged = |(id, period)| match before.remove(&id) {
             Some(last) => (id, LastResponse { silence: last.silence + period, ..last }),
@@ -57,34 +53,40 @@ impl Liveness {
 
     /// Records that a member accepted a message of this leader.
     pub(crate) fn record_response(&self, id: NodeId) {
-        if let Some(last) = self.record().members.get_mut(&id) {
+        if let Some(last) = self.record.lock().members.get_mut(&id) {
             *last = LastResponse::now();
         }
     }
 
     /// Returns how long a member has not responded.
     pub(crate) fn silence_of(&self, id: NodeId) -> Duration {
-        self.record().members.get(&id).map_or(Duration::ZERO, |last| last.silence)
+        self.record.lock().members.get(&id).map_or(Duration::ZERO, |last| last.silence)
     }
 
     /// Returns the members that have not responded for `duration` or longer.
     pub(crate) fn silent_for(&self, duration: Duration) -> BTreeSet<NodeId> {
-        self.record().members.iter().filter(|(_, last)| last.silence >= duration).map(|(id, _)| *id).collect()
+        self.record
+            .lock()
+            .members
+            .iter()
+            .filter(|(_, last)| last.silence >= duration)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Returns the time of a member's last response.
     pub(crate) fn last_response(&self, id: NodeId) -> Option<Instant> {
-        self.record().members.get(&id).map(|last| last.at)
+        self.record.lock().members.get(&id).map(|last| last.at)
     }
 
     /// Sets the time at which [`Self::has_quorum`] turns false. A leader that is a majority by itself has no deadline.
     pub(crate) fn set_quorum_deadline(&self, deadline: Option<Instant>) {
-        self.record().quorum_deadline = deadline;
+        self.record.lock().quorum_deadline = deadline;
     }
 
     /// Returns whether a majority responded recently.
     pub(super) fn has_quorum(&self) -> bool {
-        self.record().quorum_deadline.is_none_or(|deadline| Instant::now() < deadline)
+        self.record.lock().quorum_deadline.is_none_or(|deadline| Instant::now() < deadline)
     }
 }
 

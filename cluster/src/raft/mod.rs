@@ -30,7 +30,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -43,6 +43,7 @@ use openraft::{
     error::{ClientWriteError, RaftError},
     metrics::{RaftMetrics, RaftServerMetrics},
 };
+use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 
 pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
@@ -557,7 +558,7 @@ impl Roles {
 
     pub(crate) fn membership(&self) -> Arc<Membership> {
         let stored = self.metrics.borrow().membership_config.clone();
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if !Arc::ptr_eq(&known.0, &stored) {
             let voters = stored.membership().get_joint_config().clone();
             let nodes = stored.nodes().map(|(id, node)| (*id, node.clone())).collect();

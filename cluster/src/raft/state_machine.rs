@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeSet,
     io::{self, SeekFrom},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use openraft::{
     Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership,
     storage::RaftStateMachine,
 };
+use parking_lot::{Mutex, RwLock};
 use tokio::{
     io::{AsyncReadExt, AsyncSeekExt},
     sync::{broadcast, watch},
@@ -111,7 +112,7 @@ impl Replica {
 
     pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
         // A panic in another reader leaves the state as it was.
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.state.read())
     }
 
     /// The log index that the state has reached; changes after the state.
@@ -127,11 +128,11 @@ impl Replica {
 
     /// Returns the time since the last entry was applied.
     pub(crate) fn idle_for(&self) -> Duration {
-        self.applied_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.applied_at.lock().elapsed()
     }
 
     fn set_applied(&self, index: u64) {
-        *self.applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.applied_at.lock() = Instant::now();
         self.applied.send_replace(index);
     }
 
@@ -145,7 +146,7 @@ impl Replica {
 
     /// What this replica held at `index`, or at the last entry if that is before it; none: it is not known any more.
     pub(crate) fn held_at(&self, index: u64) -> Option<HashAt> {
-        self.trail().at(index)
+        self.trail.lock().at(index)
     }
 
     /// Like [`Self::held_at`], but it reaches far back, and misses a difference that began after the last mark.
@@ -183,17 +184,13 @@ impl Replica {
 
     /// The whole state as it was at the last checkpoint.
     pub(crate) fn checkpoint(&self) -> Option<HashAt> {
-        self.trail().checkpoint
+        self.trail.lock().checkpoint
     }
 
     /// Whether the promotion of this member is yet to be committed, or to begin: until then the cluster cannot lose another voter
     /// for it.
     pub(crate) fn is_learner(&self, id: NodeId) -> bool {
-        self.learners.lock().unwrap_or_else(PoisonError::into_inner).contains(&id)
-    }
-
-    fn trail(&self) -> MutexGuard<'_, Trail> {
-        self.trail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.learners.lock().contains(&id)
     }
 
     /// Also returns the state as it was at a checkpoint, if one was among the entries.
@@ -203,9 +200,9 @@ impl Replica {
         let mut checkpoint = None;
         let secrets = |state: &State| (state.format(), state.sealed().revision(), state.members().count());
         let have_secrets_changed = {
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state.write();
             let before = secrets(&state);
-            let mut trail = self.trail();
+            let mut trail = self.trail.lock();
             for Committed { position, digest, batch } in entries {
                 let LogPosition { term, node, index } = position;
                 let mut changes = Vec::new();
@@ -236,7 +233,7 @@ impl Replica {
 
     fn note_checkpoint(&self, index: u64, state: &Frozen) {
         let hash = state::first_bytes(&state::digest(&codec::encode_state(state)));
-        self.trail().checkpoint = Some(HashAt { index, hash });
+        self.trail.lock().checkpoint = Some(HashAt { index, hash });
     }
 
     /// Puts in its place what a snapshot holds up to the entry `applied`.
@@ -247,8 +244,8 @@ impl Replica {
         }
         let index = state.index();
         {
-            let mut current = self.state.write().unwrap_or_else(PoisonError::into_inner);
-            *self.trail() = trail;
+            let mut current = self.state.write();
+            *self.trail.lock() = trail;
             *current = state;
         }
         self.sealed.send_replace(());
@@ -277,7 +274,7 @@ impl StateMachine {
         let mut machine = Self { replica, applied: None, membership, store, log: Durable::all() };
         if let Some(snapshot) = machine.store.snapshots.newest()? {
             let meta = machine.restore(&snapshot)?;
-            *machine.store.newest() = Some(meta);
+            *machine.store.newest.lock() = Some(meta);
         }
         Ok(machine)
     }
@@ -307,7 +304,7 @@ impl StateMachine {
         let voters = membership.membership().get_joint_config().first();
         let ids = membership.nodes().map(|(id, _)| *id);
         let learners = ids.filter(|id| voters.is_none_or(|voters| !voters.contains(id))).collect();
-        *self.replica.learners.lock().unwrap_or_else(PoisonError::into_inner) = learners;
+        *self.replica.learners.lock() = learners;
         self.membership = membership;
     }
 
@@ -398,7 +395,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         file.read_to_end(&mut received).await.map_err(|error| convert::cannot_read(&error))?;
         let store = self.store.clone();
         let snapshot = blocking(move || {
-            let _newest = store.newest();
+            let _newest = store.newest.lock();
             let snapshot = store.snapshots.install(&received.into(), |snapshot| {
                 store.formats.admit(codec::format_of(&snapshot.state))
             })?;
@@ -408,7 +405,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         .await?;
         let meta = self.restore(&snapshot).map_err(|error| convert::cannot_read(&error))?;
         tracing::info!(index = snapshot.index, "snapshot installed");
-        *self.store.newest() = Some(meta);
+        *self.store.newest.lock() = Some(meta);
         Ok(())
     }
 
@@ -431,19 +428,15 @@ async fn blocking<T: Send + 'static>(
 // === impl SnapshotStore ===
 
 impl SnapshotStore {
-    fn newest(&self) -> MutexGuard<'_, Option<Meta>> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn current(&self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        let newest = self.newest();
+        let newest = self.newest.lock();
         let Some(meta) = newest.clone() else { return Ok(None) };
         let Some(file) = self.snapshots.newest_file()? else { return Ok(None) };
         Ok(Some(Snapshot { meta, snapshot: Box::new(file) }))
     }
 
     fn keep(&self, meta: Meta, snapshot: &storage::Snapshot) -> Result<(), StorageError> {
-        let mut newest = self.newest();
+        let mut newest = self.newest.lock();
         self.snapshots.write(snapshot)?;
         self.covered.send_replace(self.snapshots.newest_index());
         // A newer one may have been installed meanwhile; then that one stays.

@@ -14,7 +14,7 @@ use std::{
     io,
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
@@ -23,6 +23,7 @@ use std::{
 
 use futures_util::{TryFutureExt, future::MapErr, task::AtomicWaker};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{mpsc, watch},
@@ -179,7 +180,7 @@ pub(crate) async fn accept(
 fn tell_once(told: &Mutex<BTreeSet<String>>, what: &str, error: &io::Error) {
     let error = error.to_string();
     let kind = format!("{what}: {}", error.replace(|letter: char| letter.is_ascii_digit(), ""));
-    let mut told = told.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut told = told.lock();
     if told.len() < KINDS_MAX && told.insert(kind) {
         tracing::warn!("{what}: {error}");
     }
@@ -221,7 +222,7 @@ impl Shown {
 
     /// Whether the certificate is for the host of `address`, by which its owner says to be reached.
     pub(crate) fn is_for(&self, address: &str) -> Result<(), String> {
-        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut found = self.found.lock();
         if found.as_deref() == Some(address) {
             return Ok(());
         }

@@ -6,10 +6,9 @@
 //! follows calls nobody but its leader. Neighbours: `membership::upgrade` says who they are, `stream` connects, `peers` hears who
 //! calls.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeSet;
+
+use parking_lot::Mutex;
 
 /// The addresses of members that may be of that release.
 #[derive(Debug, Default)]
@@ -26,16 +25,12 @@ struct Known {
 // === impl UnprovenMembers ===
 
 impl UnprovenMembers {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn set(&self, members: BTreeSet<String>) {
-        self.known().members = members;
+        self.known.lock().members = members;
     }
 
     pub(super) fn note_proven(&self, address: &str) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if !known.proven.contains(address) {
             known.proven.insert(address.to_owned());
         }
@@ -43,12 +38,12 @@ impl UnprovenMembers {
 
     /// Members of that release are there, and others may go back to it.
     pub(super) fn forget_proven(&self) {
-        self.known().proven.clear();
+        self.known.lock().proven.clear();
     }
 
     /// Whether the node there may be called although it proves nothing.
     pub(super) fn allows(&self, address: &str) -> bool {
-        let known = self.known();
+        let known = self.known.lock();
         known.members.contains(address) && !known.proven.contains(address)
     }
 }

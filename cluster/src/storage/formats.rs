@@ -11,8 +11,9 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
+
+use parking_lot::Mutex;
 
 use super::{
     checked_text::{seal_text, unseal_text},
@@ -78,7 +79,7 @@ impl Formats {
             );
             return Err(StorageError::Refused { path: self.path.clone(), problem });
         }
-        let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.noted.lock();
         if format > *noted {
             let text = seal_text(&format!("format {format}, written by gogate {BUILD}"));
             disk().replace(&self.path, text.as_bytes())?;

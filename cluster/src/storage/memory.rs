@@ -1,12 +1,9 @@
 //! The log in memory: the twin of `sled` for tests and throw-away nodes. Durable for as long as the process.
 
-use std::{
-    collections::BTreeMap,
-    ops::Range,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::{
     error::StorageError,
@@ -27,15 +24,9 @@ struct Contents {
 
 // === impl MemoryLog ===
 
-impl MemoryLog {
-    fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl LogStore for MemoryLog {
     fn indexes(&self) -> Range<u64> {
-        let contents = self.contents();
+        let contents = self.contents.lock();
         match (contents.records.first_key_value(), contents.records.last_key_value()) {
             (Some((first, _)), Some((last, _))) => *first..*last + 1,
             _ => 0..0,
@@ -43,27 +34,27 @@ impl LogStore for MemoryLog {
     }
 
     fn append(&self, first: u64, records: &[Bytes]) -> Result<(), StorageError> {
-        self.contents().records.extend((first..).zip(records.iter().cloned()));
+        self.contents.lock().records.extend((first..).zip(records.iter().cloned()));
         Ok(())
     }
 
     fn truncate(&self, index: u64) -> Result<(), StorageError> {
-        self.contents().records.split_off(&index);
+        self.contents.lock().records.split_off(&index);
         Ok(())
     }
 
     fn purge(&self, index: u64) -> Result<(), StorageError> {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         contents.records = contents.records.split_off(&(index + 1));
         Ok(())
     }
 
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError> {
-        Ok(self.contents().records.range(range).map(|(_, record)| record.clone()).collect())
+        Ok(self.contents.lock().records.range(range).map(|(_, record)| record.clone()).collect())
     }
 
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError> {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         match value {
             Some(value) => contents.meta.insert(meta, Bytes::copy_from_slice(value)),
             None => contents.meta.remove(&meta),
@@ -72,7 +63,7 @@ impl LogStore for MemoryLog {
     }
 
     fn get(&self, meta: Meta) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.contents().meta.get(&meta).cloned())
+        Ok(self.contents.lock().meta.get(&meta).cloned())
     }
 
     fn barrier(&self) -> Result<(), StorageError> {

@@ -74,15 +74,13 @@ use std::{
     ops::Range,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    sync::{
-        Mutex, PoisonError, RwLock,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     thread,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
 use self::records::{CHUNK, Records, chunks, each_record, record_key, sled_error, unsealed};
@@ -197,7 +195,7 @@ impl SledLog {
         }
         OsFiles.sync_directory(path)?;
         log.barrier()?;
-        log.watermark.lock().unwrap_or_else(PoisonError::into_inner).file.sync_all().map_err(io)?;
+        log.watermark.lock().file.sync_all().map_err(io)?;
         Ok(log)
     }
 
@@ -213,7 +211,7 @@ impl SledLog {
         fill: impl FnOnce(&mut sled::Batch, &mut Head) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.begin_write(bytes)?;
-        let mut current = self.head.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.head.write();
         let mut head = current.clone();
         let mut batch = sled::Batch::default();
         fill(&mut batch, &mut head)?;
@@ -249,7 +247,7 @@ impl SledLog {
     }
 
     fn head(&self) -> Head {
-        self.head.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.head.read().clone()
     }
 
     fn damaged(&self, problem: String) -> StorageError {
@@ -305,7 +303,7 @@ impl LogStore for SledLog {
             });
         }
         self.begin_write(bytes)?;
-        let mut head = self.head.write().unwrap_or_else(PoisonError::into_inner);
+        let mut head = self.head.write();
         for (index, record) in numbered {
             let sealed = head.seal(index, record);
             head.admit(index, &sealed).map_err(|problem| self.invalid(problem))?;
@@ -370,7 +368,7 @@ impl LogStore for SledLog {
 
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError> {
         // Held to the end, so that no record is removed while they are gathered.
-        let head = self.head.read().unwrap_or_else(PoisonError::into_inner);
+        let head = self.head.read();
         let range = range.start.max(head.first)..range.end.min(head.next);
         if range.is_empty() {
             return Ok(Vec::new());
@@ -404,7 +402,7 @@ impl LogStore for SledLog {
     }
 
     fn get(&self, meta: Meta) -> Result<Option<Bytes>, StorageError> {
-        let head = self.head.read().unwrap_or_else(PoisonError::into_inner);
+        let head = self.head.read();
         guard::quietly(&self.path, || read_meta(&self.db, &self.path, &head, meta))
     }
 
@@ -420,7 +418,7 @@ impl LogStore for SledLog {
             self.file.sync_data().map_err(|source| StorageError::Io { path: self.path.join("db"), source })
         })
         .and_then(|()| {
-            let mut watermark = self.watermark.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut watermark = self.watermark.lock();
             watermark
                 .raise(writes)
                 .map_err(|source| StorageError::Io { path: self.path.join("watermark"), source })

@@ -9,13 +9,11 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
 
 use super::{disk::disk, error::StorageError, files::OpenFile};
 
@@ -115,7 +113,7 @@ impl Snapshots {
     /// The last log index that is in the newest snapshot.
     #[must_use]
     pub fn newest_index(&self) -> Option<u64> {
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.newest.lock()
     }
 
     /// The newest snapshot's file, to send it as it is. It stays readable when a newer one takes its place.
@@ -128,7 +126,7 @@ impl Snapshots {
     /// Keeps a snapshot; returns when it is on the disk, and the older ones are gone. One that is older than
     /// the newest is not kept.
     pub fn write(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         if self.closed.load(Ordering::Relaxed) {
             let source = io::Error::other("this node has closed its data folder");
             return Err(StorageError::Io { path: self.path.clone(), source });
@@ -153,7 +151,7 @@ impl Snapshots {
     /// Refuses to write from now on, and returns when nobody writes: the library does not wait for a snapshot that it
     /// began.
     pub fn close(&self) {
-        let _writer = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.newest.lock();
         self.closed.store(true, Ordering::Relaxed);
     }
 

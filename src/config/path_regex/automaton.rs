@@ -8,9 +8,10 @@ use std::{
     collections::HashMap,
     fmt,
     panic::{RefUnwindSafe, UnwindSafe},
-    sync::{Arc, LazyLock, Mutex, PoisonError, Weak},
+    sync::{Arc, LazyLock, Weak},
 };
 
+use parking_lot::Mutex;
 use regex_automata::{
     Anchored, Input, MatchKind, PatternSet,
     hybrid::dfa::{Cache, DFA},
@@ -98,7 +99,7 @@ impl Automaton {
         let texts = || texts.iter().map(|text| text.as_ref());
         // No text has this byte.
         let key = sha256(texts().flat_map(|text| text.bytes().chain([0xff])).collect::<Vec<u8>>());
-        let built = || BUILT.lock().unwrap_or_else(PoisonError::into_inner);
+        let built = || BUILT.lock();
         if let Some(known) = built().get(&key).and_then(Weak::upgrade) {
             return Ok(known);
         }

@@ -1,10 +1,8 @@
 //! As much of JSON Schema (draft 2020-12) as the schema of the gateway document and the admin API's OpenAPI document use. A keyword beyond that fails the test that meets it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 /// A schema to hold values to.
@@ -89,7 +87,7 @@ impl Schema {
             ("required", Value::Object(fields)) => has_all(fields, rule),
             ("pattern", Value::String(text)) => {
                 let pattern = rule.as_str().unwrap();
-                let mut patterns = self.patterns.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut patterns = self.patterns.lock();
                 let built = patterns.entry(pattern.to_owned()).or_insert_with(|| pattern.parse().unwrap());
                 built.is_match(text)
             }

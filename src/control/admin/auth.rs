@@ -8,7 +8,7 @@ use std::{
     collections::HashMap,
     fmt,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -16,6 +16,7 @@ use arc_swap::ArcSwap;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use gogate_cluster::state::Registrar;
 use http::{HeaderMap, HeaderName, Version, header};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
@@ -275,8 +276,8 @@ impl Access {
         self.refused().tells(origin.address.ip().to_canonical(), Instant::now())
     }
 
-    fn refused(&self) -> std::sync::MutexGuard<'_, Refused> {
-        self.refused.lock().expect("nothing panics under this lock")
+    fn refused(&self) -> parking_lot::MutexGuard<'_, Refused> {
+        self.refused.lock()
     }
 }
 

@@ -6,13 +6,14 @@
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::response::{Body, Response, Watching};
@@ -107,13 +108,9 @@ impl Slot {
         Self { activity: Mutex::new(activity), changed: Notify::new() }
     }
 
-    fn activity(&self) -> MutexGuard<'_, Activity> {
-        self.activity.lock().expect("nothing panics under this lock")
-    }
-
     /// Notes that bytes arrived. Over HTTP/1.1 they begin the head of the next call unless one is under way.
     pub(super) fn received(&self, is_http1: bool) {
-        let mut activity = self.activity();
+        let mut activity = self.activity.lock();
         if activity.calls == 0 && activity.has_head != is_http1 {
             (activity.has_head, activity.since) = (is_http1, Instant::now());
         }
@@ -122,19 +119,19 @@ impl Slot {
     /// In which order connections make room for others: the one that has been idle for longest, or else the one whose
     /// calls have lasted for longest. None: it may stay.
     pub(super) fn eviction_order(&self) -> Option<(bool, Instant)> {
-        let activity = self.activity();
+        let activity = self.activity.lock();
         activity.is_evictable().then_some((activity.calls > 0, activity.since))
     }
 
     /// Has the connection end if it may still be closed then.
     pub(super) fn evict(&self) {
-        self.activity().is_needed = true;
+        self.activity.lock().is_needed = true;
         self.changed.notify_one();
     }
 
     /// Whether a stream is being sent, and nothing else happens.
     pub(super) fn is_streaming(&self) -> bool {
-        self.activity().is_streaming()
+        self.activity.lock().is_streaming()
     }
 
     /// Returns when the connection has to end; whether because its place is needed.
@@ -142,9 +139,9 @@ impl Slot {
         loop {
             // A head that begins from now on does not wake this, and ends no sooner.
             let soon = Instant::now() + HEAD_TIMEOUT;
-            let end = self.activity().end().map_or(soon, |end| end.min(soon));
+            let end = self.activity.lock().end().map_or(soon, |end| end.min(soon));
             let _ = tokio::time::timeout_at(end, self.changed.notified()).await;
-            let mut activity = self.activity();
+            let mut activity = self.activity.lock();
             if std::mem::take(&mut activity.is_needed) && activity.is_evictable() {
                 return true;
             }
@@ -203,7 +200,7 @@ impl Tracked {
     }
 
     fn count(slot: &Slot, before: Option<Stage>, after: Option<Stage>) {
-        let mut activity = slot.activity();
+        let mut activity = slot.activity.lock();
         let was_idle = activity.calls == 0;
         if let Some(stage) = after {
             activity.count(stage, |count, change| *count += change);
@@ -260,7 +257,7 @@ impl http_body::Body for TrackedBody {
         let Self { body, call } = self.get_mut();
         if matches!(body, Body::Stream(_)) {
             // More is asked for only when there is room: the client takes what it is sent.
-            call.slot.activity().taken = Instant::now();
+            call.slot.activity.lock().taken = Instant::now();
         }
         Pin::new(body).poll_frame(context)
     }

@@ -4,14 +4,11 @@
 //! beside the thread that other calls need. Neighbours: `observation` on every node says what it sees; `observed`,
 //! `backends` and `history` put it together.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::{Cluster, Member};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -61,7 +58,7 @@ impl Views {
 
     /// The response for all who make this selection.
     pub(super) fn backends(&self, selection: &Selection) -> Arc<Fresh<Bytes>> {
-        let mut kept = self.backends.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.backends.lock();
         let known =
             kept.iter().position(|(known, _)| known == selection).and_then(|place| kept.remove(place));
         let (selection, shared) = known.unwrap_or_else(|| (selection.clone(), Arc::default()));

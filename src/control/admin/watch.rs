@@ -9,11 +9,7 @@
 //! more: one read of the ring, or a snapshot that it shares, and that for [`SNAPSHOT_DEADLINE`] at most. Neighbours:
 //! `control::watch` says what comes next.
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
@@ -25,6 +21,7 @@ use gogate_proto::v1::{self, watch_event};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -309,7 +306,7 @@ impl Sending {
     /// What comes next of the snapshot.
     fn piece(&mut self) -> Option<Bytes> {
         let shared = self.pieces.as_ref()?;
-        let mut pieces = shared.lock().expect("nothing panics under this lock");
+        let mut pieces = shared.lock();
         let Some(left) = &mut *pieces else {
             // In the middle of an event nothing can be told.
             drop(pieces);
@@ -343,7 +340,7 @@ impl Sending {
             tokio::spawn(async move {
                 tokio::time::sleep(SNAPSHOT_DEADLINE).await;
                 if let Some(pieces) = pieces.upgrade() {
-                    pieces.lock().expect("nothing panics under this lock").take();
+                    pieces.lock().take();
                 }
             });
         }

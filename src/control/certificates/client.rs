@@ -5,7 +5,7 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -18,6 +18,7 @@ use hyper_util::{
     rt::TokioExecutor,
 };
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{failure::OrderFailure, record::now};
@@ -98,7 +99,7 @@ impl Client {
     }
 
     fn last(&self) -> LastResponse {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last.lock()
     }
 
     async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<Response<Bytes>, String> {
@@ -108,14 +109,13 @@ impl Client {
         }
         let agent = HeaderValue::from_static(concat!("gogate/", env!("CARGO_PKG_VERSION"), " instant-acme"));
         request.headers_mut().insert(header::USER_AGENT, agent);
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).retry_after = None;
+        self.last.lock().retry_after = None;
         let exchange = async {
             let response = self.http.request(request).await.map_err(|error| root_cause(&error))?;
             let (head, body) = response.into_parts();
             let body = Limited::new(body, BYTES_MAX).collect().await;
             let body = body.map_err(|_| format!("the response ended early or exceeds {BYTES_MAX} bytes"))?;
-            *self.last.lock().unwrap_or_else(PoisonError::into_inner) =
-                LastResponse::of(&head.headers, now());
+            *self.last.lock() = LastResponse::of(&head.headers, now());
             Ok(Response::from_parts(head, body.to_bytes()))
         };
         let late = || format!("no response within {} s", TIMEOUT.as_secs());

@@ -4,13 +4,10 @@
 //! that no restart shows a self-signed or an older one; a record that cannot be read changes nothing. Neighbours: `publish`
 //! shows each new table, `admin::certificates` asks.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use gogate_cluster::Cluster;
+use parking_lot::Mutex;
 use prometheus::proto::MetricFamily;
 use tokio::{sync::watch, time::Instant};
 
@@ -83,10 +80,6 @@ pub enum Renewing {
     Failed(String),
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 // === impl Certificates ===
 
 impl Certificates {
@@ -123,7 +116,7 @@ impl Certificates {
 
     async fn fill(&self, table: &RoutingTable) {
         let certificates = &table.routing.certificates;
-        let before = lock(&self.0.known).clone();
+        let before = self.0.known.lock().clone();
         let read = |name: &str| (name.to_owned(), self.read(name, before.get(name)));
         let known: BTreeMap<String, Known> = certificates.managed().map(|(name, _)| read(name)).collect();
         let revisions =
@@ -137,8 +130,8 @@ impl Certificates {
             let Known { certified, revision, .. } = known.get(name).cloned().unwrap_or_default();
             managed.show(certified, revision);
         }
-        lock(&self.0.counts).retain(|name, _| known.contains_key(name));
-        *lock(&self.0.known) = known;
+        self.0.counts.lock().retain(|name, _| known.contains_key(name));
+        *self.0.known.lock() = known;
     }
 
     fn read(&self, name: &str, before: Option<&Known>) -> Known {
@@ -170,11 +163,11 @@ impl Certificates {
 
     /// An empty one, if the certificate is yet to be read.
     pub(super) fn record(&self, name: &str) -> Arc<Record> {
-        lock(&self.0.known).get(name).map(|known| Arc::clone(&known.record)).unwrap_or_default()
+        self.0.known.lock().get(name).map(|known| Arc::clone(&known.record)).unwrap_or_default()
     }
 
     pub(super) fn count(&self, name: &str, is_issued: bool) {
-        lock(&self.0.counts).entry(name.to_owned()).or_default()[usize::from(is_issued)] += 1;
+        self.0.counts.lock().entry(name.to_owned()).or_default()[usize::from(is_issued)] += 1;
     }
 
     /// Waits until every live node shows the certificate's record at `revision`; returns those that do not after `timeout`.
@@ -195,14 +188,14 @@ impl Certificates {
     /// Why this node cannot read the record of a certificate that the cluster orders.
     #[must_use]
     pub fn problem(&self, name: &str) -> Option<String> {
-        let is_ordered = lock(&self.0.known).contains_key(name);
+        let is_ordered = self.0.known.lock().contains_key(name);
         self.0.secrets.problem().filter(|_| is_ordered)
     }
 
     /// Where the certificate stands that is ordered so.
     #[must_use]
     pub fn progress(&self, name: &str, acme: &Acme) -> Progress {
-        let before = lock(&self.0.known).get(name).cloned();
+        let before = self.0.known.lock().get(name).cloned();
         let Known { revision, record, certified } = self.read(name, before.as_ref());
         let issuer = record.issued.as_ref().and_then(|issued| issued.directory.clone());
         let is_issued = certified.is_some_and(|one| acme.domains.iter().all(|domain| one.covers(domain)))
@@ -264,7 +257,7 @@ impl Certificates {
     /// For a scrape.
     #[must_use]
     pub fn families(&self) -> Vec<MetricFamily> {
-        let (known, counts) = (lock(&self.0.known).clone(), lock(&self.0.counts).clone());
+        let (known, counts) = (self.0.known.lock().clone(), self.0.counts.lock().clone());
         if known.is_empty() {
             return Vec::new();
         }

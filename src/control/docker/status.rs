@@ -3,13 +3,10 @@
 //! Invariant: a notice is logged when it appears, and names labels and rules, never the values of middlewares. Neighbour: `observation` tells
 //! other nodes.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use gogate_cluster::Cluster;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -56,10 +53,6 @@ pub(super) enum Author {
     Writer,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The duties of each member; none of those that do not respond.
 pub(super) async fn duties_of_all(cluster: &Cluster) -> Vec<Option<Duties>> {
     let said = cluster.member_observations(DUTIES, ASK_TIMEOUT).await;
@@ -83,21 +76,21 @@ impl Status {
 
     /// For the view [`DUTIES`].
     pub fn duties(&self) -> Duties {
-        lock(&self.duties).clone()
+        self.duties.lock().clone()
     }
 
     /// For the view [`NOTICES`].
     pub fn notices(&self) -> Vec<Notice> {
-        lock(&self.notices).iter().flatten().take(TOLD_MAX).cloned().collect()
+        self.notices.lock().iter().flatten().take(TOLD_MAX).cloned().collect()
     }
 
     pub(super) fn set_engine(&self, engine: &str) {
-        lock(&self.duties).engine = Some(engine.to_owned());
+        self.duties.lock().engine = Some(engine.to_owned());
     }
 
     /// Replaces the notices of an author.
     pub(super) fn say(&self, author: Author, notices: BTreeSet<Notice>) {
-        let known = &mut lock(&self.notices)[author as usize];
+        let known = &mut self.notices.lock()[author as usize];
         for Notice { container, text } in notices.difference(known) {
             warn!(container = container.as_str(), problem = text.as_str(), "docker discovery");
         }

@@ -9,10 +9,10 @@ use std::{
     fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// In the data folder.
@@ -88,30 +88,30 @@ impl KeyFiles {
                 "has a line that is not one word of at least {KEY_BYTES_MIN} characters: make a key with `openssl rand -hex 32`"
             ));
         }
-        self.secrets().insert(source, lines);
+        self.secrets.lock().insert(source, lines);
         self.changed.notify_one();
         Ok(())
     }
 
     /// Those that may unwrap.
     pub(super) fn all(&self) -> Vec<String> {
-        self.secrets().values().flatten().cloned().collect()
+        self.secrets.lock().values().flatten().cloned().collect()
     }
 
     /// Those that wrap; none: [`Self::make_own`] comes first.
     pub(super) fn wrapping(&self) -> Option<Vec<String>> {
-        let secrets = self.secrets();
+        let secrets = self.secrets.lock();
         secrets.iter().find(|(source, _)| **source != KeySource::Old).map(|(_, lines)| lines.clone())
     }
 
     /// Whether the operator has given this node a secret to wrap with.
     pub(super) fn is_configured(&self) -> bool {
-        self.secrets().keys().any(|source| matches!(source, KeySource::KeyFile | KeySource::Peers))
+        self.secrets.lock().keys().any(|source| matches!(source, KeySource::KeyFile | KeySource::Peers))
     }
 
     /// Reads the node's own secret, or makes it. Waits for the disk.
     pub(super) fn make_own(&self) -> Result<(), String> {
-        let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.making.lock();
         let path = self.data_dir.join(OWN_FILE);
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_own(&path),
@@ -131,9 +131,5 @@ impl KeyFiles {
         file.persist(path)?;
         File::open(&self.data_dir)?.sync_all()?;
         Ok(text)
-    }
-
-    fn secrets(&self) -> MutexGuard<'_, BTreeMap<KeySource, Vec<String>>> {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

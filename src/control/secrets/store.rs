@@ -1,16 +1,13 @@
 //! Secrets by name, in clear text for the caller and encrypted for the cluster.
 
-use std::{
-    ops::Bound,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{ops::Bound, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::{
     Cluster, ProposeError,
     state::{Command, Outcome, Refusal, SEALED_SINCE, Seal, Sealed, SealedBackup, State},
 };
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 
 use super::{key::Key, key_files::KeyFiles};
@@ -255,7 +252,7 @@ impl Secrets {
     /// None: there is none, or nothing that this node has unwraps it.
     pub(super) fn key(&self, sealed: &Sealed) -> Option<Key> {
         let id = sealed.key()?;
-        let mut known = self.key.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.key.lock();
         if known.as_ref().is_none_or(|key| key.id() != id) {
             *known = self.unwrapped(id, sealed.wraps()).or_else(|| {
                 let grant = sealed.holders().get(&self.cluster.node_id())?.grant.as_ref()?;

@@ -7,9 +7,10 @@
 use std::{
     collections::hash_map::RandomState,
     hash::{BuildHasher, Hash},
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// Clients that a group remembers.
 const GROUP_SIZE: usize = 8;
@@ -55,7 +56,7 @@ impl ClientRates {
         let token_ns = 1_000_000_000 / u64::from(rate.max(1));
         // A client is written whole, so a panic elsewhere cannot have left one half changed.
         let group = &self.groups[id as usize % self.groups.len()];
-        let mut group = group.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut group = group.lock();
         let longest_idle = || group.iter().enumerate().min_by_key(|(_, client)| client.full_at_ns);
         let place = group.iter().position(|client| client.id == id);
         let place = place.or_else(|| longest_idle().map(|(place, _)| place)).unwrap_or(0);

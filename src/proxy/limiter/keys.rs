@@ -9,12 +9,13 @@ use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, RandomState},
     mem,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 
 /// Keys that share a place in the table by their hash; the one idle longest is evicted for a new one.
 const WAYS: usize = 16;
@@ -229,7 +230,7 @@ impl Recent {
 
     /// What was added until the time before this one: nobody can be at it any more.
     fn take(&self) -> Vec<(u64, u32)> {
-        let mut before = self.before.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = self.before.lock();
         let is_used = self.now.load().is_used.load(Ordering::Relaxed);
         let next = if is_used { self.now.swap(Slots::new()) } else { Slots::new_unused() };
         mem::replace(&mut *before, next).read()

@@ -5,10 +5,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError, Weak, atomic::AtomicUsize},
+    sync::{Arc, Weak, atomic::AtomicUsize},
 };
 
 use http::{HeaderValue, header};
+use parking_lot::Mutex;
 use regex::Regex;
 
 use crate::{
@@ -73,7 +74,7 @@ impl<'a> Compiler<'a> {
     /// What the next document's compiler carries over.
     pub(crate) fn into_memory(self) -> Memory {
         let memory = self.memory;
-        let mut made = memory.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = memory.made.lock();
         made.retain(|_, limiter| limiter.strong_count() > 0);
         drop(made);
         let shared =
@@ -217,7 +218,7 @@ impl<'a> Compiler<'a> {
         if let Some(known) = self.memory.limiters.get(&key) {
             return Arc::clone(known);
         }
-        let mut made = self.memory.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = self.memory.made.lock();
         let before = self.previous.limiters.get(&key).cloned();
         let previous = before.clone().filter(|previous| previous.budget() == budget);
         let staged = || made.get(&key).and_then(Weak::upgrade).filter(|staged| staged.budget() == budget);

@@ -12,13 +12,14 @@ use std::{
     mem,
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     time::{Duration, Instant},
 };
 
 use aws_lc_rs::digest::{Context, SHA256};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -170,7 +171,7 @@ impl Queue {
     /// A client may have as many places as it leaves free: half of them if it is alone, a third if there are two. So
     /// whoever comes next finds one, as long as the flood is not from more addresses than there are places.
     fn join(&self, job: Job) -> Result<watch::Receiver<Option<bool>>, ProxyError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.right.renew(job.key, Instant::now()) {
             return Ok(watch::channel(Some(true)).1);
         }
@@ -194,7 +195,7 @@ impl Queue {
 fn work(jobs: &Mutex<Receiver<Job>>, state: &Mutex<QueueState>) {
     loop {
         // The one who waits holds the lock: the others wait for it instead.
-        let job = lock(jobs).recv();
+        let job = jobs.lock().recv();
         let Ok(job) = job else { return };
         run(job, state);
     }
@@ -202,7 +203,7 @@ fn work(jobs: &Mutex<Receiver<Job>>, state: &Mutex<QueueState>) {
 
 fn run(Job { key, client, login }: Job, state: &Mutex<QueueState>) {
     {
-        let mut state = lock(state);
+        let mut state = state.lock();
         if let Some(place) = state.waiting.iter().position(|known| *known == client) {
             state.waiting.swap_remove(place);
         }
@@ -213,18 +214,13 @@ fn run(Job { key, client, login }: Job, state: &Mutex<QueueState>) {
         }
     }
     let is_right = recovery::catch(|| login.hash.verifies(&login.password)) == Some(true) && login.is_known;
-    let mut state = lock(state);
+    let mut state = state.lock();
     if is_right {
         state.right.insert(key, Instant::now());
     }
     if let Some(outcome) = state.under_way.remove(&key) {
         outcome.send_replace(Some(is_right));
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No change under these locks can panic halfway.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 // === impl Recent ===
@@ -310,7 +306,7 @@ mod tests {
         let (queue, jobs) = Queue::new(4);
         drop(queue.join(job(1, 1, "secret")));
         run(jobs.try_recv().unwrap(), &queue.state);
-        let state = lock(&queue.state);
+        let state = queue.state.lock();
         assert!(state.under_way.is_empty() && state.waiting.is_empty() && state.right.young.is_empty());
     }
 

@@ -12,10 +12,11 @@ use std::{
     io,
     path::{Path, PathBuf},
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},
@@ -136,7 +137,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
     fn look(&self) {
         let before = self.seen.load_full();
         let now: Vec<_> = self.paths.iter().map(|path| named_file::stamp(path)).collect();
-        if !self.changing.lock().expect("nothing panics under this lock").is_done(&before, &now) {
+        if !self.changing.lock().is_done(&before, &now) {
             return;
         }
         if let Some(place) = (0..now.len()).find(|place| Stamp::lost_its_name(before[*place], now[*place])) {

@@ -4,12 +4,10 @@
 //! node it stays who it is. Neighbours: `bootstrap` says what the calls are for, `peers` serves them from
 //! here, `storage` keeps the identity.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError, RwLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use gogate_proto::v1;
+use parking_lot::{Mutex, RwLock};
 use tokio::{sync::watch, time::Instant};
 use tonic::Status;
 
@@ -65,18 +63,18 @@ impl NodeIdentity {
 
     /// The node, once it runs and until it stops.
     pub(crate) fn node(&self) -> Option<Arc<Node>> {
-        self.node.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.node.read().clone()
     }
 
     pub(crate) fn open(&self, node: Arc<Node>) {
-        *self.node.write().unwrap_or_else(PoisonError::into_inner) = Some(node);
+        *self.node.write() = Some(node);
     }
 
     /// Lets nobody in any more, and gives the data folder back.
     pub(crate) fn close(&self) -> Option<DataDir> {
         // The folder first: without a node, what lay in it at the start is what `is_pristine` goes by.
-        let dir = self.dir.lock().unwrap_or_else(PoisonError::into_inner).take();
-        *self.node.write().unwrap_or_else(PoisonError::into_inner) = None;
+        let dir = self.dir.lock().take();
+        *self.node.write() = None;
         dir
     }
 
@@ -87,7 +85,7 @@ impl NodeIdentity {
         }
         // It may have been made the first of another group meanwhile.
         self.show(&dir.identity);
-        *self.dir.lock().unwrap_or_else(PoisonError::into_inner) = Some(dir);
+        *self.dir.lock() = Some(dir);
         Ok(())
     }
 
@@ -96,7 +94,7 @@ impl NodeIdentity {
         if let Some(node) = self.node() {
             return Ok(node.group.core.is_pristine().await);
         }
-        match self.dir.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
+        match self.dir.lock().as_ref() {
             Some(dir) => Ok(!dir.used),
             None => Err(STOPPED.to_owned()),
         }
@@ -104,7 +102,7 @@ impl NodeIdentity {
 
     /// What lies on the disk.
     pub(crate) fn kept(&self) -> Option<Identity> {
-        self.dir.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|dir| dir.identity.clone())
+        self.dir.lock().as_ref().map(|dir| dir.identity.clone())
     }
 
     /// Keeps what `change` makes of the identity; returns when it is on the disk.
@@ -112,7 +110,7 @@ impl NodeIdentity {
         &self,
         change: impl FnOnce(&mut Identity) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut dir = self.dir.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dir = self.dir.lock();
         let Some(dir) = dir.as_mut() else { return Err(STOPPED.to_owned().into()) };
         let mut identity = dir.identity.clone();
         change(&mut identity)?;
@@ -224,9 +222,9 @@ impl NodeIdentity {
                 self.profile.configured.cluster_name, request.cluster_name
             ));
         }
-        *self.invited_to.lock().unwrap_or_else(PoisonError::into_inner) = Some(request.address);
+        *self.invited_to.lock() = Some(request.address);
         if request.confirms_move {
-            *self.move_confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *self.move_confirmed_at.lock() = Some(Instant::now());
         }
         self.changes.send_modify(|changes| *changes += 1);
         Ok(())
@@ -234,12 +232,12 @@ impl NodeIdentity {
 
     /// Returns whether the operator has recently confirmed that this node has moved.
     pub(crate) fn is_move_confirmed_by_operator(&self) -> bool {
-        let confirmed_at = *self.move_confirmed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let confirmed_at = *self.move_confirmed_at.lock();
         confirmed_at.is_some_and(|at| at.elapsed() < OPERATOR_CONFIRMATION_TTL)
     }
 
     pub(crate) fn invited_to(&self) -> Option<String> {
-        self.invited_to.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.invited_to.lock().clone()
     }
 
     /// One of the configured peers, by chance.

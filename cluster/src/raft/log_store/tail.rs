@@ -1,12 +1,9 @@
 //! The end of the log in memory, and reads that combine it with the store.
 
-use std::{
-    collections::VecDeque,
-    ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use openraft::{Entry, LogId, Vote};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::{
@@ -51,8 +48,7 @@ pub(super) struct Tail {
 
 impl Shared {
     pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
-        // A panic while it was held is one of the core's own, which then stops.
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tail.lock()
     }
 
     /// The entries of `range` that are there, up to `bytes_max` but at least one.

@@ -74,7 +74,7 @@ impl LogStore for SlowDisk {
         self.log.get(meta)
     }
     fn barrier(&self) -> Result<(), StorageError> {
-        match self.barriers.lock().unwrap().recv() {
+        match self.barriers.lock().recv() {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => {
                 Err(StorageError::Io { path: "disk".into(), source: io::Error::other("full") })

@@ -13,7 +13,7 @@ use std::{
     path::PathBuf,
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -24,6 +24,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Request, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
@@ -133,7 +134,7 @@ impl Jwks {
     /// The number of the fetch that says whether there is this key; it may have ended.
     fn ask_for(&self, key_id: &str, now: Instant) -> u64 {
         // No change under this lock can panic halfway.
-        let mut unknown = self.unknown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unknown = self.unknown.lock();
         let (id, next) = (sha256(key_id), self.begun.load(Ordering::Acquire) + 1);
         let Some(&(_, fetch)) = unknown.ids.iter().find(|(known, _)| *known == id) else {
             if unknown.ids.len() == UNKNOWN_KEYS_MAX {
@@ -300,7 +301,7 @@ mod tests {
         jwks.keys.store(Some(Arc::new(KeySet::of_jwks(set, &[Algorithm::EdDSA]).unwrap())));
         for (id, fetches) in [("one", 0), ("two", 1)] {
             assert!(jwks.fetched_for(Some(id)).await.is_some());
-            assert_eq!(jwks.unknown.lock().unwrap().ids.len(), fetches, "{id}");
+            assert_eq!(jwks.unknown.lock().ids.len(), fetches, "{id}");
         }
     }
 
@@ -317,6 +318,6 @@ mod tests {
         for number in 0..2 * UNKNOWN_KEYS_MAX {
             jwks.ask_for(&number.to_string(), later);
         }
-        assert_eq!(jwks.unknown.lock().unwrap().ids.len(), UNKNOWN_KEYS_MAX);
+        assert_eq!(jwks.unknown.lock().ids.len(), UNKNOWN_KEYS_MAX);
     }
 }
