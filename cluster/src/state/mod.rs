@@ -106,8 +106,10 @@ pub(crate) type Former = BTreeSet<(Arc<str>, Arc<str>)>;
 /// Instances that it has at most.
 const FORMER_MAX: usize = 10_000;
 
-/// A copy of a [`State`] that can only be written out, which reads as the state: made while nothing may be applied, so
-/// it copies no more than it must. Its fields are the state's, in their order.
+/// A copy of [`State`] for serialization only; its bytes deserialize as a `State`. Applying entries is blocked while the copy is
+/// made, so it leaves out the indexes. Keep the fields in the same order as in `State`.
+// A field that serde skips is dead code until the snapshot codec reads it, so a field cannot be copied and then left unwritten.
+#[deny(dead_code)]
 #[derive(Debug, Default, Serialize)]
 pub struct Frozen {
     index: u64,
@@ -511,7 +513,9 @@ impl State {
         (instances > 0 || version > 0).then_some(Refusal::NotEmpty { instances, version })
     }
 
-    /// As it is now, to be written out.
+    /// Copies the state for a snapshot.
+    // The pattern names every field, and an unused name is an error. A new field therefore does not compile until it is copied.
+    #[deny(unused_variables)]
     #[must_use]
     pub fn freeze(&self) -> Frozen {
         let Self {
@@ -525,26 +529,32 @@ impl State {
             restores,
             format,
             budgets,
-            ..
-        } = self;
-        Frozen {
-            format: *format,
-            budgets: budgets.clone(),
-            chain: self.chain,
-            lineage: self.lineage.clone(),
-            former: self.former.clone(),
-            sealed: self.sealed.clone(),
+            chain,
+            lineage,
+            former,
+            sealed,
             #[cfg(feature = "next-format")]
-            counted: self.counted,
+            counted,
+        } = self;
+        let (registry, held) = registry.freeze();
+        Frozen {
             index: *index,
             clock: *clock,
-            registry: registry.kept(),
-            held: registry.all_held().clone(),
+            registry,
             documents: documents.clone(),
             members: members.clone(),
             outcomes: outcomes.clone(),
             uploads: uploads.clone(),
             restores: restores.clone(),
+            format: *format,
+            budgets: budgets.clone(),
+            held,
+            chain: *chain,
+            lineage: lineage.clone(),
+            former: former.clone(),
+            sealed: sealed.clone(),
+            #[cfg(feature = "next-format")]
+            counted: *counted,
         }
     }
 

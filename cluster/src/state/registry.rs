@@ -229,10 +229,25 @@ impl Registry {
         self.instances.get(id).is_some_and(Life::is_checked)
     }
 
-    /// What is written of it: half the work of a clone, and a third of its memory.
-    pub(super) fn kept(&self) -> Kept {
-        let [lives, lapsed] = [&self.instances, &self.lapsed].map(|all| all.values().cloned().collect());
-        Kept { lives, spread: self.spread.clone(), lapsed }
+    /// Copies the fields that a snapshot stores, which takes half the work of a clone and a third of its memory.
+    #[deny(unused_variables)]
+    pub(super) fn freeze(&self) -> (Kept, Held) {
+        // The ignored fields are indexes, which are rebuilt when a snapshot is read.
+        let Self {
+            instances,
+            spread,
+            held,
+            lapsed,
+            services: _,
+            deadlines: _,
+            addresses: _,
+            totals: _,
+            lapsed_services: _,
+            check_ids: _,
+            checks_due: _,
+        } = self;
+        let [lives, lapsed] = [instances, lapsed].map(|all| all.values().cloned().collect());
+        (Kept { lives, spread: spread.clone(), lapsed }, held.clone())
     }
 
     pub(super) fn deadline_ms(&self, id: &str) -> Option<u64> {
@@ -365,10 +380,6 @@ impl Registry {
             self.held.note_present(&id);
             self.show_held(&id);
         }
-    }
-
-    pub(super) fn all_held(&self) -> &Held {
-        &self.held
     }
 
     /// Holds an instance back for a reason; returns it if that shows.
