@@ -14,17 +14,20 @@ COPY Cargo.toml Cargo.lock ./
 COPY proto proto
 COPY client/Cargo.toml client/
 COPY cluster/Cargo.toml cluster/
+COPY crates/config/Cargo.toml crates/config/
+COPY crates/import/Cargo.toml crates/import/
 COPY jepsen-lite/Cargo.toml jepsen-lite/
-RUN mkdir -p src client/src cluster/src jepsen-lite/src \
+RUN for package in . client cluster crates/*; do mkdir -p $package/src && touch $package/src/lib.rs; done \
+    && mkdir -p jepsen-lite/src \
     && echo 'fn main() {}' | tee src/main.rs > jepsen-lite/src/main.rs \
-    && touch src/lib.rs client/src/lib.rs cluster/src/lib.rs \
     && deploy/build
 
 COPY client client
 COPY cluster cluster
+COPY crates crates
 COPY src src
 # Newer than the empty crates, whatever time the checkout gave the files.
-RUN find src client cluster -name '*.rs' -exec touch {} + \
+RUN find src client cluster crates -name '*.rs' -exec touch {} + \
     && deploy/build \
     && mkdir -p /image/data \
     && cp target/dist/gogate /image/

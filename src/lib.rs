@@ -9,15 +9,15 @@
 #![forbid(unsafe_code)]
 
 pub mod cli;
-pub mod config;
 pub mod console;
 pub mod control;
 #[cfg(test)]
 mod cost;
-pub mod import;
 pub mod node;
 pub mod proxy;
 pub mod takeover;
 pub mod telemetry;
 
 pub use gogate_client as client;
+pub use gogate_config as config;
+pub use gogate_import as import;

@@ -7,7 +7,7 @@ use std::{
 
 use regex::Regex;
 
-use crate::tidy::{root, sources};
+use crate::tidy::{PACKAGE_SOURCES, root, sources};
 
 /// Module → the modules of the same crate that it uses.
 type Graph = BTreeMap<String, BTreeSet<String>>;
@@ -26,7 +26,7 @@ const FLOORS: [&str; 9] =
 
 #[test]
 fn no_import_leads_back_to_where_it_came_from() {
-    for crate_sources in ["src", "client/src", "cluster/src", "jepsen-lite/src"] {
+    for crate_sources in PACKAGE_SOURCES {
         let modules = graph(&root().join(crate_sources));
         for graph in [folders(&modules), modules] {
             let circles = circles(graph);

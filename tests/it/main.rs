@@ -42,7 +42,7 @@ mod hostile;
 mod http2;
 mod import;
 mod imports;
-#[path = "../../src/config/tests/json_schema.rs"]
+#[path = "../../crates/config/src/tests/json_schema.rs"]
 mod json_schema;
 mod jwt;
 mod listener_policies;

@@ -4,6 +4,10 @@ use std::path::{Path, PathBuf};
 
 use regex::Regex;
 
+/// The source directories of all packages.
+pub(crate) const PACKAGE_SOURCES: &[&str] =
+    &["src", "client/src", "cluster/src", "crates/config/src", "crates/import/src", "jepsen-lite/src"];
+
 /// A text that must not be in some files.
 struct Rule {
     /// What must not be there.
@@ -67,9 +71,10 @@ const RULES: &[Rule] = &[
     Rule {
         text: "env::var",
         under: "src",
-        except: &["src/main.rs", "src/config"],
+        except: &["src/main.rs"],
         why: "a test can start ten nodes in one process",
     },
+    Rule { text: "env::var", under: "crates", except: &[], why: "a test can start ten nodes in one process" },
 ];
 
 /// What `cluster/src/state` must not name: every node reaches the same bytes from the same log.
@@ -115,11 +120,8 @@ fn the_replicated_state_is_pure() {
 #[test]
 fn every_module_says_its_job() {
     let silent = |file: &PathBuf| !std::fs::read_to_string(file).unwrap().starts_with("//!");
-    let silent: Vec<PathBuf> = ["src", "client/src", "cluster/src", "jepsen-lite/src", "tests/it"]
-        .into_iter()
-        .flat_map(sources)
-        .filter(silent)
-        .collect();
+    let silent: Vec<PathBuf> =
+        PACKAGE_SOURCES.iter().chain(&["tests/it"]).flat_map(sources).filter(silent).collect();
     assert!(silent.is_empty(), "without a module doc: {silent:?}");
 }
 

@@ -1,0 +1,46 @@
+//! Certificates that a node signs for itself: for the time before the CA's is there, and for the challenge tls-alpn-01.
+
+use std::sync::Arc;
+
+use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, KeyPair};
+use tokio_rustls::rustls::{
+    crypto::aws_lc_rs::sign::any_supported_type, pki_types::PrivatePkcs8KeyDer, sign::CertifiedKey,
+};
+
+use crate::sha256;
+
+/// What a browser shows as the subject and the issuer.
+const PLACEHOLDER: &str = "gogate: self-signed until the CA has issued a certificate";
+
+/// For clients that come before the CA has issued one.
+///
+/// # Errors
+/// That a domain cannot stand in a certificate.
+pub fn placeholder(domains: &[String]) -> Result<Arc<CertifiedKey>, String> {
+    signed(domains, PLACEHOLDER, Vec::new())
+}
+
+/// Proves to a CA that `domain` is ours (RFC 8737, section 3).
+///
+/// # Errors
+/// That the domain cannot stand in a certificate.
+pub fn challenge(domain: &str, key_authorization: &str) -> Result<Arc<CertifiedKey>, String> {
+    let proof = CustomExtension::new_acme_identifier(sha256(key_authorization.as_bytes()).as_ref());
+    signed(&[domain.to_owned()], "gogate: tls-alpn-01", vec![proof])
+}
+
+fn signed(
+    domains: &[String],
+    name: &str,
+    extensions: Vec<CustomExtension>,
+) -> Result<Arc<CertifiedKey>, String> {
+    let failed = |error: &dyn std::fmt::Display| format!("cannot make a self-signed certificate: {error}");
+    let key = KeyPair::generate().map_err(|error| failed(&error))?;
+    let mut params = CertificateParams::new(domains).map_err(|error| failed(&error))?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.custom_extensions = extensions;
+    let certificate = params.self_signed(&key).map_err(|error| failed(&error))?;
+    let key = any_supported_type(&PrivatePkcs8KeyDer::from(key.serialize_der()).into());
+    Ok(Arc::new(CertifiedKey::new(vec![certificate.der().clone()], key.map_err(|error| failed(&error))?)))
+}

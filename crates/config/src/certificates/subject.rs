@@ -1,0 +1,71 @@
+//! The subject of a certificate as text.
+//!
+//! Invariant: values are escaped as RFC 4514, section 2.4 says, so that none can pass for another attribute. The order is the
+//! certificate's.
+
+use std::fmt::Write;
+
+use x509_parser::{
+    asn1_rs::{BmpString, Tag},
+    objects::{oid_registry, oid2abbrev},
+    x509::{AttributeTypeAndValue, X509Name},
+};
+
+/// `O=Shop\, Inc., CN=ada`
+pub(super) fn text(name: &X509Name<'_>) -> String {
+    let sets = name.iter_rdn().map(|set| set.iter().map(attribute).collect::<Vec<_>>().join(" + "));
+    sets.collect::<Vec<_>>().join(", ")
+}
+
+fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let kind = attribute.attr_type();
+    let kind = oid2abbrev(kind, oid_registry()).map_or_else(|_| kind.to_id_string(), str::to_owned);
+    let value = attribute.attr_value();
+    let text = match value.tag() {
+        Tag::BmpString => BmpString::try_from(value.clone()).ok().map(|text| text.string()),
+        Tag::BitString | Tag::OctetString | Tag::Sequence | Tag::UniversalString => None,
+        _ => std::str::from_utf8(value.data).ok().map(str::to_owned),
+    };
+    let digits = || value.data.iter().map(|byte| format!("{byte:02X}")).collect();
+    format!("{kind}={}", text.map_or_else(digits, |text| escaped(&text)))
+}
+
+fn escaped(value: &str) -> String {
+    let mut text = String::with_capacity(value.len());
+    for (place, c) in value.char_indices() {
+        let is_at_an_end = (place == 0 && matches!(c, ' ' | '#')) || (place + 1 == value.len() && c == ' ');
+        if c.is_ascii_control() {
+            write!(text, "\\{:02X}", u32::from(c)).expect("writing to a String cannot fail");
+        } else if is_at_an_end || "\"+,;<=>\\".contains(c) {
+            text.extend(['\\', c]);
+        } else {
+            text.push(c);
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+
+    use crate::certificates::described;
+
+    #[test]
+    fn no_value_passes_for_another_attribute() {
+        for (organization, expected) in [
+            ("Shop", "Shop"),
+            ("x, CN=boss", r"x\\, CN\\=boss"),
+            ("x + CN=boss", r"x \\+ CN\\=boss"),
+            (r"x\", r"x\\\\"),
+            ("#\"; ä\n ", r#"\\#\\\"\\; ä\\0A\\ "#),
+        ] {
+            let mut params = CertificateParams::default();
+            params.distinguished_name = DistinguishedName::new();
+            params.distinguished_name.push(DnType::OrganizationName, organization);
+            params.distinguished_name.push(DnType::CommonName, "ada");
+            let told = described(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der());
+            assert_eq!(told.split_once(";Subject=").unwrap().1, format!("\"O={expected}, CN=ada\""));
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! `acme.dns`: how the records of dns-01 challenges get into DNS.
+
+use std::{net::IpAddr, path::PathBuf, time::Duration};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+
+use super::{
+    super::{
+        address,
+        field::{Field, Section},
+        kind::{FILE, accept, by, text_schema, time, words},
+        problem::shown,
+        table::{open, secret, section},
+    },
+    auth::Secret,
+};
+
+section! {
+    /// How the records of dns-01 get into DNS.
+    pub(crate) struct DnsKeys {
+        /// The zone's primary name server, which takes updates (RFC 2136); port 53 by default.
+        server: Option<String> = open(by(server, text_schema)),
+        /// The name of the TSIG key.
+        key_name: Option<String> = open(by(key_name, text_schema)),
+        /// The TSIG key, in base64.
+        key: Option<Secret> = secret(by(key, text_schema)),
+        /// The algorithm of the TSIG key.
+        algorithm: TsigAlgorithm = open(words(&ALGORITHMS)).or("hmac-sha256"),
+        /// Instead of a server: a program that is called with `present` or `cleanup`, the record's name and its text. Node files allow it by `acme.dns_commands`.
+        command: Option<PathBuf> = open(FILE),
+        /// How long the zone's other name servers take to have a new record.
+        wait: Duration = open(time(Duration::ZERO, WAIT_MAX)).or("30s"),
+    }
+}
+
+/// How the records of dns-01 get into DNS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnsSolver {
+    /// Who changes them.
+    pub provider: DnsProvider,
+    /// Between a change and the CA's check.
+    pub wait: Duration,
+}
+
+/// Who changes records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DnsProvider {
+    /// A name server.
+    Server(DnsServer),
+    /// A program of the operator's.
+    Command(PathBuf),
+}
+
+/// A name server that takes signed updates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnsServer {
+    /// `host:port`
+    pub address: String,
+    /// In lower case, without a dot at its end.
+    pub key_name: String,
+    key: Secret,
+    /// Of the key.
+    pub algorithm: TsigAlgorithm,
+}
+
+/// How updates are signed (RFC 8945, section 6).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TsigAlgorithm {
+    /// HMAC with SHA-256.
+    Sha256,
+    /// HMAC with SHA-384.
+    Sha384,
+    /// HMAC with SHA-512.
+    Sha512,
+}
+
+const ALGORITHMS: [(&str, TsigAlgorithm); 3] = [
+    ("hmac-sha256", TsigAlgorithm::Sha256),
+    ("hmac-sha384", TsigAlgorithm::Sha384),
+    ("hmac-sha512", TsigAlgorithm::Sha512),
+];
+
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+
+// === impl DnsServer, TsigAlgorithm ===
+
+impl DnsServer {
+    /// The bytes of the key.
+    #[must_use]
+    pub fn key(&self) -> Vec<u8> {
+        BASE64_STANDARD.decode(&self.key.0).unwrap_or_default()
+    }
+}
+
+impl TsigAlgorithm {
+    /// As documents and name servers write it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ALGORITHMS.iter().find(|(_, algorithm)| *algorithm == self).map_or("", |(name, _)| name)
+    }
+}
+
+// === reading ===
+
+/// What the keys must have together.
+pub(super) fn solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> {
+    let given = |key: &&str| section.get(key).is_some();
+    let provider = if given(&"command") {
+        for field in ["server", "key_name", "key", "algorithm"].iter().filter_map(|key| section.get(key)) {
+            field.problem("a command has no use for it", Some("remove it, or `command`".into()));
+        }
+        DnsProvider::Command(keys.command?)
+    } else {
+        if let Some(missing) = ["server", "key_name", "key"].into_iter().find(|key| !given(key)) {
+            let suggestion = "set `server`, `key_name` and `key` for updates by RFC 2136, or `command`";
+            section.field.problem(format!("`{missing}` is missing"), Some(suggestion.into()));
+        }
+        let (address, key_name, key) = (keys.server?, keys.key_name?, keys.key?);
+        DnsProvider::Server(DnsServer { address, key_name, key, algorithm: keys.algorithm })
+    };
+    Some(DnsSolver { provider, wait: keys.wait })
+}
+
+fn server(field: &Field<'_>) -> Option<String> {
+    let text = field.scalar_as("an address such as ns1.example.com or 10.0.0.2:53")?;
+    let with_port = match text.parse() {
+        Ok(IpAddr::V6(ip)) => format!("[{ip}]:53"),
+        _ if text.contains(':') && !text.ends_with(']') => text.to_owned(),
+        _ => format!("{text}:53"),
+    };
+    accept(field, address::reach(&with_port))
+}
+
+fn key_name(field: &Field<'_>) -> Option<String> {
+    let text = field.text_as("the name of a key, as the name server has it")?;
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let is_label =
+        |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_graphic());
+    if name.len() > 253 || !name.split('.').all(is_label) {
+        let suggestion = "write it like a domain, as the name server has it";
+        field.problem(format!("`{}` is not the name of a key", shown(text)), Some(suggestion.into()));
+        return None;
+    }
+    Some(name.to_ascii_lowercase())
+}
+
+fn key(field: &Field<'_>) -> Option<Secret> {
+    let text = field.text_as("a key in base64")?;
+    if !BASE64_STANDARD.decode(text).is_ok_and(|key| !key.is_empty()) {
+        field.problem(
+            "the key is not in base64",
+            Some("copy the `secret` from the name server's settings".into()),
+        );
+        return None;
+    }
+    Some(Secret(text.to_owned()))
+}

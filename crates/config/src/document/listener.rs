@@ -1,0 +1,349 @@
+//! `listeners`: where the gateway accepts connections, and what is spoken there.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use serde_json::json;
+
+use super::{
+    super::{
+        address::{self, HostPattern},
+        field::{Field, Section},
+        kind::{BOOLEAN, LISTEN, NAME, TIMEOUT, by, judged, later, list, name_schema, whole, words},
+        problem::{Refusal, shown},
+        table::{Table, open, section},
+    },
+    budget::{Budget, declared_budget},
+    ownership::PART,
+    service::{Service, declared_service},
+    tls::{Certificate, ListenerTls, check_certificates, listener_tls},
+};
+
+section! {
+    /// The keys of a listener.
+    pub(crate) struct ListenerKeys {
+        /// Where connections are accepted. A node can replace it with `bind`.
+        address: Option<SocketAddr> = open(LISTEN).required("add address: \"0.0.0.0:8080\"").or_none(),
+        /// What clients speak.
+        protocol: ProtocolWord = open(words(&PROTOCOL)).or("http"),
+        /// Speaks TLS with clients.
+        tls: Option<ListenerTls> = open(judged(listener_tls)),
+        /// Where connections go: all of them with `tcp`, those that `sni` does not have with `tls_passthrough`.
+        service: Option<String> = open(NAME),
+        /// With `tls_passthrough`: hosts, such as `shop.example.com` or `*.example.com`, and their services.
+        sni: () = open(later(by(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
+        /// Connections from `trusted_proxies` begin with a PROXY header.
+        proxy_protocol: bool = open(BOOLEAN).or("false"),
+        /// Concurrent connections for each node; by default unlimited.
+        connections: Option<usize> = open(whole(1, 10_000_000)),
+        /// How fast one client may open connections.
+        connection_rate: Option<ConnectionRate> = open(judged(connection_rate)),
+        /// The budget from which each new connection takes one.
+        budget: Option<String> = open(NAME),
+        /// Closes a stream on which nothing has moved for this long; by default what the service says.
+        idle_timeout: Option<Duration> = open(TIMEOUT),
+        /// Names of policies that apply to all its routes, before their own.
+        policies: () = open(later(list("names of policies", NAME))).or_empty(),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
+    }
+}
+
+section! {
+    /// The keys of `connection_rate`.
+    struct ConnectionRateKeys {
+        /// New connections from one client address each second, for each node.
+        rate: u32 = open(whole(1, 1_000_000)).required("add rate: with the connections that one client may open each second"),
+        /// How many may be opened at once; by default as many as `rate`.
+        burst: Option<u32> = open(whole(1, 1_000_000)),
+    }
+}
+
+/// Where the gateway accepts connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listener {
+    /// The document's address; a node's `bind` may replace it.
+    pub address: SocketAddr,
+    /// What is spoken there.
+    pub protocol: Protocol,
+    /// None: clients speak clear text.
+    pub tls: Option<ListenerTls>,
+    /// Whether trusted proxies begin with a PROXY header.
+    pub proxy_protocol: bool,
+    /// Concurrent connections on this node; none: the node's bound alone.
+    pub connections: Option<usize>,
+    /// How fast one client may open connections.
+    pub connection_rate: Option<ConnectionRate>,
+    /// The budget that each new connection spends.
+    pub budget: Option<String>,
+    /// For how long nothing may move on a stream; none: what the service says.
+    pub idle_timeout: Option<Duration>,
+    /// Names of policies that its routes have before their own.
+    pub policies: Vec<String>,
+}
+
+/// What a listener's clients speak.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Protocol {
+    /// HTTP; routes say where requests go.
+    #[default]
+    Http,
+    /// Anything: each connection is a stream to this service.
+    Tcp {
+        /// The service's name.
+        service: String,
+    },
+    /// TLS that is not decrypted: the server name that the client sends selects the service.
+    TlsPassthrough {
+        /// Names to services.
+        sni: Vec<(HostPattern, String)>,
+        /// The service of clients that name no host, or none of these; none: their connections are closed.
+        service: Option<String>,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProtocolWord {
+    Http,
+    Tcp,
+    TlsPassthrough,
+}
+
+const PROTOCOL: [(&str, ProtocolWord); 3] = [
+    ("http", ProtocolWord::Http),
+    ("tcp", ProtocolWord::Tcp),
+    ("tls_passthrough", ProtocolWord::TlsPassthrough),
+];
+
+/// New connections that one client address may open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionRate {
+    /// Each second.
+    pub rate: u32,
+    /// At once, after a while without.
+    pub burst: u32,
+}
+
+// === impl Listener ===
+
+impl Listener {
+    /// A listener for HTTP with nothing else set.
+    #[must_use]
+    pub fn http(address: SocketAddr) -> Self {
+        Self {
+            address,
+            protocol: Protocol::Http,
+            tls: None,
+            proxy_protocol: false,
+            connections: None,
+            connection_rate: None,
+            budget: None,
+            idle_timeout: None,
+            policies: Vec::new(),
+        }
+    }
+
+    /// Whether routes apply.
+    #[must_use]
+    pub fn is_http(&self) -> bool {
+        self.protocol == Protocol::Http
+    }
+
+    /// The services that its connections are sent to without a route.
+    pub fn services(&self) -> impl Iterator<Item = &String> {
+        let (sni, service) = match &self.protocol {
+            Protocol::Http => (&[][..], None),
+            Protocol::Tcp { service } => (&[][..], Some(service)),
+            Protocol::TlsPassthrough { sni, service } => (&sni[..], service.as_ref()),
+        };
+        sni.iter().map(|(_, service)| service).chain(service)
+    }
+}
+
+/// The different lists of policies that a route on these listeners inherits, each with a listener that has it. No name stands
+/// for every HTTP listener.
+pub(super) fn inherited_lists<'a>(
+    names: &[String],
+    listeners: &'a BTreeMap<String, Listener>,
+) -> BTreeMap<&'a [String], &'a str> {
+    let entry = |(name, listener): (&'a String, &'a Listener)| (&listener.policies[..], name.as_str());
+    if names.is_empty() {
+        return listeners.iter().filter(|(_, listener)| listener.is_http()).map(entry).collect();
+    }
+    names.iter().filter_map(|name| listeners.get_key_value(name)).map(entry).collect()
+}
+
+// === reading ===
+
+/// The listeners of a document that names none: `web` on loopback.
+#[must_use]
+pub fn default_listeners() -> BTreeMap<String, Listener> {
+    BTreeMap::from([("web".to_owned(), Listener::http(SocketAddr::from(([127, 0, 0, 1], 8080))))])
+}
+
+/// A listener with a problem is kept with some address, so that routes that name it are not reported as well.
+pub(crate) fn listeners(
+    top: &Section<'_>,
+    certificates: &BTreeMap<String, Option<Certificate>>,
+    services: &BTreeMap<String, Service>,
+    budgets: &BTreeMap<String, Budget>,
+) -> BTreeMap<String, Listener> {
+    let Some(field) = top.get("listeners") else { return default_listeners() };
+    let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
+    let mut listeners = BTreeMap::new();
+    let mut taken: HashMap<SocketAddr, (&str, usize)> = HashMap::new();
+    for (name, field) in field.named().unwrap_or_default() {
+        let listener = listener(&field, nowhere, certificates, services, budgets);
+        let listener = listener.unwrap_or_else(|| Listener::http(nowhere));
+        let address = listener.address;
+        if address.port() != 0
+            && let Some((other, line)) = taken.insert(address, (name, field.node.place.line))
+        {
+            field.problem(
+                format!("{address} is the address of listener `{other}` on line {line} already"),
+                Some("give it an address of its own".into()),
+            );
+        }
+        listeners.insert(name.to_owned(), listener);
+    }
+    listeners
+}
+
+fn listener(
+    field: &Field<'_>,
+    nowhere: SocketAddr,
+    certificates: &BTreeMap<String, Option<Certificate>>,
+    services: &BTreeMap<String, Service>,
+    budgets: &BTreeMap<String, Budget>,
+) -> Option<Listener> {
+    let section = field.section(ListenerKeys::keys())?;
+    let keys = ListenerKeys::read(&section)?;
+    if let Some(field) = section.get("tls").filter(|_| keys.tls.is_some()) {
+        check_certificates(field, certificates);
+        if keys.protocol == ProtocolWord::TlsPassthrough {
+            let suggestion = "remove it, or protocol: tls_passthrough";
+            field.problem("`tls_passthrough` leaves TLS to the service", Some(suggestion.into()));
+        }
+    }
+    let protocol = protocol(&keys, &section, services);
+    Some(Listener {
+        address: keys.address.unwrap_or(nowhere),
+        protocol: protocol.unwrap_or_default(),
+        tls: keys.tls,
+        proxy_protocol: keys.proxy_protocol,
+        connections: keys.connections,
+        connection_rate: keys.connection_rate,
+        budget: budget(keys.budget, &section, budgets),
+        idle_timeout: keys.idle_timeout,
+        policies: Vec::new(),
+    })
+}
+
+fn budget(name: Option<String>, section: &Section<'_>, budgets: &BTreeMap<String, Budget>) -> Option<String> {
+    let field = section.get("budget")?;
+    let name = declared_budget(field, name?, budgets, false);
+    if budgets.get(&name).is_some_and(Budget::is_small) {
+        let suggestion = "give it a higher rate, or scope: node";
+        field.problem(
+            "a budget that is too small to be divided among nodes is for requests",
+            Some(suggestion.into()),
+        );
+    }
+    Some(name)
+}
+
+fn protocol(
+    keys: &ListenerKeys,
+    section: &Section<'_>,
+    services: &BTreeMap<String, Service>,
+) -> Option<Protocol> {
+    if section.is_wrong("protocol") {
+        return None;
+    }
+    let (sni, service) = (section.get("sni"), section.get("service"));
+    if let Some(field) = sni.filter(|_| keys.protocol != ProtocolWord::TlsPassthrough) {
+        field.problem(
+            "only a `tls_passthrough` listener reads the name that a TLS client asks for",
+            Some("add protocol: tls_passthrough, or remove it".into()),
+        );
+    }
+    let declared = || declared_service(service?, keys.service.clone()?, services);
+    match keys.protocol {
+        ProtocolWord::Tcp if service.is_none() => {
+            let suggestion = "add service: with the name of one under `services`";
+            section.field.problem("`service` is missing", Some(suggestion.into()));
+            None
+        }
+        ProtocolWord::Tcp => Some(Protocol::Tcp { service: declared()? }),
+        ProtocolWord::TlsPassthrough if service.is_none() && sni.is_none() => {
+            let suggestion = "add sni: with host names and their services, service: for all others, or both";
+            section.field.problem("neither `sni` nor `service` is there", Some(suggestion.into()));
+            None
+        }
+        ProtocolWord::TlsPassthrough => {
+            let sni = sni.map(|field| server_names(field, services)).unwrap_or_default();
+            Some(Protocol::TlsPassthrough { sni, service: declared() })
+        }
+        ProtocolWord::Http => {
+            if let Some(field) = service {
+                field.problem(
+                    "routes say where the requests of an `http` listener go",
+                    Some("add protocol: tcp, or a route with this service".into()),
+                );
+            }
+            Some(Protocol::Http)
+        }
+    }
+}
+
+fn server_names(field: &Field<'_>, services: &BTreeMap<String, Service>) -> Vec<(HostPattern, String)> {
+    let mut names: Vec<(HostPattern, String)> = Vec::new();
+    let mut lines: HashMap<HostPattern, usize> = HashMap::new();
+    for (host, place, field) in field.pairs("a mapping from host names to services").unwrap_or_default() {
+        let pattern = match server_name(host) {
+            Ok(pattern) => pattern,
+            Err((problem, suggestion)) => {
+                field.report.add(place, &field.path, problem, suggestion);
+                continue;
+            }
+        };
+        if let Some(line) = lines.insert(pattern.clone(), place.line) {
+            let problem = format!("`{}` is there already, on line {line}", shown(&host.to_ascii_lowercase()));
+            field.report.add(place, &field.path, problem, Some("keep one of them".into()));
+        }
+        let service = field.name().and_then(|name| declared_service(&field, name.to_owned(), services));
+        names.extend(service.map(|service| (pattern, service)));
+    }
+    names
+}
+
+/// A host as a TLS client asks for it (RFC 6066, section 3: a name, never an address).
+fn server_name(host: &str) -> Result<HostPattern, Refusal> {
+    if host == "*" {
+        return Err(("`*` is every host".into(), Some("write it as `service` of the listener".into())));
+    }
+    match address::host_pattern(host)? {
+        HostPattern::Exact(name) if name.starts_with('[') || name.parse::<IpAddr>().is_ok() => {
+            let suggestion = "write it as `service` of the listener, which clients without a name get";
+            Err((
+                format!("`{}` is an address: no client asks for one by name", shown(host)),
+                Some(suggestion.into()),
+            ))
+        }
+        pattern => Ok(pattern),
+    }
+}
+
+fn connection_rate(
+    ConnectionRateKeys { rate, burst }: ConnectionRateKeys,
+    _: &Section<'_>,
+) -> Option<ConnectionRate> {
+    Some(ConnectionRate { rate, burst: burst.unwrap_or(rate) })
+}
+
+#[cfg(test)]
+#[path = "../tests/check_listeners.rs"]
+mod tests;

@@ -1,0 +1,419 @@
+//! `services`: what requests are sent to.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::Ipv4Addr,
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use super::{
+    super::{
+        address,
+        field::{Field, Section},
+        kind::{
+            ADDRESS, BOOLEAN, By, Kind, TIMEOUT, accept, address_schema, by, either, inner, judged,
+            named_schema, or_null, text_schema, time, whole, words,
+        },
+        problem::shown,
+        table::{Table, also, open, section},
+        yaml,
+    },
+    balance::{BALANCE, Balance, HashOn, cookie_name, hash_key, hash_on_schema},
+    health_check::{HealthCheck, Probe, health_check},
+    ownership::{PART, SHARED},
+    subset::{SUBSET, Subset},
+    tls::{ServiceTls, service_tls},
+    values::undeclared,
+};
+
+section! {
+    /// What requests are sent to.
+    pub struct Service: Default {
+        /// How an endpoint is selected.
+        balance: Balance = open(words(&BALANCE)).or("round_robin"),
+        /// The key for `balance: consistent_hash`, which has it once the section is read.
+        hash_on: Option<HashOn> = open(by(hash_key, hash_on_schema)),
+        /// Fixed addresses, in addition to the instances registered under the service's name.
+        endpoints: Vec<Endpoint> = open(by(endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
+        /// Finds endpoints by DNS.
+        discover: Option<DnsName> = open(judged(discover)),
+        /// Endpoints with the next priority are used while fewer than this percentage are available.
+        min_healthy_percent: u32 = open(whole(1, 100)).or("50"),
+        /// How long each step of a request may take.
+        timeouts: Timeouts = open(inner()).or_empty(),
+        /// Connections to endpoints, for each worker.
+        pool: Pool = open(inner()).or_empty(),
+        /// Probes endpoints.
+        health_check: Option<HealthCheck> = open(judged(health_check)),
+        /// Ejects endpoints that keep failing.
+        outlier: Option<Outlier> = open(inner()),
+        /// Pauses requests to a failing endpoint.
+        circuit_breaker: Option<CircuitBreaker> = open(inner()),
+        /// How long a new or recovered endpoint takes to reach its full share.
+        slow_start: Option<Duration> = open(TIMEOUT),
+        /// Sends a client to the same endpoint each time.
+        sticky: Option<Sticky> = open(inner()),
+        /// What endpoints speak: `h2c` is HTTP/2 in clear text, `h2` is HTTP/2 over TLS.
+        protocol: ServiceProtocol = open(words(&PROTOCOL).or_hint(protocol_hint)).or("http1"),
+        /// Connects by TLS.
+        tls: Option<ServiceTls> = open(judged(service_tls)),
+        /// Connections begin with a PROXY header of this version, with the client's address.
+        send_proxy_protocol: Option<ProxyProtocol> = open(words(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
+        /// Lets tokens with the role `register` register loopback and link-local addresses, and those of nodes.
+        allow_loopback: bool = open(BOOLEAN).or("false"),
+        /// Which of the registered instances are endpoints; by default all.
+        subset: Option<Subset> = open(SUBSET),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
+        /// Lets tokens of other parts use it.
+        shared: () = open(SHARED).or_empty(),
+    }
+}
+
+section! {
+    /// How long each step of a request may take.
+    pub struct Timeouts: Default {
+        /// To connect to an endpoint.
+        connect: Duration = open(TIMEOUT).or("2s"),
+        /// From the end of the request to the head of the response.
+        request: Duration = open(TIMEOUT).or("60s"),
+        /// Without progress while a body is sent or received, or on a stream.
+        idle: Duration = open(TIMEOUT).or("60s"),
+        /// The same on a stream or an upgraded connection, where the default for bodies would be too short.
+        stream: Duration = also("idle", TIMEOUT, Duration::from_secs(3600)),
+    }
+}
+
+section! {
+    /// The bounds of a pool of connections to one endpoint.
+    pub struct Pool: Default {
+        /// Idle connections that are kept.
+        max_idle: usize = open(whole(0, 1_000_000)).or("128"),
+        /// How long an idle connection is kept.
+        idle_timeout: Duration = open(TIMEOUT).or("60s"),
+        /// Connections, idle ones included.
+        max_connections: usize = open(whole(1, 1_000_000)).or("1024"),
+        /// TCP streams, which are unlimited by default.
+        max_streams: usize = also("max_connections", whole(1, 1_000_000), usize::MAX),
+    }
+}
+
+section! {
+    /// The keys of an endpoint.
+    struct EndpointKeys {
+        /// `host:port`.
+        address: String = open(ADDRESS).required("add address: \"10.0.0.1:9000\""),
+        /// Its share of the requests.
+        weight: u32 = open(whole(1, 65_535)).or("1"),
+        /// 0 is used first, higher numbers are backups.
+        priority: u16 = open(whole(0, 65_535)).or("0"),
+    }
+}
+
+section! {
+    /// The keys of `discover`.
+    struct Discover {
+        /// All addresses of this name are endpoints.
+        dns: Option<String> = open(DNS_NAME),
+        /// The port of the endpoints that `dns` finds.
+        port: Option<u16> = open(whole(1, 65_535)),
+        /// The hosts in this name's SRV records are endpoints.
+        srv: Option<String> = open(DNS_NAME),
+    }
+}
+
+section! {
+    /// When an endpoint that keeps failing is ejected.
+    pub struct Outlier: Default {
+        /// Failures in a row that eject an endpoint.
+        consecutive_errors: u32 = open(whole(1, 1_000_000)).or("5"),
+        /// How long the first ejection lasts; further ones last longer.
+        eject_for: Duration = open(TIMEOUT).or("30s"),
+        /// The largest share of a service's endpoints that can be ejected at once.
+        max_ejected_percent: u32 = open(whole(0, 100)).or("50"),
+    }
+}
+
+section! {
+    /// When requests to a failing endpoint are paused.
+    pub struct CircuitBreaker: Default {
+        /// Failures within `window` that open the circuit breaker.
+        failures: u32 = open(whole(1, 1_000_000)).or("5"),
+        /// They open it only if they are at least this share of the requests within `window`.
+        share: u32 = open(by(percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
+        /// The time in which failures are counted.
+        window: Duration = open(TIMEOUT).or("10s"),
+        /// Successful requests, one at a time, that close it again.
+        successes: u32 = open(whole(1, 1_000_000)).or("1"),
+        /// How long the endpoint gets no requests.
+        open_for: Duration = open(TIMEOUT).or("30s"),
+    }
+}
+
+section! {
+    /// Keeps a client's requests at one endpoint.
+    pub struct Sticky {
+        /// The name of the cookie that identifies the endpoint.
+        cookie: String = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema))
+            .required("add cookie: gogate_sid"),
+        /// How long the client keeps the cookie; by default until the browser is closed.
+        ttl: Option<Duration> = open(time(Duration::from_secs(1), TTL_MAX)),
+        /// With which requests of other sites' pages browsers send the cookie.
+        same_site: SameSite = open(words(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)])).or("lax"),
+        /// Whether browsers send it over HTTPS alone; `auto`: if it was set over HTTPS.
+        secure: Secure = open(by(secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
+    }
+}
+
+/// Whether browsers send a cookie over HTTPS alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Secure {
+    /// If it was set over HTTPS.
+    #[default]
+    Auto,
+    /// Always, or never.
+    Fixed(bool),
+}
+
+/// With which requests of other sites' pages browsers send a cookie.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum SameSite {
+    /// With those that open a page.
+    #[default]
+    Lax,
+    /// With none.
+    Strict,
+    /// With all, over HTTPS.
+    None,
+}
+
+/// Browsers keep no cookie for longer than 400 days (RFC 6265bis, section 5.5).
+const TTL_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
+
+/// What endpoints speak.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ServiceProtocol {
+    /// HTTP/1.1.
+    #[default]
+    Http1,
+    /// HTTP/2, by TLS or with prior knowledge.
+    Http2,
+}
+
+const PROTOCOL: [(&str, ServiceProtocol); 3] =
+    [("http1", ServiceProtocol::Http1), ("h2c", ServiceProtocol::Http2), ("h2", ServiceProtocol::Http2)];
+
+/// A version of the PROXY protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProxyProtocol {
+    /// A line of text.
+    V1,
+    /// Binary.
+    V2,
+}
+
+/// One address of a service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Endpoint {
+    /// `host:port`; the host is an IP address or a name, IPv6 in brackets.
+    pub address: String,
+    /// 1 … 65535; used by the weighted balancers.
+    pub weight: u32,
+    /// 0 is used first; see [`Service::min_healthy_percent`].
+    pub priority: u16,
+    /// Whether the resolved address is checked before a connection is opened, unless the service has `allow_loopback`:
+    /// true for what callers with the role `register` registered.
+    pub is_checked: bool,
+    /// The latest registration of an instance with this address; 0: there is none.
+    pub epoch: u64,
+}
+
+/// A name by which DNS knows endpoints.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum DnsName {
+    /// `host:port`: all addresses of the host.
+    Host(String),
+    /// The name of SRV records, which have host, port, weight and priority.
+    Srv(String),
+}
+
+// === impl DnsName, Endpoint ===
+
+impl std::fmt::Display for DnsName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Self::Host(name) | Self::Srv(name)) = self;
+        f.write_str(name)
+    }
+}
+
+impl Endpoint {
+    /// An endpoint of which only the address is known.
+    #[must_use]
+    pub fn new(address: String) -> Self {
+        Self { address, weight: 1, priority: 0, is_checked: false, epoch: 0 }
+    }
+}
+
+// === reading ===
+
+/// `50%`. A number alone could be meant as a part of 1 or of 100.
+fn percent(field: &Field<'_>) -> Option<u32> {
+    const EXPECTED: &str = "a percentage from 0% to 100%";
+    let text = field.scalar_as(EXPECTED)?;
+    let digits = text.strip_suffix('%').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let percent = digits.and_then(|digits| digits.parse().ok()).filter(|percent| *percent <= 100);
+    if percent.is_none() {
+        field.problem(format!("`{}` is not {EXPECTED}", shown(text)), Some("write it as 50%".into()));
+    }
+    percent
+}
+
+fn secure(field: &Field<'_>) -> Option<Secure> {
+    if field.scalar() == Some("auto") { Some(Secure::Auto) } else { field.boolean().map(Secure::Fixed) }
+}
+
+/// A service by its name; `cart:` alone is one, too. One with a problem is kept, so that what refers to it is not
+/// reported as well.
+pub(crate) const SERVICES: By<BTreeMap<String, Service>> = by(
+    |field| {
+        let named = field.named()?.into_iter();
+        Some(named.map(|(name, field)| (name.to_owned(), service(&field).unwrap_or_default())).collect())
+    },
+    || named_schema(&or_null(Service::schema())),
+)
+.or_named::<Service>();
+
+fn service(field: &Field<'_>) -> Option<Service> {
+    if field.is_null() {
+        return None;
+    }
+    let section = field.section(Service::keys())?;
+    let mut service = Service::read(&section)?;
+    let is_http2 = service.protocol == ServiceProtocol::Http2;
+    let problem = |key: &str, problem: &str, suggestion: &str| {
+        if let Some(field) = section.get(key) {
+            field.problem(problem, Some(suggestion.into()));
+        }
+    };
+    match (&mut service.balance, service.hash_on.take()) {
+        (Balance::ConsistentHash(on), Some(key)) => *on = key,
+        (_, Some(_)) if !section.is_wrong("balance") => problem(
+            "hash_on",
+            "only `balance: consistent_hash` looks at `hash_on`",
+            "write balance: consistent_hash, or remove it",
+        ),
+        _ => {}
+    }
+    if section.get("protocol").and_then(Field::scalar) == Some("h2") {
+        service.tls.get_or_insert_default();
+    } else if is_http2 {
+        problem("tls", "`h2c` is clear text", "write protocol: h2, or remove tls");
+    }
+    if is_http2 {
+        let reason = "a connection of HTTP/2 carries requests of many clients";
+        problem("send_proxy_protocol", reason, "remove it, or speak http1");
+    } else if service.health_check.as_ref().is_some_and(|check| check.r#type == Probe::Grpc) {
+        problem("health_check", "gRPC needs HTTP/2", "add protocol: h2c to the service, or h2");
+    }
+    if service.send_proxy_protocol.is_some() {
+        // A connection that was announced for one client is not another one's.
+        service.pool.max_idle = 0;
+    }
+    Some(service)
+}
+
+/// What other gateways call it, where the most similar word is another protocol.
+fn protocol_hint(word: &str) -> Option<&'static str> {
+    match word {
+        "https" => Some("remove it, and add tls: {}"),
+        "http2" | "grpc" => Some("write h2c, or h2 if the endpoints speak TLS"),
+        _ => None,
+    }
+}
+
+/// Addresses alone, or with more. Each once.
+fn endpoints(field: &Field<'_>) -> Option<Vec<Endpoint>> {
+    let mut endpoints = Vec::new();
+    let mut lines: HashMap<String, usize> = HashMap::new();
+    for item in field.list("endpoints")? {
+        let (field, endpoint) = match &item.node.value {
+            yaml::Value::Scalar { .. } => (item.clone(), ADDRESS.read(&item).map(Endpoint::new)),
+            yaml::Value::List(_) | yaml::Value::Map(_) => {
+                let Some(section) = item.section(EndpointKeys::keys()) else { continue };
+                let endpoint = EndpointKeys::read(&section).map(|keys| {
+                    let EndpointKeys { address, weight, priority } = keys;
+                    Endpoint { weight, priority, ..Endpoint::new(address) }
+                });
+                (section.get("address").unwrap_or(&item).clone(), endpoint)
+            }
+        };
+        let Some(endpoint) = endpoint else { continue };
+        if let Some(line) = lines.insert(endpoint.address.clone(), field.node.place.line) {
+            let problem = format!("`{}` is an endpoint already, on line {line}", endpoint.address);
+            field.problem(problem, Some("keep one of them; `weight` gives it a larger share".into()));
+        }
+        endpoints.push(endpoint);
+    }
+    Some(endpoints)
+}
+
+fn endpoints_schema() -> Value {
+    json!({ "type": "array", "items": either(address_schema(), EndpointKeys::schema()) })
+}
+
+/// `{ dns: api.internal, port: 9000 }` or `{ srv: _http._tcp.api.internal }`
+fn discover(keys: Discover, section: &Section<'_>) -> Option<DnsName> {
+    match (section.get("dns"), section.get("srv")) {
+        (Some(_), None) if section.get("port").is_none() => {
+            let suggestion = "add the port of the endpoints, or use srv, whose records have it";
+            section.field.problem("`port` is missing", Some(suggestion.into()));
+            None
+        }
+        (Some(_), None) => Some(DnsName::Host(format!("{}:{}", keys.dns?, keys.port?))),
+        (None, Some(_)) => {
+            if let Some(port) = section.get("port") {
+                port.problem("SRV records have the port of each endpoint", Some("remove it".into()));
+            }
+            keys.srv.map(DnsName::Srv)
+        }
+        (Some(_), Some(srv)) => {
+            srv.problem("`dns` is there already", Some("keep one of them".into()));
+            None
+        }
+        (None, None) => {
+            let suggestion = "add dns: api.internal and port: 9000, or srv: _http._tcp.api.internal";
+            section.field.problem("neither `dns` nor `srv` is there", Some(suggestion.into()));
+            None
+        }
+    }
+}
+
+const DNS_NAME: By<String> = by(dns_name, text_schema);
+
+fn dns_name(field: &Field<'_>) -> Option<String> {
+    let name = accept(field, address::name(field.text_as("a name such as api.internal")?))?;
+    if name.parse::<Ipv4Addr>().is_ok() {
+        let suggestion = "write it as an endpoint";
+        field.problem(format!("`{name}` is an address, not a name"), Some(suggestion.into()));
+        return None;
+    }
+    Some(name)
+}
+
+/// `name`, which stands in `field`, if a service is declared under it.
+pub(super) fn declared_service(
+    field: &Field<'_>,
+    name: String,
+    declared: &BTreeMap<String, Service>,
+) -> Option<String> {
+    if declared.contains_key(&name) {
+        return Some(name);
+    }
+    let declare = format!(
+        "declare it under `services`: `{name}: {{}}` is enough, instances registered under that name join it"
+    );
+    undeclared(field, "service", &name, declared, &declare);
+    None
+}

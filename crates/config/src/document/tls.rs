@@ -1,0 +1,241 @@
+//! `certificates`, and how listeners and services speak TLS.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use super::{
+    super::{
+        certificates::Certified,
+        field::{Field, Section},
+        kind::{BOOLEAN, FILE, NAME, by, judged, list, text_schema, words},
+        problem::shown,
+        table::{Table, open, secret, section},
+    },
+    acme::{self, Acme},
+    auth::Secret,
+    ownership::PART,
+    values::undeclared,
+};
+
+section! {
+    /// The keys of a certificate.
+    pub(crate) struct CertificateKeys: Default {
+        /// The certificate, followed by those of its issuers, in PEM. Each node reads its own file.
+        cert_file: Option<PathBuf> = open(FILE),
+        /// Its private key, in PEM.
+        key_file: Option<PathBuf> = open(FILE),
+        /// The certificate itself.
+        cert: Option<String> = open(by(pem, text_schema)),
+        /// The private key itself.
+        key: Option<Secret> = secret(by(|field| pem(field).map(Secret), text_schema)),
+        /// Orders the certificate from a CA, and renews it.
+        acme: Option<Acme> = open(judged(acme::of_certificate)),
+        /// The part of the document that it belongs to; by default `default`.
+        part: () = open(PART).or_empty(),
+    }
+}
+
+section! {
+    /// How a listener speaks TLS.
+    pub struct ListenerTls {
+        /// Names of certificates. Each client gets the one for the host that it asks for, and all others the first.
+        certificates: Vec<String> = open(list("names of certificates", NAME)
+            .not_empty("the list is empty, so there is nothing to show a client", "name one under `certificates`"))
+            .or_empty(),
+        /// Orders a certificate for each host that the listener's routes name, and redirects these hosts from clear text.
+        acme: Option<Acme> = open(judged(acme::of_listener)),
+        /// The oldest version of TLS that clients may speak.
+        min_version: TlsVersion = open(words(&[("1.2", TlsVersion::V1_2), ("1.3", TlsVersion::V1_3)])).or("1.2"),
+        /// Whether clients show a certificate.
+        client_auth: ClientAuth = open(words(&CLIENT_AUTH)).or("none"),
+        /// The CAs that clients' certificates must come from, in PEM.
+        client_ca_file: Option<PathBuf> = open(FILE),
+    }
+}
+
+section! {
+    /// How a service's endpoints are verified.
+    pub struct ServiceTls: Default {
+        /// `false` accepts every certificate: anyone on the way can read and change what is sent.
+        verify: bool = open(BOOLEAN).or("true"),
+        /// The name that the endpoint's certificate must contain, if it is not the host of its address.
+        server_name: Option<String> = open(by(server_name, text_schema)),
+        /// The CAs that endpoints' certificates must come from, if they are not those that the system trusts.
+        ca_file: Option<PathBuf> = open(FILE),
+        /// The certificate that gogate shows to endpoints, in PEM.
+        cert_file: Option<PathBuf> = open(FILE),
+        /// Its private key, in PEM.
+        key_file: Option<PathBuf> = open(FILE),
+    }
+}
+
+/// A certificate with its chain, and its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Certificate {
+    /// Read on each node, and again when they change.
+    Files {
+        /// In PEM, the owner's first.
+        cert: PathBuf,
+        /// In PEM.
+        key: PathBuf,
+    },
+    /// In the document.
+    Inline {
+        /// In PEM, the owner's first.
+        cert: String,
+        /// In PEM.
+        key: Secret,
+    },
+    /// Ordered by the cluster.
+    Acme {
+        /// For what, and from whom.
+        acme: Box<Acme>,
+        /// It is not declared: a listener's route names its host.
+        is_of_route: bool,
+    },
+}
+
+/// A version of TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TlsVersion {
+    /// RFC 5246.
+    V1_2,
+    /// RFC 8446.
+    V1_3,
+}
+
+/// Whether a listener's clients show a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientAuth {
+    /// They do not.
+    None,
+    /// They may.
+    Optional,
+    /// They must.
+    Required,
+}
+
+const CLIENT_AUTH: [(&str, ClientAuth); 3] =
+    [("none", ClientAuth::None), ("optional", ClientAuth::Optional), ("required", ClientAuth::Required)];
+
+impl ListenerTls {
+    /// Those that it has certificates ordered for, which are named after them.
+    #[must_use]
+    pub fn hosts(&self) -> &[String] {
+        self.acme.as_ref().map_or(&[], |acme| &acme.domains)
+    }
+}
+
+fn pem(field: &Field<'_>) -> Option<String> {
+    field.text_as("text that begins with -----BEGIN").map(str::to_owned)
+}
+
+/// One with a problem is left out; listeners that name it are not reported as well.
+pub(crate) fn certificates(top: &Section<'_>) -> BTreeMap<String, Option<Certificate>> {
+    let named = top.get("certificates").and_then(Field::named).unwrap_or_default();
+    named.into_iter().map(|(name, field)| (name.to_owned(), certificate(&field))).collect()
+}
+
+fn certificate(field: &Field<'_>) -> Option<Certificate> {
+    const EXAMPLE: &str = "add cert_file: and key_file: with the paths of two files in PEM";
+    let section = field.section(CertificateKeys::keys())?;
+    let keys = CertificateKeys::read(&section)?;
+    let given = |file, inline| (section.get(file).is_some(), section.get(inline).is_some());
+    let given = (given("cert_file", "cert"), given("key_file", "key"));
+    if let Some(field) = section.get("acme") {
+        if given != ((false, false), (false, false)) {
+            let suggestion = "keep `acme`, or the certificate and its key";
+            field.problem("a certificate is ordered or given, not both", Some(suggestion.into()));
+        }
+        return Some(Certificate::Acme { acme: Box::new(keys.acme?), is_of_route: false });
+    }
+    match given {
+        ((true, false), (true, false)) => {
+            Some(Certificate::Files { cert: keys.cert_file?, key: keys.key_file? })
+        }
+        ((false, true), (false, true)) => inline(section.get("cert")?, keys.cert?, keys.key?),
+        ((false, false), (false, false)) => {
+            field.problem("neither `cert_file` nor `cert` is there", Some(EXAMPLE.into()));
+            None
+        }
+        _ => {
+            let problem = "a certificate and its key are two files or two texts";
+            field.problem(problem, Some("set `cert_file` and `key_file`, or `cert` and `key`".into()));
+            None
+        }
+    }
+}
+
+fn inline(field: &Field<'_>, cert: String, key: Secret) -> Option<Certificate> {
+    match Certified::new(&cert, &key.0) {
+        Ok(certified) => {
+            if let Some(warning) = certified.warning() {
+                field.warning(warning, None);
+            }
+            Some(Certificate::Inline { cert, key })
+        }
+        Err((problem, suggestion)) => {
+            field.problem(problem, suggestion);
+            None
+        }
+    }
+}
+
+/// What `tls` of a listener must have together.
+pub(super) fn listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<ListenerTls> {
+    if section.get("certificates").is_none() && section.get("acme").is_none() {
+        let suggestion =
+            "add certificates: with names of some under `certificates`, the default first; or acme: {}";
+        section.field.problem("`certificates` is missing", Some(suggestion.into()));
+    }
+    match section.get("client_ca_file") {
+        Some(file) if tls.client_auth == ClientAuth::None => {
+            let suggestion = "add client_auth: required, or optional";
+            file.problem("clients are not asked for a certificate", Some(suggestion.into()));
+        }
+        None if tls.client_auth != ClientAuth::None => {
+            let suggestion = "add client_ca_file: with the CAs whose clients are let in, in PEM";
+            section.field.problem("`client_ca_file` is missing", Some(suggestion.into()));
+        }
+        _ => {}
+    }
+    Some(tls)
+}
+
+/// The certificates that the `tls` in `field` names are there.
+pub(super) fn check_certificates(field: &Field<'_>, certificates: &BTreeMap<String, Option<Certificate>>) {
+    let Some(names) = field.child("certificates").filter(|names| !names.is_null()) else { return };
+    for item in names.list("names of certificates").unwrap_or_default() {
+        let name = item.scalar().unwrap_or_default();
+        if !certificates.contains_key(name) {
+            let otherwise = "declare it under `certificates`, with `cert_file` and `key_file`";
+            undeclared(&item, "certificate", name, certificates, otherwise);
+        }
+    }
+}
+
+/// What `tls` of a service must have together.
+pub(super) fn service_tls(tls: ServiceTls, section: &Section<'_>) -> Option<ServiceTls> {
+    if let Some(field) = section.get("verify").filter(|_| !tls.verify) {
+        let suggestion = "set ca_file to the CA of the endpoints, and server_name if it is for another name";
+        field.warning("anybody on the way can read and change what is sent", Some(suggestion.into()));
+    }
+    if let (Some(field), None) | (None, Some(field)) = (section.get("cert_file"), section.get("key_file")) {
+        field.problem("a certificate needs its key", Some("set `cert_file` and `key_file`".into()));
+    }
+    Some(tls)
+}
+
+fn server_name(field: &Field<'_>) -> Option<String> {
+    let name = field.text_as("a host name")?;
+    if ServerName::try_from(name).is_err() {
+        field.problem(format!("no certificate can be for `{}`", shown(name)), None);
+        return None;
+    }
+    Some(name.to_owned())
+}
+
+#[cfg(test)]
+#[path = "../tests/check_tls.rs"]
+mod tests;

@@ -1,0 +1,172 @@
+//! The stored format that introduced each key of the gateway document.
+//!
+//! While a cluster uses an older format, its nodes may return to the release of that format, which could not read a newer key.
+
+use std::collections::BTreeSet;
+
+use super::yaml::{self, Node, Value};
+
+/// Release 0.1.0 has this format. A cluster with a lower one is new and is about to raise it.
+const FIRST_RELEASED: u8 = 4;
+
+/// The keys that each format added. `*` stands for any name or list item, and a key includes the keys below it. A test
+/// compares this table with the schemas of the releases, so that no new key can be forgotten.
+const ADDED: [(u8, &[&str]); 2] = [
+    (
+        5,
+        &[
+            "certificates",
+            "listeners.*.tls",
+            "policies.*.error_pages",
+            "policies.*.grpc_web",
+            "policies.*.jwt.ca_file",
+            "services.*.allow_loopback",
+            "services.*.discover",
+            "services.*.endpoints.*.priority",
+            "services.*.min_healthy_percent",
+            "services.*.tls",
+        ],
+    ),
+    (
+        6,
+        &[
+            "budgets.*.part",
+            "certificates.*.acme",
+            "certificates.*.part",
+            "limits.connection_age",
+            "limits.streams",
+            "listeners.*.part",
+            "listeners.*.policies",
+            "listeners.*.tls.acme",
+            "policies.*.any_of",
+            "policies.*.buffer",
+            "policies.*.https_only",
+            "policies.*.jwt.cookie",
+            "policies.*.jwt.query",
+            "policies.*.jwt.require",
+            "policies.*.part",
+            "policies.*.request_headers.replace",
+            "policies.*.response_headers.replace",
+            "policies.*.shared",
+            "routes.*.match.one_level",
+            "routes.*.part",
+            "routes.*.split.*.subset",
+            "routes.*.subset",
+            "routes.*.without",
+            "services.*.circuit_breaker.share",
+            "services.*.health_check.grpc_service",
+            "services.*.health_check.headers",
+            "services.*.health_check.host",
+            "services.*.part",
+            "services.*.shared",
+            "services.*.sticky.same_site",
+            "services.*.sticky.secure",
+            "services.*.subset",
+            "trusted_proxies.*.address",
+            "trusted_proxies.*.sets",
+        ],
+    ),
+];
+
+/// Checks that `document` adds no key to `current` that is newer than the cluster's `format`.
+///
+/// A key that `current` already uses is accepted, because refusing it would block every other change.
+///
+/// # Errors
+/// Names the first such key, and what the operator can do.
+pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<(), String> {
+    if format < FIRST_RELEASED {
+        return Ok(());
+    }
+    let used = newer_keys(document, format);
+    let accepted = if used.is_empty() { BTreeSet::new() } else { newer_keys(current, format) };
+    let Some((key, since)) = used.difference(&accepted).next() else { return Ok(()) };
+    Err(format!(
+        "`{key}` requires the storage format {since}, and the cluster uses format {format}: upgrade every node and run \
+         `gogate cluster upgrade --finish`, or remove the key"
+    ))
+}
+
+/// Returns the keys of `text` that are newer than `format`, each with its format.
+fn newer_keys(text: &str, format: u8) -> BTreeSet<(&'static str, u8)> {
+    let newer = ADDED.iter().filter(|(since, _)| *since > format);
+    let mut keys: BTreeSet<_> =
+        newer.flat_map(|(since, keys)| keys.iter().map(|key| (*key, *since))).collect();
+    // An upgraded cluster has no newer keys, and does not need to parse the text.
+    if !keys.is_empty() {
+        let root = yaml::parse(text).ok().flatten();
+        keys.retain(|(key, _)| root.as_ref().is_some_and(|root| contains(root, key)));
+    }
+    keys
+}
+
+fn contains(node: &Node, path: &str) -> bool {
+    if path.is_empty() {
+        return true;
+    }
+    let (step, rest) = path.split_once('.').unwrap_or((path, ""));
+    let is_step =
+        |key: &Node| step == "*" || matches!(&key.value, Value::Scalar { text, .. } if text == step);
+    match &node.value {
+        Value::Map(pairs) => pairs.iter().any(|(key, value)| is_step(key) && contains(value, rest)),
+        Value::List(items) => step == "*" && items.iter().any(|item| contains(item, rest)),
+        Value::Scalar { .. } => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value as Json, json};
+
+    use super::*;
+
+    /// Collects the paths of all keys that the JSON Schema `node` describes.
+    fn collect_keys(root: &Json, node: &Json, path: &[&str], keys: &mut BTreeSet<String>) {
+        let referred = node["$ref"].as_str().and_then(|place| root.pointer(&place[1..]));
+        let choices = ["anyOf", "oneOf", "allOf"].map(|name| node[name].as_array()).into_iter().flatten();
+        for same in choices.flatten().chain(referred) {
+            collect_keys(root, same, path, keys);
+        }
+        for (name, below) in node["properties"].as_object().into_iter().flatten() {
+            let path = [path, &[name]].concat();
+            keys.insert(path.join("."));
+            collect_keys(root, below, &path, keys);
+        }
+        for below in [&node["additionalProperties"], &node["items"]].into_iter().filter(|any| any.is_object())
+        {
+            collect_keys(root, below, &[path, &["*"]].concat(), keys);
+        }
+    }
+
+    fn keys_of(schema: &Json) -> BTreeSet<String> {
+        let mut keys = BTreeSet::new();
+        collect_keys(schema, schema, &[], &mut keys);
+        keys
+    }
+
+    #[test]
+    fn every_key_that_a_release_lacks_is_refused_in_its_format() {
+        let all = keys_of(&crate::check::schema());
+        for (format, schema) in [
+            (5, include_str!("../../../tests/data/released/0.2.0/schema.json")),
+            (6, include_str!("../../../tests/data/released/0.3.0/schema.json")),
+        ] {
+            let released = keys_of(&serde_json::from_str(schema).unwrap());
+            // The schema of 0.2.0 reserves this key, which that release refuses.
+            for key in all.iter().filter(|key| *key != "certificates.*.acme") {
+                let document = key.rsplit('.').fold(json!(1), |below, step| json!({ step: below }));
+                let checked = check_key_formats(&document.to_string(), "", format);
+                assert_eq!(checked.is_ok(), released.contains(key), "`{key}` in format {format}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_newer_key_is_accepted_in_a_new_cluster_or_if_the_current_document_has_it() {
+        let document = "routes: [{ name: a, match: { one_level: true } }]";
+        let refusal = check_key_formats(document, "routes: []", 5).unwrap_err();
+        assert!(refusal.starts_with("`routes.*.match.one_level` requires the storage format 6"), "{refusal}");
+        assert_eq!(check_key_formats(document, document, 5), Ok(()));
+        assert_eq!(check_key_formats(document, "", 2), Ok(()));
+    }
+}

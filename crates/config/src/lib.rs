@@ -1,0 +1,95 @@
+//! gogate's configuration formats: their typed values, parser, validation and editing.
+//!
+//! There are three inputs:
+//! - the gateway document, whose sections are in [`document`] and which [`check`] parses and validates;
+//! - the node file, which is a [`node_file`] as written and a [`node`] configuration after validation;
+//! - the [`tokens`] file.
+//!
+//! Each section has one table of its keys, from which the parser, the JSON Schema and the reference pages are derived. Errors are
+//! reported as a [`Problem`] with a line number. This crate does not read the environment; the caller passes the variables in.
+
+#![forbid(unsafe_code)]
+
+pub mod certificates;
+pub mod check;
+pub mod docker;
+pub mod document;
+pub mod jose;
+pub mod named_file;
+pub mod named_parts;
+pub mod node;
+pub mod node_file;
+pub mod password;
+pub mod pem;
+pub mod permissions;
+pub mod problem;
+pub mod yaml;
+
+mod address;
+mod diff;
+mod field;
+mod given;
+mod key;
+mod key_formats;
+mod kind;
+mod merge;
+pub mod path_regex;
+mod redact;
+pub mod saved_text;
+mod sha256;
+mod strict_json;
+mod table;
+pub mod tokens;
+
+use table::Table;
+
+pub use address::{masked_network, reach};
+pub use diff::diff;
+pub use field::{check_name, parse_duration, parse_size};
+pub use key_formats::check_key_formats;
+pub use merge::merge;
+pub use problem::{Problem, Refusal};
+pub use redact::{MARK, keep::keep_secrets, redact};
+pub use sha256::{sha256, sha256_hex};
+pub use strict_json::StrictJson;
+pub use yaml::{TEXT_BYTES_MAX, read, read_argument, text};
+
+/// The inputs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A gateway document, replicated.
+    Document,
+    /// One process's own settings.
+    NodeFile,
+    /// Who may call the admin API.
+    Tokens,
+}
+
+/// Which input a text is, by its top-level keys; a text that has no key of a node file is taken for a
+/// document.
+#[must_use]
+pub fn kind(text: &str) -> Kind {
+    match yaml::parse(text) {
+        Ok(Some(root)) => kind_of(&root),
+        Ok(None) | Err(_) => Kind::Document,
+    }
+}
+
+fn kind_of(root: &yaml::Node) -> Kind {
+    let yaml::Value::Map(pairs) = &root.value else { return Kind::Document };
+    let has = |keys: &[key::Key]| {
+        let is_one = |node: &yaml::Node| match &node.value {
+            yaml::Value::Scalar { text, .. } => keys.iter().any(|key| key.name == text),
+            yaml::Value::List(_) | yaml::Value::Map(_) => false,
+        };
+        pairs.iter().filter(|(key, _)| is_one(key)).count()
+    };
+    let (document, node_file) = (has(document::Document::keys()), has(node_file::NodeFile::keys()));
+    if document + node_file == 0 && has(tokens::TokensFile::keys()) > 0 {
+        Kind::Tokens
+    } else if node_file > document {
+        Kind::NodeFile
+    } else {
+        Kind::Document
+    }
+}

@@ -1,0 +1,379 @@
+//! What a token that is limited to a part may write: nothing that leads round another part's login.
+//!
+//! Invariants: it is judged before anything is compiled, so no file that it names is opened; an entry that stays as it
+//! is passes, for somebody with more rights may have put it there. Neighbour: `tokens` reads what the token is granted.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    net::{Ipv4Addr, SocketAddr},
+};
+
+use http::HeaderName;
+
+use super::entries::{Entries, Entry, numbered};
+use crate::{
+    address::HostPattern,
+    document::{DnsName, Document, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name},
+    merge,
+    problem::Problem,
+    tokens::PartGrant,
+    yaml::{Node, Value},
+};
+
+const ASK: &str = "ask whoever may write the whole document";
+
+/// What whoever replaces a part may write into it.
+pub enum Rights {
+    /// Whatever is no other part's.
+    All,
+    /// What a token of that part may.
+    Limited(Box<Limited>),
+}
+
+/// A token's grant, and what the node knows beyond the document.
+pub struct Limited {
+    /// From the tokens file.
+    pub grant: PartGrant,
+    /// The services that have registered instances.
+    pub registered: BTreeSet<String>,
+    /// Services and the addresses that they are reached at: registered ones, and what names lead to.
+    pub addresses: Vec<(String, String)>,
+    /// Why no caller with few rights may make the gateway connect to an address.
+    pub forbidden: Box<Reason>,
+}
+
+type Reason = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
+
+/// What is wrong, and what to do.
+type Refusals = Vec<(String, &'static str)>;
+
+/// One change, and what the other parts have.
+struct Change<'a> {
+    limited: &'a Limited,
+    part: &'a str,
+    document: &'a Document,
+    before: HashMap<(&'a str, &'a str), &'a Entry>,
+    after: HashMap<(&'a str, &'a str), &'a Entry>,
+    /// The hosts of other parts, each with its owner.
+    hosts: HashMap<&'a HostPattern, &'a str>,
+    /// The domains that those are below.
+    domains: HashMap<&'a str, &'a str>,
+    /// Addresses of services that are not this part's, each with its service.
+    addresses: HashMap<String, &'a str>,
+    /// The header fields in which logins of other parts say who it is.
+    identities: HashSet<String>,
+}
+
+/// `a.example.com`: `example.com`, `com`.
+fn parents(name: &str) -> impl Iterator<Item = &str> {
+    name.match_indices('.').map(|(index, _)| &name[index + 1..])
+}
+
+fn name_of(host: &HostPattern) -> &str {
+    match host {
+        HostPattern::Any => "",
+        HostPattern::Exact(name) | HostPattern::Wildcard(name) => name,
+    }
+}
+
+/// Whether `wider` takes all that `host` takes.
+fn covers(wider: &HostPattern, host: &HostPattern) -> bool {
+    match wider {
+        HostPattern::Any => true,
+        HostPattern::Wildcard(domain) if parents(name_of(host)).any(|parent| parent == domain) => true,
+        wider => wider == host,
+    }
+}
+
+/// One spelling for the addresses that lead to the same port.
+fn canonical(address: &str) -> String {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    match address.parse::<SocketAddr>().map(|address| address.ip().to_canonical()) {
+        Ok(ip) if !ip.is_loopback() && !ip.is_unspecified() => format!("{ip}:{port}"),
+        Err(_) if host != "localhost" && !host.ends_with(".localhost") => address.to_ascii_lowercase(),
+        _ => format!("{}:{port}", Ipv4Addr::LOCALHOST),
+    }
+}
+
+/// Services read `X_User` as `X-User`.
+fn spelled(field: &HeaderName) -> String {
+    field.as_str().replace('_', "-")
+}
+
+fn keeps_out(kind: &PolicyKind) -> bool {
+    use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt};
+    matches!(kind, AnyOf(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | IpAllow(_) | IpDeny(_) | Jwt(_))
+}
+
+fn keys(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+    let pairs = if let Value::Map(pairs) = &node.value { &pairs[..] } else { &[] };
+    pairs.iter().filter_map(|(key, value)| match &key.value {
+        Value::Scalar { text, .. } => Some((text.as_str(), value)),
+        Value::List(_) | Value::Map(_) => None,
+    })
+}
+
+/// The files of nodes have the keys of others. By the keys' names, so that new ones count, too.
+fn files(entry: &Entry, refusals: &mut Refusals) {
+    let inner =
+        keys(&entry.node).flat_map(|(_, inner)| keys(inner)).filter(|(key, _)| key.ends_with("_file"));
+    for (key, _) in inner.chain(keys(&entry.node).filter(|(key, _)| *key == "error_pages")) {
+        refusals.push((format!("name files of the nodes, as `{key}` does"), ASK));
+    }
+}
+
+// === impl Rights ===
+
+impl Rights {
+    /// What `new` may not say. `after` and `document` are what it makes of `before`.
+    pub(super) fn check(
+        &self,
+        part: &str,
+        before: &Entries,
+        new: &Entries,
+        after: &Entries,
+        document: &Document,
+    ) -> Vec<Problem> {
+        let Self::Limited(limited) = self else { return Vec::new() };
+        let change = Change::new(limited, part, before, after, document);
+        let routes: HashMap<&str, &Route> =
+            document.routes.iter().map(|route| (&*route.name, route)).collect();
+        let has_new_policy = new.of("policies").any(|policy| change.is_new(policy));
+        let mut problems = Vec::new();
+        for (index, entry) in numbered(new) {
+            let (mut refusals, is_new) = (Refusals::new(), change.is_new(entry));
+            if is_new && entry.name.contains(crate::docker::ENDING) {
+                refusals.push((
+                    "use a name with `.docker`, as containers have them".to_owned(),
+                    "choose another name",
+                ));
+            }
+            let route = routes.get(&*entry.name).filter(|_| entry.section == "routes");
+            if let Some(route) = route.filter(|_| is_new || has_new_policy) {
+                change.identity(route, &mut refusals);
+            }
+            match (entry.section, route) {
+                _ if !is_new => {}
+                (_, Some(route)) => change.route(route, &mut refusals),
+                ("services", _) => change.service(entry, &mut refusals),
+                ("policies", _) => change.policy(entry, &mut refusals),
+                ("budgets", _) => {}
+                (section, _) => refusals.push((format!("declare {section}"), ASK)),
+            }
+            problems.extend(refusals.into_iter().map(|(refused, suggestion)| {
+                entry.problem(index, format!("a token of the part `{part}` may not {refused}"), suggestion)
+            }));
+        }
+        problems
+    }
+}
+
+// === impl Change ===
+
+impl<'a> Change<'a> {
+    fn new(
+        limited: &'a Limited,
+        part: &'a str,
+        before: &'a Entries,
+        after: &'a Entries,
+        document: &'a Document,
+    ) -> Self {
+        let (before, after) = (before.by_name(), after.by_name());
+        let other = |section: &str, name: &str| -> Option<&'a str> {
+            let entry: &'a Entry = after.get(&(section, name))?;
+            Some(entry.owner()).filter(|owner| *owner != part)
+        };
+        let mut hosts = HashMap::new();
+        for route in &document.routes {
+            let policies = route.policies.iter().filter_map(|name| document.policies.get(name));
+            let has_guard = policies.flat_map(|policy| &policy.kinds).any(keeps_out);
+            // An open route for all hosts is what remains for those that nobody has.
+            if route.matches.host != HostPattern::Any || has_guard {
+                hosts.extend(other("routes", &route.name).map(|owner| (&route.matches.host, owner)));
+            }
+        }
+        for (name, listener) in &document.listeners {
+            if let (Protocol::TlsPassthrough { sni, .. }, Some(owner)) =
+                (&listener.protocol, other("listeners", name))
+            {
+                hosts.extend(sni.iter().map(|(host, _)| (host, owner)));
+            }
+        }
+        let domains =
+            hosts.iter().flat_map(|(host, owner)| parents(name_of(host)).map(|parent| (parent, *owner)));
+        let domains = domains.collect();
+        let declared = document
+            .services
+            .iter()
+            .flat_map(|(name, service)| addresses(service).map(move |address| (name.as_str(), address)));
+        let known = limited.addresses.iter().map(|(service, address)| (service.as_str(), address.as_str()));
+        let is_own = |service: &str| {
+            [&before, &after]
+                .iter()
+                .any(|all| all.get(&("services", service)).is_some_and(|entry| entry.owner() == part))
+        };
+        let all = declared.chain(known).map(|(service, address)| (declared_name(service), address));
+        let addresses = all.filter(|(service, _)| !is_own(service));
+        let addresses = addresses.map(|(service, address)| (canonical(address), service)).collect();
+        let policies = document.policies.iter().filter(|(name, _)| other("policies", name).is_some());
+        let kinds = policies.flat_map(|(_, policy)| &policy.kinds);
+        let identities = kinds.flat_map(PolicyKind::identity_fields).map(spelled).collect();
+        Self { limited, part, document, before, after, hosts, domains, addresses, identities }
+    }
+
+    fn is_new(&self, entry: &Entry) -> bool {
+        let old = self.before.get(&(entry.section, entry.name.as_str()));
+        old.is_none_or(|old| merge::json(&old.node) != merge::json(&entry.node))
+    }
+
+    fn is_own(&self, section: &str, name: &str) -> bool {
+        self.after.get(&(section, name)).is_some_and(|entry| entry.owner() == self.part)
+    }
+
+    /// Refuses what is another part's, and not shared.
+    fn uses(&self, section: &str, name: &str, refusals: &mut Refusals) {
+        let entry = self.after.get(&(section, name));
+        if let Some(entry) = entry.filter(|entry| entry.owner() != self.part && !entry.is_shared()) {
+            let suggestion = match section {
+                "budgets" => "use a shared policy that spends it",
+                _ => "its owner can add shared: true",
+            };
+            refusals.push((format!("use {} of the part `{}`", entry.title(), entry.owner()), suggestion));
+        }
+    }
+
+    fn route(&self, route: &Route, refusals: &mut Refusals) {
+        refusals.extend(self.host(&route.matches.host));
+        for service in route.services() {
+            self.uses("services", declared_name(service), refusals);
+        }
+        for policy in &route.policies {
+            self.uses("policies", policy, refusals);
+        }
+        for policy in route.without.iter().filter(|policy| !self.is_own("policies", policy)) {
+            refusals.push((format!("leave out the policy `{policy}` of a listener"), ASK));
+        }
+    }
+
+    fn host(&self, host: &HostPattern) -> Option<(String, &'static str)> {
+        const ANOTHER: &str = "name another host";
+        const GRANT: &str = "`hosts` in the token's entry can grant it";
+        let (name, granted) = (name_of(host), &self.limited.grant.hosts);
+        let of = |owner: &str| format!("name a host of the part `{owner}`");
+        let below = match host {
+            HostPattern::Any => return Some(("have a route for all hosts".into(), "add match: { host: … }")),
+            HostPattern::Exact(_) => None,
+            // Requests that the other part's routes leave would come here.
+            HostPattern::Wildcard(_) => self.domains.get(name),
+        };
+        if let Some(owner) = self.hosts.get(host).or(below) {
+            return Some((of(owner), ANOTHER));
+        }
+        let mut grants = granted.iter().filter(|granted| covers(granted, host)).peekable();
+        if !granted.is_empty() && grants.peek().is_none() {
+            return Some(("name this host".into(), GRANT));
+        }
+        // This route would come before theirs.
+        let wider = parents(name).map(|parent| HostPattern::Wildcard(parent.into()));
+        let (wider, owner) =
+            wider.chain([HostPattern::Any]).find_map(|wider| self.hosts.get_key_value(&wider))?;
+        // Only a grant of less than they have is meant as an exception.
+        if grants.any(|granted| granted != *wider && covers(wider, granted)) {
+            return None;
+        }
+        Some((format!("{}, which has a wildcard for it or a login for all hosts", of(owner)), GRANT))
+    }
+
+    /// Another part's service believes what the gateway tells it in header fields.
+    fn identity(&self, route: &Route, refusals: &mut Refusals) {
+        let policies = &self.document.policies;
+        let named = route.policies.iter().filter_map(|name| policies.get_key_value(name));
+        let kinds = named.flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (name, kind)));
+        let ways: Vec<_> = kinds.flat_map(|(name, kind)| kind.ways(name, policies)).collect();
+        let asked = ways.iter().filter_map(|(_, kind)| match kind {
+            PolicyKind::ForwardAuth(auth) => Some(&auth.service),
+            _ => None,
+        });
+        let mut services = route.services().chain(asked).map(|service| declared_name(service));
+        let Some(service) = services.find(|service| !self.is_own("services", service)) else { return };
+        for (name, kind) in ways.iter().filter(|(name, _)| self.is_own("policies", name)) {
+            let read = kind.credential_places().into_iter().filter_map(|place| place.field());
+            let mut fields = read.chain(kind.identity_fields().into_iter().cloned());
+            let sets = match kind {
+                PolicyKind::RequestHeaders(edit) => edit.set.len() + edit.add.len() + edit.replace.len() > 0,
+                _ => fields.any(|field| self.identities.contains(&spelled(&field))),
+            };
+            if sets {
+                let refused = format!(
+                    "have its policy `{name}` set header fields for `{service}`, another part's service"
+                );
+                refusals.push((refused, "use a shared policy"));
+            }
+        }
+    }
+
+    fn service(&self, entry: &Entry, refusals: &mut Refusals) {
+        let Some(service) = self.document.services.get(&entry.name) else { return };
+        files(entry, refusals);
+        if service.allow_loopback {
+            refusals.push(("set `allow_loopback`".into(), ASK));
+        }
+        // Instances that were registered under the name join it, whoever they are.
+        let may_have_name = match &self.limited.grant.services[..] {
+            [] => !self.limited.registered.contains(&entry.name),
+            granted => granted.iter().any(|pattern| pattern.matches(&entry.name)),
+        };
+        if !may_have_name && !self.before.contains_key(&("services", entry.name.as_str())) {
+            let refused = "declare a service under this name, which may be somebody else's";
+            refusals.push((refused.into(), "`services` in the token's entry can grant it"));
+        }
+        refusals.extend(addresses(service).filter_map(|address| self.address(address)));
+    }
+
+    fn address(&self, address: &str) -> Option<(String, &'static str)> {
+        if let Some(service) = self.addresses.get(&canonical(address)) {
+            let owner = self.after.get(&("services", *service)).map(|entry| entry.owner());
+            let owner = owner.map(|owner| format!(" of the part `{owner}`")).unwrap_or_default();
+            return Some((format!("connect to `{address}`, which is the service `{service}`{owner}"), ASK));
+        }
+        if let Some(reason) = (self.limited.forbidden)(address) {
+            return Some((format!("connect to `{address}`, because {reason}"), ASK));
+        }
+        // Whoever has a name says where it leads.
+        let name = HostPattern::Exact(
+            address.rsplit_once(':').map_or(address, |(name, _)| name).to_ascii_lowercase(),
+        );
+        (address.parse::<SocketAddr>().is_err()
+            && !self.limited.grant.endpoints.iter().any(|granted| covers(granted, &name)))
+        .then(|| {
+            (format!("connect to `{address}` by its name"), "`endpoints` in the token's entry can grant it")
+        })
+    }
+
+    fn policy(&self, entry: &Entry, refusals: &mut Refusals) {
+        files(entry, refusals);
+        for kind in self.document.policies.get(&entry.name).into_iter().flat_map(|policy| &policy.kinds) {
+            match kind {
+                PolicyKind::ForwardAuth(auth) => self.uses("services", &auth.service, refusals),
+                PolicyKind::AnyOf(members) => {
+                    members.iter().for_each(|name| self.uses("policies", name, refusals));
+                }
+                PolicyKind::RateLimit(budget) | PolicyKind::InFlightOf(budget) => {
+                    self.uses("budgets", budget, refusals);
+                }
+                PolicyKind::Jwt(jwt) => {
+                    if let JwtKeys::JwksUrl { url, .. } = &jwt.keys {
+                        refusals.extend(self.address(&url.address));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// What a service says itself of where it is.
+fn addresses(service: &Service) -> impl Iterator<Item = &str> {
+    let discovered = service.discover.iter().map(|(DnsName::Host(name) | DnsName::Srv(name))| name.as_str());
+    service.endpoints.iter().map(|endpoint| endpoint.address.as_str()).chain(discovered)
+}

@@ -1,0 +1,150 @@
+//! A tree as text, YAML or JSON, with a line for each key, so that versions compare well.
+//!
+//! Invariants: reading the text gives the same values in the same order, keys that occur twice too; no value can end the
+//! quotes that it stands in. The recursion is bounded as the tree is.
+
+use std::fmt::Write;
+
+use crate::{
+    field::is_null,
+    merge,
+    yaml::{Node, Style, Value},
+};
+
+/// What some reader of YAML takes for no text.
+const KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+
+pub(super) fn write(root: &Node, is_json: bool) -> String {
+    let mut out = String::new();
+    if is_json {
+        json(root, 0, &mut out);
+    } else {
+        yaml(root, 0, &mut out);
+    }
+    out.push('\n');
+    out
+}
+
+/// Writes from where `out` ends, which is the column `indent` if the value takes lines of its own.
+fn yaml(node: &Node, indent: usize, out: &mut String) {
+    match &node.value {
+        Value::Scalar { .. } if is_null(node) => out.push_str("null"),
+        Value::Scalar { text, style: Style::Plain } if is_simple(text) => out.push_str(text),
+        Value::Scalar { text, .. } => yaml_text(text, out),
+        Value::List(items) if !takes_lines(node) => {
+            out.push('[');
+            for (index, item) in items.iter().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "" });
+                yaml(item, indent, out);
+            }
+            out.push(']');
+        }
+        Value::Map(pairs) if pairs.is_empty() => out.push_str("{}"),
+        Value::List(items) => {
+            for (index, item) in items.iter().enumerate() {
+                if index > 0 {
+                    new_line(indent, out);
+                }
+                out.push_str("- ");
+                yaml(item, indent + 2, out);
+            }
+        }
+        Value::Map(pairs) => {
+            for (index, (key, value)) in pairs.iter().enumerate() {
+                if index > 0 {
+                    new_line(indent, out);
+                }
+                yaml_text(key_text(key), out);
+                out.push(':');
+                if takes_lines(value) {
+                    new_line(indent + 2, out);
+                } else {
+                    out.push(' ');
+                }
+                yaml(value, indent + 2, out);
+            }
+        }
+    }
+}
+
+fn json(node: &Node, indent: usize, out: &mut String) {
+    let (members, ends): (Vec<(Option<&Node>, &Node)>, _) = match &node.value {
+        Value::Scalar { text, style } => {
+            return match merge::plain(text) {
+                value if *style == Style::Plain && !value.is_string() => out.push_str(&value.to_string()),
+                _ => quoted(text, out),
+            };
+        }
+        Value::List(items) => (items.iter().map(|item| (None, item)).collect(), ['[', ']']),
+        Value::Map(pairs) => (pairs.iter().map(|(key, value)| (Some(key), value)).collect(), ['{', '}']),
+    };
+    out.push(ends[0]);
+    for (index, (key, value)) in members.iter().enumerate() {
+        out.push_str(if index > 0 { "," } else { "" });
+        new_line(indent + 2, out);
+        if let Some(key) = key {
+            quoted(key_text(key), out);
+            out.push_str(": ");
+        }
+        json(value, indent + 2, out);
+    }
+    if !members.is_empty() {
+        new_line(indent, out);
+    }
+    out.push(ends[1]);
+}
+
+fn takes_lines(node: &Node) -> bool {
+    match &node.value {
+        Value::Scalar { .. } => false,
+        Value::List(items) => items.iter().any(|item| !matches!(item.value, Value::Scalar { .. })),
+        Value::Map(pairs) => !pairs.is_empty(),
+    }
+}
+
+/// A key that is no text is refused as an empty one is.
+fn key_text(key: &Node) -> &str {
+    match &key.value {
+        Value::Scalar { text, .. } => text,
+        Value::List(_) | Value::Map(_) => "",
+    }
+}
+
+fn new_line(indent: usize, out: &mut String) {
+    out.push('\n');
+    out.extend(std::iter::repeat_n(' ', indent));
+}
+
+/// Whether it is one value without quotes, wherever it stands.
+fn is_simple(text: &str) -> bool {
+    let is_start = |c: char| c.is_ascii_alphanumeric() || "/+.".contains(c);
+    text.strip_prefix('-').unwrap_or(text).starts_with(is_start)
+        && text.chars().all(|c| is_start(c) || "-_%".contains(c))
+}
+
+fn yaml_text(text: &str, out: &mut String) {
+    let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/') && is_simple(text);
+    if is_word && !KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text)) {
+        out.push_str(text);
+    } else {
+        quoted(text, out);
+    }
+}
+
+/// As both JSON and YAML read it.
+fn quoted(text: &str, out: &mut String) {
+    out.push('"');
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => out.extend(['\\', c]),
+            '\n' => out.push_str("\\n"),
+            _ if c.is_control()
+                || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}') =>
+            {
+                write!(out, "\\u{:04x}", u32::from(c)).expect("a string takes anything");
+            }
+            _ => out.push(c),
+        }
+    }
+    out.push('"');
+}

@@ -1,0 +1,267 @@
+//! One table of keys a section: the reader, the JSON Schema, the redaction and the check of the docs come from it.
+//!
+//! A section is declared as the struct that it is read into. Each key has a line of documentation, a type, who may see
+//! it, what it may hold (`kind`), and what applies without it:
+//!
+//! ```text
+//! section! {
+//!     /// How long each step of a request may take.
+//!     pub struct Timeouts: Default {
+//!         /// To connect to an endpoint.
+//!         connect: Duration = open(TIMEOUT).or("2s"),
+//!     }
+//! }
+//! ```
+//!
+//! Invariant: no key can be declared without saying who may see it: only [`open`], [`secret`] and their like make a rule
+//! of a kind.
+
+use super::{
+    field::{Field, Section},
+    key::{Key, Secrecy},
+    kind::{Kind, Shape, scalar},
+    problem::Report,
+    yaml,
+};
+
+pub use super::kind::Table;
+
+/// What a table says of a key that is read into a `T`.
+pub trait Rule<T> {
+    /// The key in the table; none for a second field that is read from the same key.
+    fn key(&self, name: &'static str, about: &str) -> Option<Key>;
+
+    /// The value. None: it is required, and missing or wrong.
+    fn read(&self, section: &Section<'_>, name: &str) -> Option<T>;
+}
+
+/// A key that may be left out.
+#[derive(Clone, Copy)]
+pub struct Optional<K> {
+    kind: K,
+    secrecy: Secrecy,
+}
+
+/// A key that must be there.
+pub struct Required<K> {
+    key: Optional<K>,
+    suggestion: &'static str,
+}
+
+/// The same, but the section is read without it, so that what refers to it is not reported as well.
+pub struct Expected<K>(Required<K>);
+
+/// A key with a default.
+pub struct Or<K> {
+    key: Optional<K>,
+    default: &'static str,
+}
+
+/// A key that is as if it were there and empty.
+pub struct OrEmpty<K>(Optional<K>);
+
+/// A second value that is read from a key, with another default.
+pub struct Also<K, T> {
+    key: &'static str,
+    kind: K,
+    default: T,
+}
+
+/// Whoever may read the document sees the value. Keys inside of it say for themselves.
+pub const fn open<K>(kind: K) -> Optional<K> {
+    Optional { kind, secrecy: Secrecy::Open }
+}
+
+/// Only administrators see the value.
+pub const fn secret<K>(kind: K) -> Optional<K> {
+    Optional { kind, secrecy: Secrecy::Secret }
+}
+
+/// Only administrators see what follows the first `?` of the value.
+pub const fn secret_query<K>(kind: K) -> Optional<K> {
+    Optional { kind, secrecy: Secrecy::Query }
+}
+
+/// Only administrators see the values of header fields and parameters whose names say that they prove something.
+pub const fn secret_fields<K>(kind: K) -> Optional<K> {
+    Optional { kind, secrecy: Secrecy::Fields }
+}
+
+/// Reads `key` a second time.
+pub const fn also<K, T>(key: &'static str, kind: K, default: T) -> Also<K, T> {
+    Also { key, kind, default }
+}
+
+// === impl Optional, Required, Expected, Or, OrEmpty, Also ===
+
+impl<K: Shape> Optional<K> {
+    /// What applies where it is left out, as an operator would write it.
+    pub const fn or(self, default: &'static str) -> Or<K> {
+        Or { key: self, default }
+    }
+
+    /// Where it is left out, it is as if it were empty.
+    pub const fn or_empty(self) -> OrEmpty<K> {
+        OrEmpty(self)
+    }
+
+    /// It must be there; `suggestion` says what to add.
+    pub const fn required(self, suggestion: &'static str) -> Required<K> {
+        Required { key: self, suggestion }
+    }
+
+    fn described(&self, name: &'static str, about: &str) -> Key {
+        Key {
+            name: name.trim_start_matches("r#"),
+            about: about.trim().to_owned(),
+            secrecy: self.secrecy,
+            default: None,
+            is_required: false,
+            schema: self.kind.schema(),
+            inside: self.kind.inside(),
+        }
+    }
+}
+
+impl<K> Required<K> {
+    /// The section is read without it, too.
+    pub const fn or_none(self) -> Expected<K> {
+        Expected(self)
+    }
+}
+
+fn field<'a, 's>(section: &'s Section<'a>, name: &str) -> Option<&'s Field<'a>> {
+    section.get(name.trim_start_matches("r#"))
+}
+
+impl<T, K: Kind<T>> Rule<Option<T>> for Optional<K> {
+    fn key(&self, name: &'static str, about: &str) -> Option<Key> {
+        Some(self.described(name, about))
+    }
+
+    fn read(&self, section: &Section<'_>, name: &str) -> Option<Option<T>> {
+        Some(field(section, name).and_then(|field| self.kind.read(field)))
+    }
+}
+
+impl<T, K: Kind<T>> Rule<T> for Required<K> {
+    fn key(&self, name: &'static str, about: &str) -> Option<Key> {
+        Some(Key { is_required: true, ..self.key.described(name, about) })
+    }
+
+    fn read(&self, section: &Section<'_>, name: &str) -> Option<T> {
+        if let Some(field) = field(section, name) {
+            return self.key.kind.read(field);
+        }
+        let problem = format!("`{}` is missing", name.trim_start_matches("r#"));
+        section.field.problem(problem, Some(self.suggestion.to_owned()));
+        None
+    }
+}
+
+impl<T, K: Kind<T>> Rule<Option<T>> for Expected<K> {
+    fn key(&self, name: &'static str, about: &str) -> Option<Key> {
+        self.0.key(name, about)
+    }
+
+    fn read(&self, section: &Section<'_>, name: &str) -> Option<Option<T>> {
+        Some(self.0.read(section, name))
+    }
+}
+
+impl<K> Or<K> {
+    fn default<T>(&self, name: &str) -> T
+    where
+        K: Kind<T>,
+    {
+        let node = match self.default.starts_with('[') {
+            true => yaml::parse(self.default).ok().flatten().expect("a default is YAML"),
+            false => scalar(self.default),
+        };
+        let report = Report::default();
+        let value = self.key.kind.read(&Field { node: &node, path: String::new(), report: &report });
+        value.unwrap_or_else(|| panic!("the default of `{name}` is not valid: {report:?}"))
+    }
+}
+
+impl<T, K: Kind<T>> Rule<T> for Or<K> {
+    fn key(&self, name: &'static str, about: &str) -> Option<Key> {
+        // Whoever looks at the table finds a default that cannot be read: so a test does.
+        let _: T = self.default(name);
+        Some(Key { default: Some(self.default), ..self.key.described(name, about) })
+    }
+
+    fn read(&self, section: &Section<'_>, name: &str) -> Option<T> {
+        let given = field(section, name).and_then(|field| self.key.kind.read(field));
+        Some(given.unwrap_or_else(|| self.default(name)))
+    }
+}
+
+impl<T: Default, K: Kind<T>> Rule<T> for OrEmpty<K> {
+    fn key(&self, name: &'static str, about: &str) -> Option<Key> {
+        Some(self.0.described(name, about))
+    }
+
+    fn read(&self, section: &Section<'_>, name: &str) -> Option<T> {
+        Some(field(section, name).and_then(|field| self.0.kind.read(field)).unwrap_or_default())
+    }
+}
+
+impl<T: Clone, K: Kind<T>> Rule<T> for Also<K, T> {
+    fn key(&self, _: &'static str, _: &str) -> Option<Key> {
+        None
+    }
+
+    fn read(&self, section: &Section<'_>, _: &str) -> Option<T> {
+        // What is wrong with it is reported where it is read first.
+        let report = Report::default();
+        let value = section.get(self.key).and_then(|field| {
+            self.kind.read(&Field { node: field.node, path: String::new(), report: &report })
+        });
+        Some(value.unwrap_or_else(|| self.default.clone()))
+    }
+}
+
+/// Declares a section: the struct, and the table of its keys.
+macro_rules! section {
+    ($(#[doc = $about:literal])+ $visible:vis struct $Section:ident $(: $Default:ident)? {
+        $($(#[doc = $line:literal])+ $key:ident: $Type:ty = $rule:expr,)+
+    }) => {
+        $(#[doc = $about])+
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        $visible struct $Section {
+            $($(#[doc = $line])+ pub $key: $Type,)+
+        }
+
+        impl $crate::table::Table for $Section {
+            fn keys() -> &'static [$crate::key::Key] {
+                static SECTION_KEYS: std::sync::LazyLock<Vec<$crate::key::Key>> = std::sync::LazyLock::new(|| {
+                    let keys = [$($crate::table::Rule::<$Type>::key(
+                        &$rule,
+                        stringify!($key),
+                        concat!($($line),+),
+                    )),+];
+                    keys.into_iter().flatten().collect()
+                });
+                &SECTION_KEYS
+            }
+
+            fn read(section: &$crate::field::Section<'_>) -> Option<Self> {
+                // Every key is read before one that is missing ends it.
+                struct Partial { $($key: Option<$Type>,)+ }
+                let partial = Partial {
+                    $($key: $crate::table::Rule::read(&$rule, section, stringify!($key)),)+
+                };
+                Some(Self { $($key: partial.$key?,)+ })
+            }
+        }
+
+        $(impl $Default for $Section {
+            fn default() -> Self {
+                $crate::table::Table::empty()
+            }
+        })?
+    };
+}
+
+pub(crate) use section;

@@ -1,0 +1,140 @@
+//! Caddy's matchers → conditions.
+//!
+//! Caddy compares paths without regard to case: here, they are in lower case, and `routes` writes them so.
+
+use crate::{
+    cases::Condition,
+    document::Note,
+    paths::Path,
+    syntax::Directive,
+    values::{self, escaped, whole_path},
+};
+
+const PRIVATE: &str = "192.168.0.0/16 172.16.0.0/12 10.0.0.0/8 127.0.0.0/8 fd00::/8 ::1";
+
+pub(super) struct Step<'a> {
+    pub(super) directive: &'a Directive,
+    pub(super) condition: Condition,
+    /// Without the matcher.
+    pub(super) arguments: &'a [String],
+    /// Whether it is for some requests only, and the only path, by which Caddy sorts directives.
+    pub(super) is_some: bool,
+    pub(super) path: Option<&'a str>,
+}
+
+/// `blocks`: where matchers are defined.
+pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]]) -> Step<'a> {
+    let arguments = directive.arguments.as_slice();
+    let first = directive.argument(0);
+    let rest = arguments.get(1..).unwrap_or_default();
+    let every =
+        Step { directive, condition: Condition::constant(true), arguments: rest, is_some: false, path: None };
+    match first.get(..1) {
+        _ if first == "*" => every,
+        // `rewrite /to`
+        Some("/") if directive.name != "rewrite" || !rest.is_empty() => {
+            Step { condition: path(first, &directive.note("")), is_some: true, path: Some(first), ..every }
+        }
+        Some("@") => {
+            let definition = blocks.iter().rev().copied().flatten().find(|other| other.name == first);
+            let condition = definition.map(|one| set(&one.arguments, one));
+            let paths = definition.map(|one| match one.arguments.as_slice() {
+                [kind, path] if kind == "path" => vec![path],
+                _ => one.all("path").flat_map(|line| &line.arguments).filter(|_| !one.has("not")).collect(),
+            });
+            let path = paths.filter(|paths| paths.len() == 1).map(|paths| paths[0].as_str());
+            let condition = condition.unwrap_or_else(|| Condition::Unknown(directive.note("")));
+            Step { condition, is_some: true, path, ..every }
+        }
+        _ => Step { arguments, ..every },
+    }
+}
+
+/// A set of matchers: one in a line, or several in a block, which must all hold.
+fn set(words: &[String], definition: &Directive) -> Condition {
+    if let Some((name, arguments)) = words.split_first() {
+        return one(name, arguments, definition);
+    }
+    // Equal ones are alternatives; of headers, those with the same name.
+    let mut groups: Vec<(String, Vec<Condition>)> = Vec::new();
+    let is = |line: &Directive, name| line.name == "header" && line.argument(0).eq_ignore_ascii_case(name);
+    let is_upgrade = definition.children().iter().any(|line| is(line, "upgrade"));
+    for (place, line) in definition.children().iter().enumerate() {
+        let key = match line.name.as_str() {
+            // `Upgrade` counts only with `Connection: Upgrade`, which is often one of several values.
+            _ if is_upgrade && is(line, "connection") => continue,
+            "header" => line.argument(0).to_ascii_lowercase(),
+            "not" | "expression" => place.to_string(),
+            name => name.to_owned(),
+        };
+        let condition = one(&line.name, &line.arguments, line);
+        match groups.iter_mut().find(|(known, _)| *known == key) {
+            Some((_, group)) => group.push(condition),
+            None => groups.push((key, vec![condition])),
+        }
+    }
+    Condition::all(groups.into_iter().map(|(_, group)| Condition::Any(group)).collect())
+}
+
+fn one(name: &str, arguments: &[String], line: &Directive) -> Condition {
+    let unknown = || Condition::Unknown(line.note(""));
+    match (name, arguments) {
+        ("not", _) => set(arguments, line).not(),
+        ("vars", [placeholder, values @ ..]) if header(placeholder).is_some() => {
+            Condition::any(values, |value| {
+                Condition::field("headers", header(placeholder).unwrap_or_default(), value)
+            })
+        }
+        ("path_regexp", [.., regex]) => {
+            let regex = whole_path(regex, false).map(|regex| Path::Regex(format!("(?-i){regex}")));
+            regex.map_or_else(unknown, Condition::path)
+        }
+        _ if arguments.iter().any(|text| text.contains('{')) => unknown(),
+        ("host", _) => Condition::any(arguments, Condition::host_of_one_level),
+        ("path", _) => Condition::any(arguments, |pattern| path(pattern, &line.note(""))),
+        ("method", _) => Condition::methods(arguments),
+        ("header", [name]) if name.starts_with('!') => Condition::field("headers", &name[1..], "*").not(),
+        ("header", [name]) => Condition::field("headers", name, "*"),
+        ("header", [name, values @ ..])
+            if values.iter().all(|value| value == "*" || !value.contains('*')) =>
+        {
+            Condition::any(values, |value| Condition::field("headers", name, value))
+        }
+        ("remote_ip" | "client_ip", ranges) => {
+            networks(ranges).map_or_else(unknown, |all| Condition::Client(all, line.note("see `ip_allow`")))
+        }
+        _ => unknown(),
+    }
+}
+
+/// The name in `{header.NAME}`.
+pub(super) fn header(placeholder: &str) -> Option<&str> {
+    let inner = placeholder.strip_prefix('{')?.strip_suffix('}')?;
+    inner.strip_prefix("header.").or_else(|| inner.strip_prefix("http.request.header."))
+}
+
+pub(super) fn networks(ranges: &[String]) -> Option<Vec<String>> {
+    let ranges = ranges.iter().map(|range| if range == "private_ranges" { PRIVATE } else { range });
+    values::networks(&ranges.flat_map(|range| range.split(' ')).collect::<Vec<_>>())
+}
+
+/// `/api/*` is what begins with `/api/`, `/api` one path; an asterisk elsewhere may stand for less.
+pub(super) fn path(pattern: &str, note: &Note) -> Condition {
+    let pattern = values::path(&pattern.to_ascii_lowercase());
+    let plain = pattern.trim_matches('*');
+    let path = match (pattern.starts_with('*'), pattern.ends_with('*')) {
+        // No request has such a path here. The last three: `?`, `\` and `{`
+        _ if !pattern.starts_with(['/', '*']) => None,
+        _ if ["[", "//", "%3F", "%5C", "%7B"].iter().any(|sign| pattern.contains(sign)) => None,
+        _ if plain.contains('*') => {
+            let parts: Vec<String> = pattern.split('*').map(escaped).collect();
+            whole_path(&format!("^{}$", parts.join("[^/]*")), true).map(Path::Regex)
+        }
+        (false, false) => Some(Path::Exact(plain.to_owned())),
+        (false, true) => Some(Path::prefix(plain)),
+        (true, _) if plain.is_empty() => Some(Path::Any),
+        (true, true) => Some(Path::Regex(format!("(?i).*{}.*", escaped(plain)))),
+        (true, false) => Some(Path::Regex(format!("(?i).*{}", escaped(plain)))),
+    };
+    path.map_or_else(|| Condition::Unknown(note.clone()), Condition::path)
+}

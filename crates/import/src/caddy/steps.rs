@@ -1,0 +1,198 @@
+//! What Caddy does with a request, directive by directive, from the last one back: each turns the cases of those after it
+//! into its own.
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+
+use super::{
+    Caddy,
+    matchers::{Step, step},
+};
+use crate::{
+    cases::{Cases, Condition, Outcome, always, behind, choose, closed},
+    changes::{Change, moved, replace_path},
+    document::{Edit, Json, json},
+    paths::Path,
+    syntax::Directive,
+    values::{is_in, login, size},
+};
+
+/// The order in which Caddy runs directives; others, such as those of plugins, come before.
+pub(super) const ORDER: &str = "header copy_response_headers request_body redir method rewrite uri try_files \
+    basicauth basic_auth forward_auth request_header encode intercept templates invoke handle route abort error \
+    copy_response respond metrics reverse_proxy php_fastcgi file_server acme_server";
+/// They change nothing of requests and responses.
+const TUNING: &str = "bind fs log log_ map push root skip_log timeouts tls tracing vars";
+/// Cases that are made for one file; nested conditions double them.
+const STEPS_MAX: usize = 20_000;
+
+/// `handle_path` is sorted as `handle`.
+fn name<'a>(step: &Step<'a>) -> &'a str {
+    if step.directive.name == "handle_path" { "handle" } else { &step.directive.name }
+}
+
+impl<'a> Caddy<'a> {
+    /// The cases of a block, with those that come after it; `is_sorted`: Caddy has its own order there.
+    pub(super) fn run(&mut self, blocks: &[&'a [Directive]], is_sorted: bool, mut cases: Cases) -> Cases {
+        let own = blocks.last().copied().unwrap_or_default();
+        let is_step = |one: &&Directive| !one.name.starts_with('@') && !is_in(TUNING, &one.name);
+        let mut steps: Vec<_> = own.iter().filter(is_step).map(|one| step(one, blocks)).collect();
+        self.steps += 1 + steps.len();
+        if let Some(first) = own.first().filter(|_| self.steps > STEPS_MAX) {
+            return closed(first.note("there are too many conditions"));
+        }
+        if is_sorted {
+            let place = |step: &Step<'_>| ORDER.split_whitespace().position(|known| known == name(step));
+            steps.sort_by_key(|step| (place(step), !step.is_some));
+            // The longest path comes first, but does not overtake a matcher of another kind.
+            let length = |path: &str| (path.trim_end_matches('*').len(), !path.ends_with('*'));
+            for run in steps.chunk_by_mut(|a, b| name(a) == name(b) && a.path.and(b.path).is_some()) {
+                run.sort_by_key(|step| std::cmp::Reverse(step.path.map(length)));
+            }
+        }
+        while let Some(last) = steps.last() {
+            // Of these, only the first one that fits applies.
+            let kind = name(last);
+            let is_other = |step: &Step<'_>| name(step) != kind || !matches!(kind, "handle" | "rewrite");
+            let others = steps[..steps.len() - 1].iter().rposition(is_other).map_or(0, |other| other + 1);
+            let begin = if is_other(last) { steps.len() - 1 } else { others };
+            let after = cases.clone();
+            for step in steps.split_off(begin).iter().rev() {
+                let inside = self.step(step, blocks, after.clone());
+                cases = choose(&step.condition, inside, cases);
+            }
+        }
+        cases
+    }
+
+    /// What happens to the requests of a directive; `after`: unless it responds.
+    fn step(&mut self, step: &Step<'a>, blocks: &[&'a [Directive]], after: Cases) -> Cases {
+        let (directive, arguments) = (step.directive, step.arguments);
+        let value = arguments.first().map_or("", String::as_str);
+        let changing = directive.note("a later condition or change is on the new path");
+        let policy = match directive.name.as_str() {
+            "handle" | "route" | "handle_path" => {
+                let blocks: Vec<_> = blocks.iter().copied().chain([directive.children()]).collect();
+                let cases = self.run(&blocks, directive.name != "route", after);
+                let prefix = step.path.filter(|_| directive.name == "handle_path");
+                let strip = prefix.map(|path| ("strip_prefix", path.trim_end_matches(['*', '/']).into()));
+                return if let Some(strip) = strip { moved(cases, &strip, &changing) } else { cases };
+            }
+            "reverse_proxy" => return always(self.reverse_proxy(directive, arguments)),
+            "respond" => return always(respond(directive, arguments)),
+            "redir" => return always(redirect(value, arguments.get(1).map_or("", String::as_str))),
+            "abort" | "error" => {
+                let code = arguments.iter().find_map(|code| code.parse().ok());
+                return always(Outcome::status(code.filter(|code| (400..600).contains(code)).unwrap_or(403)));
+            }
+            "file_server" | "php_fastcgi" => return closed(directive.note(crate::FILES)),
+            // Of files, it finds those that are there.
+            "try_files" if after.iter().all(|case| case.then.refuses()) => return after,
+            "uri" if value == "strip_prefix" => {
+                let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
+                let inside = moved(after.clone(), &("strip_prefix", prefix.as_str().into()), &changing);
+                return choose(&Condition::path(Path::folder(&prefix.to_ascii_lowercase())), inside, after);
+            }
+            "rewrite" => match rewritten(value) {
+                Some(change) => return moved(after, &change, &changing),
+                None => None,
+            },
+            "header" | "request_header" => return self.headers(step, after),
+            "basic_auth" | "basicauth" => Some(passwords(directive, arguments)),
+            "forward_auth" => self.forward_auth(directive, value),
+            "encode" => Some(json!({ "compress": {} })),
+            "request_body" => {
+                let limit = directive.all("max_size").find_map(|limit| size(limit.argument(0)));
+                limit.map(|limit| json!({ "body_limit": limit }))
+            }
+            "handle_errors" | "intercept" | "templates" => {
+                self.document.by_hand(directive.note("`error_pages` is for gogate's own errors"));
+                return after;
+            }
+            _ => None,
+        };
+        match policy {
+            Some(policy) => behind(&(directive.name.replace('_', "-"), policy), after),
+            None => closed(directive.note("")),
+        }
+    }
+
+    fn headers(&mut self, step: &Step<'a>, after: Cases) -> Cases {
+        let is_request = step.directive.name == "request_header";
+        let words = |line: &Directive| std::iter::once(&line.name).chain(&line.arguments).cloned().collect();
+        let mut lines: Vec<Vec<String>> = step.directive.children().iter().map(words).collect();
+        lines.extend((!step.arguments.is_empty()).then(|| step.arguments.to_vec()));
+        let mut edit = Edit::default();
+        for line in lines.iter().filter(|line| line[0] != "defer") {
+            let name = line[0].trim_start_matches(['+', '-', '>', '?']);
+            let mut asked = after.iter().flat_map(|case| &case.when.fields);
+            if is_request && asked.any(|(_, asked, _)| asked.eq_ignore_ascii_case(name)) {
+                return closed(step.directive.note("a later condition is on this header"));
+            }
+            if !change_header(&mut edit, line) {
+                let hint = "headers have no placeholders, defaults or replacements";
+                self.document.by_hand(step.directive.note(hint));
+                edit.remove.extend(is_request.then(|| name.to_owned()));
+            }
+        }
+        let policy = edit.policy(if is_request { "request_headers" } else { "response_headers" });
+        policy.iter().fold(after, |after, policy| behind(policy, after))
+    }
+}
+
+/// `+Name value`, `-Name`, `Name value`; false: gogate cannot do it.
+pub(super) fn change_header(edit: &mut Edit, line: &[String]) -> bool {
+    let (name, value) = (&line[0], line.get(1).map_or("", String::as_str));
+    let bare = name.trim_start_matches(['+', '-', '>']);
+    if line.len() > 2 || value.contains('{') || value.contains('\n') || name.contains(['*', '?']) {
+        return false;
+    } else if name.starts_with('-') || line.len() == 1 {
+        edit.remove.push(bare.to_owned());
+    } else if name.starts_with('+') {
+        return edit.add(bare, value);
+    } else {
+        edit.set(bare, value);
+    }
+    true
+}
+
+/// What `rewrite` makes of a path; the query stays as it is.
+pub(super) fn rewritten(to: &str) -> Option<Change> {
+    let to = to.strip_suffix("?{query}").unwrap_or(to);
+    let prefix = to.strip_suffix("{uri}").or_else(|| to.strip_suffix("{path}"));
+    let is_plain = to.starts_with('/') && !prefix.unwrap_or(to).contains(['{', '?', '$']);
+    let add = prefix.map(|prefix| ("add_prefix", prefix.trim_end_matches('/').into()));
+    is_plain.then(|| add.unwrap_or_else(|| replace_path("^.*$", to)))
+}
+
+fn redirect(to: &str, status: &str) -> Outcome {
+    Outcome::redirect(to, if status == "permanent" { 301 } else { status.parse().unwrap_or(302) })
+}
+
+/// `respond [BODY] [STATUS]`, with the body in the block or in the line.
+fn respond(directive: &Directive, arguments: &[String]) -> Outcome {
+    let status = |text: &String| text.parse::<u16>().ok().filter(|status| (200..=599).contains(status));
+    let (body, code) = match arguments {
+        [only] if status(only).is_some() => ("", status(only)),
+        [body, rest @ ..] => (body.as_str(), rest.first().and_then(status)),
+        [] => ("", None),
+    };
+    let body = directive.all("body").next().map_or(body, |inner| inner.argument(0));
+    let is_letter = |b: u8| b.is_ascii_alphanumeric() || b"_.-$".contains(&b);
+    let is_name = |(name, _): (&str, &str)| !name.is_empty() && name.bytes().all(is_letter);
+    if body.split('{').skip(1).filter_map(|after| after.split_once('}')).any(is_name) {
+        return directive.closed("`respond.body` has no placeholders");
+    }
+    let body = (!body.is_empty() && !matches!(code, Some(204 | 205 | 304))).then_some(body);
+    Outcome::new(json!({ "respond": { "status": code.unwrap_or(200), "body": body } }))
+}
+
+fn passwords(directive: &Directive, arguments: &[String]) -> Json {
+    let mut policy = login(arguments.get(1).map_or("restricted", String::as_str));
+    for user in directive.children() {
+        // Older versions had it in base64, which has no `$`.
+        let hash =
+            BASE64_STANDARD.decode(user.argument(0)).ok().and_then(|text| String::from_utf8(text).ok());
+        policy["basic_auth"]["users"][&user.name] = hash.as_deref().unwrap_or(user.argument(0)).into();
+    }
+    policy
+}

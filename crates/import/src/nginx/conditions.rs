@@ -1,0 +1,91 @@
+//! What `if`, `map` and expressions ask of a request → conditions.
+
+use super::scope::Scope;
+use crate::{
+    cases::Condition,
+    paths::Path,
+    syntax::Directive,
+    values::{self, whole_path},
+};
+use gogate_config::path_regex;
+
+/// The paths in which an expression is found; none: gogate cannot read it.
+pub(super) fn matched(regex: &str, ignore_case: bool) -> Option<Path> {
+    let whole = whole_path(regex, ignore_case)?;
+    // `/a(/.*)` takes what `/a/.*` does, and `/a/?(.*)` what `/a.*` does.
+    let same = whole.replace("(/.*)", "/.*").replace("/?(.*)", ".*");
+    let start = ["(.*).*", "(.*)", ".*.*", ".*"].iter().find_map(|end| same.strip_suffix(end));
+    Some(match path_regex::texts(start.unwrap_or(&whole)).as_deref() {
+        Some([text]) if start.is_some() => Path::prefix(text),
+        Some([text]) => Path::Exact(text.clone()),
+        _ => Path::Regex(whole),
+    })
+}
+
+/// The same as a condition, also of `/\.(?!well-known)`, by which many servers refuse hidden files but for one folder.
+pub(super) fn found(regex: &str, ignore_case: bool, unknown: Condition) -> Condition {
+    let open = regex.strip_prefix("/\\.(?!").and_then(|rest| rest.trim_end_matches(".*").strip_suffix(')'));
+    let open = open.map(|name| name.trim_end_matches(['/', '\\'])).filter(|name| *name == "well-known");
+    let Some(open) = open else {
+        let start = regex.strip_prefix('^').and_then(|regex| regex.split("(?").next());
+        let start = Path::prefix(&path_regex::start(start.unwrap_or_default()));
+        let unknown = || Condition::All(vec![Condition::path(start), unknown]);
+        return matched(regex, ignore_case).map_or_else(unknown, Condition::path);
+    };
+    // Only at the top, and with no hidden file in it.
+    let open = Path::Regex(format!("/\\.{open}(?:/(?:[^./][^/]*)?)*"));
+    let hidden = Condition::path(Path::Regex(".*/\\..*".to_owned()));
+    Condition::All(vec![Condition::path(open).not(), hidden])
+}
+
+/// What an `if` asks.
+pub(super) fn condition(directive: &Directive, scope: &Scope<'_>) -> Condition {
+    let text = directive.arguments.join("\u{1}");
+    let text = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')).unwrap_or(&text);
+    let words: Vec<&str> = text.split('\u{1}').filter(|word| !word.is_empty()).collect();
+    let known = match words.as_slice() {
+        [variable] => {
+            scope.constant(variable).map(|value| Condition::constant(!matches!(value.as_str(), "" | "0")))
+        }
+        [variable, sign, rest @ ..] => compare(scope, variable, sign, rest.first().unwrap_or(&"")),
+        [] => None,
+    };
+    known.unwrap_or_else(|| Condition::Unknown(directive.note("")))
+}
+
+/// `$variable = value` and the like; none: gogate cannot ask it.
+pub(super) fn compare(scope: &Scope<'_>, variable: &str, sign: &str, value: &str) -> Option<Condition> {
+    if let Some(sign) = sign.strip_prefix('!') {
+        return compare(scope, variable, sign, value).map(Condition::not);
+    }
+    let name = variable.strip_prefix('$').filter(|_| matches!(sign, "=" | "~" | "~*"))?;
+    if let Some(known) = scope.constant(variable) {
+        let regex =
+            regex::RegexBuilder::new(value).case_insensitive(sign == "~*").size_limit(1 << 20).build();
+        let holds = if sign == "=" { known == value } else { regex.ok()?.is_match(&known) };
+        return Some(Condition::constant(holds));
+    }
+    match (name, sign) {
+        ("host" | "http_host", "=") => Some(Condition::host(value)),
+        ("host" | "http_host", _) => {
+            values::hosts(value).map(|names| Condition::any(&names, Condition::host))
+        }
+        ("request_method", _) => {
+            let methods: Vec<&str> = value.trim_matches(['^', '$', '(', ')']).split('|').collect();
+            let is_method = |name: &&str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase());
+            methods.iter().all(is_method).then(|| Condition::methods(methods))
+        }
+        // `$request_uri` has the query, too.
+        ("uri" | "document_uri" | "request_uri", "=") => {
+            (!value.contains(['?', '$'])).then(|| Condition::path(Path::Exact(values::path(value))))
+        }
+        ("request_uri", _) if !value.starts_with("^/") || value.contains(['?', '=', '&']) => None,
+        ("uri" | "document_uri" | "request_uri", _) => matched(value, sign == "~*").map(Condition::path),
+        (_, "=") if !value.is_empty() && !value.contains('$') => match name.split_once('_')? {
+            ("http", name) => Some(Condition::field("headers", &name.replace('_', "-"), value)),
+            ("arg", name) => Some(Condition::field("query", name, value)),
+            _ => None,
+        },
+        _ => None,
+    }
+}

@@ -1,0 +1,218 @@
+//! `proxy_pass`, with what a request must pass before it, and what changes on the way.
+
+use super::{Nginx, locations::path, scope::Scope};
+use crate::{
+    cases::Outcome,
+    changes::{Change, changed, replace_path},
+    document::{Edit, Json, MANAGED, Policy, json, unique},
+    services::service,
+    syntax::Directive,
+    values::{address, duration, escaped, is_in, login, size, url},
+};
+use gogate_config::masked_network;
+
+/// Headers that gogate sends to services.
+const GIVEN: &str = "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip \
+                     x-request-id";
+/// Variables whose values these have.
+const USUAL: &str = "$host $http_host $host:$server_port $remote_addr $proxy_add_x_forwarded_for $scheme $server_port \
+                     $request_id $http_x_forwarded_for $http_x_forwarded_proto $http_x_real_ip $http_x_forwarded_host";
+
+/// What a request must pass, or the response to all of them.
+type Access = Result<Vec<Policy>, Box<Outcome>>;
+
+impl<'a> Nginx<'a> {
+    pub(super) fn pass(&mut self, location: &Directive, scope: &Scope<'a>, pass: &Directive) -> Outcome {
+        let text = pass.argument(0);
+        // Variables at the end that are the request's own path.
+        let own = ["$request_uri", "$uri$is_args$args", "$uri"].iter().find_map(|own| text.strip_suffix(own));
+        let Some(target) = scope.constant(own.unwrap_or(text)) else {
+            return pass.closed("a route leads to a service that is known beforehand");
+        };
+        let (scheme, authority, uri) = url(&target);
+        let Some(service) = self.service(scope, scheme, authority).filter(|_| !uri.contains('?')) else {
+            return pass.closed("gogate connects to HOST:PORT by TCP, and changes no query");
+        };
+        let mut policies = match self.access(scope) {
+            Ok(policies) => policies,
+            Err(outcome) => return *outcome,
+        };
+        policies.extend(self.request_headers(scope, authority));
+        policies.extend(self.response_headers(scope));
+        let gzip = scope.text("gzip").filter(|gzip| *gzip == "on");
+        policies.extend(gzip.map(|_| ("gzip".to_owned(), json!({ "compress": {} }))));
+        let uri = crate::values::path(uri);
+        let changes = match (&scope.rewrite, own) {
+            (Some((regex, with)), _) => vec![replace_path(regex, with)],
+            (None, Some(_)) if uri.len() > 1 => vec![("add_prefix", uri.trim_end_matches('/').into())],
+            (None, Some(_)) => Vec::new(),
+            // With a variable, it is the whole URI.
+            (None, None) if text.contains('$') && !uri.is_empty() => vec![replace_path("^.*$", &uri)],
+            (None, None) => new_path(location, &uri),
+        };
+        let outcome = Outcome { policies, ..Outcome::new(json!({ "service": service })) };
+        changes.iter().try_fold(outcome, changed).unwrap_or_else(|| pass.closed("write `replace_path`"))
+    }
+
+    /// The name of the service; none: gogate cannot connect to it.
+    fn service(&mut self, scope: &Scope<'a>, scheme: &str, authority: &str) -> Option<String> {
+        let mut value = self.find("upstream", authority).map_or(Some(json!({})), endpoints)?;
+        if scheme == "https" {
+            let verify = scope.text("proxy_ssl_verify") == Some("on");
+            let server_name = scope.text("proxy_ssl_name").and_then(|name| scope.constant(name));
+            let file = scope.text("proxy_ssl_trusted_certificate");
+            value["tls"] = json!({ "verify": verify, "server_name": server_name, "ca_file": file });
+        }
+        let wait = scope.text("proxy_read_timeout").and_then(duration);
+        // By default, both wait as long for what follows.
+        value["timeouts"] = json!({ "request": wait.as_deref().unwrap_or("60s"), "idle": wait });
+        service(&mut self.document, authority, &[&format!("{scheme}://{authority}")], value)
+    }
+
+    pub(super) fn access(&mut self, scope: &Scope<'a>) -> Access {
+        let closed = |directive: &Directive, hint: &str| Err(Box::new(directive.closed(hint)));
+        let mut policies = addresses(scope)?;
+        if let Some(basic) = scope.one("auth_basic").filter(|basic| basic.argument(0) != "off") {
+            let Some(file) = scope.text("auth_basic_user_file") else {
+                return closed(basic, "it has no file");
+            };
+            let mut policy = login(basic.argument(0));
+            policy["basic_auth"]["users_file"] = file.into();
+            policies.push(("login".to_owned(), policy));
+            self.document.first.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
+        }
+        for limit in scope.all("limit_req") {
+            let Some(budget) = self.budget(limit) else { return closed(limit, "see `budgets`") };
+            policies.push((format!("limit-{budget}"), json!({ "rate_limit": { "budget": budget } })));
+        }
+        // 0 is no limit.
+        let limit = size(scope.text("client_max_body_size").unwrap_or("1m"));
+        let limit = limit.unwrap_or_else(|| "1024GiB".to_owned());
+        if Some(&limit) != self.document.body_bytes.as_ref() {
+            policies.push(("body-limit".to_owned(), json!({ "body_limit": limit })));
+        }
+        Ok(policies)
+    }
+
+    /// The budget of a zone, which all that names it shares, with the smallest `burst`.
+    fn budget(&mut self, limit: &Directive) -> Option<String> {
+        let name = limit.option("zone")?;
+        let start = format!("{name}:");
+        let mut zones = self.http.iter().filter(|zone| zone.name == "limit_req_zone");
+        let zone = zones.find(|zone| zone.option("zone").is_some_and(|own| own.starts_with(&start)))?;
+        let key = match zone.argument(0) {
+            "$binary_remote_addr" | "$remote_addr" => "client_ip".to_owned(),
+            "$server_name" | "$host" | "$http_host" => "global".to_owned(),
+            header => format!("header:{}", header.strip_prefix("$http_")?.replace('_', "-")),
+        };
+        let (rate, per) = zone.option("rate")?.split_once("r/")?;
+        let (name, rate) = (unique(name, std::iter::empty()), rate.parse::<u64>().ok()?);
+        let burst = u64::from(limit.option("burst").unwrap_or("0").parse::<u32>().ok()?) + 1;
+        let new = json!({ "rate": rate, "per": format!("1{per}"), "burst": burst, "key": key });
+        match self.document.budgets.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, budget)) => budget["burst"] = burst.min(budget["burst"].as_u64()?).into(),
+            None => self.document.budgets.push((name.clone(), new)),
+        }
+        Some(name)
+    }
+
+    fn request_headers(&mut self, scope: &Scope<'a>, authority: &str) -> Option<Policy> {
+        let mut edit = Edit::default();
+        let headers = scope.all("proxy_set_header");
+        for header in &headers {
+            let (name, value) = (header.argument(0), header.argument(1));
+            let own = value.strip_prefix("$http_").map(|own| own.replace('_', "-")).unwrap_or_default();
+            let is_given = is_in(GIVEN, name);
+            if own.eq_ignore_ascii_case(name) || is_in(MANAGED, name) || is_given && is_in(USUAL, value) {
+                continue;
+            }
+            match scope.constant(value) {
+                Some(value) if value.is_empty() => edit.remove.push(name.to_owned()),
+                Some(value) => edit.set(name, &value),
+                None => {
+                    self.document.by_hand(header.note("services do not get it, from clients neither"));
+                    edit.remove.extend((!is_given).then(|| name.to_owned()));
+                }
+            }
+        }
+        // Without `Host`, nginx sends the upstream's name. Only what is beyond this network selects by it.
+        let host = authority.split(':').next().unwrap_or(authority);
+        let is_domain = host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
+        let has_host = headers.iter().any(|header| header.argument(0).eq_ignore_ascii_case("host"));
+        if !has_host && is_domain && self.find("upstream", authority).is_none() {
+            edit.set("Host", authority);
+        }
+        edit.policy("request_headers")
+    }
+
+    pub(super) fn response_headers(&mut self, scope: &Scope<'a>) -> Option<Policy> {
+        let mut edit = Edit::default();
+        let is_type = |header: &&Directive| header.argument(0).eq_ignore_ascii_case("content-type");
+        for header in scope.all("add_header").into_iter().filter(|header| !is_type(header)) {
+            let value = scope.constant(header.argument(1)).filter(|value| !value.contains('\n'));
+            if !value.is_some_and(|value| value.is_empty() || edit.add(header.argument(0), &value)) {
+                self.document.by_hand(header.note("`response_headers` has each name once, and no variables"));
+            }
+        }
+        let hidden = scope.all("proxy_hide_header").into_iter().map(|header| header.argument(0).to_owned());
+        edit.remove.extend(hidden);
+        edit.policy("response_headers")
+    }
+}
+
+/// `allow` and `deny`, of which the first that fits counts.
+fn addresses(scope: &Scope<'_>) -> Access {
+    let is_rule = |rule: &&Directive| matches!(rule.name.as_str(), "allow" | "deny");
+    let block = scope.blocks.iter().rev().find(|block| block.iter().any(|rule| is_rule(&rule)));
+    let clients = |policy| vec![("clients".to_owned(), policy)];
+    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    for rule in block.copied().unwrap_or_default().iter().filter(is_rule) {
+        match (rule.name.as_str(), rule.argument(0), masked_network(rule.argument(0))) {
+            ("allow", "all", _) => break,
+            (_, "all", _) if allowed.is_empty() => return Err(Box::new(Outcome::status(403))),
+            (_, "all", _) => return Ok(clients(json!({ "ip_allow": allowed, "ip_deny": denied }))),
+            ("allow", _, Some(network)) => allowed.push(network),
+            // gogate refuses first.
+            (_, _, Some(network)) if allowed.is_empty() => denied.push(network),
+            _ => return Err(Box::new(rule.closed("`ip_deny` comes before `ip_allow`"))),
+        }
+    }
+    Ok(if denied.is_empty() { Vec::new() } else { clients(json!({ "ip_deny": denied })) })
+}
+
+/// An `upstream`; none: a server of it cannot be reached.
+fn endpoints(upstream: &Directive) -> Option<Json> {
+    let mut endpoints: Vec<Json> = Vec::new();
+    for server in upstream.all("server").filter(|server| !server.has("down")) {
+        let address = address(server.argument(0), 80)?;
+        let weight = server.option("weight").and_then(|weight| weight.parse::<u64>().ok());
+        let priority = server.has("backup").then_some(1);
+        if endpoints.iter().all(|known| known["address"] != address) {
+            endpoints.push(json!({ "address": address, "weight": weight, "priority": priority }));
+        }
+    }
+    let has = |key: &str| endpoints.iter().any(|endpoint| !endpoint[key].is_null());
+    let is_one_of = |names: &str| upstream.children().iter().any(|one| is_in(names, &one.name));
+    let weighted = has("weight").then_some("weighted_round_robin");
+    let counted = is_one_of("least_conn random").then_some("least_connections");
+    let balance = is_one_of("ip_hash hash").then_some("consistent_hash").or(counted).or(weighted);
+    let percent = has("priority").then_some(1);
+    if percent.or(weighted.map(|_| 1)).is_none() {
+        endpoints.iter_mut().for_each(|endpoint| *endpoint = endpoint["address"].take());
+    }
+    Some(json!({ "endpoints": endpoints, "balance": balance, "min_healthy_percent": percent }))
+}
+
+/// What replaces the location's part of the path.
+fn new_path(location: &Directive, uri: &str) -> Vec<Change> {
+    let path = path(location);
+    match (path.strip_suffix('/'), uri.strip_suffix('/')) {
+        _ if uri.is_empty() || path == uri || location.argument(0).starts_with('~') => Vec::new(),
+        _ if location.argument(0) == "=" => vec![replace_path("^.*$", uri)],
+        (Some(from), Some(to)) => {
+            let changes = [("add_prefix", Json::from(to)), ("strip_prefix", Json::from(from))];
+            changes.into_iter().filter(|(_, text)| *text != "").collect()
+        }
+        _ => vec![replace_path(&format!("^{}", escaped(&path)), uri)],
+    }
+}

@@ -1,0 +1,43 @@
+//! What nginx's directives are to an import. One that is in none of these lists may keep requests out.
+
+use crate::{syntax::Directive, values::is_in};
+
+/// They are translated, tune something, or say nothing of requests by themselves.
+const HARMLESS: &str = "\
+    add_header allow auth_basic auth_basic_user_file break client_max_body_size default_type deny if internal listen \
+    location map proxy_hide_header proxy_pass proxy_read_timeout proxy_set_header proxy_ssl_ real_ip_ return rewrite server \
+    server_name set set_real_ip_from ssl_ try_files upstream auth_request_set geo geoip2 geoip_ js_import js_path js_set \
+    limit_conn_zone limit_conn_status limit_conn_log_level limit_req_ lua_ map_hash_ split_clients userid_ valid_referers \
+    access_log aio auth_delay brotli_ charset_ chunked_transfer_encoding client_body_ client_header_ connection_pool_size \
+    expires error_log etag fastcgi_ gzip_ http2_ http3_ if_modified_since ignore_invalid_headers keepalive_ \
+    large_client_header_buffers lingering_ log_ max_ranges merge_slashes open_file_cache_ output_buffers port_in_redirect \
+    postpone_output proxy_buffer_size proxy_buffering proxy_buffers proxy_busy_buffers_size proxy_cache_ \
+    proxy_connect_timeout proxy_force_ranges proxy_headers_hash_ proxy_http_version proxy_ignore_client_abort \
+    proxy_limit_rate proxy_max_temp_file_size proxy_next_upstream_ proxy_no_cache proxy_request_buffering proxy_send_ \
+    proxy_socket_keepalive proxy_store_ proxy_temp_ quic_ recursive_error_pages request_pool_size reset_timedout_connection \
+    resolver resolver_timeout rewrite_log scgi_ send_lowat send_timeout sendfile_ server_name_in_redirect server_names_hash_ \
+    server_tokens slice subrequest_output_buffer_size tcp_nodelay tcp_nopush types types_hash_ underscores_in_headers uwsgi_ \
+    variables_hash_ vhost_traffic_status_zone zstd_ alias autoindex_ index root gunzip_ proxy_intercept_errors proxy_pass_header";
+
+/// They change responses, and let nobody in or out.
+pub(super) const BY_HAND: &str = "\
+    add_after_body add_before_body add_trailer error_page health_check limit_rate limit_rate_after mirror \
+    mirror_request_body more_clear_headers more_set_headers proxy_bind proxy_cookie_ proxy_ignore_headers \
+    proxy_redirect ssi_ sub_filter_";
+
+/// They stand beside `http`, and do not concern it.
+pub(super) const PROCESS: &str = "daemon debug_points env events load_module lock_file master_process pcre_jit pid rtmp \
+    thread_pool timer_resolution user worker_ working_directory";
+
+pub(super) fn is_harmless(name: &str) -> bool {
+    is_in(HARMLESS, name) && !matches!(name, "fastcgi_pass" | "scgi_pass" | "uwsgi_pass")
+}
+
+/// Whether it only tunes: a file of a package of nginx or certbot, or redirects of services, which stay as they are.
+pub(super) fn is_tuning(directive: &Directive) -> bool {
+    let ends = ["_params", "mime.types", "options-ssl-nginx.conf"];
+    match directive.name.as_str() {
+        "include" => ends.iter().any(|end| directive.argument(0).ends_with(end)),
+        name => name == "proxy_redirect" && is_in("off default", directive.argument(0)),
+    }
+}

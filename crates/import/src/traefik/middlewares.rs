@@ -1,0 +1,289 @@
+//! Traefik's middlewares, from the last one back: each turns the cases of those after it into its own.
+
+use super::{Traefik, qualified, redirect, rule, to_scheme, tree::Tree};
+use crate::{
+    cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed, is_wildcard},
+    changes::{Change, moved, replace_path},
+    document::{Edit, Json, Note, added, json},
+    paths::Path,
+    services::forward_auth,
+    values::{duration, escaped, login, networks, substitute, whole_path},
+};
+use gogate_config::path_regex::is_grouped;
+
+/// Middlewares that chains lead to.
+const CHAIN_MAX: usize = 64;
+
+/// The router that uses a middleware, and whether it has TLS.
+type User<'a> = (&'a Tree, bool);
+
+impl Traefik<'_> {
+    pub(super) fn middlewares(&mut self, names: &[String], user: User<'_>, service: Cases) -> Cases {
+        let mut waiting: Vec<String> = names.iter().rev().cloned().collect();
+        let mut found: Vec<(String, &str, &Tree)> = Vec::new();
+        while let Some(full) = waiting.pop() {
+            let fields = self.find("http.middlewares", &full).map_or(&[][..], |tree| &tree.fields);
+            if fields.is_empty() || found.len() > CHAIN_MAX {
+                let hint = "it is in another file, or empty";
+                return closed(Note::new(&user.0.place, &format!("middleware {full}"), hint));
+            }
+            for (kind, options) in fields {
+                if kind.eq_ignore_ascii_case("chain") {
+                    let inner = options.items_at("middlewares");
+                    waiting.extend(inner.iter().rev().map(|one| qualified(one, &full)));
+                }
+                // Chains count, too: one may contain itself.
+                found.push((full.split('@').next().unwrap_or(&full).to_owned(), kind, options));
+            }
+        }
+        found.iter().rev().fold(service, |cases, one| self.middleware(one, user, cases))
+    }
+
+    fn middleware(&mut self, one: &(String, &str, &Tree), user: User<'_>, mut cases: Cases) -> Cases {
+        let (name, kind, options) = one;
+        let note = |hint: &str| Note::new(&options.place, &format!("middleware {name} ({kind})"), hint);
+        let text = |key: &str| options.text_at(key).unwrap_or_default();
+        let kind = kind.to_ascii_lowercase();
+        let change = match kind.as_str() {
+            "stripprefix" => match options.items_at("prefixes").as_slice() {
+                [only] => Some(("strip_prefix", only.trim_end_matches('/').into())),
+                all => {
+                    let all: Vec<_> = all.iter().map(|text| escaped(text.trim_end_matches('/'))).collect();
+                    Some(replace_path(&format!("^(?:{})(/|$)", all.join("|")), "/"))
+                }
+            },
+            "stripprefixregex" => strip_by_regex(&options.items_at("regex")),
+            "addprefix" => Some(("add_prefix", text("prefix").trim_end_matches('/').into())),
+            "replacepath" => Some(replace_path("^.*$", text("path"))),
+            "replacepathregex" => Some(replace_path(text("regex"), text("replacement"))),
+            _ => None,
+        };
+        if let Some(change) = change {
+            return moved(cases, &change, &note("a route changes a path once"));
+        }
+        let is_permanent = options.is_true("permanent");
+        let policy = match kind.as_str() {
+            // What has the scheme already is for the service.
+            "redirectscheme" if (text("scheme") != "http") == user.1 => return cases,
+            "redirectscheme" => return to_scheme(options, text("port"), is_permanent),
+            "chain" => return cases,
+            "redirectregex" => return redirect_regex(options, user, &note("use `redirect`"), cases),
+            "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
+                self.document.by_hand(note(""));
+                return cases;
+            }
+            "headers" if options.get("allowedHosts").is_none() => {
+                cases = choose(&preflight(options), always(Outcome::status(200)), cases);
+                Some(headers(options))
+            }
+            "basicauth" => Some(basic_auth(options)),
+            "forwardauth" if options.get("authResponseHeadersRegex").is_none() => {
+                let mut fields = json!({ "request_headers": options.items_at("authRequestHeaders") });
+                fields["response_headers"] = options.items_at("authResponseHeaders").into();
+                forward_auth(&mut self.document, text("address"), fields)
+            }
+            "ratelimit" => self.rate_limit(name, options),
+            "ipwhitelist" | "ipallowlist" if options.get("ipStrategy").is_none() => {
+                let ranges = networks(&options.items_at("sourceRange")).filter(|ranges| !ranges.is_empty());
+                ranges.map(|ranges| json!({ "ip_allow": ranges }))
+            }
+            "compress" => Some(json!({ "compress": {} })),
+            "buffering" => {
+                let limit = options.number_at("maxRequestBodyBytes");
+                Some(limit.map_or(json!({}), |limit| json!({ "body_limit": limit })))
+            }
+            _ => None,
+        };
+        match policy {
+            Some(policy) if policy == json!({}) => cases,
+            Some(policy) => behind(&(name.to_owned(), policy), cases),
+            None => closed(note("")),
+        }
+    }
+
+    /// All routers with this middleware share its budget. In Traefik, each counts for itself.
+    fn rate_limit(&mut self, name: &str, options: &Tree) -> Option<Json> {
+        let rate = options.number_at("average").filter(|average| *average > 0)?;
+        let header = options.text_at("sourceCriterion.requestHeaderName");
+        let usual = if options.is_true("sourceCriterion.requestHost") { "global" } else { "client_ip" };
+        let key = header.map_or(usual.to_owned(), |name| format!("header:{name}"));
+        let per = options.text_at("period").and_then(duration).unwrap_or_else(|| "1s".to_owned());
+        let budget = json!({ "rate": rate, "per": per, "burst": options.number_at("burst").unwrap_or(1).max(1), "key": key });
+        let budgets = &mut self.document.budgets;
+        let is_known = budgets.contains(&(name.to_owned(), budget.clone()));
+        let name = if is_known { name.to_owned() } else { added(budgets, name, budget) };
+        Some(json!({ "rate_limit": { "budget": name } }))
+    }
+}
+
+/// None: an expression does not begin with a slash, or has alternatives that may not.
+fn strip_by_regex(all: &[String]) -> Option<Change> {
+    let all =
+        all.iter().map(|one| one.trim_start_matches('^').strip_prefix('/').filter(|rest| is_grouped(rest)));
+    match all.collect::<Option<Vec<_>>>()?.as_slice() {
+        [] => None,
+        // With `X-Forwarded-Prefix`.
+        [only] if escaped(only) == *only && !only.ends_with('/') => {
+            Some(("strip_prefix", format!("/{only}").into()))
+        }
+        all => {
+            let all = all
+                .iter()
+                .map(|one| if one.ends_with('/') { (*one).to_owned() } else { format!("{one}(?:/|$)") });
+            Some(replace_path(&format!("^/(?:{})", all.collect::<Vec<_>>().join("|")), "/"))
+        }
+    }
+}
+
+/// The expression is for the whole URL. For each host of the router, that is one for the path.
+fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> Cases {
+    /// The rest of a URL, to see what an expression makes of it.
+    const REST: &str = "/the-rest";
+    let [text, with] = ["regex", "replacement"].map(|key| options.text_at(key).unwrap_or_default());
+    let is_permanent = options.is_true("permanent");
+    let text = &text.replace("\\/", "/");
+    if let Some(path) = gets_a_slash(text, with) {
+        // A route has one path: beside the router's own prefix, only that is redirected.
+        let rule = user.0.text_at("rule").unwrap_or_default();
+        let own = path.strip_prefix(".*").filter(|own| rule.contains(&format!("`{own}`")));
+        let path = own.map_or_else(|| Path::Regex(path.clone()), |own| Path::Exact(own.to_owned()));
+        return choose(&Condition::path(path), redirect("{path}/?{query}", is_permanent), cases);
+    }
+    let (before, path) = text.split_at(path_start(text));
+    let build = |text: &str| regex::RegexBuilder::new(text).size_limit(1 << 18).build().ok();
+    let origin = build(&format!("^(?:{})$", before.trim_start_matches('^').trim_end_matches('$')));
+    let hosts = rule::named_hosts(&rule::condition(user.0));
+    let has_path = before.replace("://", "").replace("[^/]", "").contains('/');
+    let takes_all =
+        path == "/" || matches!(path.trim_end_matches('$'), "" | "/(.*)" | "/.*" | "/?(.*)" | "(/.*)");
+    let start = before.trim_start_matches('(');
+    let has_start = ["^", "http", ".*", ".+"].iter().any(|known| start.starts_with(known));
+    let is_clear = !has_path
+        && (takes_all || has_start)
+        && !hosts.is_empty()
+        && !hosts.iter().any(|host| is_wildcard(host));
+    let both = build(text).zip(origin).filter(|_| is_clear);
+    let Some((whole, origin)) = both else { return closed(note.clone()) };
+    let is_one_group = path.strip_prefix('(').is_some_and(|rest| {
+        rest.trim_end_matches('$').strip_suffix(')').is_some_and(|inner| !inner.contains(['(', ')']))
+    });
+    hosts.iter().fold(cases, |cases, host| {
+        let here = format!("{}://{host}", if user.1 { "https" } else { "http" });
+        let url = format!("{here}{REST}");
+        let mut when = Match { host: host.clone(), ..Match::default() };
+        let changed = whole.replace_all(&url, with);
+        if takes_all && changed == url || !takes_all && !origin.is_match(&here) {
+            return cases;
+        }
+        let to = if takes_all {
+            let rest = changed.strip_suffix(REST).map(|to| format!("{to}{{uri}}"));
+            rest.or_else(|| (!with.contains('$')).then(|| changed.to_string()))
+        } else {
+            let regex = whole_path(&format!("^{path}"), false);
+            // What other groups of the path have is not known here.
+            let mut group = |name: &str| match name.parse::<usize>().ok().filter(|number| *number > 0)? {
+                number if number < origin.captures_len() => {
+                    Some(origin.captures(&here)?.get(number).map_or("", |found| found.as_str()).to_owned())
+                }
+                number => (number == origin.captures_len() && is_one_group).then(|| "{uri}".to_owned()),
+            };
+            let to = regex.as_ref().and_then(|_| substitute(with, &mut group));
+            when.path = regex.map_or(Path::Any, Path::Regex);
+            to
+        };
+        let then = to.map_or_else(|| closed(note.clone()), |to| redirect(&to, is_permanent));
+        choose(&Condition::Is(when), then, cases)
+    })
+}
+
+/// The paths of the usual recipes that add a slash, which are for every host.
+fn gets_a_slash(text: &str, with: &str) -> Option<String> {
+    let inner = text.trim_start_matches('^').strip_prefix('(').filter(|_| matches!(with, "${1}/" | "$1/"))?;
+    let inner = inner.strip_suffix(")$").or(inner.strip_suffix("$)"))?.trim_start_matches('^');
+    let path = inner.strip_prefix("https?://[^/]+").filter(|path| path.starts_with('/'));
+    whole_path(&format!("^{}$", path.or(inner.starts_with(".*/").then_some(inner))?), false)
+}
+
+/// Where the path begins in an expression for a URL: at the first slash after the host that begins a group, or is within none.
+fn path_start(text: &str) -> usize {
+    let start = text.find("://").map_or(0, |start| start + 3);
+    let mut depth = 0_i32;
+    let slash = text[start..].char_indices().find(|(at, c)| {
+        let begins = depth == 0 && text[start + at..].trim_start_matches('(').starts_with('/');
+        depth += i32::from(matches!(c, '(' | '[')) - i32::from(matches!(c, ')' | ']'));
+        begins
+    });
+    slash.map_or(text.len(), |(at, _)| start + at)
+}
+
+/// With any setting for CORS, Traefik responds to preflight requests itself. With origins, so does the policy `cors`.
+fn preflight(options: &Tree) -> Condition {
+    let has_cors = options.fields.iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
+    let applies = Condition::constant(has_cors && options.get("accessControlAllowOriginList").is_none());
+    let header = Condition::field("headers", "Access-Control-Request-Method", "*");
+    Condition::All(vec![applies, Condition::methods(["OPTIONS"]), header])
+}
+
+fn headers(options: &Tree) -> Json {
+    let (mut request, mut response) = (Edit::default(), Edit::default());
+    if let Some(seconds) = options.text_at("stsSeconds").filter(|seconds| *seconds != "0") {
+        let domains = if options.is_true("stsIncludeSubdomains") { "; includeSubDomains" } else { "" };
+        let preload = if options.is_true("stsPreload") { "; preload" } else { "" };
+        response.set("Strict-Transport-Security", &format!("max-age={seconds}{domains}{preload}"));
+    }
+    for (key, name, fixed) in [
+        ("frameDeny", "X-Frame-Options", "DENY"),
+        ("contentTypeNosniff", "X-Content-Type-Options", "nosniff"),
+        ("browserXssFilter", "X-XSS-Protection", "1; mode=block"),
+        ("customFrameOptionsValue", "X-Frame-Options", ""),
+        ("contentSecurityPolicy", "Content-Security-Policy", ""),
+        ("referrerPolicy", "Referrer-Policy", ""),
+        ("permissionsPolicy", "Permissions-Policy", ""),
+    ] {
+        if let Some(own) = options.text_at(key).filter(|_| fixed.is_empty() || options.is_true(key)) {
+            response.set(name, if fixed.is_empty() { own } else { fixed });
+        }
+    }
+    for (key, edit) in [("customRequestHeaders", &mut request), ("customResponseHeaders", &mut response)] {
+        for (name, value) in options.fields_at(key) {
+            match value.text.as_str() {
+                "" => edit.remove.push(name.clone()),
+                text => edit.set(name, text),
+            }
+        }
+    }
+    let mut policy = json!({});
+    for (key, edit) in [("request_headers", request), ("response_headers", response)] {
+        edit.policy(key).into_iter().for_each(|(_, mut own)| policy[key] = own[key].take());
+    }
+    let list = |key: &str| Some(options.items_at(key)).filter(|items| *items != ["*"]);
+    // Without a list, gogate allows what is requested, and Traefik only what browsers send without asking.
+    let allowed = |key: &str, usual: &[&str]| match list(key) {
+        Some(items) if items.is_empty() => json!(usual),
+        items => json!(items),
+    };
+    let origins = options.items_at("accessControlAllowOriginList");
+    if !origins.is_empty() {
+        policy["cors"] = json!({
+            "allowed_origins": origins,
+            "allowed_methods": allowed("accessControlAllowMethods", &["GET", "HEAD", "POST"]),
+            "allowed_headers": allowed("accessControlAllowHeaders", &["Accept"]),
+            "exposed_headers": list("accessControlExposeHeaders"),
+            "credentials": options.is_true("accessControlAllowCredentials"),
+        });
+    }
+    policy
+}
+
+fn basic_auth(options: &Tree) -> Json {
+    let mut policy = login(options.text_at("realm").unwrap_or("traefik"));
+    let (login, file) = (&mut policy["basic_auth"], options.text_at("usersFile"));
+    let users = options.items_at("users");
+    for (name, hash) in users.iter().filter_map(|user| user.split_once(':')).filter(|_| file.is_none()) {
+        // Compose needs `$$` for one `$`.
+        login["users"][name] = hash.replace("$$", "$").into();
+    }
+    (login["users_file"], login["forward_user"]) = (file.into(), options.text_at("headerField").into());
+    login["forward_credential"] = (!options.is_true("removeHeader")).into();
+    policy
+}

@@ -1,0 +1,126 @@
+//! Traefik's rules → conditions.
+
+use super::tree::Tree;
+use crate::{
+    cases::Condition,
+    document::Note,
+    paths::Path,
+    values::{self, hosts, networks, whole_path},
+};
+
+const DEPTH_MAX: usize = 32;
+
+struct Reader<'a> {
+    rest: &'a str,
+    depth: usize,
+    note: &'a Note,
+}
+
+/// What a router's rule asks. One that cannot be read may be for every request.
+pub(super) fn condition(router: &Tree) -> Condition {
+    let rule = router.text_at("rule").unwrap_or_default();
+    let note = Note::new(router.get("rule").map_or(&router.place, |rule| &rule.place), rule, "");
+    let mut reader = Reader { rest: rule, depth: 0, note: &note };
+    let condition = reader.any().filter(|_| reader.rest.trim().is_empty());
+    condition.unwrap_or_else(|| Condition::Unknown(note.clone()))
+}
+
+/// The hosts that a condition names.
+pub(super) fn named_hosts(condition: &Condition) -> Vec<String> {
+    match condition {
+        Condition::Is(matches) if !matches.host.is_empty() => vec![matches.host.clone()],
+        Condition::All(all) | Condition::Any(all) => all.iter().flat_map(named_hosts).collect(),
+        Condition::Is(_) | Condition::Not(_) | Condition::Client(..) | Condition::Unknown(_) => Vec::new(),
+    }
+}
+
+impl Reader<'_> {
+    fn take(&mut self, token: &str) -> bool {
+        let rest = self.rest.trim_start().strip_prefix(token);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    /// `a && b || c`
+    fn any(&mut self) -> Option<Condition> {
+        let (mut any, mut all) = (Vec::new(), vec![self.one()?]);
+        loop {
+            if !self.take("&&") {
+                any.push(Condition::all(std::mem::take(&mut all)));
+                if !self.take("||") {
+                    return Some(Condition::Any(any));
+                }
+            }
+            all.push(self.one()?);
+        }
+    }
+
+    fn one(&mut self) -> Option<Condition> {
+        self.depth += 1;
+        let condition = if self.depth > DEPTH_MAX {
+            return None;
+        } else if self.take("!") {
+            self.one()?.not()
+        } else if self.take("(") {
+            self.any().filter(|_| self.take(")"))?
+        } else {
+            let (name, rest) = self.rest.trim_start().split_once('(')?;
+            self.rest = rest;
+            let mut arguments = Vec::new();
+            while !self.take(")") {
+                let quote = ["`", "\"", "'"].into_iter().find(|quote| self.take(quote))?;
+                let (argument, rest) = self.rest.split_once(quote)?;
+                let is_raw = quote != "\"";
+                arguments.push(if is_raw { argument.into() } else { argument.replace("\\\\", "\\") });
+                self.rest = rest;
+                self.take(",");
+            }
+            matcher(&name.trim().to_ascii_lowercase(), &arguments, self.note)
+        };
+        self.depth -= 1;
+        Some(condition)
+    }
+}
+
+/// A matcher with several arguments is satisfied by each of them (version 2).
+fn matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
+    let unknown = || Condition::Unknown(note.clone());
+    match name {
+        "host" => Condition::any(arguments, Condition::host_of_one_level),
+        "hostregexp" => Condition::any(arguments, |regex| host(regex, note)),
+        // `/users/{id:[0-9]+}` (version 2)
+        "path" | "pathprefix" if arguments.iter().any(|text| text.contains('{')) => unknown(),
+        "path" => Condition::any(arguments, |text| Condition::path(Path::Exact(values::path(text)))),
+        "pathprefix" => Condition::any(arguments, |text| Condition::path(Path::prefix(&values::path(text)))),
+        "pathregexp" => Condition::any(arguments, |regex| {
+            whole_path(regex, false).map(Path::Regex).map_or_else(unknown, Condition::path)
+        }),
+        "method" => Condition::methods(arguments),
+        "header" | "headers" | "query" => match arguments {
+            [key, value] => Condition::field(if name == "query" { "query" } else { "headers" }, key, value),
+            _ => unknown(),
+        },
+        "clientip" => networks(arguments).map_or_else(unknown, |all| Condition::Client(all, note.clone())),
+        _ => unknown(),
+    }
+}
+
+/// An expression for hosts, also as Traefik 2 has it: `{name:.+}.example.com`. Traefik 3 takes that for characters which no
+/// host has, so whoever writes it runs 2.
+fn host(regex: &str, note: &Note) -> Condition {
+    let old = regex.strip_prefix('{').and_then(|old| old.split_once(':')?.1.split_once('}'));
+    let old = old.map(|(inner, rest)| format!("^({inner}){}$", rest.replace('.', "\\.")));
+    let regex = old.as_deref().unwrap_or(regex);
+    if matches!(regex.trim_matches(['^', '$', '(', ')']), ".*" | ".+") {
+        return Condition::constant(true);
+    } else if let Some(names) = hosts(regex) {
+        return Condition::any(&names, Condition::host);
+    }
+    // The domain of all names that fit is plain.
+    let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-' || c == '.');
+    let has_end = regex.ends_with('$') && !regex.contains('|');
+    let end = regex.trim_end_matches('$').replace("\\.", ".");
+    let (_, domain) = end.rsplit(is_end).next().and_then(|end| end.split_once('.')).unwrap_or_default();
+    let below = (has_end && domain.contains('.')).then(|| Condition::host(&format!("*.{domain}")));
+    Condition::All(below.into_iter().chain([Condition::Unknown(note.clone())]).collect())
+}

@@ -1,0 +1,173 @@
+//! Values of other programs → gogate's: addresses, times, sizes, regular expressions, variables.
+
+use std::net::SocketAddr;
+
+use serde_json::{Value as Json, json};
+
+use gogate_config::{
+    masked_network,
+    path_regex::{self, is_grouped},
+};
+
+/// `HOST:PORT`, with `port` where none is given.
+pub(super) fn address(text: &str, port: u16) -> Option<String> {
+    let is_port = |port: &str| port.parse::<u16>().is_ok();
+    let has_port = text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && is_port(port));
+    gogate_config::reach(&if has_port { text.to_owned() } else { format!("{text}:{port}") }).ok()
+}
+
+/// Where a program listens: `80`, `:80`, `*:80`, `IP`, `IP:PORT`; none: gogate cannot.
+pub(super) fn listen(text: &str) -> Option<SocketAddr> {
+    let (host, port) = match text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None => text.parse::<u16>().map_or((text, 80), |port| ("*", port)),
+    };
+    let host = if matches!(host, "" | "*") { "0.0.0.0" } else { host };
+    format!("{}:{port}", host.replace("localhost", "127.0.0.1")).parse().ok()
+}
+
+/// The scheme, `HOST[:PORT]` and path of a URL; without a scheme, it is `http`. The path may be empty.
+pub(super) fn url(text: &str) -> (&str, &str, &str) {
+    // A query may have another one.
+    let (scheme, rest) =
+        text.split_once("://").filter(|(scheme, _)| !scheme.contains('/')).unwrap_or(("http", text));
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    (scheme, authority, path)
+}
+
+/// None: one of them is no network.
+pub(super) fn networks<T: AsRef<str>>(texts: &[T]) -> Option<Vec<String>> {
+    texts.iter().map(|text| masked_network(text.as_ref())).collect()
+}
+
+/// A path as requests have it: what is not allowed there is percent-encoded.
+pub(super) fn path(text: &str) -> String {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}?#".contains(&byte);
+    let encode = |byte| if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+    text.bytes().map(encode).collect()
+}
+
+/// A number that is not 0, and its unit.
+fn number(text: &str) -> Option<(u64, &str)> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    digits.parse().ok().filter(|number| *number > 0).map(|number| (number, unit))
+}
+
+/// `60`, `60s`, `5m`, `500ms`, `1d`; a number alone is seconds.
+pub(super) fn duration(text: &str) -> Option<String> {
+    let (number, unit) = number(text)?;
+    match unit {
+        "" | "s" if number > 86_400 => Some("24h".to_owned()),
+        "" => Some(format!("{number}s")),
+        "ms" | "s" | "m" | "h" => Some(text.to_owned()),
+        "d" => Some("24h".to_owned()),
+        _ => None,
+    }
+}
+
+/// `8k`, `1m`, `1g`, `10MB`; none: it is not one, or 0.
+pub(super) fn size(text: &str) -> Option<String> {
+    let (number, unit) = number(text)?;
+    match unit.trim().to_ascii_uppercase().trim_end_matches("IB") {
+        "" | "B" => Some(number.to_string()),
+        unit @ ("KB" | "MB" | "GB") => Some(format!("{number}{}", unit.replace('K', "k"))),
+        unit @ ("K" | "M" | "G") => Some(format!("{number}{unit}iB")),
+        _ => None,
+    }
+}
+
+/// Whether a list of words has one. `gzip_` stands for `gzip` and all that begin with `gzip_`.
+pub(super) fn is_in(list: &str, name: &str) -> bool {
+    let begins = |known: &str| known.ends_with('_') && name.starts_with(known);
+    list.split_whitespace()
+        .any(|known| known.trim_end_matches('_').eq_ignore_ascii_case(name) || begins(known))
+}
+
+/// The policy `basic_auth` without its users. Browsers at most show the realm, so it loses what gogate refuses in one.
+pub(super) fn login(realm: &str) -> Json {
+    let realm = realm.replace(|c: char| !matches!(c, ' '..='~') || matches!(c, '"' | '\\'), "");
+    json!({ "basic_auth": { "realm": realm, "forward_credential": true } })
+}
+
+/// An expression that is searched for in a path, as one that matches the whole path; none: gogate cannot read it.
+pub(super) fn whole_path(regex: &str, ignore_case: bool) -> Option<String> {
+    // Requests have what is not ASCII, and spaces, percent-encoded.
+    let encode = |c: char| if c.is_ascii() && c != ' ' { c.to_string() } else { path(&c.to_string()) };
+    let encoded: String = regex.chars().map(encode).collect();
+    if encoded != regex && encoded.contains('[') || regex.contains("\\s") {
+        return None;
+    }
+    let regex = encoded.replace("\\/", "/");
+    let ends = regex.ends_with('$') && !regex.ends_with("\\$");
+    let whole = if is_grouped(&regex) {
+        let inner = regex.strip_prefix('^').unwrap_or(&regex);
+        let inner = if ends { inner.strip_suffix('$').unwrap_or(inner) } else { inner };
+        let (before, after) = (if regex.starts_with('^') { "" } else { ".*" }, if ends { "" } else { ".*" });
+        format!("{before}{inner}{after}").replace(".*.*", ".*")
+    } else {
+        format!(".*(?:{regex}).*")
+    };
+    let whole = if ignore_case { format!("(?i){whole}") } else { whole };
+    path_regex::check(&whole).is_ok().then_some(whole)
+}
+
+/// An expression that is replaced, as one that replaces the whole path wherever it matches.
+pub(super) fn replacing(regex: &str) -> Option<String> {
+    let before = if regex.starts_with('^') { "" } else { "^.*?" };
+    let ends = regex.ends_with('$') && !regex.ends_with("\\$") || regex.ends_with("(.*)");
+    let regex = match is_grouped(regex) {
+        false => format!("^.*?(?:{regex}).*$"),
+        true => format!("{before}{}{}", regex.replace("\\/", "/"), if ends { "" } else { ".*$" }),
+    };
+    path_regex::check(&regex).is_ok().then_some(regex)
+}
+
+/// A text as an expression that matches it. `regex::escape` also escapes `-`, which many paths have.
+pub(super) fn escaped(text: &str) -> String {
+    let escape = |c: char| if "\\.+*?()|[]{}^$#&~".contains(c) { format!("\\{c}") } else { c.to_string() };
+    text.chars().map(escape).collect()
+}
+
+/// A text with the values of its variables, `$name` and `${name}`; none: one has no value.
+pub(super) fn substitute(text: &str, value: &mut dyn FnMut(&str) -> Option<String>) -> Option<String> {
+    let mut result = String::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once('$') {
+        result.push_str(before);
+        let is_group = after.starts_with(|c: char| c.is_ascii_digit());
+        let name_end = after.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(after.len());
+        let (name, next) = match after.strip_prefix('{') {
+            Some(braced) => braced.split_once('}')?,
+            // Groups have one digit.
+            None => after.split_at(if is_group { 1 } else { name_end }),
+        };
+        result.push_str(&if name.is_empty() { "$".to_owned() } else { value(name)? });
+        rest = next;
+    }
+    Some(result + rest)
+}
+
+/// The replacement of a path as `replace_path` has it; none: it has more than groups, or changes the query.
+pub(super) fn replacement(text: &str) -> Option<String> {
+    let group = |name: &str| name.parse::<u8>().ok().map(|number| format!("${{{number}}}"));
+    substitute(text, &mut |name| group(name)).filter(|with| !with.contains('?'))
+}
+
+/// The hosts of a simple expression: `^(www\.)?a\.b$` is a.b and www.a.b, `^.+\.a\.b$` is *.a.b.
+pub(super) fn hosts(regex: &str) -> Option<Vec<String>> {
+    let inner = regex.strip_prefix('^')?.strip_suffix('$')?;
+    let (first, rest) = inner.split_once("\\.").unwrap_or_default();
+    // Of a group, also with a name.
+    let first = first.trim_matches(['(', ')']).rsplit(['>', ':']).next()?;
+    let wildcard = match first {
+        ".+" | ".*" => "*.",
+        "[^.]+" | "[a-z0-9-]+" => "?.",
+        _ => "",
+    };
+    let is_below = !wildcard.is_empty();
+    if !is_below && inner.contains('[') {
+        return None;
+    }
+    let names = path_regex::texts(if is_below { rest } else { inner })?;
+    Some(names.iter().map(|name| format!("{wildcard}{name}")).collect())
+}
