@@ -1,197 +1,22 @@
-//! The admin API: HTTP and JSON for operators and services, on any node; the same over gRPC.
+//! The admin API, which every node serves to operators and services as JSON over HTTP and as gRPC.
 //!
-//! Invariants: connections, heads, bodies and waits are bounded; it runs on the control plane's runtime, never on a
-//! worker of the proxy; nothing but its head is read of a call until `auth` has said who makes it and that they may.
-//! Neighbours: `connection` brings the calls, `calls` has the handler of each; `audit` logs changes and refusals,
-//! `error` alone makes refusals.
+//! `server` accepts and authorizes requests, and `handlers` executes them. Both use the other modules here. The API runs
+//! on the control plane's runtime, never on a worker of the proxy. Connections, heads, bodies and waits are all bounded.
 
-mod audit;
-pub mod auth;
-mod backends;
-mod backup;
-mod body;
-mod budgets;
-mod call;
-pub mod calls;
-mod certificates;
-mod cluster;
-mod config;
-pub mod connection;
-mod console;
-mod consul;
-mod containers;
+pub(crate) mod body;
+pub(crate) mod call;
 pub mod context;
-mod disabled;
-mod dry_run;
-mod error;
-mod explain;
-mod grpc;
-mod grpc_calls;
-mod grpc_standard;
-mod health;
-mod history;
-pub mod hosts;
-mod instances;
-mod members;
-mod named_parts;
-mod observed;
-mod once;
-pub mod openapi;
-mod page;
+pub(crate) mod error;
+pub(crate) mod grpc;
+pub(crate) mod handlers;
+pub(crate) mod once;
 pub mod part_versions;
-mod query;
-mod rate;
+pub(crate) mod query;
 pub mod redacted;
-mod response;
-mod routes;
-mod services;
-mod slot;
-mod stats;
-mod store_size;
+pub(crate) mod response;
+pub(crate) mod server;
 mod time;
 pub mod views;
-mod watch;
-mod work;
+pub(crate) mod work;
 
-use http::{HeaderValue, Method, Request, StatusCode, Version, header, request::Parts};
-use hyper::body::Incoming;
-
-use self::{
-    audit::ReceivedCall,
-    auth::{Access, Caller, Origin},
-    call::Call,
-    context::{Context, Starting},
-    error::ApiError,
-    grpc_calls::GrpcCall,
-    grpc_standard::StandardCall,
-    query::Query,
-    response::{Response, text},
-};
-use crate::telemetry::metrics;
-
-async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Request<Incoming>) -> Response {
-    let (mut head, body) = request.into_parts();
-    if let Some(Ok(host)) = head.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
-        // HTTP/2 has it there (RFC 9113, section 8.3.1), and a target that has it takes precedence over the field (RFC
-        // 9112, section 3.2.2).
-        head.headers.insert(header::HOST, host);
-    }
-    console::lead_browser(&mut head);
-    let is_consul = consul::has(head.uri.path());
-    if is_consul {
-        consul::move_token(&mut head);
-    }
-    let is_grpc = !is_consul && head.version == Version::HTTP_2 && grpc::is_grpc(&head);
-    let mut received = ReceivedCall::new(access, origin, head);
-    let is_alive = received.head.uri.path() == "/livez";
-    let context = if is_alive { start.context.get() } else { start.context().await };
-    let Some(context) = context else { return while_starting(start, received, is_grpc) };
-    // In a box: a connection that waits or is sent a stream should not hold the room that a call takes.
-    Box::pin(async {
-        let (outcome, response) = match respond(start, context, &mut received, body, is_grpc).await {
-            Ok(response) => (response.status(), response),
-            Err(error) if is_grpc => (error.status(), grpc::refusal(&error)),
-            Err(error) if is_consul => {
-                let response = consul::refusal(&error);
-                (response.status(), response)
-            }
-            Err(error) => (error.status(), error.response(context.cluster.leader())),
-        };
-        let method = received.call.map_or(metrics::OTHER, |call| call.method);
-        context.responses.with_label_values(&[method, outcome.as_str()]).inc();
-        received.log(outcome, &response);
-        response
-    })
-    .await
-}
-
-/// What a node can say that does not take part in its cluster yet.
-fn while_starting(start: &Starting, mut received: ReceivedCall<'_>, is_grpc: bool) -> Response {
-    let starting = ApiError::Unavailable(
-        "this node is starting: `/readyz?verbose` says what it waits for; nothing was done".into(),
-    );
-    match received.head.uri.path() {
-        _ if is_grpc => grpc::refusal(&starting),
-        "/livez" => text(StatusCode::OK, "ok\n"),
-        "/readyz" | "/health" => {
-            let query = Query::new(received.head.uri.query(), calls::READINESS_PARAMETERS);
-            let is_verbose = query.and_then(|query| query.flag("verbose")).unwrap_or(false);
-            health::starting(&start.waits_for.borrow(), is_verbose)
-        }
-        path if path.starts_with(console::FOLDER) => {
-            let response = permit(&mut received).and_then(|_| console::open_file(&received.head));
-            response.unwrap_or_else(|error| error.response(None))
-        }
-        _ => starting.response(None),
-    }
-}
-
-/// Does a call. The head of one over gRPC becomes that of the call which it stands for.
-async fn respond(
-    start: &Starting,
-    context: &Context,
-    received: &mut ReceivedCall<'_>,
-    body: Incoming,
-    is_grpc: bool,
-) -> Result<Response, ApiError> {
-    let standard = if is_grpc { StandardCall::find(&mut received.head) } else { None };
-    let is_own = is_grpc && standard.is_none();
-    let translated = if is_own { Some(GrpcCall::find(&mut received.head)?) } else { None };
-    let (call, caller) = permit(received)?;
-    let mut body = body::Incoming::Network(body, caller.validity().clone());
-    if let Some(standard) = standard {
-        return standard.respond(start, body).await;
-    }
-    if let Some(translated) = translated {
-        body = translated.read(&mut received.head, body).await?;
-    }
-    if !call.is_about_this_node() && context.cluster.is_removed() {
-        return Err(ApiError::Unavailable(
-            "this node was removed from its cluster: use another node; nothing was done".into(),
-        ));
-    }
-    let response = call.handle(context, &caller, &received.head, body).await?;
-    if call.method == "GET" {
-        // It may have waited long for what it tells.
-        caller.validity().check()?;
-    }
-    match translated {
-        Some(translated) => translated.reply(response).await,
-        None => Ok(response),
-    }
-}
-
-/// Which call it is and who makes it, if there is such a call and they may. Nothing but its head says so.
-fn permit(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), ApiError> {
-    let ReceivedCall { access, origin, head, .. } = received;
-    let find = if consul::has(head.uri.path()) { consul::find } else { calls::find };
-    let call = find(&head.method, head.uri.path())?;
-    received.call = Some(call);
-    // The console's files hold no data, and behind a proxy their page seems to come from another host.
-    if !call.path.starts_with(console::FOLDER) {
-        access.check_origin(call.role.is_some(), &head.headers)?;
-    }
-    check_content_type(head)?;
-    let caller = if call.is_probe() {
-        Caller::anybody(origin)
-    } else {
-        access.identify(call.role.is_some(), head.version, &head.headers, origin)?
-    };
-    received.caller = Some(caller.clone());
-    call.check_role(&caller)?;
-    if call.is_rate_limited() {
-        access.check_rate(&caller)?;
-    }
-    Ok((call, caller))
-}
-
-/// Refuses a write that a form may have made a browser send.
-fn check_content_type(head: &Parts) -> Result<(), ApiError> {
-    // A browser sends these two from a form without asking; `curl -d` says `x-www-form-urlencoded` of JSON.
-    let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    let kind = kind.unwrap_or_default().to_ascii_lowercase();
-    if head.method == Method::POST && (kind.starts_with("text/plain") || kind.starts_with("multipart/")) {
-        return Err(ApiError::MediaType);
-    }
-    Ok(())
-}
+pub use self::server::{auth, calls, connection, hosts, openapi};

@@ -1,5 +1,6 @@
-//! What Consul's clients need beside its HTTP API (`admin::consul`): the probes of their checks, and DNS.
+//! Compatibility with Consul's clients: the HTTP API, the DNS server and the probes of health checks.
 
+pub(crate) mod api;
 pub mod dns;
 mod probe;
 pub mod probes;

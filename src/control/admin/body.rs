@@ -15,14 +15,14 @@ use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use serde_json::{Map, Value};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{auth::Validity, error::ApiError};
+use super::{error::ApiError, server::auth::Validity};
 use crate::{
     config::{Problem, StrictJson, problem::shown},
     proxy::memory_max,
 };
 
 /// The body of a call.
-pub(super) enum Incoming {
+pub(crate) enum Incoming {
     /// It comes over the connection, for as long as who sends it may.
     Network(hyper::body::Incoming, Validity),
     /// It was made of another call.
@@ -76,7 +76,7 @@ fn room_kib() -> u32 {
 
 /// Reads a body of at most `limit` bytes until `deadline`. What has come of all bodies takes a share of the memory at
 /// most, or else one has all of it.
-pub(super) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -> Result<Bytes, ApiError> {
+pub(crate) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -> Result<Bytes, ApiError> {
     static ROOM: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(room_kib() as usize));
     let full =
         |_| ApiError::Unavailable("the request bodies being read use all of their memory: try again".into());
@@ -107,13 +107,13 @@ pub(super) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -
 }
 
 /// The JSON of a body.
-pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
+pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
     let parsed = serde_json::from_slice(body).map(|StrictJson(value)| value);
     parsed.map_err(|error| ApiError::Malformed(format!("the body cannot be read as JSON: {error}")))
 }
 
 /// The fields of a body in JSON; gathers all that is wrong with them.
-pub(super) struct Fields {
+pub(crate) struct Fields {
     fields: Map<String, Value>,
     problems: Vec<Problem>,
 }
@@ -122,7 +122,7 @@ pub(super) struct Fields {
 
 impl Fields {
     /// Reads an object with no other keys than `known`. What is no JSON is malformed, all else is a problem.
-    pub(super) fn new(body: &[u8], known: &[&str]) -> Result<Self, ApiError> {
+    pub(crate) fn new(body: &[u8], known: &[&str]) -> Result<Self, ApiError> {
         let mut fields = Self { fields: Map::new(), problems: Vec::new() };
         match parse(body)? {
             Value::Object(map) => fields.fields = map,
@@ -137,7 +137,7 @@ impl Fields {
     }
 
     /// Notes a problem with the field at `path`.
-    pub(super) fn wrong(&mut self, path: &str, problem: String, suggestion: &str) {
+    pub(crate) fn wrong(&mut self, path: &str, problem: String, suggestion: &str) {
         let suggestion = Some(suggestion.to_owned()).filter(|text| !text.is_empty());
         self.problems.push(Problem { path: path.into(), ..Problem::general(problem, suggestion) });
     }
@@ -154,12 +154,12 @@ impl Fields {
         }
     }
 
-    pub(super) fn text(&mut self, key: &str) -> Option<String> {
+    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
         self.field(key, "a string", text_of)
     }
 
     /// A text that has to be there; it is noted if it is not.
-    pub(super) fn needed(&mut self, key: &str) -> Option<String> {
+    pub(crate) fn needed(&mut self, key: &str) -> Option<String> {
         if self.fields.get(key).is_none_or(Value::is_null) {
             self.wrong(key, "missing".into(), "");
         }
@@ -167,12 +167,12 @@ impl Fields {
     }
 
     /// A whole number.
-    pub(super) fn number(&mut self, key: &str) -> Option<u64> {
+    pub(crate) fn number(&mut self, key: &str) -> Option<u64> {
         self.field(key, "a whole number", |value| value.as_u64().ok_or(value))
     }
 
     /// A list of texts.
-    pub(super) fn texts(&mut self, key: &str) -> Vec<String> {
+    pub(crate) fn texts(&mut self, key: &str) -> Vec<String> {
         let read = |value| match value {
             Value::Array(items) => items.into_iter().map(text_of).collect(),
             other => Err(other),
@@ -180,7 +180,7 @@ impl Fields {
         self.field(key, "a list of strings", read).unwrap_or_default()
     }
 
-    pub(super) fn texts_by_name(&mut self, key: &str) -> BTreeMap<String, String> {
+    pub(crate) fn texts_by_name(&mut self, key: &str) -> BTreeMap<String, String> {
         let read = |value| match value {
             Value::Object(map) => map.into_iter().map(|(key, value)| Ok((key, text_of(value)?))).collect(),
             other => Err(other),
@@ -189,7 +189,7 @@ impl Fields {
     }
 
     /// All that was wrong; none is Ok.
-    pub(super) fn checked(self) -> Result<(), ApiError> {
+    pub(crate) fn checked(self) -> Result<(), ApiError> {
         if self.problems.is_empty() { Ok(()) } else { Err(ApiError::Invalid(self.problems)) }
     }
 }

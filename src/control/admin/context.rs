@@ -96,7 +96,7 @@ impl Start {
     }
 
     /// What the handlers work with; none: this node does not take part in its cluster yet.
-    pub(super) async fn context(&self) -> Option<&Context> {
+    pub(crate) async fn context(&self) -> Option<&Context> {
         if let Some(waits_until) = self.waits_until {
             let is_ready = async {
                 let context = self.context.wait().await;
@@ -121,7 +121,7 @@ impl Context {
     }
 
     /// Returns once a read of this node's state is linearizable, or at once if the caller asked for `stale`.
-    pub(super) async fn consistent(&self, query: &Query<'_>) -> Result<(), ApiError> {
+    pub(crate) async fn consistent(&self, query: &Query<'_>) -> Result<(), ApiError> {
         if query.flag("stale")? {
             return Ok(());
         }

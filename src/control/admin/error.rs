@@ -167,14 +167,14 @@ fn count(problems: usize) -> String {
 
 impl ApiError {
     /// For watchers and calls that wait for a change, which may have happened elsewhere.
-    pub(super) fn leaderless() -> Self {
+    pub(crate) fn leaderless() -> Self {
         let seconds = LEADERLESS_MAX.as_secs();
         Self::Unavailable(format!(
             "this node has heard of no leader for {seconds} s and may miss changes: use another node, or add `stale`"
         ))
     }
 
-    pub(super) fn unknown_path(path: &str) -> Self {
+    pub(crate) fn unknown_path(path: &str) -> Self {
         Self::NotFound(format!("there is no path `{}`; GET / lists them", shown(path)))
     }
 
@@ -212,12 +212,12 @@ impl ApiError {
     }
 
     /// The status of its response.
-    pub(super) fn status(&self) -> StatusCode {
+    pub(crate) fn status(&self) -> StatusCode {
         self.table().0
     }
 
     /// The problem in JSON; `leader` is told where another node may help.
-    pub(super) fn problem_json(&self, leader: Option<NodeId>) -> Vec<u8> {
+    pub(crate) fn problem_json(&self, leader: Option<NodeId>) -> Vec<u8> {
         let (status, title, kind) = self.table();
         let helps = matches!(self, Self::Unavailable(_) | Self::Unknown(_));
         json_bytes(&ProblemJson {
@@ -237,7 +237,7 @@ impl ApiError {
     }
 
     /// The response; `leader` is told where another node may help.
-    pub(super) fn response(&self, leader: Option<NodeId>) -> Response {
+    pub(crate) fn response(&self, leader: Option<NodeId>) -> Response {
         let mut response = Response::new(Full::new(self.problem_json(leader).into()).into());
         *response.status_mut() = self.status();
         let headers = response.headers_mut();

@@ -25,32 +25,32 @@ use super::{
 const DETAIL_MAX: usize = 2048;
 
 /// The content type of messages.
-pub(super) const KIND: &str = "application/grpc";
+pub(crate) const KIND: &str = "application/grpc";
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Whether a request is a call over gRPC.
-pub(super) fn is_grpc(head: &Parts) -> bool {
+pub(crate) fn is_grpc(head: &Parts) -> bool {
     let kind = head.headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(KIND.as_bytes()))
 }
 
 /// A method of the interface, which stands for a call of the admin API.
 #[derive(Debug)]
-pub(super) struct Rpc {
+pub(crate) struct Rpc {
     /// Its service and its name.
-    pub(super) name: &'static str,
+    pub(crate) name: &'static str,
     /// The same in a release that had another one.
-    pub(super) former_name: Option<&'static str>,
-    pub(super) request: fn(Bytes) -> Result<Value, ApiError>,
-    pub(super) reply: fn(Value) -> Result<Body, serde_json::Error>,
+    pub(crate) former_name: Option<&'static str>,
+    pub(crate) request: fn(Bytes) -> Result<Value, ApiError>,
+    pub(crate) reply: fn(Value) -> Result<Body, serde_json::Error>,
     /// Whether the response is no JSON, but the text that is the reply's `content`.
-    pub(super) is_text: bool,
+    pub(crate) is_text: bool,
 }
 
 /// The method of this name. The fields of its messages have the names that the admin API gives them.
-pub(super) const fn rpc<Request, Reply>(name: &'static str) -> Rpc
+pub(crate) const fn rpc<Request, Reply>(name: &'static str) -> Rpc
 where
     Request: Message + Default + Serialize,
     Reply: Message + DeserializeOwned,
@@ -68,21 +68,21 @@ where
 // === impl Rpc ===
 
 impl Rpc {
-    pub(super) const fn of_text(self) -> Self {
+    pub(crate) const fn of_text(self) -> Self {
         Self { is_text: true, ..self }
     }
 
-    pub(super) const fn formerly(self, name: &'static str) -> Self {
+    pub(crate) const fn formerly(self, name: &'static str) -> Self {
         Self { former_name: Some(name), ..self }
     }
 
-    pub(super) fn has_name(&self, name: &str) -> bool {
+    pub(crate) fn has_name(&self, name: &str) -> bool {
         self.name == name || self.former_name == Some(name)
     }
 }
 
 /// The one message of a body.
-pub(super) fn unframed(mut body: Bytes) -> Result<Bytes, ApiError> {
+pub(crate) fn unframed(mut body: Bytes) -> Result<Bytes, ApiError> {
     let wrong = |problem: &str| Err(ApiError::Malformed(format!("the body is not one message: {problem}")));
     if body.len() < 5 {
         return wrong("it is too short");
@@ -95,7 +95,7 @@ pub(super) fn unframed(mut body: Bytes) -> Result<Bytes, ApiError> {
 }
 
 /// `message` with its length before it.
-pub(super) fn framed(message: &impl Message, into: &mut BytesMut) {
+pub(crate) fn framed(message: &impl Message, into: &mut BytesMut) {
     let length = message.encoded_len();
     into.reserve(5 + length);
     into.put_u8(0);
@@ -104,7 +104,7 @@ pub(super) fn framed(message: &impl Message, into: &mut BytesMut) {
 }
 
 /// A response of one message.
-pub(super) fn reply(message: &impl Message) -> Response {
+pub(crate) fn reply(message: &impl Message) -> Response {
     with_kind(Response::new(whole(message)))
 }
 
@@ -117,7 +117,7 @@ fn whole(message: &impl Message) -> Body {
 }
 
 /// A response that says what is wrong and no more.
-pub(super) fn refusal(error: &ApiError) -> Response {
+pub(crate) fn refusal(error: &ApiError) -> Response {
     let mut response = with_kind(Response::new(Full::new(Bytes::new()).into()));
     let (code, detail) = status(error);
     response.headers_mut().insert(STATUS, HeaderValue::from(code as i32));
@@ -126,13 +126,13 @@ pub(super) fn refusal(error: &ApiError) -> Response {
 }
 
 /// The same response, detail to be gRPC's.
-pub(super) fn with_kind(mut response: Response) -> Response {
+pub(crate) fn with_kind(mut response: Response) -> Response {
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(KIND));
     response
 }
 
 /// The end of a response.
-pub(super) fn end(error: Option<&ApiError>) -> Frame<Bytes> {
+pub(crate) fn end(error: Option<&ApiError>) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     let Some(error) = error else {
         trailers.insert(STATUS, HeaderValue::from(Code::Ok as i32));
@@ -177,7 +177,7 @@ fn status(error: &ApiError) -> (Code, HeaderValue) {
 }
 
 /// An instance as messages show it.
-pub(super) fn instance(instance: &Instance, expires_in_ms: Option<u64>) -> v1::Instance {
+pub(crate) fn instance(instance: &Instance, expires_in_ms: Option<u64>) -> v1::Instance {
     let Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch, held } = instance;
     v1::Instance {
         id: id.to_string(),

@@ -17,7 +17,7 @@ use super::error::ApiError;
 const KEY_MAX: usize = 255;
 
 /// A request that has a key.
-pub(super) struct Once {
+pub(crate) struct Once {
     key: Arc<str>,
     fingerprint: [u8; 16],
 }
@@ -26,7 +26,7 @@ pub(super) struct Once {
 
 impl Once {
     /// The key of a request with this head and body; none: it has none.
-    pub(super) fn of(head: &Parts, body: &[u8]) -> Result<Option<Self>, ApiError> {
+    pub(crate) fn of(head: &Parts, body: &[u8]) -> Result<Option<Self>, ApiError> {
         let mut values = head.headers.get_all("idempotency-key").iter();
         let Some(value) = values.next() else { return Ok(None) };
         let key = value.to_str().unwrap_or_default().trim();
@@ -46,7 +46,7 @@ impl Once {
     }
 
     /// `command`, done once if the request has a key.
-    pub(super) fn command(once: Option<Self>, command: Command) -> Command {
+    pub(crate) fn command(once: Option<Self>, command: Command) -> Command {
         match once {
             None => command,
             Some(Self { key, fingerprint }) => Command::Once { key, fingerprint, command: Box::new(command) },
@@ -54,13 +54,13 @@ impl Once {
     }
 
     /// The same for one of several attempts, each of which has an outcome of its own. No caller's key has a line break.
-    pub(super) fn for_attempt(&self, attempt: u32) -> Self {
+    pub(crate) fn for_attempt(&self, attempt: u32) -> Self {
         let key = if attempt == 0 { self.key.clone() } else { format!("{}\n{attempt}", self.key).into() };
         Self { key, fingerprint: self.fingerprint }
     }
 
     /// A number that only this key and request have, for what is made by chance otherwise.
-    pub(super) fn number(&self) -> u64 {
+    pub(crate) fn number(&self) -> u64 {
         let mut digest = Context::new(&SHA256);
         digest.update(&self.fingerprint);
         digest.update(self.key.as_bytes());

@@ -35,7 +35,7 @@ type Kept = Vec<Arc<Version>>;
 
 impl PartVersions {
     /// The parts of the newest version, each with the version since which it is so, and the number of its entries.
-    pub(super) async fn latest(
+    pub(crate) async fn latest(
         &self,
         kept: Kept,
     ) -> Result<BTreeMap<String, (Arc<Version>, usize)>, ApiError> {
@@ -50,12 +50,12 @@ impl PartVersions {
     }
 
     /// Those in which a part changed.
-    pub(super) async fn changes(&self, kept: Kept, part: String) -> Result<Kept, ApiError> {
+    pub(crate) async fn changes(&self, kept: Kept, part: String) -> Result<Kept, ApiError> {
         self.with(move |known| known.changes(&kept, &part).cloned().collect()).await
     }
 
     /// Whether a part is what it was in the version `since`, and has been all the time.
-    pub(super) async fn is_unchanged(
+    pub(crate) async fn is_unchanged(
         &self,
         kept: Kept,
         part: Arc<str>,
@@ -72,7 +72,7 @@ impl PartVersions {
     }
 
     /// A part as the newest version has it, and the version to name in `If-Match`; none: it has no such part.
-    pub(super) async fn text(
+    pub(crate) async fn text(
         &self,
         kept: Kept,
         part: Arc<str>,

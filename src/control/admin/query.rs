@@ -13,13 +13,13 @@ use crate::config::{parse_duration, problem::shown};
 /// A parameter of a call, as the table and the OpenAPI document have it.
 #[derive(Debug, Clone, Copy)]
 pub struct Parameter {
-    pub(super) name: &'static str,
+    pub(crate) name: &'static str,
     /// `query`, `header` or `path`.
-    pub(super) place: &'static str,
-    pub(super) description: &'static str,
+    pub(crate) place: &'static str,
+    pub(crate) description: &'static str,
     /// A JSON Schema.
-    pub(super) schema: &'static str,
-    pub(super) is_required: bool,
+    pub(crate) schema: &'static str,
+    pub(crate) is_required: bool,
 }
 
 const TEXT: &str = r#"{ "type": "string" }"#;
@@ -28,25 +28,25 @@ const NUMBER: &str = r#"{ "type": "integer", "format": "int64", "minimum": 0 }"#
 const FLAG: &str = r#"{ "type": "boolean" }"#;
 const DURATION: &str = r##"{ "$ref": "#/components/schemas/Duration" }"##;
 
-pub(super) const TIMEOUT: Parameter = duration("timeout", "How long the call may take, 60s at most.")
+pub(crate) const TIMEOUT: Parameter = duration("timeout", "How long the call may take, 60s at most.")
     .of(r##"{ "$ref": "#/components/schemas/Duration", "default": "5s" }"##);
-pub(super) const STALE: Parameter =
+pub(crate) const STALE: Parameter =
     flag("stale", "Respond with what this node knows, also without a quorum.");
-pub(super) const DRY_RUN: Parameter = flag("dry_run", "Have every node check it, and change nothing.");
-pub(super) const IF_MATCH: Parameter =
+pub(crate) const DRY_RUN: Parameter = flag("dry_run", "Have every node check it, and change nothing.");
+pub(crate) const IF_MATCH: Parameter =
     header("If-Match", "The current version, as in `ETag`. Another one gives 412.")
         .of(r#"{ "type": "string", "pattern": "^(\\*|\"[0-9]+\")$" }"#);
-pub(super) const IDEMPOTENCY_KEY: Parameter = header(
+pub(crate) const IDEMPOTENCY_KEY: Parameter = header(
     "Idempotency-Key",
     "A repeated write with the same key is done once, at whichever node, for an hour.",
 )
 .of(r#"{ "type": "string", "pattern": "^[!-~]{1,255}$" }"#);
 
 /// How long a call may take unless it says so itself.
-pub(super) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
 /// The longest that a call may take.
-pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 const fn parameter(
     place: &'static str,
@@ -57,57 +57,57 @@ const fn parameter(
     Parameter { name, place, description, schema, is_required: false }
 }
 
-pub(super) const fn text(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn text(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, TEXT)
 }
 
 /// One that may be repeated.
-pub(super) const fn texts(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn texts(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, TEXTS)
 }
 
-pub(super) const fn number(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn number(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, NUMBER)
 }
 
-pub(super) const fn flag(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn flag(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, FLAG)
 }
 
-pub(super) const fn duration(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn duration(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, DURATION)
 }
 
-pub(super) const fn header(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn header(name: &'static str, description: &'static str) -> Parameter {
     parameter("header", name, description, NUMBER)
 }
 
 /// What stands in braces in the path of a call.
-pub(super) const fn in_path(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn in_path(name: &'static str, description: &'static str) -> Parameter {
     parameter("path", name, description, r#"{ "type": "string", "minLength": 1 }"#).required()
 }
 
 /// What is read of a query.
-pub(super) struct Query<'a>(&'a str);
+pub(crate) struct Query<'a>(&'a str);
 
 // === impl Parameter ===
 
 impl Parameter {
     /// With another schema.
-    pub(super) const fn of(self, schema: &'static str) -> Self {
+    pub(crate) const fn of(self, schema: &'static str) -> Self {
         Self { schema, ..self }
     }
 
-    pub(super) const fn required(self) -> Self {
+    pub(crate) const fn required(self) -> Self {
         Self { is_required: true, ..self }
     }
 
-    pub(super) fn is_in_query(&self) -> bool {
+    pub(crate) fn is_in_query(&self) -> bool {
         self.place == "query"
     }
 
     /// Whether `?name` alone sets it.
-    pub(super) fn is_flag(&self) -> bool {
+    pub(crate) fn is_flag(&self) -> bool {
         self.schema == FLAG
     }
 }
@@ -116,7 +116,7 @@ impl Parameter {
 
 impl<'a> Query<'a> {
     /// Reads `query` for a call that takes `parameters`. One that takes none, such as a scrape, ignores its query.
-    pub(super) fn new(query: Option<&'a str>, parameters: &[Parameter]) -> Result<Self, ApiError> {
+    pub(crate) fn new(query: Option<&'a str>, parameters: &[Parameter]) -> Result<Self, ApiError> {
         if parameters.is_empty() {
             return Ok(Self(""));
         }
@@ -147,12 +147,12 @@ impl<'a> Query<'a> {
     }
 
     /// The value of `name`, decoded.
-    pub(super) fn get(&self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
+    pub(crate) fn get(&self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
         self.all(name).next().transpose()
     }
 
     /// Every value of `name`, decoded.
-    pub(super) fn all(&self, name: &str) -> impl Iterator<Item = Result<Cow<'a, str>, ApiError>> {
+    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = Result<Cow<'a, str>, ApiError>> {
         let values = self.pairs().filter(move |(key, _)| *key == name);
         values.map(move |(_, value)| {
             decode(value)
@@ -161,12 +161,12 @@ impl<'a> Query<'a> {
     }
 
     /// The text `name`; an empty one is none.
-    pub(super) fn text(&self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
+    pub(crate) fn text(&self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
         Ok(self.get(name)?.filter(|text| !text.is_empty()))
     }
 
     /// Whether `name` is set: present, and not `false` or `0`.
-    pub(super) fn flag(&self, name: &str) -> Result<bool, ApiError> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name)?.as_deref() {
             None | Some("false" | "0") => Ok(false),
             Some("" | "true" | "1") => Ok(true),
@@ -175,19 +175,19 @@ impl<'a> Query<'a> {
     }
 
     /// The whole number `name`.
-    pub(super) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
+    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(value) = self.get(name)? else { return Ok(None) };
         let wrong = || ApiError::Malformed(format!("`{name}` must be a whole number, not `{value}`"));
         whole_number(&value).ok_or_else(wrong).map(Some)
     }
 
     /// Until when the call may take, all of it.
-    pub(super) fn deadline(&self) -> Result<Instant, ApiError> {
+    pub(crate) fn deadline(&self) -> Result<Instant, ApiError> {
         Ok(Instant::now() + self.timeout()?)
     }
 
     /// The duration `name`, at most `max`.
-    pub(super) fn duration(&self, name: &str, max: Duration) -> Result<Option<Duration>, ApiError> {
+    pub(crate) fn duration(&self, name: &str, max: Duration) -> Result<Option<Duration>, ApiError> {
         let Some(value) = self.get(name)? else { return Ok(None) };
         let duration = parse_duration(&value).ok().filter(|duration| *duration <= max);
         let seconds = max.as_secs();
@@ -201,7 +201,7 @@ impl<'a> Query<'a> {
     }
 
     /// How long the call may take.
-    pub(super) fn timeout(&self) -> Result<Duration, ApiError> {
+    pub(crate) fn timeout(&self) -> Result<Duration, ApiError> {
         let Some(value) = self.get("timeout")? else { return Ok(TIMEOUT_DEFAULT) };
         match parse_duration(&value) {
             Ok(timeout) if !timeout.is_zero() && timeout <= TIMEOUT_MAX => Ok(timeout),
@@ -213,12 +213,12 @@ impl<'a> Query<'a> {
 }
 
 /// A number that has its place in 64 bits with a sign, as it has in most languages.
-pub(super) fn whole_number(text: &str) -> Option<u64> {
+pub(crate) fn whole_number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|number| i64::try_from(*number).is_ok())
 }
 
 /// Percent-decodes a path segment or a query value; none if it is not well-formed UTF-8.
-pub(super) fn decode(text: &str) -> Option<Cow<'_, str>> {
+pub(crate) fn decode(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains('%') {
         return Some(Cow::Borrowed(text));
     }
@@ -241,7 +241,7 @@ fn hex(digit: u8) -> Option<u8> {
 }
 
 /// What is left until the deadline, and at least a little, so that a response can still be taken.
-pub(super) fn left(deadline: Instant) -> Duration {
+pub(crate) fn left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(10))
 }
 

@@ -23,20 +23,20 @@ struct Known {
 
 /// What everybody may see of a version.
 #[derive(Clone)]
-pub(super) struct Shown {
-    pub(super) text: Bytes,
+pub(crate) struct Shown {
+    pub(crate) text: Bytes,
     /// Of that text.
-    pub(super) sha256: Arc<str>,
+    pub(crate) sha256: Arc<str>,
 }
 
 // === impl Redacted ===
 
 impl Redacted {
-    pub(super) async fn text(&self, document: &Arc<Version>) -> Result<Bytes, ApiError> {
+    pub(crate) async fn text(&self, document: &Arc<Version>) -> Result<Bytes, ApiError> {
         Ok(self.shown(document).await?.text)
     }
 
-    pub(super) async fn shown(&self, document: &Arc<Version>) -> Result<Shown, ApiError> {
+    pub(crate) async fn shown(&self, document: &Arc<Version>) -> Result<Shown, ApiError> {
         let mut known = self.known.clone().lock_owned().await;
         let document = document.clone();
         let is_it = |known: &&Known| known.version.as_ptr() == Arc::as_ptr(&document);

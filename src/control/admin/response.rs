@@ -13,10 +13,10 @@ use http_body_util::{Full, combinators::UnsyncBoxBody};
 use serde::Serialize;
 
 /// What the server sends.
-pub(super) type Response = http::Response<Body>;
+pub(crate) type Response = http::Response<Body>;
 
 /// The body of a response.
-pub(super) enum Body {
+pub(crate) enum Body {
     /// It is all there.
     Whole(Full<Bytes>),
     /// It comes piece by piece, for as long as it takes.
@@ -24,14 +24,14 @@ pub(super) enum Body {
 }
 
 /// The index of the last change that a response knows of.
-pub(super) const INDEX: HeaderName = HeaderName::from_static("x-gogate-index");
+pub(crate) const INDEX: HeaderName = HeaderName::from_static("x-gogate-index");
 
 /// The document's version.
-pub(super) const VERSION: HeaderName = HeaderName::from_static("x-gogate-version");
+pub(crate) const VERSION: HeaderName = HeaderName::from_static("x-gogate-version");
 
 /// In the extensions of the response to a watcher.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Watching;
+pub(crate) struct Watching;
 
 // === impl Body ===
 
@@ -71,7 +71,7 @@ impl http_body::Body for Body {
 }
 
 /// The response to a `HEAD` (RFC 9110, section 9.3.2).
-pub(super) fn without_body(response: Response) -> Response {
+pub(crate) fn without_body(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
     if let Some(length) = http_body::Body::size_hint(&body).exact() {
         head.headers.entry(header::CONTENT_LENGTH).or_insert(length.into());
@@ -80,11 +80,11 @@ pub(super) fn without_body(response: Response) -> Response {
 }
 
 /// JSON in one line.
-pub(super) fn json_bytes(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn json_bytes(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the API's own types have string keys and no failing impl")
 }
 
-pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
+pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     let mut response = Response::new(Full::new(json_bytes(value).into()).into());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -92,14 +92,14 @@ pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
 }
 
 /// A response whose JSON is there already.
-pub(super) fn json_text(json: Bytes) -> Response {
+pub(crate) fn json_text(json: Bytes) -> Response {
     let mut response = Response::new(Full::new(json).into());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
 /// A response in plain text.
-pub(super) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response {
+pub(crate) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Full::new(text.into()).into());
     *response.status_mut() = status;
     response

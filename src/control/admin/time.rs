@@ -3,7 +3,7 @@
 use crate::telemetry::access_log::date_and_time;
 
 /// A time as RFC 3339 has it, in UTC, from milliseconds since 1970.
-pub(super) fn rfc3339(at_ms: u64) -> String {
+pub(crate) fn rfc3339(at_ms: u64) -> String {
     format!("{}Z", date_and_time(at_ms / 1000))
 }
 

@@ -32,32 +32,32 @@ type Routes = ((u64, String), Bytes);
 pub struct Views {
     failures: Fresh<Nodes<Vec<FailedRequest>>>,
     backends: Mutex<VecDeque<(Selection, Arc<Fresh<Bytes>>)>>,
-    pub(super) traffic: Fresh<Bytes>,
-    pub(super) history: Fresh<Bytes>,
-    pub(super) routes: Arc<tokio::sync::Mutex<Option<Routes>>>,
+    pub(crate) traffic: Fresh<Bytes>,
+    pub(crate) history: Fresh<Bytes>,
+    pub(crate) routes: Arc<tokio::sync::Mutex<Option<Routes>>>,
 }
 
 /// What each node said.
 #[derive(Debug)]
-pub(super) struct Nodes<T> {
+pub(crate) struct Nodes<T> {
     /// By name.
-    pub(super) said: Vec<(String, T)>,
-    pub(super) missing: Vec<String>,
+    pub(crate) said: Vec<(String, T)>,
+    pub(crate) missing: Vec<String>,
 }
 
 /// Works out JSON beside the thread that other calls need.
-pub(super) async fn beside(work: impl FnOnce() -> Value + Send + 'static) -> Bytes {
+pub(crate) async fn beside(work: impl FnOnce() -> Value + Send + 'static) -> Bytes {
     let made = tokio::task::spawn_blocking(|| Bytes::from(json_bytes(&work()))).await;
     made.expect("it does not panic, and the runtime outlives its calls")
 }
 
 impl Views {
-    pub(super) async fn failures(&self, cluster: &Cluster) -> Arc<Nodes<Vec<FailedRequest>>> {
+    pub(crate) async fn failures(&self, cluster: &Cluster) -> Arc<Nodes<Vec<FailedRequest>>> {
         self.failures.get(Nodes::ask(cluster, FAILURES)).await
     }
 
     /// The response for all who make this selection.
-    pub(super) fn backends(&self, selection: &Selection) -> Arc<Fresh<Bytes>> {
+    pub(crate) fn backends(&self, selection: &Selection) -> Arc<Fresh<Bytes>> {
         let mut kept = self.backends.lock();
         let known =
             kept.iter().position(|(known, _)| known == selection).and_then(|place| kept.remove(place));
@@ -69,7 +69,7 @@ impl Views {
 }
 
 impl<T: DeserializeOwned + Send + 'static> Nodes<T> {
-    pub(super) async fn ask(cluster: &Cluster, view: &str) -> Self {
+    pub(crate) async fn ask(cluster: &Cluster, view: &str) -> Self {
         let observations = cluster.member_observations(view, OBSERVE_TIMEOUT).await;
         // Of many endpoints or routes this takes longer than other calls should wait.
         let read = tokio::task::spawn_blocking(|| Self::read(observations));

@@ -14,13 +14,13 @@ const SLOW_CHECK: Duration = Duration::from_secs(1);
 
 /// The turn of a call that reads all instances or endpoints: they run one at a time, and others, probes too, come in
 /// between. One thread serves all calls, and reads have no rate limit.
-pub(super) async fn turn() -> SemaphorePermit<'static> {
+pub(crate) async fn turn() -> SemaphorePermit<'static> {
     static TURN: Semaphore = Semaphore::const_new(1);
     TURN.acquire().await.expect("it is never closed")
 }
 
 /// Runs what takes long off the threads that serve calls.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     failed: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -29,7 +29,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 /// Refuses a call whose time has gone into checking its document since `begun`, so that the cluster is not blamed.
-pub(super) fn checked_in_time(begun: Instant, deadline: Instant) -> Result<(), ApiError> {
+pub(crate) fn checked_in_time(begun: Instant, deadline: Instant) -> Result<(), ApiError> {
     if begun.elapsed() < SLOW_CHECK || Instant::now() < deadline {
         return Ok(());
     }

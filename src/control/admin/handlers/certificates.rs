@@ -1,0 +1,217 @@
+//! `/v1/certificates`: the certificates of the gateway document and their state on each node.
+//!
+//! Served without a quorum too: it is what an operator looks at when clients refuse to connect. Invariant: nothing of a
+//! private key is in a response. Neighbour: `publish` on every node says what it shows its clients.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use gogate_cluster::CertificateReport;
+use http::StatusCode;
+use serde::Serialize;
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
+
+use crate::{
+    config::{Problem, check, document::Certificate, problem::shown},
+    control::{
+        admin::{
+            body::{Fields, read_body},
+            call::Request,
+            context::Context,
+            error::ApiError,
+            response::{Response, json, text},
+            time::rfc3339,
+            work::blocking,
+        },
+        certificates::{self, ImportError, Progress, Renewing},
+        secrets::SecretError,
+    },
+};
+
+/// How long a node may take to report their state.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a renewal is waited for, unless the caller says: a CA takes longer than other calls do.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Of a certificate and its key, in JSON.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Serialize)]
+struct CertificateJson {
+    name: String,
+    domains: Vec<String>,
+    /// The earliest of the nodes'; null: none of them has it.
+    not_after: Option<String>,
+    source: &'static str,
+    state: &'static str,
+    error: Option<String>,
+    next_attempt: Option<String>,
+    directory: Option<String>,
+    nodes: BTreeMap<String, NodeJson>,
+}
+
+#[derive(Serialize)]
+struct NodeJson {
+    not_after: Option<String>,
+    /// Why clients cannot use it there, or soon will not be able to.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    problem: String,
+}
+
+/// `GET /v1/certificates`
+pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let timeout = query.timeout()?;
+    let certificates = described(context, declared(context).await?, REPORT_TIMEOUT.min(timeout)).await;
+    Ok(json(StatusCode::OK, &certificates))
+}
+
+/// `POST /v1/certificates`
+pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let mut fields =
+        Fields::new(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?, &["cert", "key"])?;
+    let [chain, key] = ["cert", "key"].map(|key| fields.needed(key).unwrap_or_default());
+    fields.checked()?;
+    context.cluster.linearizable(query.timeout()?).await?;
+    let imported = certificates::import(&context.secrets, &context.proxy.table(), chain, key).await;
+    let imported = imported.map_err(|error| match error {
+        ImportError::Unusable(problem) => ApiError::Invalid(vec![Problem::general(problem, None)]),
+        ImportError::Store(SecretError::Unknown(reason)) => ApiError::Unknown(reason),
+        ImportError::Store(error) => ApiError::Unavailable(error.to_string()),
+    })?;
+    let about = serde_json::json!({ "domains": imported.domains(), "not_after": date(imported.not_after()) });
+    Ok(json(StatusCode::OK, &about))
+}
+
+/// `POST /v1/certificates/{name}/renew`
+pub(crate) async fn renew(request: Request<'_>) -> Result<Response, ApiError> {
+    let (name, Request { context, query, .. }) = (request.id()?.into_owned(), request);
+    let timeout = if query.get("timeout")?.is_some() { query.timeout()? } else { RENEW_TIMEOUT };
+    let deadline = Instant::now() + timeout;
+    context.cluster.linearizable(query.timeout()?).await?;
+    let Some(certificate) = declared(context).await?.remove(&name) else {
+        return Err(ApiError::NotFound(format!(
+            "the gateway document has no certificate `{}`",
+            shown(&name)
+        )));
+    };
+    if !matches!(certificate, Certificate::Acme { .. }) {
+        return Err(ApiError::Refused(format!(
+            "certificate `{name}` is not ordered by gogate: replace its files or its text, or declare it with `acme`"
+        )));
+    }
+    let goes_on = format!("`gogate certificate get {name}` shows how it goes on");
+    let revision = match timeout_at(deadline, context.certificates.renew(&name)).await {
+        Ok(Ok(Renewing::Done(revision))) => revision,
+        Ok(Ok(Renewing::Failed(reason))) => {
+            return Err(ApiError::Refused(format!(
+                "certificate `{name}` is not renewed yet: {reason}; {goes_on}"
+            )));
+        }
+        Ok(Err(SecretError::Unknown(reason))) => return Err(ApiError::Unknown(reason)),
+        Ok(Err(error)) => return Err(ApiError::Unavailable(error.to_string())),
+        Err(_) => return Err(ApiError::Unknown(format!("the CA has not issued `{name}` yet: {goes_on}"))),
+    };
+    let left = deadline.saturating_duration_since(Instant::now());
+    let behind = context.certificates.nodes_behind(&name, revision, left).await;
+    if !behind.is_empty() {
+        let behind = behind.join(", ");
+        return Err(ApiError::Unknown(format!(
+            "`{name}` is renewed, but not served by {behind} yet: {goes_on}"
+        )));
+    }
+    let renewed = described(context, BTreeMap::from([(name, certificate)]), REPORT_TIMEOUT).await;
+    Ok(json(StatusCode::OK, &renewed.first()))
+}
+
+/// `GET /v1/internal-ca`
+pub(crate) async fn root(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let root = context.certificates.root().ok_or_else(|| {
+        let detail = "the cluster has no CA of its own yet: it is made a few seconds after the document first has a certificate with `directory: internal`";
+        ApiError::NotFound(detail.into())
+    })?;
+    Ok(text(StatusCode::OK, root))
+}
+
+/// Asks all nodes.
+async fn described(
+    context: &Context,
+    certificates: BTreeMap<String, Certificate>,
+    timeout: Duration,
+) -> Vec<CertificateJson> {
+    let names: Vec<String> = certificates.keys().cloned().collect();
+    let nodes = context.cluster.member_certificates(&names, timeout).await;
+    let mut described = Vec::new();
+    for (place, (name, certificate)) in certificates.into_iter().enumerate() {
+        let (source, mut domains, progress) = match certificate {
+            Certificate::Files { .. } => ("file", Vec::new(), None),
+            Certificate::Inline { .. } => ("inline", Vec::new(), None),
+            Certificate::Acme { acme, .. } => {
+                let progress = context.certificates.progress(&name, &acme);
+                ("acme", acme.domains, Some(progress))
+            }
+        };
+        let (mut not_after, mut seen, mut is_everywhere) = (None, BTreeMap::new(), true);
+        for (member, reports) in &nodes {
+            let report = reports.as_ref().and_then(|reports| reports.get(place)).cloned();
+            let revision = progress.as_ref().map_or(0, |progress| progress.issued_revision);
+            is_everywhere &=
+                report.iter().all(|report| report.not_after.is_some() && report.revision >= revision);
+            let report = report.unwrap_or_else(|| CertificateReport {
+                problem: "the node does not respond".into(),
+                ..CertificateReport::default()
+            });
+            if domains.is_empty() {
+                domains = report.domains;
+            }
+            not_after = [not_after, report.not_after].into_iter().flatten().min();
+            let node = NodeJson { not_after: report.not_after.map(date), problem: report.problem };
+            seen.insert(member.name.clone(), node);
+        }
+        let has_ended = not_after.is_some_and(|end| end < ::time::OffsetDateTime::now_utc().unix_timestamp());
+        let state = match &progress {
+            Some(Progress { is_failing: true, .. }) => "failing",
+            Some(Progress { is_issued, .. }) if !is_issued || !is_everywhere || has_ended => "pending",
+            None if !is_everywhere || has_ended => "failing",
+            Some(_) | None => "active",
+        };
+        let Progress { issuer, error, next_attempt, .. } = progress.unwrap_or_default();
+        described.push(CertificateJson {
+            name,
+            domains,
+            not_after: not_after.map(date),
+            source,
+            state,
+            error,
+            next_attempt: next_attempt.map(date),
+            directory: issuer,
+            nodes: seen,
+        });
+    }
+    described
+}
+
+/// The certificates of the current document. This node may run another document, just because it cannot read one of them.
+async fn declared(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
+    /// Reads are not counted: however many ask, they take one core from the proxy.
+    static TURN: Semaphore = Semaphore::const_new(1);
+    let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
+        return Ok(BTreeMap::new());
+    };
+    let turn = TURN.acquire().await.expect("it is never closed");
+    let read = blocking("the document could not be read", move || {
+        let _turn = turn;
+        check::stored_document(&current.content)
+    });
+    let (mut document, _) = read.await?.map_err(ApiError::Invalid)?;
+    let table = context.proxy.table();
+    document.certificates.retain(|name, _| !table.routing.certificates.is_superseded(name));
+    Ok(document.certificates)
+}
+
+/// As RFC 3339 has it, from seconds since 1970.
+fn date(seconds: i64) -> String {
+    rfc3339(u64::try_from(seconds).unwrap_or_default().saturating_mul(1000))
+}

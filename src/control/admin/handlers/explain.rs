@@ -1,0 +1,134 @@
+//! `/v1/explain`: which listener, route and service a request would take, and why other routes do not take it.
+//!
+//! Served from what this node runs, without a quorum; another version is read and compiled beside it. Invariants: nothing
+//! that runs is touched; one call at a time does the work, off the threads that serve calls. Neighbours:
+//! `proxy::exchange::explain` finds out, `gogate explain` shows it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, request::Parts};
+use tokio::sync::Semaphore;
+
+use super::config::not_kept;
+use crate::{
+    config::{check, document::Document, problem::shown},
+    control::admin::{
+        call::Request,
+        error::ApiError,
+        query::Query,
+        response::{Response, json},
+        work::blocking,
+    },
+    proxy::RoutingTable,
+};
+
+/// `GET /v1/explain`
+pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+    /// Reads are not counted: however many ask, they take one core from the proxy.
+    static TURN: Semaphore = Semaphore::const_new(1);
+    let deadline = query.deadline()?;
+    let request = explained_request(&query)?;
+    let listener = query.text("listener")?.map(String::from);
+    let running = context.proxy.table();
+    let version = query.number("version")?.unwrap_or_else(|| running.version());
+    let kept = context.cluster.read(|state| state.documents().get(version).cloned());
+    let kept = kept.ok_or_else(|| match version {
+        0 => ApiError::NotFound("this node runs no gateway document yet: apply one".into()),
+        _ => not_kept(version),
+    })?;
+    let turn = tokio::time::timeout_at(deadline, TURN.acquire()).await;
+    let turn =
+        turn.map_err(|_| ApiError::Unavailable("another request is being explained: try again".into()))?;
+    let proxy = context.proxy.clone();
+    let explained = blocking("the request could not be explained", move || {
+        let _turn = turn.expect("it is never closed");
+        let (document, _) = check::stored_document(&kept.content).map_err(ApiError::Invalid)?;
+        let table = if version == running.version() { running } else { compiled(version, &document)? };
+        proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
+    });
+    Ok(json(StatusCode::OK, &explained.await??))
+}
+
+/// The table of a version that does not run here. It shares nothing with the one that does.
+fn compiled(version: u64, document: &Document) -> Result<Arc<RoutingTable>, ApiError> {
+    let table = RoutingTable::compile(version, document, &BTreeMap::new(), &RoutingTable::default());
+    let table = table.map_err(|error| {
+        ApiError::Refused(format!("version {version} cannot run on this node any more: {error}"))
+    });
+    table.map(Arc::new)
+}
+
+/// The request that the call asks about. Errors do not repeat what may be a secret.
+fn explained_request(query: &Query<'_>) -> Result<Parts, ApiError> {
+    let (mut request, ()) = http::Request::new(()).into_parts();
+    let url = query.text("url")?.ok_or_else(|| {
+        ApiError::Malformed(
+            "`url` is missing: say what is requested, as in url=http://api.example.com/v1".into(),
+        )
+    })?;
+    request.uri = absolute(&url)?;
+    if let Some(method) = query.text("method")? {
+        request.method = Method::from_bytes(method.as_bytes())
+            .map_err(|_| ApiError::Malformed(format!("`{}` is no HTTP method", shown(&method))))?;
+    }
+    for header in query.all("header") {
+        let header = header?;
+        let read = header.split_once(':').and_then(|(name, value)| {
+            let name = HeaderName::from_bytes(name.trim().as_bytes()).ok()?;
+            Some((name, HeaderValue::from_str(value.trim()).ok()?))
+        });
+        let (name, value) = read.ok_or_else(|| {
+            ApiError::Malformed("`header` must be NAME:VALUE, as in header=X-Beta:1".into())
+        })?;
+        request.headers.append(name, value);
+    }
+    Ok(request)
+}
+
+fn absolute(url: &str) -> Result<Uri, ApiError> {
+    let wrong = |problem: &str| Err(ApiError::Malformed(format!("`url` {problem}")));
+    let Some((_, rest)) = url.split_once("://").filter(|(scheme, _)| matches!(*scheme, "http" | "https"))
+    else {
+        return wrong("must begin with http:// or https://, as in http://api.example.com/v1");
+    };
+    let (host, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    if host.contains('@') {
+        return wrong("names a user: leave that out, and send `Authorization` as a header");
+    }
+    if !path.starts_with('/') {
+        return wrong("has no path: end it with / to ask for the root, as in http://api.example.com/");
+    }
+    match url.parse() {
+        Ok(url) => Ok(url),
+        Err(error) => wrong(&format!("cannot be read: {error}; percent-encode what is special")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::admin::query::{text, texts};
+
+    #[test]
+    fn a_request_that_cannot_be_sent_is_refused_in_words() {
+        for (query, expected) in [
+            ("", "`url` is missing"),
+            ("url=", "`url` is missing"),
+            ("url=api.example.com/v1", "must begin with http://"),
+            ("url=ftp://a/", "must begin with http://"),
+            ("url=http://a", "has no path"),
+            ("url=http://a?b=/", "has no path"),
+            ("url=http://ann:hunter2@a/", "names a user"),
+            ("url=http:///a", "cannot be read"),
+            ("url=http://a/%0d%0aHost:b", "cannot be read"),
+            ("url=http://a/&method=G%20T", "`G T` is no HTTP method"),
+            ("url=http://a/&header=x", "NAME:VALUE"),
+            ("url=http://a/&header=x:hunter2%0d%0ay:1", "NAME:VALUE"),
+            ("url=http://a/&header=%20:1", "NAME:VALUE"),
+        ] {
+            let read = Query::new(Some(query), &[text("url", ""), text("method", ""), texts("header", "")]);
+            let said = explained_request(&read.unwrap()).unwrap_err().to_string();
+            assert!(said.contains(expected) && !said.contains("hunter2"), "{query}: {said}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! `/v1/stats/history` and `/v1/events`: the last minutes, for those who did not look then.
+//!
+//! Served without a quorum too, and from memory: a node forgets both when it restarts. Neighbours: `observation::history`
+//! samples the traffic on each node, `control::watch` keeps the events.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use super::observed::rounded;
+use crate::control::{
+    admin::{
+        call::Request,
+        error::ApiError,
+        response::{self, Response},
+        time::rfc3339,
+        views::{Nodes, beside},
+    },
+    observation::{
+        HISTORY,
+        history::{PERIOD, ROUTES_MAX, Sample},
+    },
+    watch::{Event, EventKind},
+};
+
+/// Events in one response.
+const EVENTS_MAX: usize = 300;
+
+/// `GET /v1/stats/history`
+pub(crate) async fn traffic(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let all = context.views.history.get(async {
+        let nodes = Nodes::ask(&context.cluster, HISTORY).await;
+        beside(move || added_up(&nodes)).await
+    });
+    Ok(response::json_text(Bytes::clone(&*all.await)))
+}
+
+fn added_up(nodes: &Nodes<Vec<Sample>>) -> Value {
+    let length = nodes.said.iter().map(|(_, samples)| samples.len()).max().unwrap_or(0);
+    let mut sums = vec![Sample::default(); length];
+    let mut routes: BTreeMap<&Arc<str>, Vec<f64>> = BTreeMap::new();
+    for (_, samples) in &nodes.said {
+        // A node that started later has the last ones only.
+        for (place, sample) in (length - samples.len()..).zip(samples) {
+            let sum = &mut sums[place];
+            sum.rate += sample.rate;
+            sum.error_rate += sample.error_rate;
+            sum.connections += sample.connections;
+            sum.durations.add(&sample.durations);
+            for (route, rate) in &sample.routes {
+                routes.entry(route).or_insert_with(|| vec![0.0; length])[place] += rate;
+            }
+        }
+    }
+    let mut routes: Vec<_> =
+        routes.iter().map(|(name, rates)| (rates.iter().sum::<f64>(), name, rates)).collect();
+    routes.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let routes = routes.into_iter().take(ROUTES_MAX).map(|(_, name, rates)| {
+        json!({ "name": name, "rate": rates.iter().copied().map(rounded).collect::<Vec<_>>() })
+    });
+    let series = |value: fn(&Sample) -> Value| sums.iter().map(value).collect::<Value>();
+    json!({
+        "period_ms": PERIOD.as_secs() * 1000,
+        "rate": series(|sum| rounded(sum.rate).into()),
+        "error_rate": series(|sum| rounded(sum.error_rate).into()),
+        "p95_ms": series(|sum| sum.durations.quantile(0.95).map(|seconds| rounded(seconds * 1e3)).into()),
+        "connections": series(|sum| sum.connections.into()),
+        "routes": routes.collect::<Vec<_>>(),
+        "missing": nodes.missing,
+    })
+}
+
+/// `GET /v1/events`
+pub(crate) async fn events(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let told = |event: &Arc<Event>| {
+        let mut told =
+            json!({ "index": event.index, "at": rfc3339(event.at_ms), "event": event.kind.name() });
+        if let EventKind::Config(version) = event.kind {
+            told["version"] = version.into();
+        }
+        if let Some(instance) = event.instance() {
+            told["instance"] =
+                json!({ "id": instance.id, "name": instance.name, "address": instance.address });
+        }
+        told
+    };
+    let events: Vec<_> = context.watches.latest(EVENTS_MAX).iter().map(told).collect();
+    Ok(response::json(StatusCode::OK, &events))
+}

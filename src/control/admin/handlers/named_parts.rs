@@ -1,0 +1,317 @@
+//! `/v1/config/parts`: one named part of the gateway document, read, replaced, removed or rolled back.
+//!
+//! Invariants: changes of other parts neither fail a precondition nor get lost; a call with an `Idempotency-Key` is done
+//! once, however often it is merged. Neighbours: `control::named_parts` merges, `config` waits for the nodes,
+//! `part_versions` knows when a part changed.
+
+use std::sync::Arc;
+
+use gogate_cluster::state::{Command, NewDocument, Outcome, Refusal, Version};
+use http::StatusCode;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{
+    config::{BODY_MAX, activated, document_response, expected, not_kept, roll_back_whole, stage},
+    dry_run::dry_run,
+};
+use crate::{
+    config::{
+        self, Problem, check_name,
+        named_parts::{DEFAULT_PART, Entries, Limited, Rights, has_named_parts, refuse_empty, text_of_part},
+        problem::shown,
+    },
+    control::{
+        admin::{
+            body::{Fields, read_body},
+            call::Request,
+            context::Context,
+            error::ApiError,
+            once::Once,
+            response::{self, Response},
+            server::auth::Caller,
+            time::rfc3339,
+            work::{blocking, checked_in_time},
+        },
+        named_parts::{Base, Merged, OTHERS_FIRST, ReplaceError, merged},
+        reload::wall_clock_ms,
+    },
+};
+
+/// No document has this number: a command that expects it does nothing but tell what became of its key.
+const NO_VERSION: u64 = u64::MAX;
+
+/// A change of one part.
+struct Change {
+    part: Arc<str>,
+    text: NewText,
+    /// From `If-Match`.
+    given: Option<u64>,
+    once: Option<Once>,
+    is_dry_run: bool,
+    deadline: Instant,
+}
+
+/// What the part shall be.
+#[derive(Clone)]
+enum NewText {
+    Written(Arc<str>),
+    AsIn(Arc<Version>),
+    Removed,
+}
+
+/// `GET /v1/config/parts`
+pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+    context.consistent(&query).await?;
+    let parts = context.part_versions.latest(kept(context)).await?;
+    let parts = parts.iter().map(|(name, (version, entries))| {
+        json!({ "name": name, "version": version.version, "at": rfc3339(version.at_ms), "by": version.by, "entries": entries })
+    });
+    Ok(response::json(StatusCode::OK, &parts.collect::<Value>()))
+}
+
+/// `GET /v1/config/parts/{part}`
+pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
+    let part = part_name(&request.id()?)?;
+    let Request { context, caller, query, .. } = request;
+    let (wanted, secrets) = (query.number("version")?, query.flag("secrets")?);
+    if secrets {
+        caller.check_secrets()?;
+    }
+    context.consistent(&query).await?;
+    let mut kept = kept(context);
+    if let Some(wanted) = wanted {
+        kept.retain(|kept| kept.version <= wanted);
+        kept.first().filter(|kept| kept.version == wanted).ok_or_else(|| not_kept(wanted))?;
+    }
+    let found = context.part_versions.text(kept, part.clone(), secrets).await?;
+    let (version, text) = found.ok_or_else(|| no_such_part(&part))?;
+    Ok(document_response(text.into(), version, secrets))
+}
+
+/// `PUT /v1/config/parts/{part}`
+pub(crate) async fn put(request: Request<'_>) -> Result<Response, ApiError> {
+    let part = part_name(&request.id()?)?;
+    let Request { context, caller, head, query, body, .. } = request;
+    caller.check_part(Some(&part))?;
+    let (deadline, given) = (query.deadline()?, expected(&head.headers)?);
+    let body = read_body(body, BODY_MAX, deadline).await?;
+    let text =
+        NewText::Written(config::text(&body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
+    let (once, is_dry_run) = (Once::of(head, &body)?, query.flag("dry_run")?);
+    Change { part, text, given, once, is_dry_run, deadline }.apply(context, caller).await
+}
+
+/// `DELETE /v1/config/parts/{part}`
+pub(crate) async fn delete(request: Request<'_>) -> Result<Response, ApiError> {
+    let part = part_name(&request.id()?)?;
+    let Request { context, caller, head, query, .. } = request;
+    caller.check_part(Some(&part))?;
+    if &*part == DEFAULT_PART {
+        return Err(ApiError::Refused(format!("the part `{DEFAULT_PART}` cannot be removed: replace it")));
+    }
+    let (deadline, given) = (query.deadline()?, expected(&head.headers)?);
+    let (once, is_dry_run) = (Once::of(head, &[])?, query.flag("dry_run")?);
+    Change { part, text: NewText::Removed, given, once, is_dry_run, deadline }.apply(context, caller).await
+}
+
+/// `POST /v1/config/rollback`, of one part or of the whole.
+pub(crate) async fn rollback(
+    Request { context, caller, head, query, body, .. }: Request<'_>,
+) -> Result<Response, ApiError> {
+    let (deadline, given) = (query.deadline()?, expected(&head.headers)?);
+    let body = read_body(body, 4096, deadline).await?;
+    let once = Once::of(head, &body)?;
+    let mut fields = Fields::new(&body, &["version", "part"])?;
+    let (to, part) = (fields.number("version"), fields.text("part"));
+    if to.is_none() {
+        fields.wrong("version", "must be the number of a version".into(), "");
+    }
+    fields.checked()?;
+    let to = to.unwrap_or_default();
+    caller.check_part(part.as_deref())?;
+    let Some(part) = part else { return roll_back_whole(context, caller, to, given, once, deadline).await };
+    let part = part_name(&part)?;
+    context.consistent(&query).await?;
+    let old = context.cluster.read(|state| state.documents().get(to).cloned()).ok_or_else(|| not_kept(to))?;
+    Change { part, text: NewText::AsIn(old), given, once, is_dry_run: false, deadline }
+        .apply(context, caller)
+        .await
+}
+
+fn part_name(name: &str) -> Result<Arc<str>, ApiError> {
+    let wrong = |rule| ApiError::Malformed(format!("`{}` cannot be the name of a part: {rule}", shown(name)));
+    check_name(name).map(|()| name.into()).map_err(wrong)
+}
+
+fn no_such_part(part: &str) -> ApiError {
+    ApiError::NotFound(format!("there is no part `{part}`: `gogate config parts` lists those that there are"))
+}
+
+/// Newest first.
+fn kept(context: &Context) -> Vec<Arc<Version>> {
+    context.cluster.read(|state| state.documents().iter().rev().cloned().collect())
+}
+
+fn rights(context: &Context, caller: &Caller) -> Rights {
+    let Some(grant) = caller.part_grant().cloned() else { return Rights::All };
+    let mut addresses: Vec<(String, String)> = context.cluster.read(|state| {
+        state
+            .registry()
+            .iter()
+            .map(|instance| (instance.name.to_string(), instance.address.clone()))
+            .collect()
+    });
+    let registered = addresses.iter().map(|(service, _)| service.clone()).collect();
+    for backends in context.proxy.backends() {
+        let service = backends.service.to_string();
+        addresses.extend(
+            backends.endpoints.iter().map(|endpoint| (service.clone(), endpoint.address.to_string())),
+        );
+    }
+    let proxy = context.proxy.clone();
+    let forbidden = Box::new(move |address: &str| proxy.forbidden().reason(address));
+    Rights::Limited(Box::new(Limited { grant, registered, addresses, forbidden }))
+}
+
+fn api_error(error: ReplaceError) -> ApiError {
+    match error {
+        ReplaceError::Invalid(problems) => ApiError::Invalid(problems),
+        ReplaceError::Refused(detail) => ApiError::Refused(detail),
+        ReplaceError::Unavailable(detail) => ApiError::Unavailable(detail),
+    }
+}
+
+// === impl Change ===
+
+impl Change {
+    /// Each attempt has a key of its own, made of the caller's: the cluster remembers a refusal, too. A repeated call
+    /// meets the outcomes of the same attempts in turn.
+    async fn apply(self, context: &Context, caller: &Caller) -> Result<Response, ApiError> {
+        let deadline = self.deadline;
+        let by = match &self.text {
+            NewText::AsIn(old) => {
+                format!("{caller} at {}, rollback of {} to {}", context.node, self.part, old.version)
+            }
+            _ if &*self.part == DEFAULT_PART => format!("{caller} at {}", context.node),
+            _ => format!("{caller} at {}, part {}", context.node, self.part),
+        };
+        let mut attempt = 0;
+        loop {
+            let turn = tokio::time::timeout_at(deadline, context.merging.lock()).await;
+            let turn = turn.map_err(|_| ApiError::Unavailable(OTHERS_FIRST.into()))?;
+            let base = Base::read(&context.cluster, &self.part, deadline).await.map_err(api_error)?;
+            let (content, refused) = match self.content(context, caller, &base).await {
+                Ok(content) => (content, None),
+                // It may be its own doing, if it is repeated.
+                Err(error @ (ApiError::Stale { .. } | ApiError::NotFound(_)))
+                    if self.once.is_some() && !self.is_dry_run =>
+                {
+                    ("".into(), Some(error))
+                }
+                Err(error) => return Err(error),
+            };
+            if self.is_dry_run {
+                drop(turn);
+                return dry_run(context, &content, None, deadline).await;
+            }
+            let expected = Some(if refused.is_some() { NO_VERSION } else { base.version() });
+            let command = Command::PutDocument(NewDocument {
+                expected,
+                content,
+                by: by.clone(),
+                at_ms: wall_clock_ms(),
+            });
+            let once = self.once.as_ref().map(|once| once.for_attempt(attempt));
+            let outcome = stage(context, Once::command(once, command), deadline).await?;
+            drop(turn);
+            match outcome {
+                Outcome::Refused(Refusal::StaleDocument { current, expected: NO_VERSION }) => {
+                    return Err(refused.unwrap_or_else(|| self.stale(current)));
+                }
+                Outcome::Refused(Refusal::StaleDocument { .. }) => attempt += 1,
+                outcome => return activated(context, outcome, deadline).await,
+            }
+        }
+    }
+
+    /// The whole document that it makes of the current one.
+    async fn content(&self, context: &Context, caller: &Caller, base: &Base) -> Result<Arc<str>, ApiError> {
+        self.check_precondition(context, base).await?;
+        let current: Arc<str> =
+            base.current.as_ref().map_or_else(|| "".into(), |current| current.content.clone());
+        let (whole, part, text, rights) =
+            (current.clone(), self.part.clone(), self.text.clone(), rights(context, caller));
+        let made = blocking("the part could not be checked", move || {
+            let text = text.of(&whole, &part).map_err(|problem| vec![problem])?;
+            merged(&whole, &part, &text, &rights)
+        });
+        let begun = Instant::now();
+        let made = made.await?.map_err(ApiError::Invalid)?;
+        checked_in_time(begun, self.deadline)?;
+        match made {
+            Some(Merged { content, document }) => {
+                context.published.will_run(content.clone(), document);
+                Ok(content)
+            }
+            None if matches!(self.text, NewText::Removed) => Err(no_such_part(&self.part)),
+            None if current.is_empty() => {
+                Err(ApiError::Invalid(vec![Problem::general("the part has no entries", None)]))
+            }
+            None => Ok(current),
+        }
+    }
+
+    /// `If-Match` has any version since which the part has not changed; 0: there is no such part.
+    async fn check_precondition(&self, context: &Context, base: &Base) -> Result<(), ApiError> {
+        let Some(given) = self.given.filter(|given| *given != base.version()) else { return Ok(()) };
+        let (part, current) = (self.part.clone(), base.current.clone());
+        let is_whole = move || {
+            &*part == DEFAULT_PART && current.is_none_or(|current| !has_named_parts(&current.content))
+        };
+        if blocking("the document could not be read", is_whole).await? {
+            return Err(Refusal::StaleDocument { current: base.version(), expected: given }.into());
+        }
+        let mut kept = kept(context);
+        kept.retain(|kept| kept.version <= base.version());
+        if context.part_versions.is_unchanged(kept, self.part.clone(), given).await? {
+            return Ok(());
+        }
+        Err(self.stale(base.version()))
+    }
+
+    fn stale(&self, current: u64) -> ApiError {
+        let detail = format!(
+            "the part `{}` is not as in version {}, or that is no longer kept: read it again; nothing was changed",
+            self.part,
+            self.given.unwrap_or_default()
+        );
+        ApiError::Stale { current, detail }
+    }
+}
+
+// === impl NewText ===
+
+impl NewText {
+    fn of(&self, current: &str, part: &str) -> Result<String, Problem> {
+        match self {
+            Self::Written(text) => {
+                refuse_empty(text)?;
+                if !text.contains(config::MARK) {
+                    return Ok(text.to_string());
+                }
+                // Of its own secrets only.
+                Ok(config::keep_secrets(text, &text_of_part(current, part)?).into_owned())
+            }
+            Self::AsIn(old) if !Entries::parse(&old.content)?.parts().contains_key(part) => {
+                let problem = format!("version {} has no part `{part}`", old.version);
+                Err(Problem::general(
+                    problem,
+                    Some(format!("`gogate config log --part {part}` lists its versions")),
+                ))
+            }
+            Self::AsIn(old) => Ok(text_of_part(&old.content, part)?.into_owned()),
+            Self::Removed => Ok(String::new()),
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! `/v1/routes`: the routes of the current document, with what they match and where they lead.
+//!
+//! Served without a quorum too. Invariants: a version is read once, however many ask, and off the thread that serves calls; of
+//! conditions on headers and the query only the names are shown, because their values may be secrets.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use crate::{
+    config::{
+        check,
+        document::{Action, Document, HostPattern, PathPattern, Route, Wanted},
+    },
+    control::admin::{
+        call::Request,
+        error::ApiError,
+        response::{self, Response},
+        work::blocking,
+    },
+};
+
+/// `GET /v1/routes`
+pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let mut kept = Arc::clone(&context.views.routes).lock_owned().await;
+    let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
+        return Ok(response::json_text(listed(0, &Document::default())));
+    };
+    // After a restore, the same number may be another document's.
+    let identity = (current.version, current.sha256.clone());
+    if let Some((_, json)) = kept.as_ref().filter(|(known, _)| *known == identity) {
+        return Ok(response::json_text(json.clone()));
+    }
+    let read = blocking("the routes could not be read", move || -> Result<Bytes, ApiError> {
+        let (document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
+        let json = listed(current.version, &document);
+        *kept = Some((identity, json.clone()));
+        Ok(json)
+    });
+    Ok(response::json_text(read.await??))
+}
+
+fn listed(version: u64, document: &Document) -> Bytes {
+    let routes: Vec<Value> = document.routes.iter().map(|own| route(own, document)).collect();
+    response::json_bytes(&json!({ "version": version, "routes": routes })).into()
+}
+
+fn route(route: &Route, document: &Document) -> Value {
+    let matches = &route.matches;
+    let names =
+        |conditions: &[(String, Wanted)]| conditions.iter().map(|(name, _)| name.as_str()).collect::<Value>();
+    let listeners =
+        document.listeners.iter().filter(|(name, listener)| listener.is_http() && route.is_on(name));
+    let mut policies = Vec::new();
+    for name in listeners.flat_map(|(_, listener)| route.policies_with(&listener.policies)) {
+        if !policies.contains(&name) {
+            policies.push(name);
+        }
+    }
+    let mut told = json!({
+        "name": route.name, "listeners": route.listeners, "methods": matches.methods,
+        "headers": names(&matches.headers), "query": names(&matches.query), "policies": policies, "services": [],
+    });
+    match &matches.host {
+        HostPattern::Any => {}
+        HostPattern::Exact(host) => told["host"] = json!(host),
+        HostPattern::Wildcard(parent) => told["host"] = json!(format!("*.{parent}")),
+    }
+    if matches.one_level {
+        told["one_level"] = true.into();
+    }
+    match &matches.path {
+        PathPattern::Any => {}
+        PathPattern::Exact(path) => told["path"] = json!(path),
+        PathPattern::Prefix(prefix) => told["path_prefix"] = json!(prefix),
+        PathPattern::Regex(regex) => told["path_regex"] = json!(regex),
+    }
+    match &route.action {
+        Action::Service(service) => told["services"] = json!([service]),
+        Action::Split(shares) => {
+            told["services"] = shares.iter().map(|share| share.service.as_str()).collect();
+        }
+        Action::Redirect(redirect) => told["status"] = redirect.status.into(),
+        Action::Respond(respond) => told["status"] = respond.status.into(),
+        Action::Unavailable => {}
+    }
+    told
+}

@@ -1,0 +1,162 @@
+//! The admin API's server: connections, authentication, the audit log and the table of calls.
+//!
+//! Only the head of a request is read until `auth` has identified the caller and checked the caller's role.
+
+pub(crate) mod audit;
+pub mod auth;
+pub mod calls;
+pub mod connection;
+mod grpc_calls;
+mod grpc_standard;
+pub mod hosts;
+pub mod openapi;
+mod rate;
+mod slot;
+
+use http::{HeaderValue, Method, Request, StatusCode, Version, header, request::Parts};
+use hyper::body::Incoming;
+
+use self::{
+    audit::ReceivedCall,
+    auth::{Access, Caller, Origin},
+    grpc_calls::GrpcCall,
+    grpc_standard::StandardCall,
+};
+use super::{
+    body,
+    call::Call,
+    context::{Context, Starting},
+    error::ApiError,
+    grpc,
+    handlers::{console, health},
+    query::Query,
+    response::{Response, text},
+};
+use crate::{control::consul::api as consul, telemetry::metrics};
+
+async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Request<Incoming>) -> Response {
+    let (mut head, body) = request.into_parts();
+    if let Some(Ok(host)) = head.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
+        // HTTP/2 has it there (RFC 9113, section 8.3.1), and a target that has it takes precedence over the field (RFC
+        // 9112, section 3.2.2).
+        head.headers.insert(header::HOST, host);
+    }
+    console::lead_browser(&mut head);
+    let is_consul = consul::has(head.uri.path());
+    if is_consul {
+        consul::move_token(&mut head);
+    }
+    let is_grpc = !is_consul && head.version == Version::HTTP_2 && grpc::is_grpc(&head);
+    let mut received = ReceivedCall::new(access, origin, head);
+    let is_alive = received.head.uri.path() == "/livez";
+    let context = if is_alive { start.context.get() } else { start.context().await };
+    let Some(context) = context else { return while_starting(start, received, is_grpc) };
+    // In a box: a connection that waits or is sent a stream should not hold the room that a call takes.
+    Box::pin(async {
+        let (outcome, response) = match respond(start, context, &mut received, body, is_grpc).await {
+            Ok(response) => (response.status(), response),
+            Err(error) if is_grpc => (error.status(), grpc::refusal(&error)),
+            Err(error) if is_consul => {
+                let response = consul::refusal(&error);
+                (response.status(), response)
+            }
+            Err(error) => (error.status(), error.response(context.cluster.leader())),
+        };
+        let method = received.call.map_or(metrics::OTHER, |call| call.method);
+        context.responses.with_label_values(&[method, outcome.as_str()]).inc();
+        received.log(outcome, &response);
+        response
+    })
+    .await
+}
+
+/// What a node can say that does not take part in its cluster yet.
+fn while_starting(start: &Starting, mut received: ReceivedCall<'_>, is_grpc: bool) -> Response {
+    let starting = ApiError::Unavailable(
+        "this node is starting: `/readyz?verbose` says what it waits for; nothing was done".into(),
+    );
+    match received.head.uri.path() {
+        _ if is_grpc => grpc::refusal(&starting),
+        "/livez" => text(StatusCode::OK, "ok\n"),
+        "/readyz" | "/health" => {
+            let query = Query::new(received.head.uri.query(), calls::READINESS_PARAMETERS);
+            let is_verbose = query.and_then(|query| query.flag("verbose")).unwrap_or(false);
+            health::starting(&start.waits_for.borrow(), is_verbose)
+        }
+        path if path.starts_with(console::FOLDER) => {
+            let response = permit(&mut received).and_then(|_| console::open_file(&received.head));
+            response.unwrap_or_else(|error| error.response(None))
+        }
+        _ => starting.response(None),
+    }
+}
+
+/// Does a call. The head of one over gRPC becomes that of the call which it stands for.
+async fn respond(
+    start: &Starting,
+    context: &Context,
+    received: &mut ReceivedCall<'_>,
+    body: Incoming,
+    is_grpc: bool,
+) -> Result<Response, ApiError> {
+    let standard = if is_grpc { StandardCall::find(&mut received.head) } else { None };
+    let is_own = is_grpc && standard.is_none();
+    let translated = if is_own { Some(GrpcCall::find(&mut received.head)?) } else { None };
+    let (call, caller) = permit(received)?;
+    let mut body = body::Incoming::Network(body, caller.validity().clone());
+    if let Some(standard) = standard {
+        return standard.respond(start, body).await;
+    }
+    if let Some(translated) = translated {
+        body = translated.read(&mut received.head, body).await?;
+    }
+    if !call.is_about_this_node() && context.cluster.is_removed() {
+        return Err(ApiError::Unavailable(
+            "this node was removed from its cluster: use another node; nothing was done".into(),
+        ));
+    }
+    let response = call.handle(context, &caller, &received.head, body).await?;
+    if call.method == "GET" {
+        // It may have waited long for what it tells.
+        caller.validity().check()?;
+    }
+    match translated {
+        Some(translated) => translated.reply(response).await,
+        None => Ok(response),
+    }
+}
+
+/// Which call it is and who makes it, if there is such a call and they may. Nothing but its head says so.
+fn permit(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), ApiError> {
+    let ReceivedCall { access, origin, head, .. } = received;
+    let find = if consul::has(head.uri.path()) { consul::find } else { calls::find };
+    let call = find(&head.method, head.uri.path())?;
+    received.call = Some(call);
+    // The console's files hold no data, and behind a proxy their page seems to come from another host.
+    if !call.path.starts_with(console::FOLDER) {
+        access.check_origin(call.role.is_some(), &head.headers)?;
+    }
+    check_content_type(head)?;
+    let caller = if call.is_probe() {
+        Caller::anybody(origin)
+    } else {
+        access.identify(call.role.is_some(), head.version, &head.headers, origin)?
+    };
+    received.caller = Some(caller.clone());
+    call.check_role(&caller)?;
+    if call.is_rate_limited() {
+        access.check_rate(&caller)?;
+    }
+    Ok((call, caller))
+}
+
+/// Refuses a write that a form may have made a browser send.
+fn check_content_type(head: &Parts) -> Result<(), ApiError> {
+    // A browser sends these two from a form without asking; `curl -d` says `x-www-form-urlencoded` of JSON.
+    let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    let kind = kind.unwrap_or_default().to_ascii_lowercase();
+    if head.method == Method::POST && (kind.starts_with("text/plain") || kind.starts_with("multipart/")) {
+        return Err(ApiError::MediaType);
+    }
+    Ok(())
+}

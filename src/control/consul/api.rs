@@ -1,0 +1,152 @@
+//! Consul's HTTP API, as far as clients need it to register and to discover: the cluster is one agent in one datacenter.
+//!
+//! Its calls pass the same router as all others, so that roles, limits, the check of hosts and the audit log hold for them.
+//! What differs is what Consul's clients expect: where the token is, that unknown parameters are ignored, and errors in plain
+//! text.
+
+mod agent;
+mod catalog;
+mod filter;
+mod parameters;
+mod registration;
+mod shapes;
+
+use gogate_cluster::state::CheckStatus::{Critical, Passing, Warning};
+use http::{HeaderValue, Method, StatusCode, header, request::Parts};
+use http_body_util::Full;
+
+use self::parameters::Parameters;
+use crate::{
+    config::tokens::Role::{Read, Register},
+    control::admin::{
+        call::{Call, get, put},
+        error::ApiError,
+        response::{Response, text},
+    },
+};
+
+/// What follows `/v1/` in the paths of Consul, and in none of gogate's own.
+const AREAS: [&str; 14] = [
+    "acl",
+    "agent",
+    "catalog",
+    "connect",
+    "coordinate",
+    "event",
+    "health",
+    "kv",
+    "operator",
+    "query",
+    "session",
+    "snapshot",
+    "status",
+    "txn",
+];
+
+/// What stands in braces is the rest of the path: clients leave slashes in ids as they are.
+static CALLS: &[Call] = &[
+    put("/v1/agent/service/register", Some(Register), |call| Box::pin(agent::register(call))),
+    put("/v1/agent/service/deregister/{id}", Some(Register), |call| Box::pin(agent::deregister(call))),
+    put("/v1/agent/service/maintenance/{id}", Some(Register), |call| Box::pin(agent::maintain(call))),
+    put("/v1/agent/check/register", Some(Register), |call| Box::pin(agent::add_check(call))),
+    put("/v1/agent/check/deregister/{id}", Some(Register), |call| Box::pin(agent::remove_check(call))),
+    put("/v1/agent/check/pass/{id}", Some(Register), |call| Box::pin(agent::report(call, Passing)))
+        .heartbeat(),
+    put("/v1/agent/check/warn/{id}", Some(Register), |call| Box::pin(agent::report(call, Warning)))
+        .heartbeat(),
+    put("/v1/agent/check/fail/{id}", Some(Register), |call| Box::pin(agent::report(call, Critical)))
+        .heartbeat(),
+    put("/v1/agent/check/update/{id}", Some(Register), |call| Box::pin(agent::update(call))).heartbeat(),
+    get("/v1/agent/self", Some(Read), |call| Box::pin(catalog::agent_self(call))),
+    get("/v1/agent/members", Some(Read), |call| Box::pin(catalog::agent_members(call))),
+    get("/v1/agent/services", Some(Read), |call| Box::pin(catalog::agent_services(call))),
+    get("/v1/agent/service/{id}", Some(Read), |call| Box::pin(catalog::agent_service(call))),
+    get("/v1/agent/checks", Some(Read), |call| Box::pin(catalog::agent_checks(call))),
+    get("/v1/catalog/datacenters", Some(Read), |_| Box::pin(catalog::datacenters())),
+    get("/v1/catalog/nodes", Some(Read), |call| Box::pin(catalog::nodes(call))),
+    get("/v1/catalog/services", Some(Read), |call| Box::pin(catalog::services(call))),
+    get("/v1/catalog/service/{name}", Some(Read), |call| Box::pin(catalog::service(call))),
+    get("/v1/health/service/{name}", Some(Read), |call| Box::pin(catalog::health(call))),
+    get("/v1/health/checks/{name}", Some(Read), |call| Box::pin(catalog::checks(call))),
+    get("/v1/health/state/{state}", Some(Read), |call| Box::pin(catalog::state(call))),
+    get("/v1/status/leader", Some(Read), |call| Box::pin(catalog::leader(call))),
+    get("/v1/status/peers", Some(Read), |call| Box::pin(catalog::peers(call))),
+];
+
+/// Every other call of Consul's, whatever its method.
+static OTHER: Call = get("/v1/{other}", Some(Read), |_| {
+    let said = "gogate has Consul's calls for services and their health only: for keys, sessions and locks use etcd, or keep \
+                Consul; nothing was done";
+    Box::pin(async move { Ok(text(StatusCode::NOT_IMPLEMENTED, said)) })
+});
+
+/// Whether the path is one of Consul's.
+pub(crate) fn has(path: &str) -> bool {
+    let area = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
+    area.is_some_and(|area| AREAS.contains(&area))
+}
+
+/// The call with this method and this path of Consul's.
+pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiError> {
+    let method = if method == Method::HEAD { "GET" } else { method.as_str() };
+    let is_at = |call: &&Call| match call.path.split_once('{') {
+        Some((before, _)) => path.starts_with(before),
+        None => path == call.path,
+    };
+    // The first one is the most specific.
+    match CALLS.iter().find(is_at) {
+        None => Ok(&OTHER),
+        Some(call) if call.method == method => Ok(call),
+        Some(call) => Err(ApiError::Method { allow: call.method.into() }),
+    }
+}
+
+/// Moves the token from where Consul's clients have it to `Authorization`, which excuses no page of another origin.
+pub(crate) fn move_token(head: &mut Parts) {
+    let in_query = Parameters::of(head).get("token").map(String::into_bytes);
+    let in_header = head.headers.get("x-consul-token").map(|token| token.as_bytes().to_vec());
+    let token = in_query.into_iter().chain(in_header).find(|token| !token.trim_ascii().is_empty());
+    if let Some(token) = token {
+        // One that cannot be a header is nobody's.
+        let bearer = HeaderValue::from_bytes(&[&b"Bearer "[..], &token].concat());
+        head.headers.insert(header::AUTHORIZATION, bearer.unwrap_or(HeaderValue::from_static("Bearer")));
+    }
+}
+
+/// An error as Consul's clients read it: they take 401 for an agent without ACLs.
+pub(crate) fn refusal(error: &ApiError) -> Response {
+    let mut response = error.response(None);
+    let said = match error {
+        ApiError::Unauthenticated { .. } => {
+            *response.status_mut() = StatusCode::FORBIDDEN;
+            response.headers_mut().remove(header::WWW_AUTHENTICATE);
+            format!("Permission denied: {error}")
+        }
+        ApiError::NotAllowed { .. } => format!("Permission denied: {error}"),
+        _ => error.to_string(),
+    };
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response.map(|_| Full::new(said.into()).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_path_of_gogate_is_one_of_consul() {
+        let shared = crate::control::admin::calls::CALLS.iter().find(|call| has(call.path));
+        assert!(shared.is_none(), "{shared:?}");
+    }
+
+    #[test]
+    fn nothing_is_changed_by_a_method_that_a_page_can_use_unasked() {
+        for call in CALLS.iter().filter(|call| call.role != Some(Read)) {
+            for method in [Method::GET, Method::HEAD, Method::POST] {
+                assert!(matches!(find(&method, call.path), Err(ApiError::Method { .. })), "{}", call.path);
+            }
+        }
+    }
+}

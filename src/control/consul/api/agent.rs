@@ -1,0 +1,300 @@
+//! The calls of Consul's agent that change something: services, checks, and what checks report.
+//!
+//! Invariants: the rules of `POST /v1/services` decide who may register what; a report that changes no status is a heartbeat,
+//! and costs no log entry. Neighbours: `registration` reads the bodies.
+
+use std::{sync::Arc, time::Duration};
+
+use gogate_cluster::state::{CheckChange, CheckStatus, Command, Listed, Outcome, Refusal, State};
+use http::{StatusCode, request::Parts};
+use tokio::time::Instant;
+
+use super::{
+    parameters::{Parameters, deadline, rest_of_path},
+    registration::{self, Object, Owner},
+    shapes::{implied_check, word},
+};
+use crate::{
+    config::problem::shown,
+    control::{
+        admin::{
+            body::read_body,
+            call::{Request, TEXT_MAX},
+            context::Context,
+            error::ApiError,
+            handlers::services::{Owned, is_unspecified, register_as, unexpected},
+            once::Once,
+            query::left,
+            response::{Response, text},
+            server::{audit::Subject, auth::Caller},
+        },
+        consul::host_and_port,
+        heartbeats::Renewal,
+    },
+};
+
+/// Bytes of a body.
+const BODY_MAX: usize = 64 << 10;
+
+/// Segments of a path before the id.
+const BEFORE_ID: usize = 4;
+
+/// Between two looks at the cluster's format, and what waiting for it leaves of a call's time.
+const FORMAT_PAUSE: Duration = Duration::from_millis(50);
+const PROPOSAL_MIN: Duration = Duration::from_secs(2);
+
+/// A call that changes something.
+struct Write<'a> {
+    context: &'a Context,
+    caller: &'a Caller,
+    head: &'a Parts,
+    deadline: Instant,
+}
+
+fn done() -> Response {
+    text(StatusCode::OK, "")
+}
+
+fn unknown_check(check: &str) -> ApiError {
+    Refusal::UnknownCheck { check: check.into() }.into()
+}
+
+/// As much of it as is kept.
+fn shortened(text: &str) -> &str {
+    let end = (0..=TEXT_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+    &text[..end.unwrap_or(0)]
+}
+
+/// `PUT /v1/agent/service/register`
+pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = Write::new(&request);
+    let Write { context, caller, head, deadline } = write;
+    let body = read_body(request.body, BODY_MAX, deadline).await?;
+    let parsed = registration::parse(&body)?;
+    let (registration, checks) =
+        registration::service(Object::new(&parsed), &write.callers_host(), caller.is_limited())?;
+    let keeps_others = !Parameters::of(head).flag("replace-existing-checks")?;
+    caller.check_service(&registration.name)?;
+    let was = if caller.is_limited() { write.find(&registration.id).await? } else { None };
+    let was = was.map(|was| Owned { instance: was.instance, is_checked: was.is_checked });
+    let subject = format!("{} of {}", registration.id, registration.name);
+    let registrar = match register_as(context, caller, registration.clone(), was)? {
+        Command::RegisterLimited { registrar, .. } => Some(registrar),
+        _ => None,
+    };
+    write
+        .propose(CheckChange::Register { registration, registrar, checks, keeps_others }, &body, subject)
+        .await
+}
+
+/// `PUT /v1/agent/service/deregister/{id}`
+pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = Write::new(&request);
+    let id = write.own_id().await?;
+    write.propose(CheckChange::Deregister { id: id.as_str().into() }, &[], id).await
+}
+
+/// `PUT /v1/agent/service/maintenance/{id}`
+pub(super) async fn maintain(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = Write::new(&request);
+    let parameters = Parameters::of(write.head);
+    let missing = || ApiError::Malformed("`enable` is missing: add ?enable=true or ?enable=false".into());
+    let enables = parameters.boolean("enable")?.ok_or_else(missing)?;
+    let note = enables.then(|| Arc::from(shortened(&parameters.get("reason").unwrap_or_default())));
+    let id = write.own_id().await?;
+    let subject = format!("{id}: maintenance {}", if enables { "begins" } else { "ends" });
+    write.propose(CheckChange::Maintain { id: id.into(), note }, &[u8::from(enables)], subject).await
+}
+
+/// `PUT /v1/agent/check/register`
+pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = Write::new(&request);
+    let body = read_body(request.body, BODY_MAX, write.deadline).await?;
+    let parsed = registration::parse(&body)?;
+    let object = Object::new(&parsed);
+    let missing = |said: &str| ApiError::Malformed(format!("{said}; nothing was done"));
+    let id = object.text("ServiceID", TEXT_MAX)?;
+    let id = id.ok_or_else(|| missing("`ServiceID` is missing: gogate has no checks of nodes"))?;
+    let check_id = object.text("ID", TEXT_MAX)?.or(object.text("CheckID", TEXT_MAX)?);
+    let check_id = check_id.or(object.text("Name", TEXT_MAX)?).ok_or_else(|| missing("`Name` is missing"))?;
+    let listed = write.find(id).await?.ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?;
+    refuse_implied(&listed)?;
+    let (name, address) = (&*listed.instance.name, &*listed.instance.address);
+    let check = registration::check(
+        object,
+        check_id,
+        Owner { id, name, address, is_limited: write.caller.is_limited() },
+    )?;
+    let registrar = write.caller.registrar(listed.is_checked);
+    write
+        .propose(CheckChange::Add { id: id.into(), registrar, check }, &body, format!("{check_id} of {id}"))
+        .await
+}
+
+/// `PUT /v1/agent/check/deregister/{id}`
+pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = Write::new(&request);
+    let check = rest_of_path(write.head, BEFORE_ID)?;
+    write.context.cluster.linearizable(left(write.deadline)).await?;
+    let owners: Vec<Listed> =
+        write.context.cluster.read(|state| state.registry().with_check(&check).take(2).collect());
+    let instance = match &*owners {
+        [] => return Err(unknown_check(&check)),
+        [listed] => &listed.instance,
+        _ => {
+            return Err(ApiError::Refused(format!(
+                "several instances have a check `{}`: register yours again with ?replace-existing-checks",
+                shown(&check)
+            )));
+        }
+    };
+    write.caller.check_service(&instance.name)?;
+    let subject = format!("{check} of {}", instance.id);
+    write.propose(CheckChange::Remove { id: instance.id.clone(), check: check.into() }, &[], subject).await
+}
+
+/// `PUT /v1/agent/check/pass/{id}`, `warn` and `fail`
+pub(super) async fn report(request: Request<'_>, status: CheckStatus) -> Result<Response, ApiError> {
+    let write = Write::new(&request);
+    let note = Parameters::of(write.head).get("note").unwrap_or_default();
+    write.report(status, &note).await
+}
+
+/// `PUT /v1/agent/check/update/{id}`
+pub(super) async fn update(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = Write::new(&request);
+    let parsed = registration::parse(&read_body(request.body, BODY_MAX, write.deadline).await?)?;
+    let object = Object::new(&parsed);
+    let missing = || ApiError::Malformed("`Status` is missing: write passing, warning or critical".into());
+    write.report(object.status()?.ok_or_else(missing)?, object.free_text("Output", BODY_MAX)?).await
+}
+
+/// Refuses to change the checks of an instance whose TTL is no check.
+fn refuse_implied(listed: &Listed) -> Result<(), ApiError> {
+    if implied_check(listed).is_none() {
+        return Ok(());
+    }
+    Err(ApiError::Malformed(format!(
+        "`{}` was not registered by Consul's API, and its check can only pass: use maintenance; nothing was done",
+        listed.instance.id
+    )))
+}
+
+// === impl Write ===
+
+impl<'a> Write<'a> {
+    fn new(request: &Request<'a>) -> Self {
+        Self { context: request.context, caller: request.caller, head: request.head, deadline: deadline() }
+    }
+
+    /// Where other machines reach the caller: clients call their agent on loopback.
+    fn callers_host(&self) -> String {
+        let (from, status) = (self.caller.address(), self.context.cluster.status());
+        let own =
+            status.members.iter().find(|member| member.id == status.node && !is_unspecified(&member.peer));
+        let own = own.filter(|_| from.is_loopback());
+        own.map_or_else(|| from.to_string(), |own| host_and_port(&own.peer).0.to_owned())
+    }
+
+    /// What has the id now, if the caller may change it.
+    async fn find(&self, id: &str) -> Result<Option<Listed>, ApiError> {
+        self.context.cluster.linearizable(left(self.deadline)).await?;
+        let found = self.context.cluster.read(|state| state.registry().listed(id));
+        if let Some(found) = &found {
+            self.caller.check_service(&found.instance.name)?;
+        }
+        Ok(found)
+    }
+
+    /// The id of an instance in the path, if the caller may change it.
+    async fn own_id(&self) -> Result<String, ApiError> {
+        let id = rest_of_path(self.head, BEFORE_ID)?;
+        if self.caller.is_limited() && self.find(&id).await?.is_none() {
+            return Err(Refusal::UnknownInstance { id: id.into() }.into());
+        }
+        Ok(id)
+    }
+
+    /// `meant`: what tells the call from another one with its path; `subject`: for the audit log.
+    async fn propose(
+        &self,
+        change: CheckChange,
+        meant: &[u8],
+        subject: String,
+    ) -> Result<Response, ApiError> {
+        let command = Once::command(Once::of(self.head, meant)?, Command::Check(change));
+        // A cluster that has just begun writes the oldest format for a moment, and Consul's clients do not try again.
+        while self.context.cluster.read(State::format) < command.format()
+            && left(self.deadline) > PROPOSAL_MIN
+        {
+            tokio::time::sleep(FORMAT_PAUSE).await;
+        }
+        match self.context.cluster.propose(command, left(self.deadline)).await? {
+            Outcome::Checked => {
+                let mut response = done();
+                response.extensions_mut().insert(Subject(subject));
+                Ok(response)
+            }
+            outcome => Err(unexpected(outcome)),
+        }
+    }
+
+    /// The heartbeat goes first: it also gets through from a node that cannot read linearizably, because its disk is full.
+    /// Only such a read says whether the status is what this node thinks.
+    async fn report(&self, status: CheckStatus, output: &str) -> Result<Response, ApiError> {
+        let Self { context, caller, head, deadline } = *self;
+        let check = rest_of_path(head, BEFORE_ID)?;
+        let mut renewed = None;
+        for is_certain in [false, true] {
+            if is_certain {
+                context.cluster.linearizable(left(deadline)).await.map_err(|error| match renewed {
+                    Some(_) => ApiError::Unknown(format!(
+                        "the TTL is renewed, the status is not known: {}",
+                        error.reason
+                    )),
+                    None => error.into(),
+                })?;
+            }
+            let is_own = |listed: &Listed| caller.check_service(&listed.instance.name).is_ok();
+            let Some(listed) = self.with_ttl(&check).filter(|own| !own.is_lapsed && is_own(own)) else {
+                continue;
+            };
+            let (id, epoch) = (&listed.instance.id, listed.instance.epoch);
+            let heard = (listed.check(&check).map_or_else(|| id.clone(), |own| own.heartbeat_id(id)), epoch);
+            if renewed.as_ref() != Some(&heard) {
+                let renewal = context.heartbeats.renew_id(heard.0.clone(), epoch, deadline).await?;
+                renewed = (renewal == Renewal::Lives).then_some(heard);
+            }
+        }
+        let listed = self.with_ttl(&check).ok_or_else(|| unknown_check(&check))?;
+        let id = listed.instance.id.clone();
+        caller.check_service(&listed.instance.name)?;
+        let known = listed.check(&check).map_or(CheckStatus::Passing, |own| own.status);
+        let is_heard = match listed.is_lapsed {
+            true => status == CheckStatus::Critical,
+            false => renewed.is_some_and(|(_, epoch)| epoch == listed.instance.epoch),
+        };
+        if is_heard && known == status {
+            return Ok(done());
+        }
+        if known != status {
+            refuse_implied(&listed)?;
+        }
+        let (subject, output) = (format!("{id} is {}", word(status)), shortened(output).to_owned());
+        let change = CheckChange::Report { id, epoch: None, check: check.into(), status, output };
+        self.propose(change, word(status).as_bytes(), subject).await
+    }
+
+    /// The newest instance that has this check with a TTL, as this node knows it.
+    fn with_ttl(&self, check: &str) -> Option<Listed> {
+        let has_ttl =
+            |listed: &Listed| listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some());
+        self.context.cluster.read(|state| {
+            let registry = state.registry();
+            let implied = || {
+                registry.listed(check.strip_prefix("service:")?).filter(|own| implied_check(own).is_some())
+            };
+            registry.with_check(check).filter(has_ttl).max_by_key(|own| own.instance.epoch).or_else(implied)
+        })
+    }
+}

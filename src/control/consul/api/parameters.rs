@@ -1,0 +1,131 @@
+//! The path and the query of a call of Consul's, and durations as Go writes them.
+//!
+//! Unknown parameters are ignored, as there: clients send those of features that they do not use.
+
+use std::time::Duration;
+
+use http::request::Parts;
+use tokio::time::Instant;
+
+use crate::{
+    config::problem::shown,
+    control::admin::{
+        error::ApiError,
+        query::{TIMEOUT_DEFAULT, decode},
+    },
+};
+
+/// Bytes of an id in a path: that of a check may have that of its instance in it.
+const ID_MAX: usize = 300;
+
+/// The query of a call.
+#[derive(Clone, Copy)]
+pub(super) struct Parameters<'a>(&'a str);
+
+/// What follows so many segments of the path.
+pub(super) fn rest_of_path(head: &Parts, segments: usize) -> Result<String, ApiError> {
+    let rest = head.uri.path().splitn(segments + 2, '/').nth(segments + 1).and_then(decode);
+    let rest = rest.filter(|rest| (1..=ID_MAX).contains(&rest.len()) && !rest.contains(char::is_control));
+    rest.map(String::from).ok_or_else(|| {
+        ApiError::Malformed(format!(
+            "the id or name in the path is empty, badly encoded or longer than {ID_MAX} bytes"
+        ))
+    })
+}
+
+/// Until when a call may take that begins now.
+pub(super) fn deadline() -> Instant {
+    Instant::now() + TIMEOUT_DEFAULT
+}
+
+/// `10s`, `1m30s`, `1.5h`, `0`
+pub(super) fn duration(text: &str) -> Option<Duration> {
+    let is_number = |char: char| char.is_ascii_digit() || char == '.';
+    let (mut rest, mut total) = (text, Duration::ZERO);
+    if text == "0" {
+        return Some(total);
+    }
+    loop {
+        let (number, after) = rest.split_at(rest.find(|char| !is_number(char))?);
+        let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
+        let seconds = match unit {
+            "ns" => 1e-9,
+            "us" | "µs" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            _ => return None,
+        };
+        total =
+            total.checked_add(Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?)?;
+        if after.is_empty() {
+            return Some(total);
+        }
+        rest = after;
+    }
+}
+
+// === impl Parameters ===
+
+impl<'a> Parameters<'a> {
+    pub(super) fn of(head: &'a Parts) -> Self {
+        Self(head.uri.query().unwrap_or_default())
+    }
+
+    /// Every value of `name`, decoded as far as it can be.
+    pub(super) fn all(self, name: &'a str) -> impl Iterator<Item = String> + 'a {
+        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.filter(move |(key, _)| *key == name).map(|(_, value)| {
+            let value = value.replace('+', " ");
+            decode(&value).map(String::from).unwrap_or(value)
+        })
+    }
+
+    /// The first value of `name` that is not empty.
+    pub(super) fn get(self, name: &'a str) -> Option<String> {
+        self.all(name).find(|value| !value.is_empty())
+    }
+
+    /// None: it is not there; alone it is true.
+    pub(super) fn boolean(self, name: &'a str) -> Result<Option<bool>, ApiError> {
+        let Some(value) = self.all(name).next() else { return Ok(None) };
+        match value.to_ascii_lowercase().as_str() {
+            "" | "1" | "t" | "true" => Ok(Some(true)),
+            "0" | "f" | "false" => Ok(Some(false)),
+            _ => Err(ApiError::Malformed(format!("`{name}` must be true or false, not `{}`", shown(&value)))),
+        }
+    }
+
+    pub(super) fn flag(self, name: &'a str) -> Result<bool, ApiError> {
+        Ok(self.boolean(name)?.unwrap_or(false))
+    }
+
+    /// What `read` makes of `name`, which must be `what`.
+    pub(super) fn read<T>(
+        self,
+        name: &'a str,
+        what: &str,
+        read: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>, ApiError> {
+        let Some(value) = self.get(name) else { return Ok(None) };
+        let wrong = || ApiError::Malformed(format!("`{name}` must be {what}, not `{}`", shown(&value)));
+        read(&value).ok_or_else(wrong).map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_read_as_go_writes_them() {
+        for (text, ms) in [("0", 0), ("10s", 10_000), ("1m0s", 60_000), ("1h1.5s", 3_601_500), ("250ms", 250)]
+        {
+            assert_eq!(duration(text), Some(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "10", "s", "-1s", "1d", "1s2", "1..2s", "99999999999999999999999h", "1é"] {
+            assert_eq!(duration(text), None, "{text}");
+        }
+    }
+}

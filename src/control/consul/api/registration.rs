@@ -1,0 +1,421 @@
+//! The bodies with which Consul's clients register services and checks.
+//!
+//! Keys are read in any case and with or without underscores; null and the empty text are no value. Invariants: a probe names
+//! no host but its instance's; whoever may only register gets no other port there, and no request but a GET or HEAD.
+
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+
+use gogate_cluster::state::{
+    CheckDefinition, CheckKind, CheckStatus, NewCheck, Probe, ProbeProtocol, ProbeTls, Registration,
+};
+use http::{HeaderName, HeaderValue, Method, Uri, header};
+use serde_json::{Map, Value};
+
+use super::{parameters::duration, shapes::status_of};
+use crate::{
+    config::{check_name, problem::shown, reach},
+    control::{
+        admin::{call::TEXT_MAX, error::ApiError, handlers::services::is_unspecified},
+        consul::host_and_port,
+    },
+};
+
+/// Tags of an instance, and entries of its metadata: Traefik's labels come as tags.
+const LABELS_MAX: usize = 256;
+
+/// Bytes of a tag, a value of the metadata, a note, a URL or a header.
+const LONG_TEXT_MAX: usize = 2048;
+
+/// The shortest TTL and interval: shorter ones are taken for this.
+const PERIOD_MIN: Duration = Duration::from_secs(1);
+
+/// The longest time of a check: a year.
+const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The keys of checks that would run a program, or that gogate does not have.
+const OTHER_KINDS: [&str; 9] = [
+    "Script",
+    "Args",
+    "ScriptArgs",
+    "DockerContainerID",
+    "AliasService",
+    "AliasNode",
+    "UDP",
+    "H2PING",
+    "OSService",
+];
+
+/// What a client calls the machine of its agent, which is that of its service.
+const OWN_MACHINE: [&str; 5] = ["", "localhost", "127.0.0.1", "[::1]", "0.0.0.0"];
+
+/// An object of a body.
+#[derive(Clone, Copy)]
+pub(super) struct Object<'a>(&'a Map<String, Value>);
+
+/// The instance that checks are for.
+#[derive(Clone, Copy)]
+pub(super) struct Owner<'a> {
+    pub(super) id: &'a str,
+    pub(super) name: &'a str,
+    pub(super) address: &'a str,
+    /// Whether the caller may only register.
+    pub(super) is_limited: bool,
+}
+
+fn wrong(key: &str, problem: &str) -> ApiError {
+    ApiError::Malformed(format!("`{key}` {problem}; nothing was done"))
+}
+
+fn ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn bounded(key: &str, text: &str, max: usize) -> Result<(), ApiError> {
+    if text.len() > max || text.contains(char::is_control) {
+        return Err(wrong(key, &format!("must have at most {max} bytes, and no control characters")));
+    }
+    Ok(())
+}
+
+/// The object that a body is.
+pub(super) fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
+    serde_json::from_slice(body)
+        .map_err(|error| ApiError::Malformed(format!("the body is not a JSON object: {error}")))
+}
+
+/// The instance and the checks that `body` asks for. `from`: the caller's host, which an instance has that names none.
+pub(super) fn service(
+    body: Object<'_>,
+    from: &str,
+    is_limited: bool,
+) -> Result<(Registration, Vec<NewCheck>), ApiError> {
+    let name = body.text("Name", TEXT_MAX)?.ok_or_else(|| wrong("Name", "is missing"))?;
+    check_name(name).map_err(|rule| wrong("Name", &format!("cannot name a service: {rule}")))?;
+    let has_sidecar = body.object("Connect")?.is_some_and(|connect| connect.get("SidecarService").is_some());
+    if has_sidecar || body.get("Kind").is_some() || body.get("SocketPath").is_some() {
+        return Err(wrong("Kind", "and sidecars and sockets are not supported: gogate has no service mesh"));
+    }
+    let id = body.text("ID", TEXT_MAX)?.unwrap_or(name);
+    let host = host(body.text("Address", TEXT_MAX)?.unwrap_or(from))?;
+    let address = format!("{host}:{}", body.number::<u16>("Port")?.unwrap_or(0));
+    if is_unspecified(&address) {
+        return Err(wrong("Address", "says where a service listens: write the address of its machine"));
+    }
+    let weight = body.object("Weights")?.map(|weights| weights.number::<u16>("Passing")).transpose()?;
+    let (tags, metadata) = labels(body)?;
+
+    let mut bodies: Vec<Object<'_>> = body.object("Check")?.into_iter().collect();
+    for check in body.list("Checks")?.iter().filter(|check| !check.is_null()) {
+        bodies.push(Object(check.as_object().ok_or_else(|| wrong("Checks", "must be a list of objects"))?));
+    }
+    bodies.retain(|check| !check.is_empty_check());
+    let mut checks: Vec<NewCheck> = Vec::new();
+    for (place, own) in bodies.iter().enumerate() {
+        let usual =
+            if bodies.len() == 1 { format!("service:{id}") } else { format!("service:{id}:{}", place + 1) };
+        let check_id = own.text("CheckID", TEXT_MAX)?.unwrap_or(&usual);
+        if checks.iter().any(|other| *other.definition.id == *check_id) {
+            return Err(wrong("CheckID", "is the same in two checks"));
+        }
+        checks.push(check(*own, check_id, Owner { id, name, address: &address, is_limited })?);
+    }
+    let weight = weight.flatten().unwrap_or(1).max(1).into();
+    Ok((
+        Registration { id: id.into(), name: name.into(), address, ttl_ms: 0, weight, metadata, tags },
+        checks,
+    ))
+}
+
+/// A host as addresses have it.
+fn host(written: &str) -> Result<String, ApiError> {
+    let is_bare_v6 = written.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6());
+    let address = reach(&if is_bare_v6 { format!("[{written}]:1") } else { format!("{written}:1") });
+    let address = address
+        .map_err(|_| wrong("Address", &format!("`{}` is no host name or IP address", shown(written))))?;
+    Ok(address.trim_end_matches('1').trim_end_matches(':').to_owned())
+}
+
+fn labels(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<String, String>), ApiError> {
+    let text = |key: &str, value: &Value| {
+        let text = value.as_str().ok_or_else(|| wrong(key, "must have texts only"))?;
+        bounded(key, text, LONG_TEXT_MAX).map(|()| text.to_owned())
+    };
+    let tags: Vec<String> =
+        body.list("Tags")?.iter().map(|tag| text("Tags", tag)).collect::<Result<_, _>>()?;
+    let mut metadata = BTreeMap::new();
+    for (key, value) in body.object("Meta")?.into_iter().flat_map(|meta| meta.0) {
+        bounded("Meta", key, TEXT_MAX)?;
+        metadata.insert(key.clone(), text("Meta", value)?);
+    }
+    if tags.len().max(metadata.len()) > LABELS_MAX {
+        return Err(wrong("Tags", &format!("and `Meta` may have {LABELS_MAX} entries each")));
+    }
+    Ok((tags, metadata))
+}
+
+/// The check that `body` asks for.
+pub(super) fn check(body: Object<'_>, id: &str, owner: Owner<'_>) -> Result<NewCheck, ApiError> {
+    if let Some(key) = OTHER_KINDS.iter().find(|key| body.get(key).is_some()) {
+        return Err(wrong(key, "is not supported: use a check with TTL, HTTP, TCP or GRPC"));
+    }
+    let is_own =
+        |rest: &str| rest.strip_prefix(owner.id).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'));
+    if owner.is_limited && id.strip_prefix("service:").is_some_and(|rest| !is_own(rest)) {
+        return Err(wrong("CheckID", "is that of another instance's check: leave it out"));
+    }
+    let probes = ["HTTP", "TCP", "GRPC"].iter().filter(|key| body.get(key).is_some()).count();
+    let kind = match (body.duration("TTL")?, probes) {
+        (Some(ttl), 0) => CheckKind::Ttl(ms(ttl.max(PERIOD_MIN))),
+        (None, 1) => CheckKind::Probe(probe(body, owner)?),
+        _ => return Err(wrong("Check", "must have exactly one of TTL, HTTP, TCP and GRPC")),
+    };
+    let usual_name = format!("Service '{}' check", owner.name);
+    let definition = CheckDefinition {
+        id: id.into(),
+        name: body.text("Name", TEXT_MAX)?.map_or(usual_name, str::to_owned),
+        notes: body.free_text("Notes", LONG_TEXT_MAX)?.to_owned(),
+        kind,
+        deregister_after_ms: body.duration("DeregisterCriticalServiceAfter")?.map(ms),
+    };
+    Ok(NewCheck { definition: Arc::new(definition), status: body.status()? })
+}
+
+fn probe(body: Object<'_>, owner: Owner<'_>) -> Result<Probe, ApiError> {
+    let (protocol, port, has_tls) = if let Some(url) = body.text("HTTP", LONG_TEXT_MAX)? {
+        http(body, url, owner)?
+    } else if let Some(target) = body.text("GRPC", LONG_TEXT_MAX)? {
+        let (address, service) = target.split_once('/').unwrap_or((target, ""));
+        let protocol = ProbeProtocol::Grpc { service: service.to_owned() };
+        (protocol, own_port("GRPC", address, owner)?, body.flag("GRPCUseTLS")?)
+    } else {
+        let address = body.text("TCP", LONG_TEXT_MAX)?.unwrap_or_default();
+        (ProbeProtocol::Tcp, own_port("TCP", address, owner)?, body.flag("TCPUseTLS")?)
+    };
+    let server_name = body.text("TLSServerName", TEXT_MAX)?.unwrap_or_default().to_owned();
+    let verifies = !body.flag("TLSSkipVerify")?;
+    let interval = body.duration("Interval")?.ok_or_else(|| wrong("Interval", "is missing"))?;
+    Ok(Probe {
+        protocol,
+        port,
+        tls: has_tls.then_some(ProbeTls { server_name, verifies }),
+        interval_ms: ms(interval.max(PERIOD_MIN)),
+        timeout_ms: ms(body.duration("Timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX)),
+        successes: body.number("SuccessBeforePassing")?.unwrap_or(0),
+        failures: body.number("FailuresBeforeCritical")?.unwrap_or(0),
+    })
+}
+
+/// The request, its port, and whether it is sent over TLS.
+fn http(body: Object<'_>, url: &str, owner: Owner<'_>) -> Result<(ProbeProtocol, u16, bool), ApiError> {
+    let is_plain = |url: &Uri| url.authority().is_some_and(|authority| !authority.as_str().contains('@'));
+    let url = url
+        .parse()
+        .ok()
+        .filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && is_plain(url));
+    let url = url.ok_or_else(|| wrong("HTTP", "must be a URL with http or https, and without a user"))?;
+    let has_tls = url.scheme_str() == Some("https");
+    let port = url.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
+    let port = own_port("HTTP", &format!("{}:{port}", url.host().unwrap_or_default()), owner)?;
+    let method = body.text("Method", TEXT_MAX)?.unwrap_or("GET").to_ascii_uppercase();
+    let sent = body.free_text("Body", LONG_TEXT_MAX)?;
+    if method == "CONNECT" || method.parse::<Method>().is_err() {
+        return Err(wrong("Method", "is not a method for a check"));
+    }
+    if owner.is_limited && !(matches!(&*method, "GET" | "HEAD") && sent.is_empty()) {
+        return Err(wrong("Method", "must be GET or HEAD, without `Body`, for a token of the role register"));
+    }
+    let mut headers = Vec::new();
+    for (name, values) in body.object("Header")?.into_iter().flat_map(|headers| headers.0) {
+        let framing =
+            [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::CONNECTION, header::UPGRADE];
+        let name = name.parse::<HeaderName>().map_err(|_| wrong("Header", "has a name that is not valid"))?;
+        let says_who = name == header::HOST || name == "x-real-ip" || name.as_str().contains("forwarded");
+        if owner.is_limited && says_who {
+            return Err(wrong("Header", &format!("may not have `{name}` for a token of the role register")));
+        }
+        for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
+            let value = value.as_str().filter(|value| HeaderValue::from_str(value).is_ok());
+            let value = value.ok_or_else(|| wrong("Header", "must have a list of texts for each name"))?;
+            if !framing.contains(&name) {
+                headers.push((name.to_string(), value.to_owned()));
+            }
+        }
+    }
+    if headers.len() > LABELS_MAX {
+        return Err(wrong("Header", &format!("may have {LABELS_MAX} values")));
+    }
+    let target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+    Ok((ProbeProtocol::Http { method, target, headers, body: sent.to_owned() }, port, has_tls))
+}
+
+/// The port of `address`, if a probe of this instance may go there.
+fn own_port(key: &str, address: &str, owner: Owner<'_>) -> Result<u16, ApiError> {
+    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+    let (written, port) =
+        parts.filter(|(_, port)| *port > 0).ok_or_else(|| wrong(key, "must have a host and a port"))?;
+    let (own_host, own_port) = host_and_port(owner.address);
+    let is_own = OWN_MACHINE.contains(&written)
+        || host(written).is_ok_and(|host| host_and_port(&format!("{host}:1")).0 == own_host);
+    if !is_own || (owner.is_limited && port != own_port) {
+        let problem =
+            format!("leads to `{}`: a check may only go to its instance, {}", shown(address), owner.address);
+        return Err(wrong(key, &problem));
+    }
+    Ok(port)
+}
+
+// === impl Object ===
+
+impl<'a> Object<'a> {
+    pub(super) fn new(map: &'a Map<String, Value>) -> Self {
+        Self(map)
+    }
+
+    fn get(self, key: &str) -> Option<&'a Value> {
+        let is_key = |own: &str| {
+            let letters = own.bytes().filter(|byte| *byte != b'_');
+            letters
+                .map(|byte| byte.to_ascii_lowercase())
+                .eq(key.bytes().map(|byte| byte.to_ascii_lowercase()))
+        };
+        let is_none =
+            |value: &Value| value.is_null() || *value == "" || value.as_array().is_some_and(Vec::is_empty);
+        self.0.iter().find(|(own, value)| is_key(own) && !is_none(value)).map(|(_, value)| value)
+    }
+
+    /// Clients send a check without a kind for none.
+    fn is_empty_check(self) -> bool {
+        let mut kinds = ["TTL", "HTTP", "TCP", "GRPC", "Interval"].iter().chain(&OTHER_KINDS);
+        kinds.all(|key| self.get(key).is_none())
+    }
+
+    fn typed<T>(
+        self,
+        key: &str,
+        what: &str,
+        read: impl FnOnce(&'a Value) -> Option<T>,
+    ) -> Result<Option<T>, ApiError> {
+        self.get(key)
+            .map(|value| read(value).ok_or_else(|| wrong(key, &format!("must be {what}"))))
+            .transpose()
+    }
+
+    /// A text of one line.
+    pub(super) fn text(self, key: &str, max: usize) -> Result<Option<&'a str>, ApiError> {
+        let text = self.typed(key, "a text", Value::as_str)?;
+        bounded(key, text.unwrap_or_default(), max).map(|()| text)
+    }
+
+    /// Any text; empty: there is none.
+    pub(super) fn free_text(self, key: &str, max: usize) -> Result<&'a str, ApiError> {
+        let what = format!("a text of at most {max} bytes");
+        Ok(self
+            .typed(key, &what, |value| value.as_str().filter(|text| text.len() <= max))?
+            .unwrap_or_default())
+    }
+
+    pub(super) fn status(self) -> Result<Option<CheckStatus>, ApiError> {
+        self.typed("Status", "passing, warning or critical", |value| status_of(value.as_str()?))
+    }
+
+    fn number<T: TryFrom<u64>>(self, key: &str) -> Result<Option<T>, ApiError> {
+        self.typed(key, "a whole number within its bounds", |value| value.as_u64()?.try_into().ok())
+    }
+
+    fn flag(self, key: &str) -> Result<bool, ApiError> {
+        Ok(self.typed(key, "true or false", Value::as_bool)?.unwrap_or(false))
+    }
+
+    fn object(self, key: &str) -> Result<Option<Self>, ApiError> {
+        self.typed(key, "an object", |value| value.as_object().map(Self))
+    }
+
+    fn list(self, key: &str) -> Result<&'a [Value], ApiError> {
+        Ok(self.typed(key, "a list", Value::as_array)?.map_or(&[], Vec::as_slice))
+    }
+
+    /// A text, or nanoseconds; zero is none.
+    fn duration(self, key: &str) -> Result<Option<Duration>, ApiError> {
+        let read =
+            |value: &Value| value.as_u64().map(Duration::from_nanos).or_else(|| duration(value.as_str()?));
+        let read = self.typed(key, "a duration such as 10s, of a year at most", |value| {
+            read(value).filter(|duration| *duration <= TIME_MAX)
+        });
+        Ok(read?.filter(|duration| !duration.is_zero()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(body: &str, is_limited: bool) -> Result<(Registration, Vec<NewCheck>), String> {
+        let body = parse(body.as_bytes()).map_err(|error| error.to_string())?;
+        service(Object(&body), "127.0.1.9", is_limited).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_service_needs_a_name_only_and_keys_have_any_case() {
+        let (bare, checks) = read(r#"{"name":"api","Check":{},"Checks":null,"Tags":null}"#, true).unwrap();
+        assert_eq!((&*bare.id, &*bare.address, checks.len()), ("api", "127.0.1.9:0", 0));
+        let body = r#"{"NAME":"api","id":"a","Address":"::1","Port":81,"Meta":{"Ver_Sion":"1"},
+            "check":{"ttl":"1m0s"},"checks":[{"grpc":"[0:0::1]:81/shop","grpc_use_tls":true,"interval":"5s"}]}"#;
+        let (full, checks) = read(body, true).unwrap();
+        assert_eq!((&*full.address, &*full.metadata["Ver_Sion"]), ("[::1]:81", "1"));
+        let ids: Vec<_> = checks.iter().map(|check| &*check.definition.id).collect();
+        assert_eq!((ids, checks[0].definition.ttl_ms()), (vec!["service:a:1", "service:a:2"], Some(60_000)));
+    }
+
+    #[test]
+    fn a_probe_goes_to_its_own_instance_only() {
+        let is_taken = |check: &str, is_limited| {
+            let body = format!(
+                r#"{{"Name":"a","Address":"127.0.1.1","Port":80,"Check":{{"Interval":"1s",{check}}}}}"#
+            );
+            read(&body, is_limited).is_ok()
+        };
+        for (check, by_anybody, by_registrars) in [
+            (r#""HTTP":"http://127.0.1.1/up""#, true, true),
+            (r#""HTTP":"http://localhost:80/up""#, true, true),
+            (r#""TCP":":80""#, true, true),
+            (r#""HTTP":"http://127.0.1.1:81/up""#, true, false),
+            (r#""HTTP":"https://127.0.1.1/up""#, true, false),
+            (r#""HTTP":"http://127.0.1.1/","Method":"POST""#, true, false),
+            (r#""HTTP":"http://127.0.1.11/""#, false, false),
+            (r#""HTTP":"http://127.0.1.1@127.0.1.2/""#, false, false),
+            (r#""TCP":"127.0.1.2:80""#, false, false),
+            (r#""GRPC":"127.0.1.2:80/127.0.1.1:80""#, false, false),
+            (r#""Args":["true"]"#, false, false),
+            (r#""TCP":":80","TTL":"1s""#, false, false),
+        ] {
+            assert_eq!(
+                (is_taken(check, false), is_taken(check, true)),
+                (by_anybody, by_registrars),
+                "{check}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_is_named() {
+        for (body, key) in [
+            ("[]", "JSON object"),
+            ("{}", "`Name`"),
+            (r#"{"Name":"a b"}"#, "`Name`"),
+            (r#"{"Name":"a","ID":"a\nb"}"#, "`ID`"),
+            (r#"{"Name":"a","Port":65536}"#, "`Port`"),
+            (r#"{"Name":"a","Address":"0.0.0.0"}"#, "`Address`"),
+            (r#"{"Name":"a","Address":"h:80"}"#, "`Address`"),
+            (r#"{"Name":"a","Tags":[1]}"#, "`Tags`"),
+            (r#"{"Name":"a","Check":{"TTL":"soon"}}"#, "`TTL`"),
+            (r#"{"Name":"a","Port":1,"Check":{"TCP":":1"}}"#, "`Interval`"),
+            (r#"{"Name":"a","Kind":"connect-proxy"}"#, "`Kind`"),
+        ] {
+            let said = read(body, false).unwrap_err();
+            assert!(said.contains(key), "{body}: {said}");
+        }
+    }
+}
