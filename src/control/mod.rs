@@ -27,7 +27,6 @@ pub mod consul;
 pub mod credentials;
 pub mod discovery;
 mod dns;
-pub mod docker;
 pub mod drain;
 pub mod heartbeats;
 pub mod leases;
@@ -39,5 +38,8 @@ pub mod publish;
 pub mod reload;
 mod search;
 pub mod secrets;
+pub mod sources;
 pub mod tickets;
 pub mod watch;
+
+pub use self::sources::docker;

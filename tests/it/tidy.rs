@@ -35,7 +35,7 @@ const RULES: &[Rule] = &[
     Rule {
         text: "import::",
         under: "src/control",
-        except: &["src/control/docker/translation.rs"],
+        except: &["src/control/sources/docker/translation.rs"],
         why: "labels are untrusted: one file decides what the translation gets to see",
     },
     Rule {

@@ -12,7 +12,7 @@ use gogate_cluster::state::{Command, Registrar, Registration};
 
 use crate::{
     config::docker::DockerConfig,
-    control::docker::{
+    control::sources::docker::{
         address::Viewpoint,
         container::Container,
         labels::{self, Labels, Reading},

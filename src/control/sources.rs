@@ -1,0 +1,3 @@
+//! Sources of instances and configuration other than the admin API.
+
+pub mod docker;
