@@ -5,7 +5,8 @@
 //! another node is asked, 0.1 s at most. Neighbours: `control::publish` is the only caller of [`Proxy::publish`].
 //!
 //! The folders are floors: each uses what is listed before it, never what comes after. [`worker`] (one thread's buffers,
-//! deadlines and counts), [`framing`] (what is ambiguous on the wire), [`limiter`] (budgets), [`head`] (addresses, paths,
+//! deadlines and counts), [`net`] (sockets, TLS streams and relays),
+//! [`framing`] (what is ambiguous on the wire), [`limiter`] (budgets), [`head`] (addresses, paths,
 //! header fields), [`policy`], [`upstream`] (endpoints and the connections to them), [`routing`] (the table), [`exchange`]
 //! (a request and its response), [`downstream`] (clients' connections). `tests/it/imports.rs` holds them to it.
 //!
@@ -23,7 +24,7 @@
 //!    [`exchange::forward`] sends, and decides whether to send again, by the rules of [`upstream::retry`].
 //! 7. The response streams back, and its connection returns to the pool.
 //! 8. A failure at any step is one [`worker::error::ProxyError`], and that module alone makes it a response. After a 101
-//!    that was asked for, [`exchange::upgrade`] carries what follows with [`worker::relay`].
+//!    that was asked for, [`exchange::upgrade`] carries what follows with [`net::relay`].
 //! 9. [`exchange::record`] has the worker's metrics count the request when its body is gone, and the access log take
 //!    its line.
 //!
@@ -32,13 +33,14 @@
 //! 2. [`downstream::tcp`] finds the service: the listener's, or the one of the name that a TLS client asks for
 //!    ([`framing::client_hello`]).
 //! 3. [`upstream::balance`] chooses the endpoint; another one is tried while nothing was sent.
-//! 4. [`worker::relay`] copies both ways until both have ended; a new table changes nothing for it.
+//! 4. [`net::relay`] copies both ways until both have ended; a new table changes nothing for it.
 
 mod downstream;
 mod exchange;
 mod framing;
 mod head;
 mod limiter;
+mod net;
 mod policy;
 mod routing;
 mod upstream;

@@ -21,8 +21,18 @@ struct Names {
 }
 
 /// The folders of `src/proxy`, the lowest first.
-const FLOORS: [&str; 9] =
-    ["worker", "framing", "limiter", "head", "policy", "upstream", "routing", "exchange", "downstream"];
+const FLOORS: [&str; 10] = [
+    "worker",
+    "net",
+    "framing",
+    "limiter",
+    "head",
+    "policy",
+    "upstream",
+    "routing",
+    "exchange",
+    "downstream",
+];
 
 #[test]
 fn no_import_leads_back_to_where_it_came_from() {

@@ -32,15 +32,12 @@ use crate::{
         },
         framing::{field_lines::FieldLines, proxy_protocol::Addresses, request::RequestHead},
         head::headers::{self, ClientTls},
-        worker::{
-            buffers::Date,
-            deadline::Wait,
-            error::ProxyError,
+        net::{
             io::Io,
-            listener_state::ListenerState,
             sending::{Framing, Sending, write_field},
             socket::Watch,
         },
+        worker::{buffers::Date, deadline::Wait, error::ProxyError, listener_state::ListenerState},
     },
     telemetry::metrics::OTHER,
 };

@@ -32,7 +32,8 @@ use crate::{
             frame::Code,
             session::{Request, Session},
         },
-        worker::{deadline::Wait, error::ProxyError, io::Io, memory, socket},
+        net::{io::Io, socket},
+        worker::{deadline::Wait, error::ProxyError, memory},
     },
 };
 

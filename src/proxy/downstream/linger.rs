@@ -10,10 +10,7 @@ use std::{
     time::Duration,
 };
 
-use crate::proxy::{
-    exchange::client::Client,
-    worker::{deadline::Wait, io::Io},
-};
+use crate::proxy::{exchange::client::Client, net::io::Io, worker::deadline::Wait};
 
 const BYTES_MAX: usize = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);

@@ -36,15 +36,13 @@ use crate::proxy::{
     framing::proxy_protocol::{self, Addresses, Header},
     head::client_address::subscriber,
     limiter::client_rates::ClientRates,
+    net::{io::Io, socket::KEEPALIVE},
     routing::{
         listener_tls::ListenerTls,
         table::{CompiledListener, Destination},
         view::View,
     },
-    worker::{
-        Worker, descriptors::Descriptors, error::ProxyError, io::Io, listener_state::ListenerState, memory,
-        socket::KEEPALIVE,
-    },
+    worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState, memory},
 };
 
 /// Connections the kernel queues for each worker; more are left to their retransmissions.

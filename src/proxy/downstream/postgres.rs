@@ -12,7 +12,10 @@ use std::{
 use bytes::BufMut;
 use tokio::net::TcpStream;
 
-use crate::proxy::worker::{error::ProxyError, io::Io, socket};
+use crate::proxy::{
+    net::{io::Io, socket},
+    worker::{buffers::ByteSource, error::ProxyError},
+};
 
 /// The first byte of every request; neither TLS nor HTTP begins with it.
 pub(super) const FIRST: u8 = 0;

@@ -19,14 +19,14 @@ use crate::{
             client_hello::{self, Hello},
             proxy_protocol::{self, Addresses},
         },
+        net::{io::Io, relay::Relay},
         routing::{
             table::{CompiledListener, Destination},
             view::View,
         },
         upstream::{EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client, pool::StreamPlace},
         worker::{
-            Worker, deadline::Deadline, error::ProxyError, io::Io, listener_state::ListenerState,
-            relay::Relay,
+            Worker, buffers::ByteSource, deadline::Deadline, error::ProxyError, listener_state::ListenerState,
         },
     },
 };

@@ -3,7 +3,7 @@
 //! Job: [`accept`] shakes hands with a client. Invariants: a handshake has as long as a request's head, is evicted like a
 //! connection without a request, and there are at most [`HANDSHAKES_MAX`] on a worker; what they compute is done by one
 //! at a time, so that requests under way have their turn. Neighbours: `listener` accepts, `listener_tls` has the
-//! certificates, `worker::tls` carries the bytes.
+//! certificates, `net::tls` carries the bytes.
 
 use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 
@@ -18,11 +18,12 @@ use crate::{
         downstream::postgres,
         exchange::record,
         head::headers::ClientTls,
+        net::{io::Io, tls::TlsStream},
         routing::{
             listener_tls::ListenerTls,
             managed::{ACME_TLS, ChallengeResponses},
         },
-        worker::{Worker, error::ProxyError, io::Io, listener_state::ListenerState, tls::TlsStream},
+        worker::{Worker, error::ProxyError, listener_state::ListenerState},
     },
 };
 

@@ -25,7 +25,8 @@ use crate::{
             http2::frame::PREFACE,
             request::{RequestFraming, RequestHead},
         },
-        worker::{buffers::Buffers, error::ProxyError, io::Io, socket::Watch},
+        net::{io::Io, socket::Watch},
+        worker::{buffers::Buffers, error::ProxyError},
     },
 };
 

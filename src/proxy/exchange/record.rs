@@ -27,6 +27,7 @@ use crate::{
             grpc,
             headers::RequestId,
         },
+        net::relay::Carried,
         policy::Credentials,
         routing::view::View,
         upstream::{SelectedEndpoint, endpoint::unix_ms, local_endpoint::LocalEndpoint},
@@ -35,7 +36,6 @@ use crate::{
             error::{ProxyError, Row},
             listener_state::ListenerState,
             metrics::{RouteMetrics, method_label},
-            relay::Carried,
         },
     },
     telemetry::{

@@ -18,7 +18,8 @@ use bytes::{Buf, Bytes};
 use crate::proxy::{
     exchange::{client::Client, stream::ClientStream},
     framing::http2::{frame::Code, session::Reset},
-    worker::{deadline::Wait, error::ProxyError, io::Io, relay::Carried, socket::Watch},
+    net::{io::Io, relay::Carried, socket::Watch},
+    worker::{deadline::Wait, error::ProxyError},
 };
 
 /// A stream, a connection, and what is on its way between them.

@@ -18,13 +18,13 @@ use crate::proxy::{
         client::Client, forward::UpstreamExchange, record::Record, stream::ClientStream,
         stream_tunnel::StreamRelay,
     },
-    policy::ResponsePolicies,
-    upstream::{SelectedEndpoint, pool::StreamPlace},
-    worker::{
-        error::ProxyError,
+    net::{
         io::Io,
         relay::{Carried, Relay},
     },
+    policy::ResponsePolicies,
+    upstream::{SelectedEndpoint, pool::StreamPlace},
+    worker::error::ProxyError,
 };
 
 const UPGRADE: HeaderValue = HeaderValue::from_static("upgrade");

@@ -3,7 +3,7 @@
 //! Job: [`FieldLines`] spares a response's fields the way through a map, which is a third of a request's instructions.
 //! Invariant: the lines are valid, and as `sending` would write them. Neighbours: `response` reads them, `downstream::http1` sends them.
 
-use crate::proxy::{framing::line::is_token, worker::sending::write_field};
+use crate::proxy::{framing::line::is_token, net::sending::write_field};
 
 /// Room for what responses usually have.
 const BYTES_USUAL: usize = 512;

@@ -13,12 +13,13 @@ use http::response;
 
 use crate::proxy::{
     framing::{field_lines::FieldLines, response::Part},
+    net::io::Io,
     upstream::{
         http1::Http1,
         http2::Http2,
         outgoing::{Head, Outgoing, ResponseError},
     },
-    worker::{io::Io, reuse::Reusable},
+    worker::reuse::Reusable,
 };
 
 #[derive(Debug)]

@@ -13,9 +13,12 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::worker::{
-    io::Io,
-    memory::{self, UsedMemory},
+use crate::proxy::{
+    net::io::Io,
+    worker::{
+        buffers::ByteSource,
+        memory::{self, UsedMemory},
+    },
 };
 
 const GATHERED_MAX: usize = 64 << 10;

@@ -26,6 +26,7 @@ use tracing::{debug, info, warn};
 use crate::{
     config::document::{HealthCheck, Probe, ProxyProtocol},
     proxy::{
+        net::sending::write_field,
         upstream::{
             endpoint::{EndpointState, Health},
             forbidden::Forbidden,
@@ -33,7 +34,6 @@ use crate::{
             target::Target,
             transport::Transport,
         },
-        worker::sending::write_field,
     },
 };
 

@@ -26,16 +26,15 @@ use crate::proxy::{
         connection_login,
         headers::{is_read_in_response, keep_alive_timeout},
     },
+    net::{
+        io::Io,
+        sending::{Sending, Unsent},
+    },
     upstream::{
         body::RequestBody,
         outgoing::{Outgoing, ResponseError},
     },
-    worker::{
-        buffers::Buffers,
-        io::Io,
-        reuse::Reusable,
-        sending::{Sending, Unsent},
-    },
+    worker::{buffers::Buffers, reuse::Reusable},
 };
 
 /// An open connection, with or without a request on it.

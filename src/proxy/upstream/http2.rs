@@ -27,11 +27,9 @@ use tokio::task::AbortHandle;
 
 use crate::proxy::{
     framing::response::{HEAD_BYTES_MAX, Part},
+    net::io::Io,
     upstream::{body::RequestBody, gathering::Gathering, outgoing::ResponseError},
-    worker::{
-        io::Io,
-        memory::{self, UsedMemory},
-    },
+    worker::memory::{self, UsedMemory},
 };
 
 /// After so long in silence an endpoint is asked whether it is still there, and again as often. By TCP: servers of gRPC

@@ -14,11 +14,9 @@ use crate::proxy::{
         headers::ClientFields,
         trace_context::{TRACEPARENT, TraceContext, is_well_formed},
     },
+    net::sending::{Framing, write_field},
     upstream::{body::RequestBody, transport::Transport},
-    worker::{
-        reuse::SharedBuffer,
-        sending::{Framing, write_field},
-    },
+    worker::reuse::SharedBuffer,
 };
 
 /// A request that can be sent.

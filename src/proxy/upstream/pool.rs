@@ -22,6 +22,7 @@ use tokio::io::AsyncWriteExt;
 use crate::{
     config::document::Pool as Bounds,
     proxy::{
+        net::{io::Io, socket},
         upstream::{
             connection::Connection,
             forbidden::Forbidden,
@@ -34,8 +35,6 @@ use crate::{
             Worker,
             descriptors::{Descriptors, Used},
             error::ProxyError,
-            io::Io,
-            socket,
         },
     },
 };

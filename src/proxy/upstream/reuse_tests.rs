@@ -20,10 +20,11 @@ use crate::{
     config::certificates,
     proxy::{
         framing::response::Part,
+        net::{io::Io, tls::TlsStream},
         upstream::{
             body::RequestBody, connection::Connection, http1::Http1, outgoing::Outgoing, transport::Transport,
         },
-        worker::{buffers::Buffers, io::Io, tls::TlsStream},
+        worker::buffers::Buffers,
     },
 };
 

@@ -16,8 +16,9 @@ use tracing::debug;
 use crate::{
     config::document::Endpoint,
     proxy::{
+        net::socket,
         upstream::{balance::ring::hash_of, forbidden::Forbidden, names::Found},
-        worker::{descriptors::Descriptors, error::ProxyError, socket},
+        worker::{descriptors::Descriptors, error::ProxyError},
     },
 };
 

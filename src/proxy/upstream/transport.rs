@@ -18,8 +18,9 @@ use crate::{
         document::{self, ServiceProtocol},
     },
     proxy::{
+        net::{io::Io, tls::TlsStream},
         policy::refresher::{Kept, Watched},
-        worker::{error::ProxyError, io::Io, tls::TlsStream},
+        worker::error::ProxyError,
     },
 };
 

@@ -14,7 +14,6 @@ use std::{
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::proxy::worker::{
-    io::Io,
     memory::{self, UsedMemory},
     reuse::SharedBuffer,
 };
@@ -24,6 +23,12 @@ const BLOCK: usize = 128 << 10;
 const READ_MIN: usize = 64 << 10;
 /// A read of so many bytes is passed on with the block it is in, a smaller one as a copy: it must not hold the block.
 const SHARED_MIN: usize = 32 << 10;
+
+/// A connection from which [`Buffers`] can read.
+pub(crate) trait ByteSource {
+    /// Appends available bytes to `buffer` and returns their number, which is 0 at the end of the stream.
+    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut impl BufMut) -> Poll<io::Result<usize>>;
+}
 
 #[derive(Debug)]
 pub(crate) struct Buffers {
@@ -84,7 +89,7 @@ impl Buffers {
     /// side has ended.
     pub(crate) fn poll_read(
         &self,
-        io: &Io,
+        source: &impl ByteSource,
         cx: &mut Context<'_>,
         read: &mut Bytes,
         bytes_max: usize,
@@ -93,7 +98,7 @@ impl Buffers {
         *read = Bytes::new();
         let mut block = self.block();
         let bytes_max = bytes_max.min(self.read_max).min(memory::read_max());
-        let taken = ready!(io.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
+        let taken = ready!(source.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
         *read = if taken >= SHARED_MIN { block.split().freeze() } else { Bytes::copy_from_slice(&block) };
         if memory::counted(taken) > 0 {
             let bytes = std::mem::take(read);
@@ -105,13 +110,13 @@ impl Buffers {
     /// The same for somebody who keeps nothing of it.
     pub(crate) fn poll_read_with(
         &self,
-        io: &Io,
+        source: &impl ByteSource,
         cx: &mut Context<'_>,
         bytes_max: usize,
         consume: impl FnOnce(&[u8]),
     ) -> Poll<io::Result<usize>> {
         let mut block = self.block();
-        let taken = ready!(io.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
+        let taken = ready!(source.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
         consume(&block);
         Poll::Ready(Ok(taken))
     }
@@ -137,6 +142,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::proxy::net::io::Io;
 
     #[tokio::test]
     async fn a_connection_that_reads_on_holds_no_block_of_what_it_read_before() {

@@ -14,17 +14,11 @@ pub(super) mod failures;
 pub(super) mod gone;
 pub(super) mod handshakes;
 pub(super) mod html;
-pub(super) mod io;
 pub(super) mod listener_state;
 pub(super) mod memory;
 pub(super) mod metrics;
 pub(super) mod refused;
-pub(super) mod relay;
 pub(super) mod reuse;
-pub(super) mod sending;
-pub(super) mod socket;
-pub(super) mod tls;
-mod tls_records;
 
 use std::{cell::Cell, rc::Rc};
 

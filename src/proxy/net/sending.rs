@@ -16,7 +16,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, header};
 use http_body::Body;
 
-use crate::proxy::worker::{io::Io, reuse::SharedBuffer, socket};
+use crate::proxy::{
+    net::{io::Io, socket},
+    worker::reuse::SharedBuffer,
+};
 
 /// Chunks up to this size are put together, as many as are there and fit.
 const SMALL_MAX: usize = 1 << 10;

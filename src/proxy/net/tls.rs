@@ -16,7 +16,10 @@ use bytes::BufMut;
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{Connection, ProtocolVersion};
 
-use crate::proxy::worker::{memory::UsedMemory, reuse::Reusable, socket, tls_records::RecordPosition};
+use crate::proxy::{
+    net::{socket, tls_records::RecordPosition},
+    worker::{memory::UsedMemory, reuse::Reusable},
+};
 
 /// Bytes that are encrypted at once.
 const UNSENT_MAX: usize = 128 << 10;

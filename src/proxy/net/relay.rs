@@ -18,16 +18,21 @@ use std::{
 
 use tokio::{io::ReadBuf, net::TcpStream};
 
-use crate::proxy::worker::{
-    Worker,
-    copying::{BUFFER_BYTES, Copying, Pipe},
-    deadline::{Deadline, Wait},
-    error::ProxyError,
-    io::Io,
-    listener_state::ListenerState,
-    memory::UsedMemory,
-    metrics::Counter,
-    socket::{self, Watch},
+use crate::proxy::{
+    net::{
+        io::Io,
+        socket::{self, Watch},
+    },
+    worker::{
+        Worker,
+        buffers::ByteSource,
+        copying::{BUFFER_BYTES, Copying, Pipe},
+        deadline::{Deadline, Wait},
+        error::ProxyError,
+        listener_state::ListenerState,
+        memory::UsedMemory,
+        metrics::Counter,
+    },
 };
 
 /// After so many reads in a row that filled the buffer, pages are moved instead.

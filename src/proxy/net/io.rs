@@ -12,10 +12,12 @@ use bytes::BufMut;
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 
-use crate::proxy::worker::{
-    reuse::{Reusable, SharedBuffer},
-    socket,
-    tls::TlsStream,
+use crate::proxy::{
+    net::{socket, tls::TlsStream},
+    worker::{
+        buffers::ByteSource,
+        reuse::{Reusable, SharedBuffer},
+    },
 };
 
 /// A connection, whatever protects it.
@@ -33,18 +35,6 @@ impl Io {
         match self {
             Self::Tcp(tcp) => tcp,
             Self::Tls(stream) => &stream.tcp,
-        }
-    }
-
-    /// Reads some of what is there; 0: the other side has ended.
-    pub(crate) fn poll_read(
-        &self,
-        cx: &mut Context<'_>,
-        buffer: &mut impl BufMut,
-    ) -> Poll<io::Result<usize>> {
-        match self {
-            Self::Tcp(tcp) => socket::poll_read(tcp, cx, buffer),
-            Self::Tls(stream) => stream.poll_read(cx, buffer),
         }
     }
 
@@ -96,6 +86,15 @@ impl Io {
     pub(crate) fn end(&self) -> io::Result<()> {
         self.say_end();
         Ok(shutdown(self.tcp(), Shutdown::Write)?)
+    }
+}
+
+impl ByteSource for Io {
+    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut impl BufMut) -> Poll<io::Result<usize>> {
+        match self {
+            Self::Tcp(tcp) => socket::poll_read(tcp, cx, buffer),
+            Self::Tls(stream) => stream.poll_read(cx, buffer),
+        }
     }
 }
 
