@@ -1,11 +1,12 @@
-//! How well nodes share a budget: the real state, division and questions in simulated time.
+//! Measures how well nodes share a rate limit, by running the real lease code in simulated time.
 //!
-//! `cargo run --release -p gogate-cluster --example budget_sim` prints a row for each number of nodes and way of demand:
-//! how much is admitted of what one bucket for all would admit ("used"), and by how many requests the worst window
-//! exceeds rate × window + burst ("over"). Beside it a static split, where each node has its equal part for ever, and a
-//! central counter that is asked over the network for each request. The same requests come to all three.
+//! `cargo run --release -p gogate-cluster --example budget_sim` prints a row for each cluster size and demand
+//! pattern. "used" is the admitted traffic relative to a single shared token bucket. "over" is the number of
+//! requests by which the worst window exceeds rate × window + burst. For comparison, the same requests go to
+//! a static equal split, and to a central counter that is called for each request.
 //!
-//! A node's bucket follows the rules of `src/proxy/limiter.rs`, and what it asks for those of `src/control/leases.rs`.
+//! The simulated nodes follow gogate's `proxy::limiter` for their buckets, and `control::leases` for their
+//! lease requests.
 
 use std::{
     collections::BTreeMap,
@@ -18,33 +19,34 @@ use gogate_cluster::{
     state::{Command, FORMAT, NewNode, NodeId, State, WHOLE},
 };
 
-/// Requests a second, and at once, for all nodes together.
+/// The cluster-wide limit in requests per second.
 const RATE: f64 = 10_000.0;
 const BURST: f64 = RATE;
-/// Requests that come in a second.
+/// The offered load in requests per second.
 const DEMAND: f64 = 3.0 * RATE;
-/// The first leases are there by then, as they are when a document comes into force.
+/// When traffic starts, in seconds. The first leases are granted by then, as they are when a configuration is
+/// activated.
 const BEGIN: f64 = 2.0;
 const END: f64 = BEGIN + 60.0;
-/// After so long the demand moves to other nodes.
-const MOVES: f64 = 5.0;
-/// To the central counter and back.
+/// The interval in seconds at which moving demand shifts to other nodes.
+const DEMAND_SHIFT_SECS: f64 = 5.0;
+/// The round-trip time to the central counter.
 const HOP_MS: u32 = 1;
 
-/// Between two questions of a node, and two ticks of the leader.
-const ASK_MS: u64 = 200;
+/// The interval between two lease requests of a node.
+const LEASE_REQUEST_MS: u64 = 200;
 const TICK_MS: u64 = 1000;
-/// From a proposal to its entry on all nodes.
+/// The time from proposing an entry until all nodes have applied it.
 const ENTRY_MS: u64 = 2;
 
-/// Where requests come.
+/// How requests are distributed over the nodes.
 #[derive(Debug, Clone, Copy)]
 enum Demand {
-    /// To all nodes alike.
+    /// All nodes receive the same load.
     Even,
-    /// To the second node half as often as to the first, to the third a third as often, and so on.
+    /// The load of the n-th node is roughly proportional to 1/n.
     Skewed,
-    /// To one node in ten, and to others every few seconds.
+    /// A tenth of the nodes receives all load, and that set changes every few seconds.
     Moving,
 }
 
@@ -57,11 +59,11 @@ struct Bucket {
     at: f64,
 }
 
-/// What one way to share admits.
+/// Measures the requests that one sharing strategy admits.
 #[derive(Debug, Default)]
 struct Meter {
     admitted: f64,
-    /// How much was admitted beyond the rate: now, and at most.
+    /// The number of requests currently admitted in excess of the rate.
     ahead: f64,
     ahead_max: f64,
     at: f64,
@@ -70,10 +72,10 @@ struct Meter {
 struct Node {
     questions: Questions,
     bucket: Bucket,
-    looked_ms: u64,
-    /// Requests since it looked.
+    sampled_ms: u64,
+    /// The number of requests since the last demand sample.
     requests: u64,
-    /// What came in the last two looks, as parts of the whole.
+    /// The last two demand samples, as fractions of the whole budget.
     parts: [u32; 2],
 }
 
@@ -84,15 +86,15 @@ struct Cluster {
     state: State,
     nodes: Vec<Node>,
     asks: BTreeMap<NodeId, Ask>,
-    is_news: bool,
+    has_new_requests: bool,
     ticked_ms: u64,
-    /// The entry that is on its way, and when it is there.
+    /// The log entry in flight, and the time at which it is applied.
     entry: Option<(Vec<Command>, u64)>,
     entries: u32,
 }
 
-/// Marsaglia's xorshift64: the same table every time.
-struct Chance(u64);
+/// Marsaglia's xorshift64 generator, which makes the results reproducible.
+struct Rng(u64);
 
 fn main() {
     println!(
@@ -107,7 +109,7 @@ fn main() {
 }
 
 fn simulate(count: usize, demand: Demand) {
-    let mut chance = Chance(0x9e37_79b9_7f4a_7c15);
+    let mut random = Rng(0x9e37_79b9_7f4a_7c15);
     let mut cluster = Cluster::new(count);
     let mut fixed: Vec<Bucket> =
         (0..count).map(|_| Bucket::full(RATE / count as f64, BURST / count as f64)).collect();
@@ -119,12 +121,12 @@ fn simulate(count: usize, demand: Demand) {
             cluster.step(now_ms);
             now_ms += 1;
         }
-        let node = demand.node(count, at, chance.next());
+        let node = demand.node(count, at, random.next());
         let admitted = [cluster.nodes[node].spend(at), fixed[node].spend(at), central.spend(at)];
         for (meter, admitted) in meters.iter_mut().zip(admitted) {
             meter.count(at, admitted);
         }
-        at -= (1.0 - chance.next()).ln() / DEMAND;
+        at -= (1.0 - random.next()).ln() / DEMAND;
     }
     let [leases, fixed, central] = meters.map(|meter| {
         (format!("{:.1} %", 100.0 * meter.admitted / (RATE * (END - BEGIN) + BURST)), meter.over())
@@ -136,25 +138,25 @@ fn simulate(count: usize, demand: Demand) {
     );
 }
 
-// === impl Demand, Chance ===
+// === impl Demand, Rng ===
 
 impl Demand {
-    /// The node that a request comes to.
-    fn node(self, nodes: usize, at: f64, chance: f64) -> usize {
+    /// Picks the node that receives a request.
+    fn node(self, nodes: usize, at: f64, random: f64) -> usize {
         let count = nodes as f64;
         match self {
-            Self::Even => (count * chance) as usize,
-            Self::Skewed => (count + 1.0).powf(chance) as usize - 1,
+            Self::Even => (count * random) as usize,
+            Self::Skewed => (count + 1.0).powf(random) as usize - 1,
             Self::Moving => {
                 let hot = (count / 10.0).ceil();
-                ((at / MOVES).floor() * hot + hot * chance) as usize % nodes
+                ((at / DEMAND_SHIFT_SECS).floor() * hot + hot * random) as usize % nodes
             }
         }
     }
 }
 
-impl Chance {
-    /// From 0 to 1, without 1.
+impl Rng {
+    /// Returns a random number in `[0, 1)`.
     fn next(&mut self) -> f64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -206,8 +208,8 @@ impl Node {
         self.bucket.spend(at)
     }
 
-    /// Puts its share into force, and asks for a little more than what came lately.
-    fn look(&mut self, now_ms: u64, now: Instant, state: &State, budget: &Arc<str>) -> Ask {
+    /// Applies the node's current lease, and requests slightly more than the recent demand.
+    fn refresh_lease(&mut self, now_ms: u64, now: Instant, state: &State, budget: &Arc<str>) -> Ask {
         let lease = self.questions.held(state);
         let part = |part: u32| f64::from(part) / f64::from(WHOLE);
         let leased = lease.part(budget);
@@ -215,11 +217,11 @@ impl Node {
         self.bucket.fill(now_ms as f64 / 1000.0);
         self.bucket.rate = RATE * part(leased + lease.floor);
         self.bucket.burst = 1.0 + shared * part(leased);
-        let passed_ms = now_ms - self.looked_ms;
-        if passed_ms >= ASK_MS / 4 {
+        let passed_ms = now_ms - self.sampled_ms;
+        if passed_ms >= LEASE_REQUEST_MS / 4 {
             let rate = self.requests as f64 * 1000.0 / passed_ms as f64;
             self.parts = [(rate / RATE * f64::from(WHOLE)) as u32, self.parts[0]];
-            (self.requests, self.looked_ms) = (0, now_ms);
+            (self.requests, self.sampled_ms) = (0, now_ms);
         }
         let wanted = self.parts[0].max(self.parts[1]);
         self.questions.ask([(budget.clone(), wanted.saturating_add(wanted / 8))].into(), 1, now)
@@ -236,10 +238,10 @@ impl Cluster {
             let id = at as NodeId + 1;
             let admitted = NewNode { name: format!("n{id}"), incarnation: id, id: Some(id) };
             state.apply(Command::AdmitNode(admitted), 0, &mut Vec::new());
-            // They do not ask all at once.
-            let looked_ms = at as u64 * ASK_MS / count as u64;
+            // Stagger the nodes' lease requests.
+            let sampled_ms = at as u64 * LEASE_REQUEST_MS / count as u64;
             let (questions, bucket) = (Questions::new(id, 0), Bucket::default());
-            Node { questions, bucket, looked_ms, requests: 0, parts: [0; 2] }
+            Node { questions, bucket, sampled_ms, requests: 0, parts: [0; 2] }
         };
         let nodes = (0..count).map(node).collect();
         Self {
@@ -248,28 +250,28 @@ impl Cluster {
             state,
             nodes,
             asks: BTreeMap::new(),
-            is_news: false,
+            has_new_requests: false,
             ticked_ms: 0,
             entry: None,
             entries: 0,
         }
     }
 
-    /// One millisecond of all but the requests.
+    /// Advances the lease protocol by one millisecond.
     fn step(&mut self, now_ms: u64) {
-        if let Some((commands, _)) = self.entry.take_if(|(_, there_ms)| *there_ms <= now_ms) {
+        if let Some((commands, _)) = self.entry.take_if(|(_, applied_ms)| *applied_ms <= now_ms) {
             for command in commands {
                 let granted = match &command {
                     Command::Lease(grants) => grants.iter().map(|grant| grant.node).collect(),
                     _ => Vec::new(),
                 };
                 self.state.apply(command, 0, &mut Vec::new());
-                granted.into_iter().for_each(|node| self.look(node, now_ms));
+                granted.into_iter().for_each(|node| self.refresh_lease(node, now_ms));
             }
         }
         for at in 0..self.nodes.len() {
-            if now_ms >= self.nodes[at].looked_ms + ASK_MS {
-                self.look(at as NodeId + 1, now_ms);
+            if now_ms >= self.nodes[at].sampled_ms + LEASE_REQUEST_MS {
+                self.refresh_lease(at as NodeId + 1, now_ms);
             }
         }
         if self.entry.is_none() {
@@ -277,14 +279,14 @@ impl Cluster {
         }
     }
 
-    fn look(&mut self, node: NodeId, now_ms: u64) {
+    fn refresh_lease(&mut self, node: NodeId, now_ms: u64) {
         let now = self.start + Duration::from_millis(now_ms);
-        let ask = self.nodes[node as usize - 1].look(now_ms, now, &self.state, &self.budget);
+        let ask = self.nodes[node as usize - 1].refresh_lease(now_ms, now, &self.state, &self.budget);
         self.asks.insert(node, ask);
-        self.is_news = true;
+        self.has_new_requests = true;
     }
 
-    /// What the leader proposes.
+    /// Runs the leader, which proposes a tick and grants when they are due.
     fn lead(&mut self, now_ms: u64) {
         let elapsed_ms = now_ms - self.ticked_ms;
         let is_tick = elapsed_ms >= TICK_MS;
@@ -293,7 +295,7 @@ impl Cluster {
             commands.push(Command::Tick { elapsed_ms, heartbeats: Vec::new() });
             self.ticked_ms = now_ms;
         }
-        if std::mem::take(&mut self.is_news) || is_tick {
+        if std::mem::take(&mut self.has_new_requests) || is_tick {
             let grants = grants(self.state.budgets(), &self.asks, self.nodes.len(), is_tick);
             commands.extend((!grants.is_empty()).then_some(Command::Lease(grants)));
         }

@@ -1,7 +1,4 @@
-//! What the nodes ask the leader for, of cluster-wide budgets.
-//!
-//! Job: [`Asks`] gathers the questions, and makes grants of them for the log. Neighbours: `leases` asks, `division`
-//! divides, `leader` proposes.
+//! Collects the nodes' lease requests on the leader, and turns them into grants to propose.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,46 +12,52 @@ use crate::{
     state::{Command, Grant, NodeId, State},
 };
 
-/// A question that is older is not asked any more: its node is gone, or asks somebody else.
+/// An older lease request is dropped, because its node is down or now talks to another leader.
 const ASK_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Names in one question: 10,000 budgets and `ANY_BUDGET`. Further ones count as idle.
+/// Maximum number of names in one lease request: 10,000 budgets and `ANY_BUDGET`. Further budgets count as
+/// idle.
 const BUDGETS_MAX: usize = 10_001;
 
-/// Names of the budgets whose leases change in one entry.
+/// Maximum total length of the budget names whose leases change in one log entry.
 const GRANT_BYTES_MAX: usize = 256 << 10;
 
+/// The latest lease request of each node.
 #[derive(Debug, Default)]
 pub(crate) struct Asks {
     latest: Mutex<BTreeMap<NodeId, (Arc<Ask>, Instant)>>,
     news: Notify,
 }
 
-fn of_messages(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
+fn parts_by_budget(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
     parts.into_iter().take(BUDGETS_MAX).map(|want| (want.budget.into(), want.part)).collect()
 }
 
 // === impl Asks ===
 
 impl Asks {
-    /// What this node asks for, or another one.
+    /// Stores the lease request of `node` and wakes the leader task.
     pub(crate) fn put(&self, node: NodeId, ask: Ask) {
         self.latest.lock().insert(node, (Arc::new(ask), Instant::now()));
         self.news.notify_one();
     }
 
-    /// What another node asks for.
+    /// Stores a lease request that was received from a peer.
     pub(crate) fn take(&self, request: v1::LeaseRequest) {
         let v1::LeaseRequest { node, turn, number, weight, wanted, held } = request;
-        self.put(node, Ask { turn, number, weight, wanted: of_messages(wanted), held: of_messages(held) });
+        self.put(
+            node,
+            Ask { turn, number, weight, wanted: parts_by_budget(wanted), held: parts_by_budget(held) },
+        );
     }
 
-    /// Resolves when somebody asked.
+    /// Waits for the next lease request.
     pub(crate) async fn news(&self) {
         self.news.notified().await;
     }
 
-    /// The leases to be proposed: all that were requested, or those that somebody lacks now.
+    /// Returns the grants to propose. With `renew` they cover all requests, and otherwise only the urgent
+    /// changes.
     pub(crate) fn grants(&self, replica: &Replica, renew: bool) -> Vec<Grant> {
         let mut latest = self.latest.lock();
         let now = Instant::now();
@@ -62,14 +65,14 @@ impl Asks {
         let mut asks: BTreeMap<_, _> = latest.iter().map(|(node, (ask, _))| (*node, ask.clone())).collect();
         drop(latest);
         let needed = Command::Lease(Vec::new()).format();
-        // One that was removed may still run, and ask.
+        // A removed node may still be running and requesting leases.
         replica.read(|state| asks.retain(|node, _| state.members().has(*node)));
-        let look = |state: &State| match state.format() {
+        let compute_grants = |state: &State| match state.format() {
             format if format < needed => Vec::new(),
             _ => division::grants(state.budgets(), &asks, state.members().count(), renew),
         };
-        let mut grants = replica.read(look);
-        // What does not fit stays as it is until the next time.
+        let mut grants = replica.read(compute_grants);
+        // Lease changes that do not fit into this entry are left for the next one.
         let mut bytes = 0;
         for grant in &mut grants {
             grant.parts.retain(|(budget, _)| {

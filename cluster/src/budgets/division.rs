@@ -1,11 +1,14 @@
-//! How the leader divides budgets among the nodes that ask.
+//! The leader's algorithm for dividing budgets among the nodes that request leases.
 //!
-//! Job: [`grants`] makes of the nodes' questions what the leader proposes. Weighted max-min fairness (Bertsekas and
-//! Gallager, Data Networks, 6.5.2): nobody who wants less than its fair share gets less than it wants, so no node's
-//! burst takes anything from a node that keeps below its own; what nobody wants is spread over all, so that whoever
-//! needs it next has it at once (of [`ANY_BUDGET`] also over members that do not ask). Pure: it may change from one build to the next, since `state::budget` alone decides
-//! what is granted. A node that asks for [`ANY_BUDGET`] wants nothing of those that it does not name; a budget of which that
-//! lease is enough for all goes back to it. Neighbours: `asks` gathers the questions, `leader` proposes the grants.
+//! [`grants`] uses weighted max-min fairness (Bertsekas and Gallager, Data Networks, 6.5.2). A node that
+//! wants less than its fair share gets all it wants, so a burst on another node takes nothing from it. Unused
+//! capacity is spread over all nodes, so that it is available as soon as demand rises. Of [`ANY_BUDGET`], a
+//! share is also reserved for members that have sent no request.
+//!
+//! A node that requests [`ANY_BUDGET`] has no demand for the budgets that it does not name. A budget returns
+//! to that wildcard lease once the lease covers every node's demand.
+//!
+//! The algorithm is pure and may change between builds, because only `state::budget` decides what is granted.
 
 use std::{
     borrow::Borrow,
@@ -15,43 +18,45 @@ use std::{
 
 use crate::state::{ANY_BUDGET, Budgets, Grant, LEASED, NodeId};
 
-/// By how much the leases of all nodes together may be off and stay as they are when they are renewed.
-const SLACK_RENEWED: u32 = LEASED / 64;
+/// At a renewal, leases stay unchanged if their total deviation from the fair shares is at most this much.
+const SLACK_AT_RENEWAL: u32 = LEASED / 64;
 
-/// If all nodes together lack less than this, they wait for the next tick.
-const SLACK_AT_ONCE: u32 = LEASED / 16;
+/// A total shortfall of at most this much waits for the next tick instead of causing an immediate grant.
+const SLACK_BETWEEN_TICKS: u32 = LEASED / 16;
 
-/// What a node asks for.
+/// A node's request for leases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ask {
-    /// How many grants it has seen.
+    /// The number of grants that the node has seen.
     pub turn: u64,
-    /// Its number: the node knows when it asked.
+    /// The sequence number of the request, by which the node looks up when it sent the request.
     pub number: u64,
-    /// Its weight beside the others'.
+    /// The node's weight relative to the other nodes.
     pub weight: u32,
-    /// By budget, the part of [`WHOLE`](crate::state::WHOLE) that it has use for; more than the whole if it must refuse
-    /// requests.
+    /// The node's demand for each budget, as a fraction of [`WHOLE`](crate::state::WHOLE). Demand may exceed
+    /// the whole budget.
     pub wanted: BTreeMap<Arc<str>, u32>,
-    /// By budget, the part that it is still using though its lease is smaller.
+    /// The share of each budget that the node still uses although its lease has shrunk.
     pub held: BTreeMap<Arc<str>, u32>,
 }
 
 // === impl Ask ===
 
 impl Ask {
-    /// None: the node does not share this budget.
+    /// Returns the node's demand for `budget`, or `None` if the node does not share that budget.
     fn wants(&self, budget: &str) -> Option<u32> {
-        self.wanted.get(budget).copied().or_else(|| self.takes_any().then_some(0))
+        self.wanted.get(budget).copied().or_else(|| self.requests_wildcard().then_some(0))
     }
 
-    fn takes_any(&self) -> bool {
+    fn requests_wildcard(&self) -> bool {
         self.wanted.contains_key(ANY_BUDGET)
     }
 }
 
-/// What to propose. With `renew` every node that asked gets its leases for another while; without, only those
-/// whose leases change because somebody lacks a good deal or has no lease yet, or because all of the `members` ask for a new budget.
+/// Computes the grants that the leader should propose.
+///
+/// With `renew`, the leases of every requesting node are extended. Otherwise leases change only if a node has
+/// a large shortfall or no lease yet, or if all `members` request a new budget.
 #[must_use]
 pub fn grants(
     budgets: &Budgets,
@@ -60,7 +65,7 @@ pub fn grants(
     renew: bool,
 ) -> Vec<Grant> {
     let asks: BTreeMap<NodeId, &Ask> = asks.iter().map(|(node, ask)| (*node, ask.borrow())).collect();
-    let sharing = Sharing { budgets, asks: &asks, members, renew };
+    let sharing = DivisionInput { budgets, asks: &asks, members, renew };
     let mut changed: BTreeMap<NodeId, Vec<(Arc<str>, u32)>> = BTreeMap::new();
     let mut asking = asks.clone();
     asking.retain(|node, ask| budgets.turn(*node) == ask.turn);
@@ -72,8 +77,8 @@ pub fn grants(
     let mut grants = Vec::new();
     for (node, ask) in asking {
         let mut parts = changed.remove(&node).unwrap_or_default();
-        if renew && !ask.takes_any() {
-            // Budgets that its document no longer has.
+        if renew && !ask.requests_wildcard() {
+            // Release the budgets that the node's configuration no longer has.
             let held = budgets.holding(node).parts;
             parts
                 .extend(held.into_keys().filter(|name| !ask.wanted.contains_key(name)).map(|name| (name, 0)));
@@ -86,17 +91,18 @@ pub fn grants(
     grants
 }
 
-/// What a division goes by.
+/// The inputs for dividing the budgets.
 #[derive(Clone, Copy)]
-struct Sharing<'a> {
+struct DivisionInput<'a> {
     budgets: &'a Budgets,
     asks: &'a BTreeMap<NodeId, &'a Ask>,
     members: usize,
     renew: bool,
 }
 
-impl<'a> Sharing<'a> {
-    /// Between two ticks, only the budgets of which somebody has too little or nothing.
+impl<'a> DivisionInput<'a> {
+    /// Returns the budgets to divide. Between ticks, these are only the budgets of which some node has too
+    /// little or no lease.
     fn to_divide(self) -> BTreeSet<&'a Arc<str>> {
         let mut names = if self.renew { self.budgets.named() } else { BTreeSet::new() };
         for (node, ask) in self.asks {
@@ -107,8 +113,8 @@ impl<'a> Sharing<'a> {
         names
     }
 
-    /// Whether everybody has use for no more of `budget` than it has of any.
-    fn needs_no_name(self, budget: &str) -> bool {
+    /// Returns whether every node's lease of `ANY_BUDGET` covers its demand for `budget`.
+    fn is_covered_by_wildcard(self, budget: &str) -> bool {
         let is_served = |(node, ask): (&NodeId, &&Ask)| {
             let any = self.budgets.part(*node, ANY_BUDGET);
             any > 0 && ask.wants(budget).is_some_and(|wanted| wanted <= any)
@@ -116,12 +122,13 @@ impl<'a> Sharing<'a> {
         budget != ANY_BUDGET && self.asks.iter().all(is_served)
     }
 
-    /// The nodes whose part of one budget is to be another one, or that have to confirm that it is smaller. Only those in
-    /// `asking` can be granted anything now; the others have their fair share all the same.
+    /// Returns the new share of `budget` for each node whose lease changes or that has to confirm a smaller
+    /// lease. Only nodes in `asking` can receive a grant now, but the fair shares of the others are reserved.
     fn changes(self, asking: &BTreeMap<NodeId, &Ask>, budget: &Arc<str>) -> Vec<(NodeId, u32)> {
         let Self { budgets, asks, members, renew } = self;
-        if renew && self.needs_no_name(budget) {
-            // The state gives what there is room for, and forgets the name once the two leases are equal.
+        if renew && self.is_covered_by_wildcard(budget) {
+            // The state machine grants as much as is free, and drops the named lease once it equals the
+            // wildcard lease.
             let any = asking.keys().map(|node| (*node, budgets.part(*node, ANY_BUDGET)));
             return any.filter(|(node, any)| budgets.part(*node, budget) != *any).collect();
         }
@@ -129,38 +136,44 @@ impl<'a> Sharing<'a> {
         let sharing: Vec<(NodeId, u32, u32)> = sharing.collect();
         let wants: Vec<(u32, u32)> = sharing.iter().map(|(_, wanted, weight)| (*wanted, *weight)).collect();
         let is_any = **budget == *ANY_BUDGET;
-        // Members that have not asked yet keep their part of it free, or they would wait until the others have given it back.
-        let whole =
-            if is_any { LEASED / count(members.max(sharing.len())) * count(sharing.len()) } else { LEASED };
+        // Reserve a share for members that have sent no request yet. Otherwise they would have to wait until
+        // the other nodes release it.
+        let whole = if is_any {
+            LEASED / divisor(members.max(sharing.len())) * divisor(sharing.len())
+        } else {
+            LEASED
+        };
         let fair = divide(whole, &wants);
         let held: Vec<u32> = sharing.iter().map(|(node, ..)| budgets.part(*node, budget)).collect();
-        let still = |ask: &Ask| ask.held.get(budget).copied().unwrap_or(0);
-        let mut free = budgets.free(budget, |node| asking.get(&node).map(|ask| still(ask)));
+        let still_used = |ask: &Ask| ask.held.get(budget).copied().unwrap_or(0);
+        let mut free = budgets.free(budget, |node| asking.get(&node).map(|ask| still_used(ask)));
         if is_any && !renew {
             let first =
                 (0..sharing.len()).filter(|at| held[*at] == 0 && asking.contains_key(&sharing[*at].0));
             let mut grant = |at: usize| {
-                // With unequal weights, those who asked before may have more than their part. A tiny rest is not granted.
+                // With unequal weights, earlier requesters may hold more than their fair share. A tiny
+                // remainder is not granted.
                 let part = Some(fair[at].min(free))
-                    .filter(|part| *part > 0 && *part >= fair[at].min(LEASED / count(members)) / 2)?;
+                    .filter(|part| *part > 0 && *part >= fair[at].min(LEASED / divisor(members)) / 2)?;
                 free -= part;
                 Some((sharing[at].0, part))
             };
             return first.filter_map(&mut grant).collect();
         }
-        // Were the first who asks given all of it, the others would begin with nothing.
+        // A new budget waits for all members or a tick. Otherwise the first requester would get all of it.
         let is_new = free == LEASED && (renew || sharing.len() >= members);
-        let slack = if renew { SLACK_RENEWED } else { SLACK_AT_ONCE };
+        let slack = if renew { SLACK_AT_RENEWAL } else { SLACK_BETWEEN_TICKS };
         let lacks = (0..sharing.len()).map(|at| fair[at].min(wants[at].0).saturating_sub(held[at]));
         let lacks: u32 = lacks.sum();
-        // Nobody lacks anything now, but somebody would at its next request.
+        // A node with under half of its fair share would run short as soon as its demand rises.
         let is_uneven = || (0..sharing.len()).any(|at| held[at] < fair[at] / 2);
         if lacks <= slack && !is_new && !(renew && (free > slack || is_uneven())) {
             return Vec::new();
         }
-        // Of many nodes each gives next to nothing to a new one, which needs it all the same.
+        // In a large cluster each node gives up only a tiny share to a new member, so the slack must not
+        // suppress that change.
         let slack = if is_any && is_uneven() { 0 } else { slack };
-        let slack_each = slack / count(sharing.len());
+        let slack_each = slack / divisor(sharing.len());
         let mut changes = Vec::new();
         for (at, (node, ..)) in sharing.iter().enumerate().filter(|(_, (node, ..))| asking.contains_key(node))
         {
@@ -169,7 +182,7 @@ impl<'a> Sharing<'a> {
             if is_new || part.abs_diff(held[at]) > slack_each {
                 free -= more;
                 changes.push((*node, part));
-            } else if budgets.is_shrinking(*node, budget, still(asks[node])) {
+            } else if budgets.is_shrinking(*node, budget, still_used(asks[node])) {
                 changes.push((*node, held[at]));
             }
         }
@@ -177,17 +190,17 @@ impl<'a> Sharing<'a> {
     }
 }
 
-/// To divide by.
-fn count(nodes: usize) -> u32 {
+/// Converts a number of nodes to a nonzero divisor.
+fn divisor(nodes: usize) -> u32 {
     u32::try_from(nodes).unwrap_or(u32::MAX).max(1)
 }
 
-/// Divides `whole` among those who want so much, each with its weight.
+/// Divides `whole` by weighted max-min fairness. `wants` holds the demand and the weight of each node.
 #[must_use]
 pub fn divide(whole: u32, wants: &[(u32, u32)]) -> Vec<u32> {
     let weight = |at: usize| u64::from(wants[at].1.max(1));
     let mut order: Vec<usize> = (0..wants.len()).collect();
-    // Whoever wants least for its weight is served first: what it leaves is for the others.
+    // Serve the smallest demand per weight first, so that its unused share goes to the remaining nodes.
     order.sort_by_key(|at| u64::from(wants[*at].0) * u64::from(u32::MAX) / weight(*at));
     let mut parts = vec![0; wants.len()];
     let (mut left, mut weights) = (u64::from(whole), order.iter().map(|at| weight(*at)).sum::<u64>());
@@ -215,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_little_gets_it_and_the_rest_is_shared_alike() {
+    fn small_demands_are_met_and_the_rest_is_divided_by_weight() {
         assert_eq!(divide(900, &[(100, 1), (5000, 1), (700, 1)]), [100, 400, 400]);
         assert_eq!(divide(900, &[(0, 1), (300, 1), (0, 1)]), [200, 500, 200], "what is left is spread");
         assert_eq!(divide(900, &[(5000, 1), (5000, 2)]), [300, 600]);
@@ -223,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_move_at_once_only_where_somebody_lacks_a_good_deal() {
+    fn a_new_budget_is_granted_once_all_members_request_it() {
         let budgets = Budgets::default();
         let asks = [(1, ask(0, 0)), (2, ask(0, 0))].into();
         assert_eq!(grants(&budgets, &asks, 3, false), [], "the third one has not asked yet");
@@ -238,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn each_member_gets_its_first_lease_at_once_whoever_asked_before_and_whenever_a_tick_came() {
+    fn each_new_member_gets_its_first_lease_immediately() {
         let mut state = State::default();
         let mut asks = BTreeMap::new();
         for node in 1..=5 {
@@ -263,7 +276,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_division_is_whole_and_takes_nothing_from_the_modest(
+        fn a_division_uses_the_whole_budget_and_gives_each_node_its_fair_share(
             wants in prop::collection::vec((0..4 * WHOLE, 1..64u32), 1..40),
         ) {
             let parts = divide(LEASED, &wants);

@@ -1,12 +1,13 @@
-//! What cannot be divided among nodes: one of them counts it for all.
+//! Rate limits that cannot be divided into leases, and are counted by one owner node instead.
 //!
-//! Job: of budgets that every client has for itself, [`Owners::tell`] brings what this node admitted of a key to the
-//! key's owner, and back what all nodes together spent of it. Of budgets that are too small for leases, [`Owners::ask`]
-//! asks the budget's owner for each request. The owner is the member with the highest hash of itself and the key
-//! (rendezvous hashing, Thaler and Ravishankar 1998): all nodes find the same one without asking, and when one goes
-//! only its keys move. Invariants: nothing here is agreed on, so nothing waits for a quorum; an owner that does not
-//! respond is passed over for a while, and the next one begins with what it is told. What that costs in exactness is in
-//! docs/limits.md. Neighbours: `peers` hands on what other nodes tell; the count itself is the data plane's.
+//! For per-client budgets, [`Owners::tell`] reports this node's admitted requests to the owner of each key,
+//! and receives the cluster-wide usage. For budgets that are too small for leases, [`Owners::ask`] calls the
+//! budget's owner for each request. The counters themselves are in the data plane.
+//!
+//! The owner is chosen by rendezvous hashing (Thaler and Ravishankar, 1998), so all nodes agree on it without
+//! communication, and only its own keys move when a node leaves. Nothing here needs a quorum. An unresponsive
+//! owner is skipped for a while, and its successor counts only the usage reported from then on.
+//! docs/limits.md describes the resulting inaccuracy.
 
 use std::{collections::BTreeMap, fmt, sync::OnceLock, time::Duration};
 
@@ -17,54 +18,56 @@ use tokio::time::Instant;
 
 use crate::{consensus::group::Group, raft::Membership, state::NodeId};
 
-/// How long an owner may take to respond.
-const TELL_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for reporting usage to the owner of a key.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long it may take to admit a request, which waits for it.
-const ASK_TIMEOUT: Duration = Duration::from_millis(100);
+/// Timeout for an admission call to a budget's owner. A client's request waits for this call.
+const ADMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Owners that are asked for one request.
-const OWNERS_ASKED: usize = 2;
+/// Maximum number of owners that are tried for one request.
+const OWNER_ATTEMPTS_MAX: usize = 2;
 
-/// An owner that did not respond is not asked for so long.
-const PASSED_OVER: Duration = Duration::from_secs(1);
+/// How long an unresponsive owner is skipped.
+const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Keys in one message.
+/// Maximum number of keys in one usage report.
 pub(crate) const KEYS_MAX: usize = 65_536;
 
-/// Requests of one key: its hash, and how many were admitted.
+/// The hash of a rate-limit key and the number of requests that were admitted for it.
 pub type Spent = (u64, u32);
 
-/// What a key's owner does with what it is told: the budget, the keys; returns how much each has spent with that.
-type Count = Box<dyn Fn(&str, &[Spent]) -> Vec<u64> + Send + Sync>;
+/// A callback that adds reported requests to a budget's keys, and returns the total usage of each key.
+type CountCallback = Box<dyn Fn(&str, &[Spent]) -> Vec<u64> + Send + Sync>;
 
-/// What the owner of a whole budget does when it is asked for so many requests: how many it admits; none: it cannot say.
-type Admit = Box<dyn Fn(&str, u32) -> Option<u32> + Send + Sync>;
+/// A callback that returns how many of the given requests a budget admits, or `None` if this node cannot
+/// decide.
+type AdmitCallback = Box<dyn Fn(&str, u32) -> Option<u32> + Send + Sync>;
 
-/// Who counts what.
+/// Finds and calls the node that counts a budget or a key, and serves such calls from peers.
 #[derive(Default)]
 pub(crate) struct Owners {
-    count: OnceLock<Count>,
-    admit: OnceLock<Admit>,
-    silent: Mutex<BTreeMap<NodeId, Instant>>,
+    count: OnceLock<CountCallback>,
+    admit: OnceLock<AdmitCallback>,
+    unresponsive: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 // === impl Owners ===
 
 impl fmt::Debug for Owners {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Owners").field("silent", &self.silent).finish_non_exhaustive()
+        formatter.debug_struct("Owners").field("unresponsive", &self.unresponsive).finish_non_exhaustive()
     }
 }
 
 impl Owners {
-    /// Says who counts at this node. The first one stays.
-    pub(crate) fn count_with(&self, count: Count) {
+    /// Installs the callback that counts reported usage. Only the first call has an effect.
+    pub(crate) fn count_with(&self, count: CountCallback) {
         let _ = self.count.set(count);
     }
 
-    /// Says who admits requests of whole budgets at this node. The first one stays.
-    pub(crate) fn admit_with(&self, admit: Admit) {
+    /// Installs the callback that admits requests for budgets that this node owns. Only the first call has an
+    /// effect.
+    pub(crate) fn admit_with(&self, admit: AdmitCallback) {
         let _ = self.admit.set(admit);
     }
 
@@ -73,83 +76,84 @@ impl Owners {
         self.admit.get().and_then(|admit| admit(budget, requests))
     }
 
-    /// Asks the owner of a whole budget for so many requests: how many it admits. None: none of those that own it, the
-    /// second one when the first is silent, responds.
+    /// Calls the owner of `budget` and returns how many of `requests` it admits. Returns `None` if neither
+    /// the owner nor its successor responds.
     pub(crate) async fn ask(&self, group: &Group, budget: &str, requests: u32) -> Option<u32> {
         let key = budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
         });
         let membership = group.core.roles().membership();
-        for _ in 0..OWNERS_ASKED {
-            let owner = self.able(&membership).into_iter().max_by_key(|id| rank(*id, key))?;
+        for _ in 0..OWNER_ATTEMPTS_MAX {
+            let owner = self.responsive_members(&membership).into_iter().max_by_key(|id| rank(*id, key))?;
             if owner == group.id() {
                 match self.admit(budget, requests) {
                     Some(admitted) => return Some(admitted),
-                    None => self.silent.lock().insert(owner, Instant::now()),
+                    None => self.unresponsive.lock().insert(owner, Instant::now()),
                 };
                 continue;
             }
             let link = group.links.member(owner, membership.nodes.get(&owner)?);
             let request = v1::AdmitRequest { budget: budget.to_owned(), requests };
             let mut client = link.client();
-            let call = client.admit(link.request(request, Some(ASK_TIMEOUT)));
-            match tokio::time::timeout(ASK_TIMEOUT, call).await {
+            let call = client.admit(link.request(request, Some(ADMIT_TIMEOUT)));
+            match tokio::time::timeout(ADMIT_TIMEOUT, call).await {
                 Ok(Ok(reply)) => return Some(reply.into_inner().admitted),
-                Ok(Err(_)) | Err(_) => self.silent.lock().insert(owner, Instant::now()),
+                Ok(Err(_)) | Err(_) => self.unresponsive.lock().insert(owner, Instant::now()),
             };
         }
         None
     }
 
-    /// The members that were not silent just now.
-    fn able(&self, membership: &Membership) -> Vec<NodeId> {
+    /// Returns the members that have not recently failed to respond.
+    fn responsive_members(&self, membership: &Membership) -> Vec<NodeId> {
         let now = Instant::now();
-        let mut silent = self.silent.lock();
-        silent.retain(|_, since| now.saturating_duration_since(*since) < PASSED_OVER);
-        membership.nodes.keys().copied().filter(|id| !silent.contains_key(id)).collect()
+        let mut unresponsive = self.unresponsive.lock();
+        unresponsive.retain(|_, since| now.saturating_duration_since(*since) < UNRESPONSIVE_BACKOFF);
+        membership.nodes.keys().copied().filter(|id| !unresponsive.contains_key(id)).collect()
     }
 
-    /// Counts what another node admitted.
+    /// Counts the requests that a peer has admitted, and replies with the total usage.
     pub(crate) fn take(&self, request: v1::SpendRequest) -> v1::SpendReply {
         let v1::SpendRequest { budget, keys, requests } = request;
         let spent: Vec<Spent> = keys.into_iter().zip(requests).take(KEYS_MAX).collect();
         v1::SpendReply { used: self.count.get().map(|count| count(&budget, &spent)).unwrap_or_default() }
     }
 
-    /// Tells the owners of these keys what this node admitted. Returns the keys whose owner responded, with what all nodes
-    /// spent of each; of its own keys this node knows that already.
+    /// Reports this node's admitted requests to the owners of the keys. Returns the cluster-wide usage of
+    /// each key whose owner responded. Keys that this node owns are left out.
     pub(crate) async fn tell(&self, group: &Group, budget: &str, spent: Vec<Spent>) -> Vec<(u64, u64)> {
         let membership = group.core.roles().membership();
-        let able = self.able(&membership);
+        let responsive_members = self.responsive_members(&membership);
         let mut by_owner: BTreeMap<NodeId, Vec<Spent>> = BTreeMap::new();
         for (key, requests) in spent {
-            let owner = able.iter().copied().max_by_key(|id| rank(*id, key)).unwrap_or(group.id());
+            let owner =
+                responsive_members.iter().copied().max_by_key(|id| rank(*id, key)).unwrap_or(group.id());
             by_owner.entry(owner).or_default().push((key, requests));
         }
         by_owner.remove(&group.id());
-        let told = by_owner.into_iter().filter_map(|(owner, spent)| {
+        let reports = by_owner.into_iter().filter_map(|(owner, spent)| {
             let link = group.links.member(owner, membership.nodes.get(&owner)?);
             Some(async move {
                 let (keys, requests) = spent.iter().copied().unzip();
                 let request = v1::SpendRequest { budget: budget.to_owned(), keys, requests };
                 let mut client = link.client();
-                let call = client.spend(link.request(request, Some(TELL_TIMEOUT)));
-                match tokio::time::timeout(TELL_TIMEOUT, call).await {
+                let call = client.spend(link.request(request, Some(REPORT_TIMEOUT)));
+                match tokio::time::timeout(REPORT_TIMEOUT, call).await {
                     Ok(Ok(reply)) => {
                         spent.into_iter().map(|(key, _)| key).zip(reply.into_inner().used).collect()
                     }
                     Ok(Err(_)) | Err(_) => {
-                        self.silent.lock().insert(owner, Instant::now());
+                        self.unresponsive.lock().insert(owner, Instant::now());
                         Vec::new()
                     }
                 }
             })
         });
-        join_all(told).await.concat()
+        join_all(reports).await.concat()
     }
 }
 
-/// How well a node suits a key: the finalizer of MurmurHash3, which spreads every bit over all.
+/// Returns the rendezvous score of `node` for `key`, mixed by the finalizer of MurmurHash3.
 fn rank(node: NodeId, key: u64) -> u64 {
     let mut hash = key ^ node.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
@@ -166,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_spread_and_only_those_of_a_node_that_goes_move() {
+    fn keys_are_spread_evenly_and_only_a_removed_nodes_keys_move() {
         let mut counts = BTreeMap::new();
         for key in 0..30_000 {
             let before = owner(&[1, 2, 3], key);

@@ -1,19 +1,19 @@
-//! Who may spend how much of each cluster-wide budget.
+//! The leases that nodes hold on cluster-wide rate limits (budgets).
 //!
-//! Job: keep every node's leases, and grant new ones as far as there is room. A budget is a name here, and what a node
-//! has of it a part of [`WHOLE`]: how many requests that are is the document's business, and a document that
-//! changes them changes no lease. Who should get how much is the leader's proposal (`budgets::division`).
+//! A budget is only a name here, and a lease is a fraction of [`WHOLE`]. The gateway document defines the
+//! rate, so changing the rate changes no lease. The leader proposes the shares (`budgets::division`), and
+//! this module grants them as far as capacity is free.
 //!
-//! Invariants, at every index and for every budget:
-//! - All that may be in use, the floors included, is never more than the whole.
-//! - A node goes on with its last lease until it has seen the next one. So a lease that was made smaller counts as it
-//!   was, until the node asks again and says by [`Grant::turn`] that it has seen that.
-//! - A lease that is not renewed ends [`LEASE`] after the grant was stamped, at the next tick. Its node counts
-//!   from before it asked, which is earlier, so it has stopped by then.
+//! At every log index and for every budget:
+//! - The shares that may be in use, including the floors, never exceed the whole.
+//! - A node uses its previous lease until it has seen the next one. A reduced lease therefore counts at its
+//!   old size until the node confirms the reduction through [`Grant::turn`].
+//! - A lease that is not renewed expires at the first tick that is [`LEASE`] after the grant. The node
+//!   measures from the time of its request, which is earlier, so it has stopped by then.
 //!
-//! Every node has a floor beside its lease, which is never given to others: what it may spend when it is cut off.
-//!
-//! A node's lease of [`ANY_BUDGET`] stands for every budget of which it has no lease by name, so idle budgets take no room here.
+//! Each node also has a floor, a small share that is never leased to others and that it may use while
+//! partitioned. A lease of [`ANY_BUDGET`] covers every budget for which the node has no named lease, so idle
+//! budgets need no storage.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,19 +26,19 @@ use serde::{Deserialize, Serialize};
 use super::types::NodeId;
 use crate::bugs;
 
-/// All of a budget.
+/// The fixed-point value that represents 100 % of a budget.
 pub const WHOLE: u32 = 1 << 24;
 
-/// All floors together; the rest is leased.
+/// The share of a budget that is reserved for the guaranteed minimums (floors) of all nodes.
 const FLOORS: u32 = WHOLE / 32;
 
-/// What there is to be leased of every budget.
+/// The share of each budget that is available for leases.
 pub const LEASED: u32 = WHOLE - FLOORS;
 
-/// How long a lease lasts: an election, and the ticks before and after it.
+/// The duration of a lease. It is long enough to cover an election and the ticks before and after it.
 pub const LEASE: Duration = Duration::from_secs(3);
 
-/// The name under which all budgets are leased at once. No budget can have it.
+/// The wildcard name under which all budgets are leased at once. It is not a valid budget name.
 pub const ANY_BUDGET: &str = "*";
 
 /// The first format with leases of [`ANY_BUDGET`].
@@ -47,58 +47,59 @@ pub(crate) const ANY_BUDGET_SINCE: u8 = 6;
 /// The leases of all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Budgets {
-    holders: BTreeMap<NodeId, Holder>,
+    holders: BTreeMap<NodeId, NodeLeases>,
 }
 
-/// What one node has of all budgets.
+/// The leases of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Holder {
-    /// How many grants it was given.
+struct NodeLeases {
+    /// The number of grants that the node has received.
     turn: u64,
-    /// The question that was answered last.
+    /// The sequence number of the last granted request.
     ask: u64,
-    /// When its leases end, on the log clock.
+    /// When the node's leases expire, on the log clock.
     until_ms: u64,
     leases: BTreeMap<Arc<str>, Lease>,
 }
 
-/// Parts of [`WHOLE`].
+/// A node's share of one budget, as a fraction of [`WHOLE`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease {
     part: u32,
-    /// What the node had before, and may still go on with.
+    /// The previous share, which the node may still be using.
     before: u32,
 }
 
-/// What a node gets, in response to its question.
+/// The leader's response to a node's lease request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// Which node.
+    /// The requesting node.
     pub node: NodeId,
-    /// How many grants it had seen when it asked. If there was another one since, this one is void.
+    /// The number of grants that the node had seen when it sent the request. This grant is ignored if there
+    /// has been another since.
     pub turn: u64,
-    /// The number of its question: the node knows when it asked.
+    /// The sequence number of the request, by which the node looks up when it sent the request.
     pub ask: u64,
-    /// Budgets and the part of each that it is to have; what is not named stays as it is.
+    /// The node's new share of each listed budget. Other budgets are unchanged.
     pub parts: Vec<(Arc<str>, u32)>,
-    /// Budgets of which it was still using this much when it asked, though its lease may be smaller: requests under way
-    /// are not cut off.
+    /// The shares that the node was still using when it sent the request. They may exceed its leases, because
+    /// requests in flight are not aborted.
     pub held: Vec<(Arc<str>, u32)>,
 }
 
-/// What a node has, as it reads it from its own replica.
+/// A node's current leases, as read from its own replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Holding {
-    /// How many grants it was given.
+    /// The number of grants that the node has received.
     pub turn: u64,
-    /// The question that was answered last.
+    /// The sequence number of the last granted request.
     pub ask: u64,
-    /// By budget, its part of [`WHOLE`]; of those that are missing it has what it has of [`ANY_BUDGET`].
+    /// The node's fraction of [`WHOLE`] for each budget. Unlisted budgets use the share of [`ANY_BUDGET`].
     pub parts: BTreeMap<Arc<str>, u32>,
 }
 
-/// How many places there are for floors: more than nodes that spend, and seldom another number, so that a node that is
-/// cut off while others come goes on with the floor that it has.
+/// Returns the number of slots into which the reserve for floors is split. It is `spenders` rounded up to a
+/// power of four, so that a partitioned node's floor usually stays valid while other nodes join.
 #[must_use]
 pub fn places(spenders: usize) -> u32 {
     let mut places = 4;
@@ -108,7 +109,8 @@ pub fn places(spenders: usize) -> u32 {
     if spenders == 1 { 1 } else { places }
 }
 
-/// A node's floor: the part of every budget that is its own whatever happens. All of it, if it is alone.
+/// Returns the share of every budget that a node may use without a lease. A single node gets the whole
+/// budget.
 #[must_use]
 pub fn floor(spenders: usize) -> u32 {
     match places(spenders) {
@@ -121,7 +123,7 @@ pub fn floor(spenders: usize) -> u32 {
 // === impl Budgets ===
 
 impl Budgets {
-    /// What `node` has.
+    /// Returns the leases of `node`.
     #[must_use]
     pub fn holding(&self, node: NodeId) -> Holding {
         let Some(holder) = self.holders.get(&node) else { return Holding::default() };
@@ -129,25 +131,25 @@ impl Budgets {
         Holding { turn: holder.turn, ask: holder.ask, parts }
     }
 
-    /// How many grants `node` was given.
+    /// Returns the number of grants that `node` has received.
     #[must_use]
     pub fn turn(&self, node: NodeId) -> u64 {
         self.holders.get(&node).map_or(0, |holder| holder.turn)
     }
 
-    /// Whether `node` may still be spending by a lease.
+    /// Returns whether `node` has an unexpired lease.
     pub(super) fn has_leased(&self, node: NodeId) -> bool {
         self.holders.get(&node).is_some_and(|holder| !holder.leases.is_empty())
     }
 
-    /// What `node` has of `budget`.
+    /// Returns the share of `budget` that is leased to `node`.
     #[must_use]
     pub fn part(&self, node: NodeId, budget: &str) -> u32 {
         self.lease(node, budget).part
     }
 
-    /// What of `budget` nobody can be using any more once the nodes for which `seen` has something have said that they
-    /// know their last leases, and hold so much all the same.
+    /// Returns the share of `budget` that no node can be using. For a node that has confirmed its latest
+    /// lease, `seen` returns the share that the node still uses.
     #[must_use]
     pub fn free(&self, budget: &str, seen: impl Fn(NodeId) -> Option<u32>) -> u32 {
         let used = self.holders.keys().map(|node| {
@@ -157,14 +159,15 @@ impl Budgets {
         LEASED.saturating_sub(used.fold(0, u32::saturating_add))
     }
 
-    /// Whether `node` counts as using more of `budget` than it has and `held`.
+    /// Returns whether `node` is still charged for a previous share of `budget` that exceeds both its lease
+    /// and `held`.
     #[must_use]
     pub fn is_shrinking(&self, node: NodeId, budget: &str, held: u32) -> bool {
         let lease = self.lease(node, budget);
         lease.before > lease.part.max(held)
     }
 
-    /// The budgets of which somebody has a lease by name.
+    /// Returns the names of all budgets on which some node has an explicit lease.
     #[must_use]
     pub fn named(&self) -> BTreeSet<&Arc<str>> {
         self.holders.values().flat_map(|holder| holder.leases.keys()).collect()
@@ -174,12 +177,13 @@ impl Budgets {
         self.holders.get(&node).map(|holder| holder.lease(budget)).unwrap_or_default()
     }
 
-    /// Gives nodes what they are to have, as far as there is room.
+    /// Applies `grants`, limiting each share to the free capacity.
     pub(super) fn grant(&mut self, mut grants: Vec<Grant>, now_ms: u64) {
         let until_ms = now_ms + LEASE.as_millis() as u64;
         grants.retain(|grant| self.holders.entry(grant.node).or_default().renew(grant, until_ms));
         let granted = || grants.iter().flat_map(|grant| &grant.parts).map(|(budget, _)| budget);
-        // The room for more of all budgets says nothing of those of which others have more by name.
+        // A growing wildcard lease must not extend to budgets with named leases, because those may have less
+        // free capacity.
         let named: BTreeSet<Arc<str>> = match granted().any(|budget| **budget == *ANY_BUDGET) {
             true => self.named().into_iter().chain(granted()).cloned().collect(),
             false => BTreeSet::new(),
@@ -195,19 +199,20 @@ impl Budgets {
                     }
                 }
                 let lease = holder.by_name(budget);
-                let room = *free + lease.in_use();
-                lease.part = room.min(*part);
-                *free = room - lease.in_use();
+                let available = *free + lease.in_use();
+                lease.part = available.min(*part);
+                *free = available - lease.in_use();
             }
         }
         for grant in &grants {
             if let Some(holder) = self.holders.get_mut(&grant.node) {
-                holder.forget_needless_names();
+                holder.remove_redundant_leases();
             }
         }
     }
 
-    /// Ends the leases that were not renewed. A node that `is_gone` is forgotten with its last one.
+    /// Expires the leases that were not renewed. A node for which `is_gone` is true is removed along with its
+    /// leases.
     pub(super) fn expire(&mut self, now_ms: u64, is_gone: impl Fn(NodeId) -> bool) {
         self.holders.retain(|node, holder| {
             if holder.until_ms > now_ms {
@@ -219,20 +224,21 @@ impl Budgets {
     }
 }
 
-// === impl Holder ===
+// === impl NodeLeases ===
 
-impl Holder {
+impl NodeLeases {
     fn lease(&self, budget: &str) -> Lease {
         self.leases.get(budget).or_else(|| self.leases.get(ANY_BUDGET)).copied().unwrap_or_default()
     }
 
-    /// Its lease of `budget`, which from now on does not follow that of [`ANY_BUDGET`].
+    /// Returns the explicit lease of `budget`, creating it as a copy of the [`ANY_BUDGET`] lease if
+    /// necessary.
     fn by_name(&mut self, budget: &Arc<str>) -> &mut Lease {
         let lease = self.lease(budget);
         self.leases.entry(budget.clone()).or_insert(lease)
     }
 
-    /// Lets its leases last until then. False: the grant is void.
+    /// Extends the node's leases to `until_ms`. Returns `false` if the grant is stale.
     fn renew(&mut self, grant: &Grant, until_ms: u64) -> bool {
         if self.turn != grant.turn {
             return false;
@@ -243,14 +249,15 @@ impl Holder {
         for budget in held.keys() {
             self.by_name(budget);
         }
-        // It has seen its last leases: what it had before them is over.
+        // The node has seen its latest leases, so the earlier shares are released unless it reports them as
+        // in use.
         for (budget, lease) in &mut self.leases {
             lease.before = held.get(budget).copied().unwrap_or(0).min(lease.in_use()).max(lease.part);
         }
         true
     }
 
-    fn forget_needless_names(&mut self) {
+    fn remove_redundant_leases(&mut self) {
         let any = self.lease(ANY_BUDGET);
         let is_needed = |budget: &str, lease: Lease| match budget {
             ANY_BUDGET => lease.in_use() > 0,
@@ -263,7 +270,7 @@ impl Holder {
 // === impl Lease ===
 
 impl Lease {
-    /// The most that its node may be spending.
+    /// Returns the largest share that the node may be using.
     fn in_use(self) -> u32 {
         self.part.max(self.before)
     }
@@ -278,19 +285,19 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_what_another_one_may_still_spend() {
+    fn a_reduced_lease_is_not_reassigned_until_its_node_confirms() {
         let mut budgets = Budgets::default();
         budgets.grant(vec![grant(1, 0, WHOLE)], 0);
         assert_eq!(budgets.part(1, "b"), LEASED, "the floors are never leased");
         budgets.grant(vec![grant(1, 1, 1000)], 0);
         budgets.grant(vec![grant(2, 0, LEASED)], 0);
-        assert_eq!(budgets.part(2, "b"), 0, "the first has not said that it knows of its smaller lease");
+        assert_eq!(budgets.part(2, "b"), 0, "node 1 has not confirmed its smaller lease");
         budgets.grant(vec![grant(2, 1, LEASED), grant(1, 2, 1000)], 0);
         assert_eq!(budgets.part(2, "b"), LEASED - 1000);
     }
 
     #[test]
-    fn what_a_node_still_holds_is_nobody_elses() {
+    fn a_share_still_in_use_is_not_reassigned() {
         let mut budgets = Budgets::default();
         budgets.grant(vec![grant(1, 0, 9000)], 0);
         budgets.grant(vec![grant(1, 1, 1000)], 0);
@@ -306,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_of_any_budget_counts_for_each_but_does_not_grow_into_what_others_have_by_name() {
+    fn a_wildcard_lease_does_not_grow_into_named_leases_of_other_nodes() {
         let mut budgets = Budgets::default();
         budgets.grant(vec![grant_any(1, 0, 1000), grant(2, 0, LEASED)], 0);
         assert_eq!([1, 2].map(|node| budgets.part(node, "b")), [0, LEASED]);
@@ -318,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_still_holds_by_a_larger_lease_of_any_budget_is_nobody_elses() {
+    fn a_share_still_in_use_under_a_wildcard_lease_is_not_reassigned() {
         let mut budgets = Budgets::default();
         budgets.grant(vec![grant_any(1, 0, 9000)], 0);
         budgets.grant(vec![grant_any(1, 1, 1000)], 0);
@@ -330,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_from_before_the_last_grant_is_void() {
+    fn a_request_older_than_the_last_grant_is_ignored() {
         let mut budgets = Budgets::default();
         budgets.grant(vec![grant(1, 0, 5000)], 0);
         budgets.grant(vec![grant(1, 0, 10)], 0);
@@ -346,11 +353,11 @@ mod tests {
         assert_eq!(budgets.free("b", |_| None), LEASED - 5000);
         budgets.expire(4000, |_| false);
         assert_eq!(budgets.free("b", |_| None), LEASED);
-        assert_eq!(budgets.turn(1), 1, "an old question stays void");
+        assert_eq!(budgets.turn(1), 1, "an old request stays stale");
     }
 
     #[test]
-    fn floors_and_leases_are_the_whole_at_most() {
+    fn floors_and_leases_never_exceed_the_whole_budget() {
         for members in [2, 3, 4, 5, 16, 17, 300] {
             assert!(places(members) as usize >= members);
             assert!(floor(members) > 0 && floor(members) * places(members) + LEASED <= WHOLE, "{members}");

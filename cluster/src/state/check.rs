@@ -1,38 +1,38 @@
-//! Checks of instances, as Consul's clients register them: what one is, and what it last said.
+//! The definitions and statuses of the health checks that Consul clients register.
 //!
-//! Invariant: these types are the wire and disk format. Neighbours: `registry::checks` keeps them with their instances.
+//! These types are part of the wire and disk format.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Checks of one instance.
+/// Maximum number of checks per instance.
 pub const CHECKS_MAX: usize = 8;
 
-/// The checks of one instance: at least one.
+/// The checks of one instance. The list is never empty.
 pub type Checks = Arc<[Check]>;
 
-/// What a check says, from the best to the worst.
+/// The status of a health check, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CheckStatus {
-    /// All is well.
+    /// The instance is healthy.
     Passing,
     /// The instance still gets requests.
     Warning,
-    /// It is held back.
+    /// The instance gets no new requests.
     Critical,
 }
 
 /// A check as it was registered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckDefinition {
-    /// Unique in its instance, and among all checks with a TTL.
+    /// The check's id. It is unique within the instance, and among all TTL checks.
     pub id: Arc<str>,
-    /// For people.
+    /// A display name.
     pub name: String,
-    /// For people.
+    /// A free-form description.
     pub notes: String,
-    /// Where its status comes from.
+    /// Whether this is a TTL check or a probe.
     pub kind: CheckKind,
     /// The instance is removed once the check has been critical for so long.
     pub deregister_after_ms: Option<u64>,
@@ -41,80 +41,83 @@ pub struct CheckDefinition {
 /// Where the status of a check comes from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckKind {
-    /// The instance reports it, at least once in so many milliseconds. The first such check has the TTL of the instance.
+    /// The instance must report its status within this many milliseconds. The first TTL check defines the TTL
+    /// of the instance.
     Ttl(u64),
-    /// The leader asks the instance.
+    /// The leader probes the instance.
     Probe(Probe),
 }
 
-/// How an instance is asked. It names no host: a probe goes to that of its instance.
+/// The settings of an active health check. A probe always goes to the host of its instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// What is spoken.
+    /// The protocol and the request to send.
     pub protocol: ProbeProtocol,
-    /// At the instance's host.
+    /// The port to probe on the instance's host.
     pub port: u16,
-    /// None: in clear text.
+    /// The TLS settings, or `None` for plaintext.
     pub tls: Option<ProbeTls>,
-    /// Between two probes.
+    /// The time between two probes.
     pub interval_ms: u64,
-    /// For one probe.
+    /// The timeout of one probe.
     pub timeout_ms: u64,
-    /// Good probes in a row that end the status critical; 0 is 1.
+    /// The number of consecutive successes that end the critical status. 0 is treated as 1.
     pub successes: u32,
-    /// Failed probes in a row that begin it; 0 is 1.
+    /// The number of consecutive failures that make the check critical. 0 is treated as 1.
     pub failures: u32,
 }
 
-/// What a probe speaks.
+/// The protocol of a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are the parts of a request")]
 pub enum ProbeProtocol {
-    /// It only connects.
+    /// Only opens a TCP connection.
     Tcp,
-    /// One request; `target` is its path and query.
+    /// Sends one HTTP request. `target` is the path and query.
     Http { method: String, target: String, headers: Vec<(String, String)>, body: String },
-    /// `grpc.health.v1.Health/Check`; an empty `service` is the server as a whole.
+    /// Calls `grpc.health.v1.Health/Check`. An empty `service` checks the whole server.
     Grpc { service: String },
 }
 
-/// How a probe speaks TLS.
+/// The TLS settings of a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeTls {
-    /// Empty: the instance's host.
+    /// The TLS server name. If it is empty, the instance's host is used.
     pub server_name: String,
     /// Whether the certificate is verified.
     pub verifies: bool,
 }
 
-/// A check to be.
+/// A check to register.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewCheck {
-    /// What it is.
+    /// The check's settings.
     pub definition: Arc<CheckDefinition>,
-    /// None: that of the check which it replaces, or else critical.
+    /// The initial status. It defaults to the status of the replaced check, or else to critical.
     pub status: Option<CheckStatus>,
 }
 
-/// A check of an instance.
+/// A registered health check with its current status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// What it is.
+    /// The check's settings.
     pub definition: Arc<CheckDefinition>,
-    /// What it says.
+    /// The current status.
     pub status: CheckStatus,
-    /// What was said when the status last changed.
+    /// The output that was reported when the status last changed.
     pub output: Arc<str>,
-    /// From when its status counts, on the log clock. A new check has one period before that: nobody could hear of it yet.
+    /// When the current status began, on the log clock. For a new check this is one period in the future, to
+    /// leave time for the first result.
     pub(super) since_ms: u64,
-    /// When its TTL ends, on the log clock; none: it has none, or that of its instance.
+    /// When the check's TTL expires, on the log clock. It is `None` for a probe, and for the check that uses
+    /// the instance's deadline.
     pub(super) deadline_ms: Option<u64>,
 }
 
 // === impl CheckDefinition ===
 
 impl CheckDefinition {
-    /// None: it is a probe.
+    /// Returns the TTL, or `None` for a probe.
     #[must_use]
     pub fn ttl_ms(&self) -> Option<u64> {
         match self.kind {
@@ -123,7 +126,8 @@ impl CheckDefinition {
         }
     }
 
-    /// The bytes of its texts, by which registrars are bounded: as it is for ever, since all nodes must refuse the same.
+    /// Returns the size that counts towards a registrar's byte quota. The formula must never change, because
+    /// all nodes must refuse the same commands.
     pub(crate) fn text_bytes(&self) -> usize {
         let probe = match &self.kind {
             CheckKind::Ttl(_) => 0,
@@ -147,7 +151,8 @@ impl CheckDefinition {
 // === impl Check ===
 
 impl Check {
-    /// `before`: the check of the same id that it replaces.
+    /// Creates a check. `before` is the existing check with the same id, whose status the new check may
+    /// inherit.
     pub(super) fn new(new: NewCheck, before: Option<&Self>, now_ms: u64) -> Self {
         let NewCheck { definition, status } = new;
         let before = before.filter(|before| status.is_none() && before.definition.kind == definition.kind);
@@ -164,7 +169,8 @@ impl Check {
         }
     }
 
-    /// Whether that changes it: another status does, and the first output of the one that it has.
+    /// Records a result and returns whether the check changed. The output is stored only if the status
+    /// changes or there was no output yet.
     pub(super) fn set(&mut self, status: CheckStatus, output: &str, now_ms: u64) -> bool {
         let changes = self.status != status;
         if changes {
@@ -177,19 +183,20 @@ impl Check {
         changes || explains
     }
 
-    /// When it has its instance removed, on the log clock.
+    /// Returns when this critical check deregisters its instance, on the log clock.
     pub(super) fn removes_at_ms(&self) -> Option<u64> {
         let after_ms =
             self.definition.deregister_after_ms.filter(|_| self.status == CheckStatus::Critical)?;
         Some(self.since_ms.saturating_add(after_ms))
     }
 
-    /// When it turns critical unless it is heard from, on the log clock.
+    /// Returns when the check becomes critical unless it is renewed, on the log clock.
     pub(super) fn fails_at_ms(&self) -> Option<u64> {
         self.deadline_ms.filter(|_| self.status != CheckStatus::Critical)
     }
 
-    /// The id under which heartbeats of this check of the instance `id` travel. No id of an instance has a line break.
+    /// Returns the id that heartbeats use for this check of the instance `id`. The separator is a newline,
+    /// which no instance id contains.
     #[must_use]
     pub fn heartbeat_id(&self, id: &Arc<str>) -> Arc<str> {
         match self.deadline_ms {
@@ -199,12 +206,13 @@ impl Check {
     }
 }
 
-/// The instance and the check that [`Check::heartbeat_id`] names; none: it is the id of an instance.
-pub(super) fn of_heartbeat(id: &str) -> Option<(&str, &str)> {
+/// Splits a [`Check::heartbeat_id`] into the instance id and the check id. Returns `None` for a plain
+/// instance id.
+pub(super) fn split_heartbeat_id(id: &str) -> Option<(&str, &str)> {
     id.split_once('\n')
 }
 
-/// The bytes of the texts of these checks.
+/// Returns the total length of the strings in these checks.
 pub(crate) fn checks_bytes(checks: &[Check]) -> usize {
     checks.iter().map(|check| check.definition.text_bytes()).sum()
 }

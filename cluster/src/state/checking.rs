@@ -1,7 +1,6 @@
-//! What [`Command::Check`](super::Command::Check) does to the state.
+//! Applies [`Command::Check`](super::Command::Check) to the state.
 //!
-//! Invariant: what changes the TTL of an instance, or revives it, registers it anew. Neighbours: `registry::checks` keeps
-//! the checks.
+//! A change that alters an instance's TTL, or revives an expired instance, is applied as a new registration.
 
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use super::{
     Change, ChangeKind, State,
     check::CheckStatus,
     command::{CheckChange, Heartbeat, Outcome, Refusal, Registrar, Registration},
-    registry::{Effect, Listed, Planned},
+    registry::{CheckEffect, Listed, PlannedRegistration},
     types::Instance,
 };
 
@@ -49,7 +48,7 @@ impl State {
                 listed.check(&check).ok_or_else(|| Refusal::UnknownCheck { check: check.clone() })?;
                 let others =
                     listed.checks().iter().filter(|own| own.definition.id != check).cloned().collect();
-                let planned = Planned::new(registration_of(&listed.instance), others);
+                let planned = PlannedRegistration::new(registration_of(&listed.instance), others);
                 self.register_planned(planned, self.registry.same_registrar(&id), now_ms, changes)
             }
             CheckChange::Report { id, epoch, check, status, output } => {
@@ -61,18 +60,18 @@ impl State {
             CheckChange::Maintain { id, note } => {
                 self.listed(&id)?;
                 let effect = self.registry.maintain(&id, note, now_ms);
-                self.show(effect, changes);
+                self.publish_effects(effect, changes);
                 Ok(())
             }
             CheckChange::Deregister { id } => {
                 let effect = self.registry.remove_listed(&id).ok_or(Refusal::UnknownInstance { id })?;
-                self.show([effect], changes);
+                self.publish_effects([effect], changes);
                 Ok(())
             }
         }
     }
 
-    /// A report of a check with a TTL is a heartbeat, too.
+    /// Records the status of a check. For a TTL check, the report also counts as a heartbeat.
     fn report(
         &mut self,
         listed: &Listed,
@@ -89,16 +88,16 @@ impl State {
         let heartbeat = own.definition.ttl_ms().map(|_| own.heartbeat_id(id));
         if listed.is_lapsed && heartbeat.is_some() && status != CheckStatus::Critical {
             own.deadline_ms = own.definition.ttl_ms().map(|ttl_ms| now_ms.saturating_add(ttl_ms));
-            let planned = Planned::new(registration_of(&listed.instance), checks);
+            let planned = PlannedRegistration::new(registration_of(&listed.instance), checks);
             return self.register_planned(planned, self.registry.same_registrar(id), now_ms, changes);
         }
         if has_changed {
             let effect = self.registry.change_checks(id, checks.into(), now_ms);
-            self.show(effect, changes);
+            self.publish_effects(effect, changes);
         }
         if let Some(id) = heartbeat {
             let renewed = self.registry.renew(&Heartbeat { id, epoch: *epoch, age_ms: 0 }, now_ms);
-            self.show(renewed.map(Effect::Replaced), changes);
+            self.publish_effects(renewed.map(CheckEffect::Replaced), changes);
         }
         Ok(())
     }
@@ -109,7 +108,7 @@ impl State {
 
     fn register_planned(
         &mut self,
-        planned: Planned,
+        planned: PlannedRegistration,
         registrar: Option<Registrar>,
         now_ms: u64,
         changes: &mut Vec<Change>,
@@ -120,12 +119,16 @@ impl State {
         }
     }
 
-    pub(super) fn show(&mut self, effects: impl IntoIterator<Item = Effect>, changes: &mut Vec<Change>) {
+    pub(super) fn publish_effects(
+        &mut self,
+        effects: impl IntoIterator<Item = CheckEffect>,
+        changes: &mut Vec<Change>,
+    ) {
         for effect in effects {
             let kind = match effect {
-                Effect::Replaced((was, now)) => ChangeKind::Updated { was, now },
-                Effect::Checked(instance) => ChangeKind::Checked(instance),
-                Effect::Removed(instance) => ChangeKind::Deregistered(instance),
+                CheckEffect::Replaced((was, now)) => ChangeKind::Updated { was, now },
+                CheckEffect::Checked(instance) => ChangeKind::Checked(instance),
+                CheckEffect::Removed(instance) => ChangeKind::Deregistered(instance),
             };
             self.change(kind, changes);
         }

@@ -1,8 +1,8 @@
-//! The log clock: time as the log tells it.
+//! The log clock, a deterministic clock that only log entries advance.
 //!
-//! The leader proposes a tick about once a second with the time that passed on its monotonic clock, 0 for the
-//! first of its term. So the clock never runs ahead of real time: a leader that was paused, changed or whose
-//! wall clock is wrong can only make it late. Invariant: it never goes back.
+//! About once a second the leader proposes a tick with the time that has elapsed on its monotonic clock. The
+//! first tick of a term carries 0. The log clock therefore never goes backwards and never runs ahead of real
+//! time. A paused or replaced leader can only make it lag, and wall clocks do not affect it.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 /// How often the leader proposes a tick.
 pub const TICK_PERIOD: Duration = Duration::from_secs(1);
 
-/// The most that one tick may move the clock, whatever it says: two periods.
+/// The maximum by which one tick advances the log clock, equal to two tick periods.
 pub const ELAPSED_MS_MAX: u64 = 2000;
 
-/// Milliseconds that the cluster has agreed have passed.
+/// The elapsed time that the cluster has agreed on, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogClock {
     now_ms: u64,

@@ -1,7 +1,7 @@
-//! What can be asked of the replicated state, and its outcomes.
+//! The commands of the replicated state machine, and their outcomes.
 //!
-//! Invariant: these types are the wire and disk format (`storage::codec`). Variants are only ever added at the end, in
-//! a new format (`format`), and keep their fields; an unknown variant stops a node, it is never skipped.
+//! These types are the wire and disk format (`storage::codec`). Add variants only at the end and under a new
+//! format number, and never change their fields. A node stops on an unknown variant instead of skipping it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,22 +15,23 @@ use super::{
     types::{Instance, NodeId, Version},
 };
 
-/// One change, as proposed. [`super::State::apply`] is the only place that carries it out.
+/// A proposed change to the state, executed by [`super::State::apply`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Time passed on the leader's monotonic clock, and these instances were heard from.
+    /// Advances the log clock and renews the instances that sent heartbeats.
     Tick {
-        /// Milliseconds since the term's previous tick, 0 for its first. Filled in by the leader's batcher,
-        /// unless it is 0 already: then more heartbeats follow, and the time comes with the last of them.
+        /// Milliseconds since the previous tick of this term, or 0 for the first. The leader's batcher fills
+        /// this in unless it is 0. A proposed 0 means that more ticks with heartbeats follow, the last of
+        /// which carries the time.
         elapsed_ms: u64,
-        /// Instances heard from at any node since the previous tick.
+        /// The heartbeats that any node has received since the previous tick.
         heartbeats: Vec<Heartbeat>,
     },
     /// Adds an instance, or replaces the one of the same id.
     Register(Registration),
     /// Removes an instance.
     Deregister {
-        /// Which one.
+        /// The instance id.
         id: Arc<str>,
     },
     /// Stages a new version of the gateway document.
@@ -39,144 +40,147 @@ pub enum Command {
     RollbackDocument {
         /// The version to take the content from.
         to: u64,
-        /// If given, the version that must be the current one.
+        /// If set, the command is refused unless this is the current version.
         expected: Option<u64>,
-        /// Who asked.
+        /// The author of the change.
         by: String,
-        /// The proposer's wall clock, milliseconds since 1970: shown, never computed with.
+        /// The proposer's Unix time in milliseconds, for display only.
         at_ms: u64,
     },
-    /// Gives a node its id, which is never used again. The same incarnation gets the same id.
+    /// Assigns a node an id that is never reused. Repeating the command for the same incarnation returns the
+    /// same id.
     AdmitNode(NewNode),
-    /// Every live node can run the staged document: it is the current one from here on.
+    /// Makes the staged document current, after every live node has confirmed that it can run it.
     ActivateDocument {
         /// The staged version.
         version: u64,
     },
-    /// A live node cannot run the staged document: it is dropped.
+    /// Discards the staged document, because a live node cannot run it.
     RefuseDocument {
         /// The staged version.
         version: u64,
-        /// Which node cannot, and why.
+        /// Names the node that cannot run the document, and the error.
         reason: String,
     },
-    /// Carried out once, however often it is proposed with this key: again, it has the first outcome.
+    /// Executes a command at most once per idempotency key. A retry returns the first outcome.
     Once {
-        /// Who repeats it gives the same key again.
+        /// The idempotency key.
         key: Arc<str>,
-        /// Of what was asked; the same key for something else is refused.
+        /// A hash of the request. Reusing the key with another fingerprint is refused.
         fingerprint: [u8; 16],
-        /// What is asked; never a `Once` itself.
+        /// The command to execute, which is never another `Once`.
         command: Box<Command>,
     },
-    /// Takes a node out for good: its id is never used again, and it never comes back under it.
+    /// Removes a node permanently. Its id is never used again.
     RetireNode {
-        /// Which one.
+        /// The node to remove.
         node: NodeId,
     },
-    /// A part of a value that is larger than an entry may be; nothing shows of it before it is used.
+    /// Stores one chunk of a value that is too large for a log entry. Readers do not see the chunk.
     StorePart {
-        /// By chance: which value.
+        /// The random id of the upload.
         upload: u64,
-        /// Which part, from 0.
+        /// The zero-based number of the chunk.
         part: u32,
-        /// The part itself.
+        /// The chunk's data.
         bytes: Bytes,
     },
-    /// Stages a document whose content was stored in parts; its own is empty.
+    /// Stages a document whose content was uploaded with `StorePart`.
     PutUploaded {
-        /// Which value.
+        /// The id of the upload.
         upload: u64,
-        /// How many parts it has.
+        /// The expected number of chunks.
         parts: u32,
-        /// All else.
+        /// The document's metadata, with an empty `content`.
         document: NewDocument,
     },
-    /// One part of a backup on its way back.
+    /// One step of restoring a backup.
     Restore {
-        /// Which restore, by chance: another one ends it.
+        /// The random id of the restore. Beginning another restore aborts this one.
         restore: u64,
-        /// Counted from 0; a part that is repeated changes nothing.
+        /// The zero-based number of the step. A repeated step has no effect.
         part: u64,
-        /// What it brings.
+        /// The step's payload.
         step: RestoreStep,
     },
-    /// Every member understands this format: it is the cluster's from here on.
+    /// Raises the cluster's storage format, once every member supports the new one.
     RaiseFormat {
-        /// Which one; a lower one than the cluster's changes nothing.
+        /// The new format. A value below the current format has no effect.
         to: u8,
     },
-    /// Nodes get what they requested of the cluster-wide budgets, as far as there is room.
+    /// Grants leases on cluster-wide budgets, as far as capacity is free.
     Lease(Vec<Grant>),
-    /// As `Register`, for somebody who may have only so much registered.
+    /// Like `Register`, but subject to the registrar's quota.
     RegisterLimited {
-        /// The instance to be.
+        /// The instance to register.
         registration: Registration,
-        /// Who registers it.
+        /// The caller and its quota.
         registrar: Registrar,
     },
-    /// As `Deregister`, unless the instance was registered anew since.
+    /// Like `Deregister`, but refused if the instance has registered again since `epoch`.
     DeregisterEpoch {
-        /// Which one.
+        /// The instance id.
         id: Arc<str>,
-        /// The registration that ends.
+        /// The epoch of the registration to remove.
         epoch: u64,
     },
-    /// Has an instance get no new requests, through new registrations of its id.
+    /// Stops new requests to an instance. The hold persists if the same id registers again.
     HoldBack {
-        /// Which one.
+        /// The instance id.
         id: Arc<str>,
-        /// Why; one that is there already gets another end.
+        /// The reason for the hold. An existing hold with this reason gets the new duration.
         reason: HoldReason,
-        /// How long; none: until it is taken back.
+        /// The duration of the hold, or `None` to hold until `Release`.
         for_ms: Option<u64>,
-        /// The proposer's wall clock, milliseconds since 1970: shown, never computed with.
+        /// The proposer's Unix time in milliseconds, for display only.
         at_ms: u64,
     },
-    /// Takes back one reason to hold an instance back.
+    /// Removes one hold from an instance.
     Release {
-        /// Which one.
+        /// The instance id.
         id: Arc<str>,
-        /// Which of its reasons.
+        /// The reason of the hold to remove.
         reason: HoldReason,
     },
-    /// Changes a secret, which is encrypted, or the wraps of its key.
+    /// Changes an encrypted secret, or the wrapped copies of the encryption key.
     Seal(Seal),
-    /// Changes an instance with checks, as Consul's clients do.
+    /// Changes an instance or its health checks on behalf of a Consul client.
     Check(CheckChange),
-    /// As `Deregister`, and counted: what a build to come may add.
+    /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
+    /// release.
     #[cfg(feature = "next-format")]
     DeregisterCounted {
-        /// Which one.
+        /// The instance id.
         id: Arc<str>,
     },
 }
 
-/// What [`Command::Seal`] changes. `key` is the id of the key that the proposer knows: if the cluster has
-/// another one, nothing changes.
+/// The operations of [`Command::Seal`]. `key` is the id of the encryption key that the proposer used. The
+/// operation is refused if the cluster has another key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "`key` and `node` mean the same in all")]
 pub enum Seal {
-    /// Stores a value. `expected`: the revision that it must have; 0: it must be absent.
+    /// Stores a value. If `expected` is set, the current value must have that revision, where 0 means absent.
     Put { key: u64, name: Arc<str>, bytes: Bytes, is_backed_up: bool, expected: Option<u64> },
     /// Removes a value, if it is there.
     Remove { name: Arc<str>, expected: Option<u64> },
-    /// Begins with a new key and without values, if nothing has changed since the revision `expected`.
+    /// Installs a new key and deletes all values, provided that the current revision is `expected`.
     NewKey { key: u64, node: NodeId, wraps: Vec<Bytes>, expected: u64 },
-    /// Replaces a node's wraps, and forgets those of former members.
+    /// Replaces a node's wrapped copies of the key, and removes those of former members.
     Wrap { key: u64, node: NodeId, wraps: Vec<Bytes> },
-    /// A node that shares no secret with the others requests the key, for this public key.
+    /// Requests the encryption key, wrapped for `public`, for a node that shares no secret with the others.
     Request { key: u64, node: NodeId, public: Bytes },
     /// The key, wrapped for the public key of a node's request.
     Grant { key: u64, node: NodeId, public: Bytes, wrap: Bytes },
 }
 
-/// What [`Command::Check`] changes. `id` is that of an instance, which may have expired and be remembered for its checks;
-/// `check` is one of those, and `registrar` is as in [`Command::RegisterLimited`].
+/// The operations of [`Command::Check`]. `id` names an instance, which may have expired but be retained for
+/// its checks. `check` is one of those checks, and `registrar` is as in [`Command::RegisterLimited`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields mean the same in all")]
 pub enum CheckChange {
-    /// Registers an instance, whose TTL is what its checks say. `keeps_others`: those that it has stay beside these.
+    /// Registers an instance whose TTL is derived from its checks. With `keeps_others`, its existing checks
+    /// are retained too.
     Register {
         registration: Registration,
         registrar: Option<Registrar>,
@@ -187,184 +191,188 @@ pub enum CheckChange {
     Add { id: Arc<str>, registrar: Option<Registrar>, check: NewCheck },
     /// Removes a check.
     Remove { id: Arc<str>, check: Arc<str> },
-    /// Says the status of a check. `epoch`: only if this registration is alive.
+    /// Reports the status of a check. If `epoch` is set, that registration must still be alive.
     Report { id: Arc<str>, epoch: Option<u64>, check: Arc<str>, status: CheckStatus, output: String },
-    /// Disables the instance for as long as it is there, with a reason for people; none: enables it.
+    /// Disables the instance until it is removed, with `note` as the reason. A `note` of `None` enables it
+    /// again.
     Maintain { id: Arc<str>, note: Option<Arc<str>> },
     /// Removes the instance.
     Deregister { id: Arc<str> },
 }
 
-/// One part of a backup.
+/// One step of restoring a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStep {
-    /// The first.
+    /// Starts a restore.
     Begin {
-        /// Whether it may take the place of instances and documents.
+        /// Whether existing instances and documents may be overwritten.
         force: bool,
     },
-    /// Some instances.
+    /// A batch of instances.
     Instances(Vec<Instance>),
-    /// A version of the document, or more of the content of the one before, which has the same number then.
+    /// A version of the gateway document. If it has the same number as the previous step's version, its
+    /// content is appended to that version.
     Document(Version),
-    /// The last one: what was gathered takes the place of what the cluster has.
+    /// Replaces the cluster's instances and documents with the received ones.
     Finish {
-        /// How many instances there must be.
+        /// The expected number of instances.
         instances: u64,
-        /// How many versions there must be.
+        /// The expected number of document versions.
         versions: u64,
-        /// The index at which they stood: the one of this change is beyond it.
+        /// The change index at which the backup was taken. The restore gets a higher index.
         index: u64,
     },
-    /// Some secrets.
+    /// A batch of encrypted secrets.
     Sealed {
-        /// The id of the key that they are encrypted with, which must be the cluster's.
+        /// The id of the encryption key, which must be the cluster's current key.
         key: u64,
-        /// Names and values.
+        /// The names and encrypted values of the secrets.
         values: Vec<(Arc<str>, Bytes)>,
     },
-    /// The checks of some instances, by their ids.
+    /// A batch of health checks, by instance id.
     Checks(Vec<(Arc<str>, Checks)>),
 }
 
-/// An instance was heard from.
+/// A heartbeat that a node has received from an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// Which instance.
+    /// The instance id.
     pub id: Arc<str>,
-    /// The life that was heard from; a heartbeat of an earlier life renews nothing.
+    /// The epoch of the sending registration. A heartbeat of an earlier registration renews nothing.
     pub epoch: u64,
-    /// How long before the tick it arrived, at least: rounded down. A heartbeat that is taken for an earlier one
-    /// than it was would end the life early.
+    /// How long before the tick the heartbeat arrived. It is rounded down, because overstating the age would
+    /// expire the instance early.
     pub age_ms: u64,
 }
 
-/// An instance to be.
+/// A request to register a service instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// Unique in the cluster.
+    /// The instance id, unique in the cluster.
     pub id: Arc<str>,
-    /// The service that it belongs to.
+    /// The name of the instance's service.
     pub name: Arc<str>,
-    /// `host:port`.
+    /// The instance's address as `host:port`.
     pub address: String,
-    /// How long it lives without a heartbeat; 0: for ever.
+    /// How long the instance stays registered without a heartbeat. With 0 it never expires.
     pub ttl_ms: u64,
-    /// For the weighted balancers, at least 1.
+    /// The load-balancing weight, at least 1.
     pub weight: u32,
-    /// Free to use.
+    /// User-defined key-value pairs.
     pub metadata: BTreeMap<String, String>,
-    /// Free to use, and to filter by.
+    /// User-defined tags, by which instances can be filtered.
     pub tags: Vec<String>,
 }
 
-/// Somebody who may have only so much registered.
+/// A caller that registers instances under a quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registrar {
-    /// By which what it has registered is added up.
+    /// The name under which the quota usage is counted.
     pub name: Arc<str>,
-    /// Instances that it may have at one time.
+    /// Maximum number of instances that the registrar may have at a time.
     pub instances_max: u64,
-    /// Bytes that their texts may have together.
+    /// Maximum total length of the strings in the registrar's instances.
     pub bytes_max: u64,
-    /// Whether nodes check where the instance's address leads before they connect to it.
+    /// Whether nodes must validate the instance's resolved address before they connect to it.
     pub is_checked: bool,
 }
 
-/// A gateway document to be.
+/// A proposed version of the gateway document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewDocument {
-    /// If given, the version that must be the current one (0: there is none yet).
+    /// If set, the document is refused unless this is the current version. 0 means that no document exists
+    /// yet.
     pub expected: Option<u64>,
-    /// As the operator wrote it, YAML or JSON; validated before it is proposed.
+    /// The YAML or JSON text as the operator wrote it. It is validated before it is proposed.
     pub content: Arc<str>,
-    /// Who asked.
+    /// The author of the change.
     pub by: String,
-    /// The proposer's wall clock, milliseconds since 1970: shown, never computed with.
+    /// The proposer's Unix time in milliseconds, for display only.
     pub at_ms: u64,
 }
 
-/// A node that asks to be part of the cluster.
+/// A node that requests to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewNode {
-    /// Stable and unique.
+    /// The node's stable, unique name.
     pub name: String,
-    /// Made when its data folder was made: a wiped disk is another node.
+    /// A random number that is created with the data directory, so that a node with a wiped disk counts as a
+    /// new node.
     pub incarnation: u64,
-    /// A founder brings its id along; a node that joins gets the next one.
+    /// The preassigned id of an initial member. A joining node passes `None` and gets the next id.
     pub id: Option<NodeId>,
 }
 
-/// What became of a [`Command`]. A refusal is a normal outcome, recorded like any other.
+/// The result of applying a [`Command`]. A refusal is a normal outcome, and is recorded like any other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The clock moved.
+    /// The tick was applied.
     Ticked,
-    /// The instance as it is now.
+    /// The instance was registered.
     Registered {
-        /// What is stored.
+        /// The stored instance.
         instance: Arc<Instance>,
-        /// False if it replaced one of the same id.
+        /// `false` if the registration replaced an instance with the same id.
         created: bool,
-        /// Until it expires unless it is heard from; none: never.
+        /// The time until the instance expires without a heartbeat, or `None` if it never expires.
         expires_in_ms: Option<u64>,
     },
-    /// The instance is gone.
+    /// The instance was removed.
     Deregistered {
         /// The index of the removal.
         index: u64,
     },
-    /// The current document.
+    /// A staged document was activated or discarded, or the proposed document was already current.
     Documented {
-        /// Its version.
+        /// The document's version.
         version: u64,
-        /// False if what was proposed equals what was current: then no version was made.
+        /// `false` if the proposed document equals the current one, so that no version was created.
         changed: bool,
     },
-    /// The node's id.
+    /// The node was admitted to the cluster.
     Admitted {
-        /// Never used before, or this incarnation's own.
+        /// A new node id, or the id that this incarnation already had.
         node: NodeId,
     },
-    /// Nothing changed.
+    /// The command was refused and changed nothing.
     Refused(Refusal),
-    /// The document waits for the nodes to say whether they can run it.
+    /// The document is staged until the nodes have reported whether they can run it.
     Staged {
-        /// Its version.
+        /// The staged version.
         version: u64,
     },
-    /// The node is no member for ever.
+    /// The node was removed permanently.
     Retired {
-        /// Its id.
+        /// The id of the removed node.
         node: NodeId,
     },
-    /// The part is kept for a while.
+    /// The chunk of an upload was stored.
     Stored,
-    /// The part of a backup is kept until the others are there.
+    /// The restore step was buffered until the restore finishes.
     Gathered,
-    /// The backup is what the cluster has now.
+    /// The backup was restored.
     Restored {
         /// The index of the change.
         index: u64,
     },
-    /// The cluster's format.
+    /// The cluster's format is now at least the requested one.
     Raised {
-        /// Which one.
+        /// The cluster's current format.
         format: u8,
     },
-    /// What each node has now is in the state.
+    /// The grants were applied. Nodes read their leases from the state.
     Leased,
-    /// The reason to hold the instance back is there, or is not, as it was asked for.
+    /// The hold on the instance was added or removed.
     Held {
         /// The index of the last change.
         index: u64,
     },
-    /// The secrets are changed.
+    /// The change to the secrets was applied.
     Sealed {
-        /// Of the change.
+        /// The revision of the secrets after the change.
         revision: u64,
     },
-    /// The instance and its checks are as it was asked for.
+    /// The change to the instance or its checks was applied.
     Checked,
 }
 
@@ -374,136 +382,136 @@ pub enum Refusal {
     /// No such instance, or it expired.
     #[error("no instance has the id `{id}`; it may have expired: register it again")]
     UnknownInstance {
-        /// What was requested.
+        /// The requested instance id.
         id: Arc<str>,
     },
-    /// The caller knew another version.
+    /// The current document version is not the one that the caller expected.
     #[error("the current document is version {current}, not {expected}: read it and apply your change to it")]
     StaleDocument {
-        /// What is current; 0: none.
+        /// The current version, or 0 if there is no document.
         current: u64,
-        /// What the caller expected.
+        /// The version that the caller expected.
         expected: u64,
     },
-    /// The version was never there, or is older than the history.
+    /// The version never existed, or has been dropped from the history.
     #[error("version {version} is not in the history, which holds {oldest} to {newest}")]
     UnknownVersion {
-        /// What was requested.
+        /// The requested version.
         version: u64,
-        /// The oldest there is; 0: none.
+        /// The oldest version in the history, or 0 if the history is empty.
         oldest: u64,
-        /// The newest there is; 0: none.
+        /// The newest version in the history, or 0 if the history is empty.
         newest: u64,
     },
-    /// An id that was used before, or is none.
+    /// The node id is 0 or has been used before.
     #[error("node id {node} cannot be assigned: it is 0 or was used before")]
     UsedNode {
-        /// Which id.
+        /// The requested node id.
         node: NodeId,
     },
-    /// There are as many instances as there may be.
+    /// The registry has reached its maximum number of instances.
     #[error("the registry is full with {max} instances: deregister some, or let them expire")]
     RegistryFull {
-        /// How many there may be.
+        /// The maximum number of instances.
         max: u64,
     },
-    /// One document at a time.
+    /// Another document is already staged.
     #[error("version {version} of the document is being activated: try again")]
     Staging {
-        /// The one that is staged.
+        /// The staged version.
         version: u64,
     },
-    /// It was activated or refused already.
+    /// The version is not staged, usually because it was already activated or refused.
     #[error("version {version} is not waiting for activation")]
     NotStaged {
-        /// Which version.
+        /// The requested version.
         version: u64,
     },
-    /// The key belongs to another request.
+    /// The idempotency key was used for a different request.
     #[error("the idempotency key was used for another request: use a new key for each request")]
     KeyReused,
-    /// An id that was never given.
+    /// The node id is unknown.
     #[error("no node ever had the id {node}")]
     UnknownNode {
-        /// Which id.
+        /// The requested node id.
         node: NodeId,
     },
-    /// Parts of the value are missing: they were kept for too long.
+    /// Chunks of the upload are missing, because they expired or were evicted.
     #[error("parts of the upload have expired; nothing was changed: try again")]
     UploadGone,
-    /// A backup would take the place of something.
+    /// A restore without `force` would overwrite existing instances or documents.
     #[error(
         "the cluster has {instances} instances and document version {version}: restore into an empty cluster, or replace them with --force (HTTP: ?force)"
     )]
     NotEmpty {
-        /// How many there are.
+        /// The number of registered instances.
         instances: u64,
-        /// The current one or the staged one; 0: none.
+        /// The staged or else the current document version, or 0 if there is none.
         version: u64,
     },
-    /// The part does not follow the one before.
+    /// The restore step is out of order, or its restore was aborted.
     #[error("another restore began, or this one expired: start again")]
     RestoreLost,
-    /// The registrar has as many instances as it may have.
+    /// The registrar has reached its quota of instances.
     #[error(
         "`{registrar}` has {max} instances registered, as many as its `max_instances` allows: deregister some, or let them expire"
     )]
     TooManyInstances {
-        /// Who it is.
+        /// The registrar's name.
         registrar: Arc<str>,
-        /// How many it may have.
+        /// The registrar's maximum number of instances.
         max: u64,
     },
-    /// The registrar's instances would be larger than they may be.
+    /// The registration would exceed the registrar's byte quota.
     #[error(
         "the instances of `{registrar}` would have more than the {max} bytes that its `max_bytes` allows: deregister some, or give them less metadata"
     )]
     TooManyBytes {
-        /// Who it is.
+        /// The registrar's name.
         registrar: Arc<str>,
-        /// How many bytes they may have.
+        /// The registrar's quota in bytes.
         max: u64,
     },
-    /// The registration that was meant ended when another one took its id.
+    /// A newer registration with the same id has replaced the requested one.
     #[error(
         "`{id}` was registered anew since, with the epoch {epoch}: what belongs to the registration before it changes nothing"
     )]
     Replaced {
-        /// Which instance.
+        /// The instance id.
         id: Arc<str>,
-        /// Of the registration that is there.
+        /// The epoch of the current registration.
         epoch: u64,
     },
-    /// The caller knew another revision of a secret.
+    /// The secret's revision is not the one that the caller expected.
     #[error("the secret has changed: its revision is {current}")]
     SealedChanged {
-        /// 0: it is absent.
+        /// The current revision, or 0 if the secret does not exist.
         current: u64,
     },
-    /// What the caller encrypted could not be decrypted again.
+    /// The caller used an encryption key that is not the cluster's current key.
     #[error("the key of the cluster's secrets was replaced: try again")]
     OtherKey,
     /// A secret is too large, or there are too many.
     #[error(
-        "there is no room for the secret: the cluster keeps 20000 of up to 64 KiB each, and 32 MiB in all; use fewer certificates"
+        "no room for the secret: the cluster stores at most 20000 secrets of up to 64 KiB each, and 32 MiB in all; use fewer certificates"
     )]
     SealedFull,
     /// The instance has no such check.
     #[error("Unknown check ID \"{check}\": register its service again")]
     UnknownCheck {
-        /// What was requested.
+        /// The requested check id.
         check: Arc<str>,
     },
-    /// A report could not say which of two checks it is of.
+    /// Another instance has a TTL check with this id, which would make status reports ambiguous.
     #[error("another instance has a TTL check with the id `{check}`: leave `CheckID` out, or make it unique")]
     CheckTaken {
-        /// Which id.
+        /// The conflicting check id.
         check: Arc<str>,
     },
-    /// The instance would have more checks than it may have.
+    /// The instance would exceed the maximum number of checks.
     #[error("an instance has at most {max} checks: remove some, or add `?replace-existing-checks`")]
     TooManyChecks {
-        /// How many it may have.
+        /// The maximum number of checks per instance.
         max: u64,
     },
 }

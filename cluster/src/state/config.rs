@@ -1,14 +1,12 @@
-//! The gateway documents: staged, then activated or refused; numbered, compared, kept.
+//! The version history of the gateway document.
 //!
-//! A document takes effect everywhere or nowhere (P7): [`Documents::stage`] keeps it beside what runs, every live
-//! node says whether it can run it, and [`Documents::activate`] makes it current for all at one place in the log,
-//! or [`Documents::refuse`] drops it.
+//! A document takes effect on all nodes or on none. [`Documents::stage`] stores it while every live node
+//! checks that it can run it. Then [`Documents::activate`] makes it current at one log index, or
+//! [`Documents::refuse`] discards it.
 //!
-//! Invariants: a number is given once and numbers go up, those that were refused included; at most one document is
-//! staged; the current one is the newest that was activated; at most [`HISTORY`] of those and some 64 MiB are kept;
-//! what equals the current one is not a new version. Whether a document is valid was decided before it was proposed:
-//! here it is text. Neighbours: `State::apply` calls, `node::activation` asks the nodes, the gateway's control plane
-//! validates and compiles.
+//! Version numbers increase and are never reused, even after a refusal. At most one document is staged. The
+//! history holds at most [`HISTORY`] versions and about 64 MiB. A document that equals the current one
+//! creates no version. Documents are opaque text here, because they are validated before they are proposed.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -16,63 +14,65 @@ use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    beyond,
     command::{NewDocument, Refusal},
-    contents::Contents,
+    contents::DocumentHashes,
+    next_multiple,
     types::Version,
 };
 
-/// How many versions are kept.
+/// Maximum number of document versions in the history.
 pub const HISTORY: usize = 64;
 
-/// Bytes of all that are kept; of more, the oldest go, but not the last two: the current one, and the one to go back to.
+/// Maximum total size of the history. The newest two versions are always retained, so that a rollback is
+/// possible.
 const HISTORY_BYTES: usize = 64 << 20;
 
-/// The versions that a cluster may have made after a backup are fewer.
-const VERSIONS_LEFT: u64 = 1_000_000;
+/// A restore skips to the next multiple of this version number, to avoid the numbers that the old cluster
+/// used after the backup.
+const RESTORE_VERSION_GAP: u64 = 1_000_000;
 
-/// How many refusals are kept, for callers that still wait for the response.
+/// The number of refusals that are retained for callers that are still waiting for a result.
 const REFUSED_MAX: usize = 16;
 
-/// What became of a version.
+/// The activation status of a document version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fate {
-    /// The nodes are being asked whether they can run it.
+    /// The nodes are checking whether they can run the version.
     Staged,
-    /// It is or was the current one.
+    /// The version is or was current.
     Activated,
-    /// It never runs.
+    /// The version was discarded without being activated.
     Refused {
-        /// Which node cannot, and why.
+        /// Names the node that cannot run the document, and the error.
         reason: String,
     },
-    /// It was never given, or was forgotten.
+    /// The version never existed, or has been dropped from the history.
     Unknown,
 }
 
-/// The newest versions, oldest first, and the one to be.
+/// The recent versions of the gateway document, oldest first, and the staged version.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Documents {
     versions: VecDeque<Arc<Version>>,
     staged: Option<Arc<Version>>,
     refused: VecDeque<(u64, String)>,
-    /// The last number that was given.
+    /// The last version number that was assigned.
     last: u64,
-    /// Written behind the rest of the state, from format 6 on.
+    /// The hashes of past documents. They have their own snapshot section since format 6.
     #[serde(skip)]
-    contents: Contents,
+    contents: DocumentHashes,
 }
 
 // === impl Documents ===
 
 impl Documents {
-    /// The version that runs; none before the first.
+    /// Returns the active version, if there is one.
     #[must_use]
     pub fn current(&self) -> Option<&Arc<Version>> {
         self.versions.back()
     }
 
-    /// The current version's number; 0 before the first.
+    /// Returns the number of the active version, or 0 if there is none.
     #[must_use]
     pub fn current_version(&self) -> u64 {
         self.current().map_or(0, |document| document.version)
@@ -84,40 +84,41 @@ impl Documents {
         self.staged.as_ref()
     }
 
-    /// The version with this number, while it is kept.
+    /// Returns the version with this number, if it is still in the history.
     #[must_use]
     pub fn get(&self, version: u64) -> Option<&Arc<Version>> {
         self.versions.iter().find(|document| document.version == version)
     }
 
-    /// All that were activated and are kept, oldest first.
+    /// Iterates over the activated versions in the history, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<Version>> {
         self.versions.iter()
     }
 
-    /// The last version that had the content with this SHA-256, in hexadecimal; of those that are not kept any more, too.
+    /// Returns the last version whose content had this hexadecimal SHA-256, even if that version has left the
+    /// history.
     #[must_use]
     pub fn last_version_of(&self, sha256: &str) -> Option<u64> {
         let kept = self.versions.iter().rev().find(|version| version.sha256 == sha256);
         kept.map(|version| version.version).or_else(|| self.contents.version(sha256))
     }
 
-    /// Remembers the contents of the versions that are kept.
-    pub(super) fn remember_contents(&mut self) {
+    /// Records the content hashes of the versions in the history.
+    pub(super) fn record_document_hashes(&mut self) {
         for version in &self.versions {
             self.contents.note(&version.sha256, version.version);
         }
     }
 
-    pub(super) fn contents(&self) -> &Contents {
+    pub(super) fn contents(&self) -> &DocumentHashes {
         &self.contents
     }
 
-    pub(super) fn set_contents(&mut self, contents: Contents) {
+    pub(super) fn set_contents(&mut self, contents: DocumentHashes) {
         self.contents = contents;
     }
 
-    /// What became of a version.
+    /// Returns the activation status of `version`.
     #[must_use]
     pub fn fate(&self, version: u64) -> Fate {
         if self.staged.as_ref().is_some_and(|staged| staged.version == version) {
@@ -130,7 +131,8 @@ impl Documents {
         }
     }
 
-    /// The number of the staged version, or of the current one if the document equals it; and whether it is staged.
+    /// Stages a document and returns its version with `true`. Returns the current version with `false` if the
+    /// content is unchanged.
     pub(super) fn stage(&mut self, document: NewDocument) -> Result<(u64, bool), Refusal> {
         let NewDocument { expected, content, by, at_ms } = document;
         let current = self.current_version();
@@ -151,7 +153,7 @@ impl Documents {
         Ok((version, true))
     }
 
-    pub(super) fn stage_old(
+    pub(super) fn stage_rollback(
         &mut self,
         to: u64,
         expected: Option<u64>,
@@ -177,28 +179,34 @@ impl Documents {
         Ok(())
     }
 
-    /// The last number that was given.
+    /// Returns the last version number that was assigned.
     pub(super) fn last(&self) -> u64 {
         self.last
     }
 
-    /// From now on numbers are given that nobody gave who had these versions.
+    /// Skips ahead in the version numbers, to avoid those that the original cluster may have assigned since
+    /// this state was saved.
     pub(super) fn leave_old_numbers(&mut self) {
-        self.last = beyond(self.last, VERSIONS_LEFT);
+        self.last = next_multiple(self.last, RESTORE_VERSION_GAP);
     }
 
-    /// Puts other versions in the place of these. The newest of them is in force under a number beyond
-    /// `given`: if its own is not, it becomes a new version, too. `leaves_old`: as [`Self::leave_old_numbers`].
-    pub(super) fn replace(&mut self, versions: Vec<Arc<Version>>, given: u64, leaves_old: bool) {
+    /// Replaces the history with `versions`. If the newest of them is not numbered above `last_assigned`, it is also
+    /// added as a new version. With `skips_old_numbers`, [`Self::leave_old_numbers`] is called first.
+    pub(super) fn replace(
+        &mut self,
+        versions: Vec<Arc<Version>>,
+        last_assigned: u64,
+        skips_old_numbers: bool,
+    ) {
         if let Some(staged) = self.staged.take() {
             self.refused.push_back((staged.version, "a backup was restored".to_owned()));
         }
         self.versions = versions.into();
         self.last = self.last.max(self.current_version());
-        if leaves_old {
+        if skips_old_numbers {
             self.leave_old_numbers();
         }
-        if let Some(current) = self.current().filter(|current| current.version <= given) {
+        if let Some(current) = self.current().filter(|current| current.version <= last_assigned) {
             let again = Version { version: self.last + 1, ..Version::clone(current) };
             self.last += 1;
             self.versions.push_back(Arc::new(again));

@@ -1,29 +1,28 @@
-//! Which contents the gateway document has had, long after their texts are gone.
+//! The hashes of past gateway documents, retained much longer than their text.
 //!
-//! A node's own copy of the document may be old: what it should do with it depends on whether it was applied and replaced
-//! since. Invariants: a content is there with its last version; of more than [`CONTENTS_MAX`] those that ran longest ago are
-//! forgotten. Neighbours: `config` adds each version.
+//! A node uses them to detect that its local gateway file is stale, because that file was applied once and
+//! has been replaced since. Beyond [`CONTENTS_MAX`] hashes, the least recently active ones are evicted.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Contents that are remembered, at 20 bytes each.
+/// Maximum number of document hashes, which take about 20 bytes each.
 const CONTENTS_MAX: usize = 10_000;
 
-/// The last version of each content, by the first half of its SHA-256.
+/// Maps the first half of a document's SHA-256 to the last version with that content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Contents(BTreeMap<u128, u64>);
+pub(crate) struct DocumentHashes(BTreeMap<u128, u64>);
 
-/// None: it is no hash.
+/// Parses the first half of a hexadecimal SHA-256. Returns `None` if the text is malformed.
 fn key(sha256: &str) -> Option<u128> {
     u128::from_str_radix(sha256.get(..32)?, 16).ok()
 }
 
-// === impl Contents ===
+// === impl DocumentHashes ===
 
-impl Contents {
-    /// This version has the content with this hash, in hexadecimal.
+impl DocumentHashes {
+    /// Records that the content of `version` has the hexadecimal hash `sha256`.
     pub(super) fn note(&mut self, sha256: &str, version: u64) {
         let Some(key) = key(sha256) else { return };
         self.0.insert(key, version);
@@ -45,8 +44,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_contents_are_remembered_with_their_last_version() {
-        let mut contents = Contents::default();
+    fn the_least_recently_active_hash_is_evicted() {
+        let mut contents = DocumentHashes::default();
         let sha256 = |number: u64| format!("{number:064x}").chars().rev().collect::<String>();
         for version in 1..=CONTENTS_MAX as u64 {
             contents.note(&sha256(version), version);

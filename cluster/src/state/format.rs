@@ -1,20 +1,22 @@
-//! Which formats there are, and which one the cluster writes.
+//! The versions of the wire and disk format.
 //!
-//! Every encoding begins with the number of its format. A build reads [`OLDEST`] to [`FORMAT`]; the cluster writes
-//! the one that is in its state, which every member understands and which only ever rises (`membership::upgrade` says
-//! when). Invariants: a command or an outcome keeps its encoding for ever, what is new is a new variant of a
-//! new format ([`Command::format`]); it is proposed only once the cluster's format allows it. What a command does changes
-//! only with the format in the state, too: two builds with one log hold equal bytes.
+//! Every encoded value begins with its format number. A build reads the formats from [`OLDEST`] to
+//! [`FORMAT`]. The cluster writes the format that is recorded in its state, which every member supports and
+//! which only increases (see `membership::upgrade`).
+//!
+//! The encoding of a command or an outcome never changes. A new feature is a new variant in a new format
+//! ([`Command::format`]), and is proposed only once the cluster uses that format. The effect of a command may
+//! also change only with the format, so that two builds compute identical states from the same log.
 //!
 //! Release 0.1.0 has format 4, 0.2.0 has format 5, and 0.3.0 has format 6.
 //!
-//! | format | what is new |
+//! | format | additions |
 //! |---|---|
-//! | 2 | the first that a build of today reads |
-//! | 3 | [`Command::RaiseFormat`]: the cluster's format itself; a restored document does not come into force under a number that was refused |
-//! | 4 | [`Command::Lease`], and the leases of budgets in the state |
-//! | 5 | [`Command::RegisterLimited`], and who registered what in the state |
-//! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`], and who is held back in the state; the contents that the document has had; the chain over all entries, and its lineage; which instances near the nodes were there before; [`Command::Seal`], and the secrets in the state; [`Command::Check`], and the checks in the state; leases of [`ANY_BUDGET`] |
+//! | 2 | the oldest supported format |
+//! | 3 | [`Command::RaiseFormat`]; a restored document never reuses a refused version number |
+//! | 4 | [`Command::Lease`] and budget leases |
+//! | 5 | [`Command::RegisterLimited`] and the registrar of each instance |
+//! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
 //! | 7 | no command yet. Everything that the next release adds shares this number |
 //! | 8 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
@@ -26,7 +28,7 @@ use super::{
 /// The newest format that this build understands.
 pub const FORMAT: u8 = if cfg!(feature = "next-format") { 8 } else { 7 };
 
-/// The oldest format that this build reads, and the one in which every cluster begins. What is older was never
+/// The oldest format that this build reads, and the initial format of every cluster. Older formats were never
 /// released.
 pub const OLDEST: u8 = 2;
 
@@ -43,18 +45,19 @@ impl Default for Format {
     }
 }
 
-fn is_of_any_budget(grant: &Grant) -> bool {
+fn has_wildcard_lease(grant: &Grant) -> bool {
     grant.parts.iter().any(|(budget, _)| **budget == *ANY_BUDGET)
 }
 
 impl Command {
-    /// The format in which this command came: where it is not in force yet, it is not proposed.
+    /// Returns the format that introduced this command. The command must not be proposed while the cluster
+    /// uses an older format.
     #[must_use]
     pub fn format(&self) -> u8 {
         match self {
             Self::Once { command, .. } => command.format(),
             Self::RaiseFormat { to } => *to,
-            Self::Lease(grants) if grants.iter().any(is_of_any_budget) => ANY_BUDGET_SINCE,
+            Self::Lease(grants) if grants.iter().any(has_wildcard_lease) => ANY_BUDGET_SINCE,
             Self::Lease(_) => 4,
             Self::RegisterLimited { .. } => 5,
             Self::DeregisterEpoch { .. } | Self::HoldBack { .. } | Self::Release { .. } => 6,
@@ -77,13 +80,14 @@ impl Command {
         }
     }
 
-    /// What it is written as in `format`: the newest command that does the same. So far none took another's place.
+    /// Converts the command to its newest equivalent in the given format. No command has been superseded so
+    /// far.
     #[cfg(not(feature = "next-format"))]
     pub(crate) fn written_in(self, _format: u8) -> Self {
         self
     }
 
-    /// What it is written as in `format`: the newest command that does the same.
+    /// Converts the command to its newest equivalent in `format`.
     #[cfg(feature = "next-format")]
     pub(crate) fn written_in(self, format: u8) -> Self {
         match self {

@@ -1,70 +1,72 @@
-//! Why instances are held back: they stay registered and get no new requests.
+//! Holds, which keep an instance registered but stop new requests to it.
 //!
-//! Whatever holds an instance back is a [`HoldReason`] here, so that one place says whether it serves. Invariants: a reason
-//! ends by itself or by whoever gave it, and no other ends with it; it belongs to the id, through new registrations, but for
-//! [`HoldReason::AddressTaken`] and [`HoldReason::CheckFailed`], and one with a note ends with its instance; of the ids that nobody has, [`ABSENT_MAX`] are remembered. Neighbours: `registry` keeps what shows of it in each instance.
+//! Every cause is a [`HoldReason`], so that this module alone decides whether an instance is held back. Each
+//! hold expires or is released independently of the others. A hold belongs to the instance id and survives a
+//! new registration, except for [`HoldReason::AddressTaken`] and [`HoldReason::CheckFailed`]. A maintenance
+//! hold, which has a note, ends when its instance is removed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-/// Ids without an instance that are remembered; of more, the one that was registered longest ago is forgotten.
+/// Maximum number of unregistered ids whose holds are retained. At the limit, the least recently registered
+/// id is evicted.
 const ABSENT_MAX: usize = 10_000;
 
 /// Why an instance gets no new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum HoldReason {
-    /// An operator disabled it.
+    /// An operator has disabled the instance.
     Disabled,
-    /// Another service has registered its address since it was last heard from: containers hand addresses on. A heartbeat
-    /// says that both are there.
+    /// Another service has registered the same address since the instance's last heartbeat, as happens when
+    /// container addresses are reused. The next heartbeat releases the hold.
     AddressTaken,
-    /// One of its checks is critical.
+    /// One of the instance's checks is critical.
     CheckFailed,
 }
 
-/// That an instance is held back, as readers see it.
+/// Describes why an instance gets no new requests, and until when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hold {
-    /// The first of its reasons.
+    /// The reason for the hold. If several apply, this is the first in the order of [`HoldReason`].
     pub reason: HoldReason,
-    /// When that one ends by the wall clock of whoever gave it, in milliseconds since 1970: shown, never computed with.
+    /// When the hold expires, as the proposer's Unix time in milliseconds. It is for display only.
     pub until_ms: Option<u64>,
 }
 
-/// Since when a reason holds, and until when.
+/// The start and the end of one hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Span {
-    /// On the log clock.
+struct HoldPeriod {
+    /// When the hold began, on the log clock.
     since_ms: u64,
-    end: Option<End>,
-    /// Why, for people: of an instance that has disabled itself as Consul's clients do.
+    end: Option<HoldExpiry>,
+    /// The reason that a Consul client gave for maintenance mode.
     note: Option<Arc<str>>,
 }
 
-/// When a reason ends by itself.
+/// The expiry time of a hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct End {
-    /// On the log clock.
+pub(super) struct HoldExpiry {
+    /// The expiry time on the log clock.
     pub(super) end_ms: u64,
-    /// See [`Hold::until_ms`].
+    /// The expiry time as Unix time, for display only.
     pub(super) until_ms: u64,
 }
 
-/// All reasons, by id.
+/// All holds, by instance id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Held {
-    reasons: BTreeMap<Arc<str>, BTreeMap<HoldReason, Span>>,
-    /// The ids that no instance has, and the epoch of the last one.
+pub(crate) struct Holds {
+    reasons: BTreeMap<Arc<str>, BTreeMap<HoldReason, HoldPeriod>>,
+    /// The held ids that are not registered, each with the epoch of its last registration.
     absent: BTreeMap<Arc<str>, u64>,
-    /// When to look for what ends, on the log clock.
+    /// The earliest time at which a hold may expire, on the log clock.
     next_end_ms: Option<u64>,
 }
 
 // === impl HoldReason ===
 
 impl HoldReason {
-    /// As the admin API names it.
+    /// Returns the name of the reason in the admin API.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -75,10 +77,10 @@ impl HoldReason {
     }
 }
 
-// === impl Held ===
+// === impl Holds ===
 
-impl Held {
-    /// What shows of the reasons to hold `id` back.
+impl Holds {
+    /// Returns the first hold on the instance `id`, which is the one that readers see.
     pub(super) fn of(&self, id: &str) -> Option<Hold> {
         let (reason, span) = self.reasons.get(id)?.first_key_value()?;
         Some(Hold { reason: *reason, until_ms: span.end.map(|end| end.until_ms) })
@@ -88,24 +90,24 @@ impl Held {
         self.reasons.keys()
     }
 
-    /// Gives a reason, or another end to one that is there.
-    pub(super) fn add(&mut self, id: Arc<str>, reason: HoldReason, since_ms: u64, end: Option<End>) {
+    /// Adds a hold, replacing an existing hold with the same reason.
+    pub(super) fn add(&mut self, id: Arc<str>, reason: HoldReason, since_ms: u64, end: Option<HoldExpiry>) {
         self.next_end_ms = self.next_end_ms.into_iter().chain(end.map(|end| end.end_ms)).min();
-        self.reasons.entry(id).or_default().insert(reason, Span { since_ms, end, note: None });
+        self.reasons.entry(id).or_default().insert(reason, HoldPeriod { since_ms, end, note: None });
     }
 
-    /// Disables an instance for as long as it is there.
-    pub(super) fn add_noted(&mut self, id: Arc<str>, since_ms: u64, note: Arc<str>) {
-        let span = Span { since_ms, end: None, note: Some(note) };
+    /// Puts an instance into maintenance mode, which lasts until the instance is removed.
+    pub(super) fn add_maintenance(&mut self, id: Arc<str>, since_ms: u64, note: Arc<str>) {
+        let span = HoldPeriod { since_ms, end: None, note: Some(note) };
         self.reasons.entry(id).or_default().insert(HoldReason::Disabled, span);
     }
 
-    /// What [`Self::add_noted`] was told.
+    /// Returns the maintenance note of an instance.
     pub(super) fn note(&self, id: &str) -> Option<Arc<str>> {
         self.reasons.get(id)?.get(&HoldReason::Disabled)?.note.clone()
     }
 
-    /// Takes a reason back; false: it was not there.
+    /// Removes a hold and returns whether it existed.
     pub(super) fn remove(&mut self, id: &str, reason: HoldReason) -> bool {
         let Some(reasons) = self.reasons.get_mut(id) else { return false };
         let was_there = reasons.remove(&reason).is_some();
@@ -116,13 +118,13 @@ impl Held {
         was_there
     }
 
-    /// Whether the reason was there before `heard_ms`.
-    pub(super) fn is_older(&self, id: &str, reason: HoldReason, heard_ms: u64) -> bool {
+    /// Returns whether the hold began before `received_ms`.
+    pub(super) fn is_older(&self, id: &str, reason: HoldReason, received_ms: u64) -> bool {
         let span = self.reasons.get(id).and_then(|reasons| reasons.get(&reason));
-        span.is_some_and(|span| span.since_ms < heard_ms)
+        span.is_some_and(|span| span.since_ms < received_ms)
     }
 
-    /// Leaves only what belongs to ids, whoever has them.
+    /// Drops the holds that apply to one registration only, and retains those that belong to the id.
     pub(super) fn without_registrations(mut self) -> Self {
         let ids: Vec<_> = self.ids().cloned().collect();
         for id in ids {
@@ -132,7 +134,7 @@ impl Held {
         self
     }
 
-    /// Ends what is over; returns the ids that had it.
+    /// Removes the expired holds and returns the ids of their instances.
     pub(super) fn expire(&mut self, now_ms: u64) -> Vec<Arc<str>> {
         if self.next_end_ms.is_none_or(|end_ms| end_ms > now_ms) {
             return Vec::new();
@@ -149,13 +151,13 @@ impl Held {
         over.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// An instance has this id again.
-    pub(super) fn note_present(&mut self, id: &str) {
+    /// Records that an instance with this id is registered again.
+    pub(super) fn mark_registered(&mut self, id: &str) {
         self.absent.remove(id);
     }
 
-    /// No instance has this id any more; the last one was of this epoch.
-    pub(super) fn note_absent(&mut self, id: &Arc<str>, epoch: u64) {
+    /// Records that the instance `id` was removed. `epoch` identifies its last registration.
+    pub(super) fn mark_unregistered(&mut self, id: &Arc<str>, epoch: u64) {
         if self.note(id).is_some() {
             self.remove(id, HoldReason::Disabled);
         }
@@ -178,15 +180,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_ids_that_nobody_has_the_oldest_are_forgotten() {
-        let mut held = Held::default();
+    fn holds_of_the_oldest_unregistered_ids_are_evicted() {
+        let mut held = Holds::default();
         let id = |number: usize| Arc::from(format!("i{number}"));
         for number in 0..ABSENT_MAX + 3 {
             held.add(id(number), HoldReason::Disabled, 0, None);
         }
-        // The first one lives.
+        // Instance 0 stays registered.
         for number in 1..ABSENT_MAX + 3 {
-            held.note_absent(&id(number), number as u64);
+            held.mark_unregistered(&id(number), number as u64);
         }
         let is_held = |number: usize| held.of(&id(number)).is_some();
         assert_eq!([0, 1, 2, 3].map(is_held), [true, false, false, true]);

@@ -1,9 +1,8 @@
-//! The chain at a few entries of each term, kept for much longer than the log.
+//! Checkpoints of the rolling log hash, retained much longer than the log.
 //!
-//! Job: [`Lineage`] tells whether one replica's state grew out of another's when their logs have no entry in common any more.
-//! Disks that were put back go their own way with an election, so the marks are dense at the beginning of a term, and ever
-//! rarer after it. Invariant: replicas that applied the same entries have the same marks. Neighbours: `raft::calls` refuses a
-//! snapshot of another lineage, `node::comparison` finds whose is the majority's.
+//! [`Lineage`] shows whether one replica's state descends from another's, even if their logs no longer
+//! overlap. Nodes with restored disks diverge at an election, so checkpoints are dense at the start of a term
+//! and exponentially sparser afterwards. Replicas that applied the same entries have the same checkpoints.
 
 use std::collections::VecDeque;
 
@@ -11,20 +10,21 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeId;
 
-/// So many entries of a term are all marked: the same node may lead the same term in two lineages, with the same first ticks.
+/// The number of entries at the start of a term that all get a checkpoint. One is not enough, because
+/// diverged histories can have the same leader, term and first ticks.
 const DENSE_ENTRIES: u64 = 16;
 
-/// Enough for a hundred long terms, in some 50 KiB.
-const MARKS_MAX: usize = 4096;
+/// Maximum number of hash checkpoints. They cover a hundred long terms in about 50 KiB.
+const CHECKPOINTS_MAX: usize = 4096;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lineage {
     /// The term and the leader of the last entry.
     leader: (u64, NodeId),
-    /// The index of that leader's first entry.
-    led_from: u64,
-    /// Index and chain, in the order of the log.
-    marks: VecDeque<(u64, u64)>,
+    /// The log index of the current leader's first entry.
+    term_start: u64,
+    /// Pairs of log index and rolling hash, in log order.
+    checkpoints: VecDeque<(u64, u64)>,
 }
 
 // === impl Lineage ===
@@ -32,20 +32,21 @@ pub(crate) struct Lineage {
 impl Lineage {
     pub(super) fn extend(&mut self, leader: (u64, NodeId), index: u64, chain: u64) {
         if self.leader != leader {
-            (self.leader, self.led_from) = (leader, index);
+            (self.leader, self.term_start) = (leader, index);
         }
-        let place = index.saturating_sub(self.led_from);
-        if place < DENSE_ENTRIES || place.is_power_of_two() {
-            if self.marks.len() == MARKS_MAX {
-                self.marks.pop_front();
+        let offset = index.saturating_sub(self.term_start);
+        if offset < DENSE_ENTRIES || offset.is_power_of_two() {
+            if self.checkpoints.len() == CHECKPOINTS_MAX {
+                self.checkpoints.pop_front();
             }
-            self.marks.push_back((index, chain));
+            self.checkpoints.push_back((index, chain));
         }
     }
 
-    /// The chain at the last mark up to `index`, which was applied; none: that is too long ago.
+    /// Returns the hash of the last checkpoint at or before the applied entry `index`, or `None` if that
+    /// checkpoint was evicted.
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
-        self.marks.iter().rfind(|(marked, _)| *marked <= index).map(|(_, chain)| *chain)
+        self.checkpoints.iter().rfind(|(marked, _)| *marked <= index).map(|(_, chain)| *chain)
     }
 }
 
@@ -54,14 +55,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_beginning_of_each_term_is_remembered_and_the_oldest_terms_are_not() {
+    fn checkpoints_are_dense_at_the_start_of_a_term_and_the_oldest_are_evicted() {
         let mut lineage = Lineage::default();
         (0..2000).for_each(|index| lineage.extend((1 + index / 1000, 1), index, index));
         assert_eq!(
             [15, 31, 999, 1003, 1999].map(|index| lineage.at(index)),
             [15, 16, 512, 1003, 1512].map(Some)
         );
-        (2000..2000 + MARKS_MAX as u64).for_each(|index| lineage.extend((index, 1), index, index));
+        (2000..2000 + CHECKPOINTS_MAX as u64).for_each(|index| lineage.extend((index, 1), index, index));
         assert_eq!([1999, 2000].map(|index| lineage.at(index)), [None, Some(2000)]);
     }
 }

@@ -1,7 +1,7 @@
-//! Which node ids were ever given: an id is never used twice.
+//! The record of all node ids that were ever assigned, so that no id is used twice.
 //!
-//! Who votes is the Raft group's own record (`raft`); this one remembers the dead as well, so that a disk that
-//! was wiped, or a backup of one, cannot come back as somebody it is not.
+//! Raft's own membership lists the current voters. This record also includes removed nodes, so that a node
+//! with a wiped or restored disk cannot return under the wrong identity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,13 +15,13 @@ use super::{
 /// Every node that was ever admitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    admitted: BTreeMap<NodeId, Admitted>,
-    /// Those that were taken out for good.
+    admitted: BTreeMap<NodeId, AdmittedNode>,
+    /// The nodes that were removed permanently.
     retired: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Admitted {
+struct AdmittedNode {
     name: String,
     incarnation: u64,
 }
@@ -35,41 +35,41 @@ impl Members {
         self.admitted.iter().find(|(_, node)| node.incarnation == incarnation).map(|(id, _)| *id)
     }
 
-    /// Every id that was ever given.
+    /// Iterates over all node ids that were ever assigned.
     pub fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.admitted.keys().copied()
     }
 
-    /// Whether this id was ever given.
+    /// Returns whether this node id was ever assigned.
     #[must_use]
     pub fn knows(&self, id: NodeId) -> bool {
         self.admitted.contains_key(&id)
     }
 
-    /// Whether this node is one of them: it was admitted, and not taken out.
+    /// Returns whether the node was admitted and has not been removed.
     #[must_use]
     pub fn has(&self, id: NodeId) -> bool {
         self.knows(id) && !self.is_retired(id)
     }
 
-    /// How many there are.
+    /// Returns the number of current members.
     #[must_use]
     pub fn count(&self) -> usize {
         self.admitted.len() - self.retired.len()
     }
 
-    /// Whether this node was taken out for good.
+    /// Returns whether the node was removed permanently.
     #[must_use]
     pub fn is_retired(&self, id: NodeId) -> bool {
         self.retired.contains(&id)
     }
 
-    /// Those that were taken out for good.
+    /// Iterates over the nodes that were removed permanently.
     pub fn retired(&self) -> impl Iterator<Item = NodeId> {
         self.retired.iter().copied()
     }
 
-    /// Takes a node out for good; again changes nothing.
+    /// Removes a node permanently. The call is idempotent.
     pub(super) fn retire(&mut self, id: NodeId) -> Result<(), Refusal> {
         if !self.knows(id) {
             return Err(Refusal::UnknownNode { node: id });
@@ -88,7 +88,7 @@ impl Members {
         if id == 0 || self.admitted.contains_key(&id) {
             return Err(Refusal::UsedNode { node: id });
         }
-        self.admitted.insert(id, Admitted { name, incarnation });
+        self.admitted.insert(id, AdmittedNode { name, incarnation });
         Ok(id)
     }
 }

@@ -1,9 +1,9 @@
-//! The replicated state: what every node computes alike from the same log.
+//! The replicated state machine.
 //!
-//! Job: [`State::apply`] decides what a [`Command`] does; everything else carries it there and back.
-//! Invariants: no clock, no randomness, no files, sockets, threads or floats, and no map without an order, so
-//! that two nodes with one log hold equal bytes. Time enters as data (`clock`). A refusal is an outcome.
-//! Neighbours: `raft` calls `apply` in the order of the log; `handle` reads.
+//! The Raft layer calls [`State::apply`] with each [`Command`] in log order. Two nodes with the same log must
+//! hold byte-identical states, so this module uses no system clock, randomness, I/O, threads, floats or
+//! unordered maps. Time comes from the log itself ([`LogClock`]). A command that cannot be executed yields a
+//! [`Refusal`] as its outcome.
 
 mod budget;
 mod chain;
@@ -42,9 +42,9 @@ pub use command::{
     RestoreStep, Seal,
 };
 pub use config::{Documents, Fate, HISTORY};
-pub(crate) use contents::Contents;
+pub(crate) use contents::DocumentHashes;
 pub use format::{FORMAT, OLDEST, SEALED_SINCE};
-pub(crate) use held::Held;
+pub(crate) use held::Holds;
 pub use held::{Hold, HoldReason};
 pub(crate) use lineage::Lineage;
 pub use members::Members;
@@ -55,56 +55,57 @@ pub use types::{Instance, NodeId, Version};
 pub use uploads::PART_BYTES;
 
 use self::{
-    chain::Chain,
+    chain::LogHash,
     format::Format,
-    held::End,
-    once::{KeptOutcomes, completed, slimmed},
-    registry::{INSTANCES_MAX, Kept, KeptChecks, RegisteredBy, Replaced},
-    restore::{GatheredChecks, RestoreProgress, Restores},
+    held::HoldExpiry,
+    once::{OutcomeCache, restore_labels, strip_labels},
+    registry::{ChecksSnapshot, INSTANCES_MAX, RegisteredBy, RegistrySnapshot, Replaced},
+    restore::{RestoreProgress, RestoredChecks, Restores},
     uploads::Uploads,
 };
 
 /// Everything the cluster agrees on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// Counts the changes that a reader can see, from 1: `X-Gogate-Index`.
+    /// The number of changes visible to readers. The admin API reports it as `X-Gogate-Index`.
     index: u64,
     clock: LogClock,
     registry: Registry,
     documents: Documents,
     members: Members,
-    outcomes: KeptOutcomes,
+    outcomes: OutcomeCache,
     uploads: Uploads,
     restores: Restores,
-    /// Not among its bytes: it is the format in which they are written.
+    /// The cluster's storage format. It is stored as the first byte of a snapshot, not as a field.
     #[serde(skip)]
     format: Format,
-    /// Written from format 4 on, behind all else.
+    /// The budget leases. They have their own snapshot section since format 4.
     #[serde(skip)]
     budgets: Budgets,
-    /// Begins with format 6, and is written from then on.
+    /// The rolling hash of the log, computed and stored since format 6.
     #[serde(skip)]
-    chain: Chain,
-    /// As `chain`.
+    chain: LogHash,
+    /// Checkpoints of the rolling log hash, computed and stored since format 6.
     #[serde(skip)]
     lineage: Lineage,
-    /// Service and address of instances near the nodes that were there when format 6 began; written from then on.
+    /// The service and address of each loopback instance that existed at the upgrade to format 6.
     #[serde(skip)]
-    former: Former,
-    /// Written from format 6 on. Its changes have no index: no reader of the registry or the document sees them.
+    legacy_loopback: LegacyLoopback,
+    /// The encrypted secrets, stored since format 6. Changing them does not advance `index`, because watchers
+    /// do not see secrets.
     #[serde(skip)]
     sealed: Sealed,
-    /// Deregistrations since format 8; written from that one on.
+    /// The number of deregistrations since the upgrade to format 8.
     #[cfg(feature = "next-format")]
     #[serde(skip)]
     counted: u64,
 }
 
-/// See [`State::was_there`].
-pub(crate) type Former = BTreeSet<(Arc<str>, Arc<str>)>;
+/// The services and addresses of loopback instances that predate format 6. See [`State::was_there`].
+pub(crate) type LegacyLoopback = BTreeSet<(Arc<str>, Arc<str>)>;
 
-/// Instances that it has at most.
-const FORMER_MAX: usize = 10_000;
+/// Maximum number of loopback instances that are recorded at the upgrade to format 6.
+const LEGACY_LOOPBACK_MAX: usize = 10_000;
 
 /// A copy of [`State`] for serialization only; its bytes deserialize as a `State`. Applying entries is blocked while the copy is
 /// made, so it leaves out the indexes. Keep the fields in the same order as in `State`.
@@ -114,10 +115,10 @@ const FORMER_MAX: usize = 10_000;
 pub struct Frozen {
     index: u64,
     clock: LogClock,
-    registry: Kept,
+    registry: RegistrySnapshot,
     documents: Documents,
     members: Members,
-    outcomes: KeptOutcomes,
+    outcomes: OutcomeCache,
     uploads: Uploads,
     restores: Restores,
     #[serde(skip)]
@@ -125,13 +126,13 @@ pub struct Frozen {
     #[serde(skip)]
     budgets: Budgets,
     #[serde(skip)]
-    held: Held,
+    held: Holds,
     #[serde(skip)]
-    chain: Chain,
+    chain: LogHash,
     #[serde(skip)]
     lineage: Lineage,
     #[serde(skip)]
-    former: Former,
+    legacy_loopback: LegacyLoopback,
     #[serde(skip)]
     sealed: Sealed,
     #[cfg(feature = "next-format")]
@@ -139,72 +140,75 @@ pub struct Frozen {
     counted: u64,
 }
 
-/// Something a reader can see changed, at `index`.
+/// A change of the state that is visible to watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Where it stands in the order of all changes.
+    /// The position of this change in the sequence of all changes.
     pub index: u64,
-    /// What changed.
+    /// The type and the subject of the change.
     pub kind: ChangeKind,
 }
 
-/// What changed.
+/// The type and the subject of a [`Change`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChangeKind {
     /// A new instance.
     Registered(Arc<Instance>),
-    /// An instance was replaced by one of the same id; `was` tells which service lost it.
+    /// An instance was replaced by one with the same id, possibly in another service, or its hold changed.
     Updated {
-        /// What it was.
+        /// The instance before the change.
         was: Arc<Instance>,
-        /// What it is.
+        /// The instance after the change.
         now: Arc<Instance>,
     },
     /// An instance was removed.
     Deregistered(Arc<Instance>),
-    /// An instance was not heard from in time.
+    /// An instance expired because it sent no heartbeat within its TTL.
     Expired(Arc<Instance>),
-    /// What only readers of checks can see changed of an instance, which may have expired: see [`Listed`].
+    /// Only the health-check view ([`Listed`]) of an instance changed. The instance may already have expired.
     Checked(Arc<Instance>),
-    /// The document's current version.
+    /// This document version was activated.
     Document(u64),
-    /// A version waits for the nodes to say whether they can run it.
+    /// This document version was staged, so the nodes must check whether they can run it.
     Staged(u64),
-    /// A version that was staged never runs.
+    /// This staged document version was discarded.
     Refused(u64),
     /// Everything may have changed: a snapshot was installed, or a backup restored.
     Reset,
 }
 
-/// The changes that a cluster may have made after a backup are fewer. Programs that read numbers as floats have them exactly for
-/// the first 9,000 restores.
-const INDEXES_LEFT: u64 = 1_000_000_000_000;
+/// How far a restore advances the change index, to avoid the indexes that the old cluster used after the
+/// backup. Clients that parse numbers as floats still get exact indexes for the first 9,000 restores.
+const RESTORE_INDEX_GAP: u64 = 1_000_000_000_000;
 
-/// The next multiple of `step`.
-fn beyond(number: u64, step: u64) -> u64 {
+/// Returns the smallest multiple of `step` that is greater than `number`.
+fn next_multiple(number: u64, step: u64) -> u64 {
     (number / step).saturating_add(1).saturating_mul(step)
 }
 
 // === impl State ===
 
 impl State {
-    /// Carries out one command. `since_tick_ms` is the leader's time since its last tick when it took the
-    /// command in, so that a life counted from now is not counted from the tick.
+    /// Executes one command and appends its visible effects to `changes`. `since_tick_ms` is the time between
+    /// the leader's last tick and its receipt of the command, so that a TTL starts at the command and not at
+    /// the tick.
     ///
-    /// Must not fail: whatever cannot be done is refused. Called in the order of the log, by one thread.
+    /// This never fails, because an impossible command yields a refusal. One thread calls it, in log order.
     pub fn apply(&mut self, command: Command, since_tick_ms: u64, changes: &mut Vec<Change>) -> Outcome {
         let now_ms = self.clock.at(since_tick_ms);
         match command {
             Command::Tick { elapsed_ms, heartbeats } => {
                 let now_ms = self.clock.advance(elapsed_ms);
-                // A tick that carries heartbeats only was taken in some time after the last one that carried time.
-                let heard_ms = self.clock.at(since_tick_ms);
+                // A tick with only heartbeats does not advance the clock, so add the time since the last tick
+                // that did.
+                let received_ms = self.clock.at(since_tick_ms);
                 for heartbeat in &heartbeats {
-                    if let Some((was, now)) = self.registry.renew(heartbeat, heard_ms) {
+                    if let Some((was, now)) = self.registry.renew(heartbeat, received_ms) {
                         self.change(ChangeKind::Updated { was, now }, changes);
                     }
                 }
-                // One without time is followed by more heartbeats, which may be of what is overdue.
+                // A tick without elapsed time is followed by more heartbeats, which may renew overdue
+                // instances.
                 let may_expire = elapsed_ms > 0 || self.format() < 6;
                 let expired =
                     if may_expire { self.registry.expire(now_ms, self.format()) } else { Vec::new() };
@@ -212,17 +216,17 @@ impl State {
                     self.change(ChangeKind::Expired(instance), changes);
                 }
                 if may_expire {
-                    let effects = self.registry.end_checks(now_ms);
-                    self.show(effects, changes);
+                    let effects = self.registry.expire_checks(now_ms);
+                    self.publish_effects(effects, changes);
                 }
-                for (was, now) in self.registry.end_holds(now_ms) {
+                for (was, now) in self.registry.expire_holds(now_ms) {
                     self.change(ChangeKind::Updated { was, now }, changes);
                 }
-                self.outcomes.forget(now_ms);
-                self.uploads.forget(now_ms);
-                self.restores.forget(now_ms);
-                if !self.restores.is_under_way() {
-                    self.sealed.forget_restore();
+                self.outcomes.expire(now_ms);
+                self.uploads.expire(now_ms);
+                self.restores.expire(now_ms);
+                if !self.restores.is_in_progress() {
+                    self.sealed.discard_restore();
                 }
                 self.budgets.expire(now_ms, |node| self.members.is_retired(node));
                 Outcome::Ticked
@@ -239,27 +243,27 @@ impl State {
                 self.deregister(id, changes)
             }
             Command::HoldBack { id, reason, for_ms, at_ms } => {
-                let end = for_ms.map(|for_ms| End {
+                let end = for_ms.map(|for_ms| HoldExpiry {
                     end_ms: now_ms.saturating_add(for_ms),
                     until_ms: at_ms.saturating_add(for_ms),
                 });
                 let held = self.registry.hold_back(id, reason, now_ms, end);
-                self.held(held, changes)
+                self.hold_outcome(held, changes)
             }
             Command::Release { id, reason } => {
                 let released = self.registry.release(id, reason);
-                self.held(released, changes)
+                self.hold_outcome(released, changes)
             }
             Command::PutDocument(document) => {
                 let staged = self.documents.stage(document);
-                self.staged(staged, changes)
+                self.staging_outcome(staged, changes)
             }
             Command::RollbackDocument { to, expected, by, at_ms } => {
-                let staged = self.documents.stage_old(to, expected, by, at_ms);
-                self.staged(staged, changes)
+                let staged = self.documents.stage_rollback(to, expected, by, at_ms);
+                self.staging_outcome(staged, changes)
             }
             Command::StorePart { upload, part, bytes } => {
-                self.uploads.keep(upload, part, bytes, now_ms);
+                self.uploads.insert(upload, part, bytes, now_ms);
                 Outcome::Stored
             }
             Command::PutUploaded { upload, parts, document } => {
@@ -268,25 +272,25 @@ impl State {
                 let staged = content.ok_or(Refusal::UploadGone).and_then(|content| {
                     self.documents.stage(NewDocument { content: content.into(), ..document })
                 });
-                self.staged(staged, changes)
+                self.staging_outcome(staged, changes)
             }
             Command::ActivateDocument { version } => {
                 let activated = self.documents.activate(version);
-                self.remember_contents();
-                self.decided(activated, version, ChangeKind::Document(version), changes)
+                self.record_document_hashes();
+                self.activation_outcome(activated, version, ChangeKind::Document(version), changes)
             }
             Command::RefuseDocument { version, reason } => {
                 let refused = self.documents.refuse(version, reason);
-                self.decided(refused, version, ChangeKind::Refused(version), changes)
+                self.activation_outcome(refused, version, ChangeKind::Refused(version), changes)
             }
             Command::Once { key, fingerprint, command } => {
-                if let Some(known) = self.outcomes.get(&key, fingerprint) {
-                    return completed(known, *command);
+                if let Some(cached) = self.outcomes.get(&key, fingerprint) {
+                    return restore_labels(cached, *command);
                 }
                 let is_limited = matches!(*command, Command::RegisterLimited { .. });
                 let outcome = self.apply(*command, since_tick_ms, changes);
-                let kept = if is_limited { slimmed(&outcome) } else { outcome.clone() };
-                self.outcomes.keep(key, fingerprint, kept, self.clock.at(since_tick_ms));
+                let cached = if is_limited { strip_labels(&outcome) } else { outcome.clone() };
+                self.outcomes.insert(key, fingerprint, cached, self.clock.at(since_tick_ms));
                 outcome
             }
             Command::AdmitNode(node) => match self.members.admit(node) {
@@ -300,14 +304,15 @@ impl State {
             },
             Command::RaiseFormat { to } => {
                 if self.format() < 6 && to >= 6 {
-                    self.former = self.registry.unchecked_near().take(FORMER_MAX).collect();
+                    self.legacy_loopback =
+                        self.registry.unchecked_loopback().take(LEGACY_LOOPBACK_MAX).collect();
                 }
                 self.format = self.format.max(Format(to));
                 if self.format() >= 6 {
-                    // Clients take 0 for none, and would not wait for the first change.
+                    // Clients treat index 0 as "no index", and would not wait for the first change.
                     self.index = self.index.max(1);
                 }
-                self.remember_contents();
+                self.record_document_hashes();
                 Outcome::Raised { format: self.format() }
             }
             Command::Lease(mut grants) => {
@@ -328,7 +333,7 @@ impl State {
         }
     }
 
-    /// Notes that all commands of an entry were applied, whose [`digest`] this is.
+    /// Extends the rolling log hash with an entry's [`digest`], after all commands of the entry were applied.
     pub(crate) fn link(&mut self, leader: (u64, NodeId), log_index: u64, entry: &[u8; 32]) {
         if self.format() >= 6 {
             self.chain.extend(entry, self.index);
@@ -340,9 +345,9 @@ impl State {
         &self.lineage
     }
 
-    /// All that was applied, as one number; none: the cluster's format does not have it yet.
+    /// Returns the rolling hash of the applied log, or `None` before format 6.
     pub(crate) fn chain(&self) -> Option<u64> {
-        (self.chain != Chain::default()).then_some(self.chain.0)
+        (self.chain != LogHash::default()).then_some(self.chain.0)
     }
 
     fn register(
@@ -365,7 +370,7 @@ impl State {
             ..6 => Vec::new(),
             6.. => self.registry.take_address(was.as_deref().or(lapsed.as_deref()), &now, now_ms),
         };
-        // An outcome is about the registration, and reads alike wherever it was written.
+        // The hold is not serialized, so omit it here to make local and forwarded outcomes equal.
         let instance = match now.held {
             None => now.clone(),
             Some(_) => Arc::new(Instance { held: None, ..Instance::clone(&now) }),
@@ -394,17 +399,25 @@ impl State {
         }
     }
 
-    fn held(&mut self, result: Result<Option<Replaced>, Refusal>, changes: &mut Vec<Change>) -> Outcome {
+    fn hold_outcome(
+        &mut self,
+        result: Result<Option<Replaced>, Refusal>,
+        changes: &mut Vec<Change>,
+    ) -> Outcome {
         match result {
             Err(refusal) => return Outcome::Refused(refusal),
             Ok(Some((was, now))) => self.change(ChangeKind::Updated { was, now }, changes),
-            // It is held back, or not, for other reasons as well.
+            // The hold that readers see is unchanged.
             Ok(None) => {}
         }
         Outcome::Held { index: self.index }
     }
 
-    fn staged(&mut self, result: Result<(u64, bool), Refusal>, changes: &mut Vec<Change>) -> Outcome {
+    fn staging_outcome(
+        &mut self,
+        result: Result<(u64, bool), Refusal>,
+        changes: &mut Vec<Change>,
+    ) -> Outcome {
         match result {
             Err(refusal) => Outcome::Refused(refusal),
             Ok((version, false)) => Outcome::Documented { version, changed: false },
@@ -415,7 +428,7 @@ impl State {
         }
     }
 
-    fn decided(
+    fn activation_outcome(
         &mut self,
         result: Result<(), Refusal>,
         version: u64,
@@ -445,16 +458,16 @@ impl State {
         changes: &mut Vec<Change>,
     ) -> Outcome {
         let forced = !matches!(step, RestoreStep::Begin { force: false });
-        if let Some(refusal) = self.occupied().filter(|_| !forced) {
+        if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !forced) {
             return Outcome::Refused(refusal);
         }
         match self.restores.step(restore, part, step, now_ms) {
             RestoreProgress::Gathered => Outcome::Gathered,
             RestoreProgress::Begun => {
-                self.sealed.forget_restore();
+                self.sealed.discard_restore();
                 Outcome::Gathered
             }
-            RestoreProgress::Sealed(key, values) => match self.sealed.gather(key, values) {
+            RestoreProgress::Sealed(key, values) => match self.sealed.buffer_restored(key, values) {
                 Ok(()) => Outcome::Gathered,
                 Err(refusal) => {
                     self.restores.abandon();
@@ -465,25 +478,26 @@ impl State {
             RestoreProgress::Lost => Outcome::Refused(Refusal::RestoreLost),
             RestoreProgress::TooMany => Outcome::Refused(Refusal::RegistryFull { max: INSTANCES_MAX as u64 }),
             RestoreProgress::Complete(gathered, index) => {
-                if let Some(refusal) = self.occupied().filter(|_| !gathered.force) {
+                if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !gathered.force) {
                     return Outcome::Refused(refusal);
                 }
-                // An epoch is the index of a registration: what comes next must be newer than any.
+                // An epoch is the change index of a registration, so the index must move past all restored
+                // epochs.
                 let newest = gathered.instances.iter().map(|instance| instance.epoch).max().unwrap_or(0);
                 self.index = self.index.max(newest).max(index);
-                let leaves_old = self.format() >= 6;
-                if leaves_old {
-                    self.index = self.index.saturating_add(INDEXES_LEFT);
+                let skips_old_numbers = self.format() >= 6;
+                if skips_old_numbers {
+                    self.index = self.index.saturating_add(RESTORE_INDEX_GAP);
                 }
                 self.registry.replace(gathered.instances, now_ms);
                 self.registry.restore_checks(gathered.checks, now_ms);
-                // Before format 3 a number that had been refused could come again.
-                let given = match self.format() {
+                // Before format 3, a restore could reuse the number of a refused version.
+                let last_assigned = match self.format() {
                     ..3 => self.documents.current_version(),
                     3.. => self.documents.last(),
                 };
-                self.documents.replace(gathered.versions, given, leaves_old);
-                self.remember_contents();
+                self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
+                self.record_document_hashes();
                 self.sealed.finish_restore();
                 self.change(ChangeKind::Reset, changes);
                 self.restores.finished(restore, self.index);
@@ -492,21 +506,21 @@ impl State {
         }
     }
 
-    fn remember_contents(&mut self) {
+    fn record_document_hashes(&mut self) {
         if self.format() >= 6 {
-            self.documents.remember_contents();
+            self.documents.record_document_hashes();
         }
     }
 
-    /// From now on indexes and versions are given that the cluster before cannot have given, whatever it did after this was
-    /// saved: who comes with one of those is told that it is old.
+    /// Skips the change indexes and document versions that the original cluster may have assigned since this
+    /// state was saved, so that a client's old index or version is recognized as stale.
     pub(crate) fn leave_old_numbers(&mut self) {
-        self.index = beyond(self.index, INDEXES_LEFT);
+        self.index = next_multiple(self.index, RESTORE_INDEX_GAP);
         self.documents.leave_old_numbers();
     }
 
-    /// Why a backup may not take this state's place unasked.
-    fn occupied(&self) -> Option<Refusal> {
+    /// Returns the refusal for a restore without `force`, if the state has instances or a document.
+    fn refusal_if_not_empty(&self) -> Option<Refusal> {
         let instances = self.registry.len() as u64;
         let version =
             self.documents.staged().map_or(self.documents.current_version(), |staged| staged.version);
@@ -531,7 +545,7 @@ impl State {
             budgets,
             chain,
             lineage,
-            former,
+            legacy_loopback,
             sealed,
             #[cfg(feature = "next-format")]
             counted,
@@ -551,98 +565,98 @@ impl State {
             held,
             chain: *chain,
             lineage: lineage.clone(),
-            former: former.clone(),
+            legacy_loopback: legacy_loopback.clone(),
             sealed: sealed.clone(),
             #[cfg(feature = "next-format")]
             counted: *counted,
         }
     }
 
-    /// The format in which the cluster writes: each member understands it.
+    /// Returns the format that the cluster writes, which every member supports.
     #[must_use]
     pub fn format(&self) -> u8 {
         self.format.0
     }
 
-    /// Who may spend how much of each cluster-wide budget.
+    /// Returns the nodes' leases on cluster-wide budgets.
     #[must_use]
     pub fn budgets(&self) -> &Budgets {
         &self.budgets
     }
 
-    /// How many nodes may be spending of the budgets, as `node` has to reckon: the members, and who was taken out until
-    /// its last lease is over. A node that is no member, yet or any more, is one beside them.
+    /// Returns how many nodes may be using the budgets, from the view of `node`. The count includes the
+    /// members, removed nodes with unexpired leases, and `node` itself even if it is not a member.
     #[must_use]
     pub fn spenders(&self, node: NodeId) -> usize {
         let gone = self.members.retired().filter(|gone| *gone != node && self.budgets.has_leased(*gone));
         let spenders = self.members.count() + gone.count();
-        // Its replica may not have heard of anybody yet: it is not alone for that.
+        // A joining node's replica may list no members yet, but the node must not assume that it is alone.
         if self.members.has(node) { spenders } else { (spenders + 1).max(2) }
     }
 
-    /// Deregistrations since format 8.
+    /// Returns the number of deregistrations since the upgrade to format 8.
     #[cfg(feature = "next-format")]
     #[must_use]
     pub fn counted(&self) -> u64 {
         self.counted
     }
 
-    /// A state that was read, and the format in which it was written.
-    pub(crate) fn read_in(self, format: u8) -> Self {
+    /// Sets the format in which a decoded snapshot was written.
+    pub(crate) fn with_format(self, format: u8) -> Self {
         Self { format: Format(format), ..self }
     }
 
-    /// With what follows the others' bytes from format 4 on.
+    /// Adds the snapshot section with the budget leases.
     pub(crate) fn with_budgets(self, budgets: Budgets) -> Self {
         Self { budgets, ..self }
     }
 
-    /// With what follows those from format 5 on.
+    /// Adds the snapshot section with the registrars of the instances.
     pub(crate) fn with_registered_by(mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) -> Self {
         self.registry.set_registered_by(registered_by);
         self
     }
 
-    /// With what follows those from format 6 on.
-    pub(crate) fn with_held(mut self, held: Held) -> Self {
+    /// Adds the snapshot section with the holds on instances.
+    pub(crate) fn with_held(mut self, held: Holds) -> Self {
         self.registry.set_held(held);
         self
     }
 
-    /// With what follows that.
-    pub(crate) fn with_contents(mut self, contents: Contents) -> Self {
+    /// Adds the snapshot section with the hashes of past documents.
+    pub(crate) fn with_contents(mut self, contents: DocumentHashes) -> Self {
         self.documents.set_contents(contents);
         self
     }
 
-    /// With what follows that.
+    /// Adds the snapshot section with the rolling log hash.
     pub(crate) fn with_chain(self, chain: u64) -> Self {
-        Self { chain: Chain(chain), ..self }
+        Self { chain: LogHash(chain), ..self }
     }
 
-    /// With what follows that.
+    /// Adds the snapshot section with the checkpoints of the log hash.
     pub(crate) fn with_lineage(self, lineage: Lineage) -> Self {
         Self { lineage, ..self }
     }
 
-    /// With what follows that.
-    pub(crate) fn with_former(self, former: Former) -> Self {
-        Self { former, ..self }
+    /// Adds the snapshot section with the loopback instances that predate format 6.
+    pub(crate) fn with_legacy_loopback(self, legacy_loopback: LegacyLoopback) -> Self {
+        Self { legacy_loopback, ..self }
     }
 
-    /// With what follows that.
+    /// Adds the snapshot section with the encrypted secrets.
     pub(crate) fn with_sealed(self, sealed: Sealed) -> Self {
         Self { sealed, ..self }
     }
 
-    /// With what follows that.
-    pub(crate) fn with_checks(mut self, (kept, gathered): (KeptChecks, GatheredChecks)) -> Self {
-        self.registry.set_kept_checks(kept);
+    /// Adds the snapshot section with the health checks.
+    pub(crate) fn with_checks(mut self, (stored, gathered): (ChecksSnapshot, RestoredChecks)) -> Self {
+        self.registry.load_checks(stored);
         self.restores.set_checks(gathered);
         self
     }
 
-    /// With what follows those from format 8 on.
+    /// Adds the snapshot section with the deregistration counter.
     #[cfg(feature = "next-format")]
     pub(crate) fn with_counted(self, counted: u64) -> Self {
         Self { counted, ..self }
@@ -654,17 +668,17 @@ impl State {
         self.index
     }
 
-    /// The instances.
+    /// Returns the registry of service instances.
     #[must_use]
     pub fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    /// Whether an instance of this service was at this address of a node's own machine before the cluster was upgraded to
-    /// a release that checks who registers such: it may return.
+    /// Returns whether `service` had an instance at this loopback address before the upgrade that restricted
+    /// such registrations. Such an instance may register again.
     #[must_use]
     pub fn was_there(&self, service: &str, address: &str) -> bool {
-        !self.former.is_empty() && self.former.contains(&(service.into(), address.into()))
+        !self.legacy_loopback.is_empty() && self.legacy_loopback.contains(&(service.into(), address.into()))
     }
 
     /// The gateway documents.
@@ -685,7 +699,8 @@ impl State {
         &self.members
     }
 
-    /// How long `instance` lives on unless it is heard from; none: for ever, or it is gone already.
+    /// Returns the time until the instance `id` expires without a heartbeat, or `None` if it has no TTL or
+    /// does not exist.
     #[must_use]
     pub fn expires_in_ms(&self, id: &str) -> Option<u64> {
         let deadline_ms = self.registry.deadline_ms(id)?;
@@ -693,10 +708,10 @@ impl State {
     }
 }
 
-// === impl Frozen ===
+// === impl StateSnapshot ===
 
 impl Frozen {
-    /// The format in which it is to be written.
+    /// Returns the format in which the snapshot must be encoded.
     pub(crate) fn format(&self) -> u8 {
         self.format.0
     }
@@ -709,11 +724,11 @@ impl Frozen {
         self.registry.registered_by()
     }
 
-    pub(crate) fn held(&self) -> &Held {
+    pub(crate) fn held(&self) -> &Holds {
         &self.held
     }
 
-    pub(crate) fn contents(&self) -> &Contents {
+    pub(crate) fn contents(&self) -> &DocumentHashes {
         self.documents.contents()
     }
 
@@ -725,15 +740,15 @@ impl Frozen {
         self.chain.0
     }
 
-    pub(crate) fn former(&self) -> &Former {
-        &self.former
+    pub(crate) fn legacy_loopback(&self) -> &LegacyLoopback {
+        &self.legacy_loopback
     }
 
     pub(crate) fn sealed(&self) -> &Sealed {
         &self.sealed
     }
 
-    pub(crate) fn checks(&self) -> (KeptChecks, &[(Arc<str>, Checks)]) {
+    pub(crate) fn checks(&self) -> (ChecksSnapshot, &[(Arc<str>, Checks)]) {
         (self.registry.checks(), self.restores.checks())
     }
 

@@ -1,8 +1,9 @@
-//! The outcomes of commands with an idempotency key: a repetition gets the same response and does nothing.
+//! A cache of outcomes by idempotency key, so that a retried command returns the same response and has no
+//! effect.
 //!
-//! Invariants: a response is kept for [`KEPT_MS`] on the log clock, unless more than [`OUTCOMES_MAX`] came since; what
-//! was refused is kept like what was done, so that a repetition never does what its first try did not. Neighbours:
-//! `State::apply` looks here before it carries out a `Command::Once`.
+//! An outcome is cached for [`OUTCOME_TTL_MS`] on the log clock, or until [`OUTCOMES_MAX`] newer outcomes evict it.
+//! Refusals are cached too, except for transient ones, so that a retry cannot succeed where the first attempt
+//! was rejected.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,28 +17,29 @@ use super::{
     types::Instance,
 };
 
-/// How long a response is kept: longer than any client goes on repeating a call.
-pub const KEPT_MS: u64 = 3_600_000;
+/// How long an outcome is cached. This is longer than any client keeps retrying.
+pub const OUTCOME_TTL_MS: u64 = 3_600_000;
 
-/// How many are kept; of more, the oldest are forgotten.
+/// Maximum number of cached outcomes. The oldest are evicted first.
 pub const OUTCOMES_MAX: usize = 65_536;
 
-/// The responses, by key.
+/// The cached outcomes, by idempotency key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KeptOutcomes {
+pub(super) struct OutcomeCache {
     by_key: BTreeMap<Arc<str>, ([u8; 16], Outcome)>,
-    /// When each is forgotten, on the log clock, in that order.
-    ends: VecDeque<(u64, Arc<str>)>,
+    /// The expiry time of each key on the log clock, oldest first.
+    expiries: VecDeque<(u64, Arc<str>)>,
 }
 
-/// The response to a [`Registrar`](super::Registrar) as it is kept: without its labels, which a repetition brings along. So
-/// nobody has more kept by means of keys than may be registered.
-pub(super) fn slimmed(outcome: &Outcome) -> Outcome {
+/// Strips the metadata and tags from an outcome before it is cached, so that a
+/// [`Registrar`](super::Registrar) cannot use idempotency keys to store more than its quota. A retry supplies
+/// them again.
+pub(super) fn strip_labels(outcome: &Outcome) -> Outcome {
     with_labels(outcome, BTreeMap::new(), Vec::new())
 }
 
-/// The response as it was, to the same command again.
-pub(super) fn completed(outcome: Outcome, command: Command) -> Outcome {
+/// Restores the metadata and tags of a cached outcome from the retried command.
+pub(super) fn restore_labels(outcome: Outcome, command: Command) -> Outcome {
     match command {
         Command::Register(registration) | Command::RegisterLimited { registration, .. } => {
             with_labels(&outcome, registration.metadata, registration.tags)
@@ -63,37 +65,37 @@ fn with_labels(outcome: &Outcome, metadata: BTreeMap<String, String>, tags: Vec<
     Outcome::Registered { instance, created: *created, expires_in_ms: *expires_in_ms }
 }
 
-// === impl KeptOutcomes ===
+// === impl OutcomeCache ===
 
-impl KeptOutcomes {
-    /// The outcome under this key; refused, if it was for something else.
+impl OutcomeCache {
+    /// Returns the cached outcome for `key`, or a refusal if the key was used for a different request.
     pub(super) fn get(&self, key: &str, fingerprint: [u8; 16]) -> Option<Outcome> {
-        let (known, outcome) = self.by_key.get(key)?;
-        Some(if *known == fingerprint { outcome.clone() } else { Outcome::Refused(Refusal::KeyReused) })
+        let (cached, outcome) = self.by_key.get(key)?;
+        Some(if *cached == fingerprint { outcome.clone() } else { Outcome::Refused(Refusal::KeyReused) })
     }
 
-    /// Keeps the outcome under a key that has none yet.
-    pub(super) fn keep(&mut self, key: Arc<str>, fingerprint: [u8; 16], outcome: Outcome, now_ms: u64) {
-        // Nothing was decided on the request itself: whoever repeats it wants to know how it ends.
+    /// Caches the outcome for a key that is not in the cache yet.
+    pub(super) fn insert(&mut self, key: Arc<str>, fingerprint: [u8; 16], outcome: Outcome, now_ms: u64) {
+        // These refusals are transient, so a retry must be executed again.
         if matches!(outcome, Outcome::Refused(Refusal::Staging { .. } | Refusal::UploadGone)) {
             return;
         }
-        if self.ends.len() >= OUTCOMES_MAX {
-            self.forget_first();
+        if self.expiries.len() >= OUTCOMES_MAX {
+            self.evict_oldest();
         }
         self.by_key.insert(key.clone(), (fingerprint, outcome));
-        self.ends.push_back((now_ms.saturating_add(KEPT_MS), key));
+        self.expiries.push_back((now_ms.saturating_add(OUTCOME_TTL_MS), key));
     }
 
-    /// Forgets what is older than [`KEPT_MS`].
-    pub(super) fn forget(&mut self, now_ms: u64) {
-        while self.ends.front().is_some_and(|(end_ms, _)| *end_ms <= now_ms) {
-            self.forget_first();
+    /// Removes the outcomes that are older than [`OUTCOME_TTL_MS`].
+    pub(super) fn expire(&mut self, now_ms: u64) {
+        while self.expiries.front().is_some_and(|(end_ms, _)| *end_ms <= now_ms) {
+            self.evict_oldest();
         }
     }
 
-    fn forget_first(&mut self) {
-        if let Some((_, key)) = self.ends.pop_front() {
+    fn evict_oldest(&mut self) {
+        if let Some((_, key)) = self.expiries.pop_front() {
             self.by_key.remove(&key);
         }
     }
@@ -104,15 +106,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn responses_are_bounded_and_the_oldest_go_first() {
-        let mut outcomes = KeptOutcomes::default();
+    fn the_cache_is_bounded_and_evicts_the_oldest_outcome() {
+        let mut outcomes = OutcomeCache::default();
         let key = |number: usize| Arc::from(number.to_string());
         for number in 0..=OUTCOMES_MAX {
-            outcomes.keep(key(number), [0; 16], Outcome::Ticked, number as u64);
+            outcomes.insert(key(number), [0; 16], Outcome::Ticked, number as u64);
         }
         assert_eq!(outcomes.get(&key(0), [0; 16]), None);
         assert_eq!(outcomes.get(&key(1), [0; 16]), Some(Outcome::Ticked));
-        outcomes.forget(KEPT_MS + 1);
+        outcomes.expire(OUTCOME_TTL_MS + 1);
         assert_eq!(outcomes.get(&key(1), [0; 16]), None);
         assert_eq!(outcomes.get(&key(2), [0; 16]), Some(Outcome::Ticked));
     }

@@ -1,9 +1,8 @@
-//! The registry: which service instances exist, and when a silent one vanishes.
+//! The registry of service instances, and their expiry.
 //!
-//! Invariants: `instances`, `services` and `deadlines` tell of the same instances; an instance expires at a tick and
-//! nowhere else; a heartbeat renews only the life (epoch) that it was sent by; most of a service never vanishes at one
-//! tick ([`SPREAD_TICKS`]); `totals` is what the lives say that have a registrar. Neighbours: `State::apply` calls,
-//! `clock` says what time it is.
+//! The indexes and the quota totals always match the stored instances. An instance expires only at a tick,
+//! and a heartbeat renews only the registration (epoch) that sent it. The expiry of most of a large service
+//! is spread over [`SPREAD_TICKS`] ticks.
 
 mod addresses;
 mod checks;
@@ -18,115 +17,116 @@ use std::{
 use serde::{Deserialize, Serialize, Serializer};
 
 use self::addresses::Addresses;
-pub(crate) use self::checks::KeptChecks;
+pub(crate) use self::checks::ChecksSnapshot;
 pub use self::checks::Listed;
-pub(super) use self::checks::{Effect, Planned};
+pub(super) use self::checks::{CheckEffect, PlannedRegistration};
 use super::{
     check::{Checks, checks_bytes},
     command::{Heartbeat, Refusal, Registrar, Registration},
-    held::{End, Held, HoldReason},
+    held::{HoldExpiry, HoldReason, Holds},
     types::Instance,
 };
 
-/// How long a heartbeat that came in time may be on its way to the leader's inbox. With a tick a second this makes an
-/// expiry at most 1.5 s late, never early.
+/// The grace period in which a timely heartbeat can still reach the leader. With one tick per second, an
+/// instance expires at most 1.5 s late and never early.
 pub const EXPIRY_GRACE_MS: u64 = 500;
 
-/// When more than half of a service is due at one tick, it is more likely cut off than dead: it expires over so many
-/// ticks, and what is heard from meanwhile stays. Whatever is due is gone so many ticks later, also where more falls due
-/// all the time.
+/// The number of ticks over which a mass expiry is spread. If more than half of a service is overdue at once,
+/// a partition is more likely than a crash, and the delay lets late heartbeats save the instances. An
+/// instance that stays overdue is always removed within this many ticks.
 pub const SPREAD_TICKS: usize = 5;
 
-/// Fewer that are due at once are no sign of anything.
+/// An expiry is spread over several ticks only if more than this many instances of a service are overdue.
 pub const SPREAD_MIN: usize = 20;
 
-/// Instances at one time: ten times what a cluster is built for, so that whoever registers without end meets a
-/// refusal before the nodes' memory does. One that is there may be replaced when it is full.
+/// Maximum number of instances. It is ten times the design capacity, so that a runaway client is refused
+/// before the nodes run out of memory. Existing instances can still be replaced at the limit.
 pub const INSTANCES_MAX: usize = 1_000_000;
 
 /// All instances, by id, by service and by deadline.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "Kept")]
+#[serde(from = "RegistrySnapshot")]
 pub struct Registry {
-    instances: BTreeMap<Arc<str>, Life>,
-    services: Ids,
+    instances: BTreeMap<Arc<str>, RegistryEntry>,
+    services: IdIndex,
     deadlines: BTreeSet<(u64, Arc<str>)>,
-    /// The addresses of those that live by heartbeats or have probes, and who has them.
+    /// An index by address of the instances that have a TTL or probes.
     addresses: Addresses,
-    /// The services that expire over several ticks, and how many instances at each.
+    /// The services whose expiry is spread over several ticks, each with the number of instances to expire
+    /// per tick.
     spread: BTreeMap<Arc<str>, usize>,
-    /// What those have registered who may have only so much, by name.
-    totals: BTreeMap<Arc<str>, Total>,
-    /// Who gets no new requests: each instance shows it. Written behind the rest of the state.
-    held: Held,
-    /// Those with checks that have expired. Written behind the rest of the state, as all checks are.
-    lapsed: BTreeMap<Arc<str>, Life>,
-    lapsed_services: Ids,
-    /// Who has a check, by its id.
-    check_ids: Ids,
-    /// When time alone next changes a check of an instance.
+    /// The quota usage of each registrar, by name.
+    totals: BTreeMap<Arc<str>, QuotaUsage>,
+    /// The holds on instances, mirrored in `Instance::held`. They have their own snapshot section.
+    held: Holds,
+    /// Expired instances that are retained because they have checks. Snapshots store them in the section for
+    /// checks.
+    lapsed: BTreeMap<Arc<str>, RegistryEntry>,
+    lapsed_services: IdIndex,
+    /// The ids of the instances that have each check id.
+    check_ids: IdIndex,
+    /// The next check deadline of each instance, earliest first.
     checks_due: BTreeSet<(u64, Arc<str>)>,
 }
 
-/// Ids of instances by something that they share.
-type Ids = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
+/// An index from a service name or a check id to instance ids.
+type IdIndex = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
 
-/// An instance as it was, and as it is.
+/// An instance before and after a change.
 pub(super) type Replaced = (Arc<Instance>, Arc<Instance>);
 
-/// What a [`Registrar`] has registered.
+/// The quota usage of a [`Registrar`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Total {
+struct QuotaUsage {
     instances: u64,
-    /// See [`text_bytes`].
+    /// The sum of [`text_bytes`] over the registrar's instances, plus the size of their checks.
     bytes: u64,
 }
 
-/// What a snapshot has of it: the indexes follow.
+/// The serialized form of the registry. It omits the indexes, which are rebuilt on load.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Kept {
-    lives: Vec<Life>,
+pub(super) struct RegistrySnapshot {
+    entries: Vec<RegistryEntry>,
     spread: BTreeMap<Arc<str>, usize>,
     #[serde(skip)]
-    lapsed: Vec<Life>,
+    lapsed: Vec<RegistryEntry>,
 }
 
-/// The same, to be written.
+/// A borrowed form of [`RegistrySnapshot`] with the same encoding.
 #[derive(Serialize)]
-struct KeptRef<'a> {
-    #[serde(serialize_with = "in_order")]
-    lives: &'a BTreeMap<Arc<str>, Life>,
+struct RegistrySnapshotRef<'a> {
+    #[serde(serialize_with = "serialize_values")]
+    entries: &'a BTreeMap<Arc<str>, RegistryEntry>,
     spread: &'a BTreeMap<Arc<str>, usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Life {
+struct RegistryEntry {
     instance: Arc<Instance>,
-    /// On the log clock; none: for ever.
+    /// When the instance expires on the log clock, or `None` if it has no TTL.
     deadline_ms: Option<u64>,
-    /// None: by somebody without bounds. Written from format 5 on, behind the rest of the state.
+    /// The registrar, or `None` if no quota applies. It has its own snapshot section since format 5.
     #[serde(skip)]
     registered_by: Option<RegisteredBy>,
-    /// Written from format 6 on, behind the rest of the state.
+    /// The health checks. They have their own snapshot section since format 6.
     #[serde(skip)]
     checks: Option<Checks>,
 }
 
-/// Which [`Registrar`] an instance is from.
+/// The [`Registrar`] that registered an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RegisteredBy {
     name: Arc<str>,
     is_checked: bool,
 }
 
-/// Whether it is an address of the machine itself.
-fn is_near(address: &str) -> bool {
+fn is_loopback_address(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host == "localhost"
         || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_loopback())
 }
 
-fn remove_from(ids: &mut Ids, key: &str, id: &str) {
+fn remove_from(ids: &mut IdIndex, key: &str, id: &str) {
     if let Some(shared) = ids.get_mut(key) {
         shared.remove(id);
         if shared.is_empty() {
@@ -138,13 +138,13 @@ fn remove_from(ids: &mut Ids, key: &str, id: &str) {
 // === impl Registry ===
 
 impl Registry {
-    /// How many there are.
+    /// Returns the number of live instances.
     #[must_use]
     pub fn len(&self) -> usize {
         self.instances.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no live instances.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.instances.is_empty()
@@ -153,14 +153,14 @@ impl Registry {
     /// The instance with this id.
     #[must_use]
     pub fn get(&self, id: &str) -> Option<&Arc<Instance>> {
-        self.instances.get(id).map(|life| &life.instance)
+        self.instances.get(id).map(|entry| &entry.instance)
     }
 
-    /// The instance with this id, if it is of the registration `epoch`.
+    /// Returns the instance with this id, if its current registration has `epoch`.
     ///
     /// # Errors
-    /// [`Refusal::Replaced`] if it was registered anew since, and [`Refusal::UnknownInstance`] if it is not there. An older
-    /// one than was asked for, as after a backup was restored, is none: whoever asks has to register again.
+    /// Returns [`Refusal::Replaced`] if there is a newer registration. Returns [`Refusal::UnknownInstance`]
+    /// if there is none or only an older one, as after a restore, so that the caller registers again.
     pub fn registration(&self, id: &str, epoch: u64) -> Result<&Arc<Instance>, Refusal> {
         match self.get(id) {
             Some(instance) if instance.epoch == epoch => Ok(instance),
@@ -171,67 +171,70 @@ impl Registry {
         }
     }
 
-    /// All of them, ordered by id.
+    /// Iterates over all instances, ordered by id.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Instance>> {
-        self.instances.values().map(|life| &life.instance)
+        self.instances.values().map(|entry| &entry.instance)
     }
 
-    /// Those whose ids come after this one, in order.
+    /// Iterates in order over the instances whose ids sort after `id`.
     pub fn after<'a>(&'a self, id: &str) -> impl Iterator<Item = &'a Arc<Instance>> + use<'a> {
         self.instances
             .range::<str, _>((Bound::Excluded(id), Bound::Unbounded))
-            .map(|(_, life)| &life.instance)
+            .map(|(_, entry)| &entry.instance)
     }
 
-    /// All of them: the one that expires next first, those that never do last.
+    /// Iterates over all instances by expiry time. Instances without a TTL come last.
     pub fn by_expiry(&self) -> impl Iterator<Item = &Arc<Instance>> {
-        let lasting = self.instances.values().filter(|life| life.deadline_ms.is_none());
-        self.deadlines.iter().filter_map(|(_, id)| self.get(id)).chain(lasting.map(|life| &life.instance))
+        let lasting = self.instances.values().filter(|entry| entry.deadline_ms.is_none());
+        self.deadlines.iter().filter_map(|(_, id)| self.get(id)).chain(lasting.map(|entry| &entry.instance))
     }
 
-    /// Those of one service, ordered by id.
+    /// Iterates over the instances of one service, ordered by id.
     pub fn of_service(&self, name: &str) -> impl Iterator<Item = &Arc<Instance>> {
-        self.lives_of(name).map(|life| &life.instance)
+        self.entries_of(name).map(|entry| &entry.instance)
     }
 
-    /// Those whose id begins with this text, ordered by id.
+    /// Iterates in order over the instances whose ids have the prefix `start`.
     pub fn beginning_with<'a>(&'a self, start: &'a str) -> impl Iterator<Item = &'a Arc<Instance>> {
         let from = self.instances.range(Arc::<str>::from(start)..);
-        from.take_while(move |(id, _)| id.starts_with(start)).map(|(_, life)| &life.instance)
+        from.take_while(move |(id, _)| id.starts_with(start)).map(|(_, entry)| &entry.instance)
     }
 
-    /// Those that get new requests, and of each whether nodes check where its address leads before they connect to it.
+    /// Iterates over the instances of a service that may receive requests, each with its [`Self::is_checked`]
+    /// flag.
     pub fn endpoints_of(&self, name: &str) -> impl Iterator<Item = (&Arc<Instance>, bool)> {
-        self.lives_of(name)
-            .filter(|life| life.instance.held.is_none() && life.instance.has_port())
-            .map(|life| (&life.instance, life.is_checked()))
+        self.entries_of(name)
+            .filter(|entry| entry.instance.held.is_none() && entry.instance.has_port())
+            .map(|entry| (&entry.instance, entry.is_checked()))
     }
 
-    fn lives_of(&self, name: &str) -> impl Iterator<Item = &Life> {
+    fn entries_of(&self, name: &str) -> impl Iterator<Item = &RegistryEntry> {
         self.services.get(name).into_iter().flatten().filter_map(|id| self.instances.get(id))
     }
 
-    /// The names of the services that have instances, with how many.
+    /// Iterates over the service names, each with its number of instances.
     pub fn services(&self) -> impl Iterator<Item = (&Arc<str>, usize)> {
         self.services.iter().map(|(name, ids)| (name, ids.len()))
     }
 
-    /// Service and address of those at which nodes do not check where the address leads although it is near them.
-    pub(super) fn unchecked_near(&self) -> impl Iterator<Item = (Arc<str>, Arc<str>)> {
-        let unchecked =
-            self.instances.values().filter(|life| !life.is_checked() && is_near(&life.instance.address));
-        unchecked.map(|life| (life.instance.name.clone(), life.instance.address.as_str().into()))
+    /// Returns the service and address of each loopback instance that is exempt from address validation.
+    pub(super) fn unchecked_loopback(&self) -> impl Iterator<Item = (Arc<str>, Arc<str>)> {
+        let unchecked = self
+            .instances
+            .values()
+            .filter(|entry| !entry.is_checked() && is_loopback_address(&entry.instance.address));
+        unchecked.map(|entry| (entry.instance.name.clone(), entry.instance.address.as_str().into()))
     }
 
-    /// Whether nodes check where the instance's address leads before they connect to it.
+    /// Returns whether nodes must validate the instance's resolved address before they connect to it.
     #[must_use]
     pub fn is_checked(&self, id: &str) -> bool {
-        self.instances.get(id).is_some_and(Life::is_checked)
+        self.instances.get(id).is_some_and(RegistryEntry::is_checked)
     }
 
     /// Copies the fields that a snapshot stores, which takes half the work of a clone and a third of its memory.
     #[deny(unused_variables)]
-    pub(super) fn freeze(&self) -> (Kept, Held) {
+    pub(super) fn freeze(&self) -> (RegistrySnapshot, Holds) {
         // The ignored fields are indexes, which are rebuilt when a snapshot is read.
         let Self {
             instances,
@@ -246,15 +249,15 @@ impl Registry {
             check_ids: _,
             checks_due: _,
         } = self;
-        let [lives, lapsed] = [instances, lapsed].map(|all| all.values().cloned().collect());
-        (Kept { lives, spread: spread.clone(), lapsed }, held.clone())
+        let [entries, lapsed] = [instances, lapsed].map(|all| all.values().cloned().collect());
+        (RegistrySnapshot { entries, spread: spread.clone(), lapsed }, held.clone())
     }
 
     pub(super) fn deadline_ms(&self, id: &str) -> Option<u64> {
         self.instances.get(id)?.deadline_ms
     }
 
-    /// What was there under this id, and what is there now.
+    /// Adds or replaces an instance. Returns the replaced instance, if any, and the new one.
     pub(super) fn register(
         &mut self,
         registration: Registration,
@@ -268,7 +271,7 @@ impl Registry {
             return Err(Refusal::RegistryFull { max: INSTANCES_MAX as u64 });
         }
         if let Some(registrar) = &registrar {
-            self.check_total(&registration, checks.as_deref().map_or(0, checks_bytes), registrar)?;
+            self.check_quota(&registration, checks.as_deref().map_or(0, checks_bytes), registrar)?;
         }
         let registered_by = registrar.map(|by| RegisteredBy { name: by.name, is_checked: by.is_checked });
         let was = self.take(&registration.id);
@@ -279,14 +282,14 @@ impl Registry {
         let instance =
             Arc::new(Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch: index, held });
         let deadline_ms = (ttl_ms > 0).then(|| now_ms.saturating_add(ttl_ms));
-        self.insert(Life { instance: instance.clone(), deadline_ms, registered_by, checks });
+        self.insert(RegistryEntry { instance: instance.clone(), deadline_ms, registered_by, checks });
         Ok((was, instance))
     }
 
-    /// Refuses what would give a registrar more than it may have. What is there may be renewed and made smaller,
-    /// whatever the bounds are now, unless it is another registrar's: two could pass instances on to each other
-    /// without end.
-    fn check_total(
+    /// Refuses a registration that would exceed the registrar's quota. An existing instance may be renewed or
+    /// shrunk even above the quota. That does not apply to another registrar's instance, because two
+    /// registrars could otherwise evade their quotas by passing instances to each other.
+    fn check_quota(
         &self,
         registration: &Registration,
         checks_bytes: usize,
@@ -296,14 +299,14 @@ impl Registry {
         let bytes = text_bytes(id, name, address, metadata, tags) + checks_bytes as u64;
         let mut total = self.totals.get(&registrar.name).copied().unwrap_or_default();
         let mut replaced_bytes = None;
-        if let Some(life) = self.alive_or_lapsed(id) {
-            match &life.registered_by {
+        if let Some(entry) = self.alive_or_lapsed(id) {
+            match &entry.registered_by {
                 Some(by) if by.name == registrar.name => {
-                    total.remove(life);
-                    replaced_bytes = Some(life.text_bytes());
+                    total.remove(entry);
+                    replaced_bytes = Some(entry.text_bytes());
                 }
                 Some(_) => {}
-                None => replaced_bytes = Some(life.text_bytes()),
+                None => replaced_bytes = Some(entry.text_bytes()),
             }
         }
         let registrar_name = || registrar.name.clone();
@@ -320,8 +323,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Puts these instances in the place of all there are. Each has its whole TTL before it: nobody could hear from it
-    /// until now. One that is there at the same address keeps its registrar.
+    /// Replaces all instances with those of a backup. Each gets a full TTL, because it could not send
+    /// heartbeats before. An instance that already exists at the same address keeps its registrar.
     pub(super) fn replace(&mut self, instances: Vec<Arc<Instance>>, now_ms: u64) {
         let mut before = std::mem::take(self);
         for instance in instances {
@@ -330,22 +333,24 @@ impl Registry {
             let same = before
                 .instances
                 .get_mut(&instance.id)
-                .filter(|life| life.instance.address == instance.address);
-            let registered_by = same.and_then(|life| life.registered_by.take());
-            self.insert(Life { instance, deadline_ms, registered_by, checks: None });
+                .filter(|entry| entry.instance.address == instance.address);
+            let registered_by = same.and_then(|entry| entry.registered_by.take());
+            self.insert(RegistryEntry { instance, deadline_ms, registered_by, checks: None });
         }
         let held = std::mem::take(&mut before.held);
         self.set_held(held.without_registrations());
-        for (id, life) in before.instances.into_iter().chain(before.lapsed) {
+        for (id, entry) in before.instances.into_iter().chain(before.lapsed) {
             if !self.instances.contains_key(&id) {
-                self.held.note_absent(&id, life.instance.epoch);
+                self.held.mark_unregistered(&id, entry.instance.epoch);
             }
         }
     }
 
-    /// Where the address of `instance` is new to it, holds back the instances of other services that have the address: if
-    /// they live, their next heartbeat says so. Who sends none cannot say it, and is left alone, unless its
-    /// probes have failed: they would take the new one for it. It has to register again.
+    /// If `instance` has a new address, holds back the instances of other services at that address until
+    /// their next heartbeat.
+    ///
+    /// An instance without a TTL sends no heartbeats, so it is held only if its probes have failed. Otherwise
+    /// those probes would mistake the new service for it. Such an instance has to register again.
     pub(super) fn take_address(
         &mut self,
         was: Option<&Instance>,
@@ -367,91 +372,93 @@ impl Registry {
         let mut held = Vec::new();
         for id in others {
             self.held.add(id.clone(), HoldReason::AddressTaken, now_ms, None);
-            held.extend(self.show_held(&id));
+            held.extend(self.refresh_hold(&id));
         }
         held
     }
 
-    /// Says who is held back.
-    pub(super) fn set_held(&mut self, held: Held) {
+    /// Replaces all holds and updates the affected instances.
+    pub(super) fn set_held(&mut self, held: Holds) {
         self.held = held;
         let ids: Vec<_> = self.held.ids().filter(|id| self.instances.contains_key(*id)).cloned().collect();
         for id in ids {
-            self.held.note_present(&id);
-            self.show_held(&id);
+            self.held.mark_registered(&id);
+            self.refresh_hold(&id);
         }
     }
 
-    /// Holds an instance back for a reason; returns it if that shows.
+    /// Adds a hold. Returns the old and the new instance if the visible hold changed.
     pub(super) fn hold_back(
         &mut self,
         id: Arc<str>,
         reason: HoldReason,
         now_ms: u64,
-        end: Option<End>,
+        end: Option<HoldExpiry>,
     ) -> Result<Option<Replaced>, Refusal> {
         if !self.instances.contains_key(&id) {
             return Err(Refusal::UnknownInstance { id });
         }
         self.held.add(id.clone(), reason, now_ms, end);
-        Ok(self.show_held(&id))
+        Ok(self.refresh_hold(&id))
     }
 
-    /// Takes a reason back, also of an id that nobody has now; returns the instance if that shows.
+    /// Removes a hold, even if the id is no longer registered. Returns the old and the new instance if the
+    /// visible hold changed.
     pub(super) fn release(&mut self, id: Arc<str>, reason: HoldReason) -> Result<Option<Replaced>, Refusal> {
         if !self.held.remove(&id, reason) && !self.instances.contains_key(&id) {
             return Err(Refusal::UnknownInstance { id });
         }
-        Ok(self.show_held(&id))
+        Ok(self.refresh_hold(&id))
     }
 
-    /// Ends what holds instances back and is over; returns those of which that shows.
-    pub(super) fn end_holds(&mut self, now_ms: u64) -> Vec<Replaced> {
+    /// Removes the expired holds, and returns the instances whose visible hold changed.
+    pub(super) fn expire_holds(&mut self, now_ms: u64) -> Vec<Replaced> {
         let ended = self.held.expire(now_ms);
-        ended.iter().filter_map(|id| self.show_held(id)).collect()
+        ended.iter().filter_map(|id| self.refresh_hold(id)).collect()
     }
 
-    /// Has the instance show whether it is held back.
-    fn show_held(&mut self, id: &str) -> Option<Replaced> {
+    /// Updates `Instance::held` from the stored holds. Returns the old and the new instance if the field
+    /// changed.
+    fn refresh_hold(&mut self, id: &str) -> Option<Replaced> {
         let held = self.held.of(id);
-        let life = self.instances.get_mut(id).filter(|life| life.instance.held != held)?;
-        let now = Arc::new(Instance { held, ..Instance::clone(&life.instance) });
-        Some((std::mem::replace(&mut life.instance, now.clone()), now))
+        let entry = self.instances.get_mut(id).filter(|entry| entry.instance.held != held)?;
+        let now = Arc::new(Instance { held, ..Instance::clone(&entry.instance) });
+        Some((std::mem::replace(&mut entry.instance, now.clone()), now))
     }
 
-    /// Says whose the instances are that have a registrar.
+    /// Restores the registrars of instances from a snapshot, and recomputes the quota usage.
     pub(super) fn set_registered_by(&mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) {
         for (id, by) in registered_by {
-            let Some(life) = self.instances.get_mut(&id) else { continue };
-            self.totals.entry(by.name.clone()).or_default().add(life);
-            life.registered_by = Some(by);
+            let Some(entry) = self.instances.get_mut(&id) else { continue };
+            self.totals.entry(by.name.clone()).or_default().add(entry);
+            entry.registered_by = Some(by);
         }
     }
 
-    /// Adds a life whose id is not there.
-    fn insert(&mut self, life: Life) {
-        let Instance { id, name, .. } = &*life.instance;
-        if let Some(deadline_ms) = life.deadline_ms {
+    /// Adds and indexes an entry whose id is not registered.
+    fn insert(&mut self, entry: RegistryEntry) {
+        let Instance { id, name, .. } = &*entry.instance;
+        if let Some(deadline_ms) = entry.deadline_ms {
             self.deadlines.insert((deadline_ms, id.clone()));
-            self.addresses.insert(&life.instance);
+            self.addresses.insert(&entry.instance);
         }
         self.services.entry(name.clone()).or_default().insert(id.clone());
-        self.count(&life);
-        self.held.note_present(id);
-        self.instances.insert(id.clone(), life);
+        self.index_entry(&entry);
+        self.held.mark_registered(id);
+        self.instances.insert(id.clone(), entry);
     }
 
     pub(super) fn remove(&mut self, id: &str) -> Option<Arc<Instance>> {
         let instance = self.take(id)?;
-        self.held.note_absent(&instance.id, instance.epoch);
+        self.held.mark_unregistered(&instance.id, instance.epoch);
         Some(instance)
     }
 
-    /// Takes an instance out whose id is used again, or is gone.
+    /// Removes an instance and its index entries, but retains the holds that belong to its id.
     fn take(&mut self, id: &str) -> Option<Arc<Instance>> {
-        let life = self.instances.remove(id)?;
-        self.uncount(&life);
-        let Life { instance, deadline_ms, .. } = life;
+        let entry = self.instances.remove(id)?;
+        self.unindex_entry(&entry);
+        let RegistryEntry { instance, deadline_ms, .. } = entry;
         if let Some(deadline_ms) = deadline_ms {
             self.deadlines.remove(&(deadline_ms, instance.id.clone()));
             self.addresses.remove(&instance);
@@ -462,38 +469,38 @@ impl Registry {
         Some(instance)
     }
 
-    /// Gives the life that was heard from its whole TTL, counted from when it was heard. Never shortens one. Returns the
-    /// instance if it is held back no longer, since another service has only its address.
+    /// Extends the deadline to one TTL after the heartbeat arrived, and never shortens it. Returns the old
+    /// and the new instance if the heartbeat visibly released an `AddressTaken` hold.
     pub(super) fn renew(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Option<Replaced> {
-        let Some(life) = self.instances.get_mut(&heartbeat.id) else {
+        let Some(entry) = self.instances.get_mut(&heartbeat.id) else {
             self.renew_check(heartbeat, now_ms);
             return None;
         };
-        let deadline_ms = life.deadline_ms?;
-        if life.instance.epoch != heartbeat.epoch {
+        let deadline_ms = entry.deadline_ms?;
+        if entry.instance.epoch != heartbeat.epoch {
             return None;
         }
-        let renewed_ms = now_ms.saturating_add(life.instance.ttl_ms).saturating_sub(heartbeat.age_ms);
+        let renewed_ms = now_ms.saturating_add(entry.instance.ttl_ms).saturating_sub(heartbeat.age_ms);
         if renewed_ms > deadline_ms {
-            life.deadline_ms = Some(renewed_ms);
-            self.deadlines.remove(&(deadline_ms, life.instance.id.clone()));
-            self.deadlines.insert((renewed_ms, life.instance.id.clone()));
+            entry.deadline_ms = Some(renewed_ms);
+            self.deadlines.remove(&(deadline_ms, entry.instance.id.clone()));
+            self.deadlines.insert((renewed_ms, entry.instance.id.clone()));
         }
-        let heard_ms = now_ms.saturating_sub(heartbeat.age_ms);
-        if !self.held.is_older(&heartbeat.id, HoldReason::AddressTaken, heard_ms) {
+        let received_ms = now_ms.saturating_sub(heartbeat.age_ms);
+        if !self.held.is_older(&heartbeat.id, HoldReason::AddressTaken, received_ms) {
             return None;
         }
         self.held.remove(&heartbeat.id, HoldReason::AddressTaken);
-        self.show_held(&heartbeat.id)
+        self.refresh_hold(&heartbeat.id)
     }
 
-    /// The services more than half of which was due at one tick, and that expire over several.
+    /// Iterates over the services whose mass expiry is being spread over several ticks.
     pub fn spread(&self) -> impl Iterator<Item = &Arc<str>> {
         self.spread.keys()
     }
 
-    /// Removes what is overdue by [`EXPIRY_GRACE_MS`], in the order of the deadlines; of most of a service only
-    /// a part. `format`: the cluster's.
+    /// Removes the instances that are overdue by [`EXPIRY_GRACE_MS`], in deadline order. A mass expiry is
+    /// throttled by the rules of the cluster's `format`.
     pub(super) fn expire(&mut self, now_ms: u64, format: u8) -> Vec<Arc<Instance>> {
         let overdue = |deadline_ms: u64| deadline_ms.saturating_add(EXPIRY_GRACE_MS) <= now_ms;
         let due: Vec<Arc<Instance>> = self
@@ -503,8 +510,8 @@ impl Registry {
             .filter_map(|(_, id)| self.get(id).cloned())
             .collect();
         let mut left = match format {
-            ..6 => self.spread_by_first(&due),
-            6.. => self.spread_now(&due),
+            ..6 => self.legacy_expiry_limits(&due),
+            6.. => self.expiry_limits(&due),
         };
         let mut expired = Vec::new();
         for instance in due {
@@ -518,10 +525,10 @@ impl Registry {
         expired
     }
 
-    /// How many may expire now of the services that expire over several ticks: at least one in [`SPREAD_TICKS`] of what is
-    /// due, and never fewer than at the tick before. As they go in the order of their deadlines, all that is due now is gone
-    /// after as many ticks, whatever falls due meanwhile.
-    fn spread_now(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
+    /// Returns how many instances may expire at this tick, for each service with a mass expiry. The limit is
+    /// the overdue count divided by [`SPREAD_TICKS`], and never decreases. Instances expire in deadline
+    /// order, so all that are overdue now are removed within that many ticks.
+    fn expiry_limits(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
         let mut before = std::mem::take(&mut self.spread);
         for (name, due) in count_by_service(due) {
             let share = due.div_ceil(SPREAD_TICKS);
@@ -531,7 +538,7 @@ impl Registry {
                 None if due > SPREAD_MIN && due * 2 > size => share,
                 None => continue,
             };
-            // It ends with the tick that takes the rest.
+            // Throttling ends at the tick that removes the remaining instances.
             if due > share {
                 self.spread.insert(name.clone(), share);
             }
@@ -539,10 +546,11 @@ impl Registry {
         self.spread.clone()
     }
 
-    /// The same as it was before format 6: by what was due at the first tick.
-    fn spread_by_first(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
+    /// Returns the per-tick expiry limits as computed before format 6, where the first tick's overdue count
+    /// fixes the limit.
+    fn legacy_expiry_limits(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
         let counts = count_by_service(due);
-        // It ends with the tick that takes the rest.
+        // Throttling ends at the tick that removes the remaining instances.
         self.spread.retain(|name, share| counts.get(name).is_some_and(|due| *due > *share));
         for (name, due) in counts {
             let size = self.services.get(name).map_or(0, BTreeSet::len);
@@ -562,9 +570,9 @@ fn count_by_service(instances: &[Arc<Instance>]) -> BTreeMap<&Arc<str>, usize> {
     counts
 }
 
-// === impl Life, Instance, Total ===
+// === impl RegistryEntry, Instance, QuotaUsage ===
 
-impl Life {
+impl RegistryEntry {
     fn is_checked(&self) -> bool {
         self.registered_by.as_ref().is_some_and(|by| by.is_checked)
     }
@@ -576,14 +584,15 @@ impl Life {
 }
 
 impl Instance {
-    /// Consul's clients may register one that listens nowhere, such as a worker.
+    /// Returns whether the instance has a port. Consul clients may register one without, such as a background
+    /// worker.
     fn has_port(&self) -> bool {
         !self.address.ends_with(":0")
     }
 }
 
-/// The bytes of an instance's texts, by which registrars are bounded: as it is for ever, since all nodes must refuse the
-/// same.
+/// Returns the size that counts towards a registrar's byte quota. The formula must never change, because all
+/// nodes must refuse the same commands.
 fn text_bytes(
     id: &str,
     name: &str,
@@ -596,42 +605,45 @@ fn text_bytes(
     (id.len() + name.len() + address.len() + labels) as u64
 }
 
-impl Total {
-    fn add(&mut self, life: &Life) {
+impl QuotaUsage {
+    fn add(&mut self, entry: &RegistryEntry) {
         self.instances += 1;
-        self.bytes += life.text_bytes();
+        self.bytes += entry.text_bytes();
     }
 
-    fn remove(&mut self, life: &Life) {
+    fn remove(&mut self, entry: &RegistryEntry) {
         self.instances -= 1;
-        self.bytes -= life.text_bytes();
+        self.bytes -= entry.text_bytes();
     }
 }
 
-// === impl Kept ===
+// === impl RegistrySnapshot ===
 
-impl Kept {
-    /// The instances that have a registrar, and which.
+impl RegistrySnapshot {
+    /// Returns the id and the registrar of each instance that has a registrar.
     pub(super) fn registered_by(&self) -> Vec<(&Arc<str>, &RegisteredBy)> {
-        let lives = self.lives.iter();
-        lives.filter_map(|life| Some((&life.instance.id, life.registered_by.as_ref()?))).collect()
+        let entries = self.entries.iter();
+        entries.filter_map(|entry| Some((&entry.instance.id, entry.registered_by.as_ref()?))).collect()
     }
 }
 
 impl Serialize for Registry {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        KeptRef { lives: &self.instances, spread: &self.spread }.serialize(serializer)
+        RegistrySnapshotRef { entries: &self.instances, spread: &self.spread }.serialize(serializer)
     }
 }
 
-fn in_order<S: Serializer>(lives: &BTreeMap<Arc<str>, Life>, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(lives.values())
+fn serialize_values<S: Serializer>(
+    entries: &BTreeMap<Arc<str>, RegistryEntry>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(entries.values())
 }
 
-impl From<Kept> for Registry {
-    fn from(kept: Kept) -> Self {
-        let mut registry = Self { spread: kept.spread, ..Self::default() };
-        kept.lives.into_iter().for_each(|life| registry.insert(life));
+impl From<RegistrySnapshot> for Registry {
+    fn from(snapshot: RegistrySnapshot) -> Self {
+        let mut registry = Self { spread: snapshot.spread, ..Self::default() };
+        snapshot.entries.into_iter().for_each(|entry| registry.insert(entry));
         registry
     }
 }
@@ -654,14 +666,14 @@ mod tests {
     }
 
     #[test]
-    fn a_full_registry_refuses_what_is_new_and_replaces_what_is_there() {
+    fn a_full_registry_refuses_new_instances_but_replaces_existing_ones() {
         let mut registry = Registry::default();
         let Ok((_, instance)) = registry.register(registration(0), None, None, 1, 0) else {
-            panic!("it is empty")
+            panic!("an empty registry refused an instance")
         };
-        let life = Life { instance, deadline_ms: None, registered_by: None, checks: None };
-        // The other indexes play no part in the bound, and would take seconds to fill.
-        registry.instances.extend((1..INSTANCES_MAX).map(|n| (Arc::from(format!("i{n}")), life.clone())));
+        let entry = RegistryEntry { instance, deadline_ms: None, registered_by: None, checks: None };
+        // The other indexes do not affect the limit, and would take seconds to fill.
+        registry.instances.extend((1..INSTANCES_MAX).map(|n| (Arc::from(format!("i{n}")), entry.clone())));
         let refused = Refusal::RegistryFull { max: INSTANCES_MAX as u64 };
         assert_eq!(registry.register(registration(INSTANCES_MAX), None, None, 2, 0), Err(refused));
         assert!(registry.register(registration(0), None, None, 2, 0).is_ok());
@@ -670,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registrar_has_no_more_than_it_may_and_renews_what_it_has() {
+    fn a_quota_limits_new_registrations_but_not_renewals() {
         let by = |name: &str, instances_max, bytes_max| {
             Some(Registrar { name: name.into(), instances_max, bytes_max, is_checked: true })
         };
@@ -688,10 +700,14 @@ mod tests {
         let too_large = Err(Refusal::TooManyBytes { registrar: "shop".into(), max: 100 });
         assert_eq!(try_to(large(1, 91), by("shop", 2, 100)), too_large);
         assert_eq!(try_to(large(1, 90), by("shop", 2, 100)), Ok(()), "5 + 90 and 5 are 100");
-        assert_eq!(try_to(large(1, 90), by("shop", 0, 0)), Ok(()), "what is there is renewed");
-        assert_eq!(try_to(registration(0), by("shop", 2, 100)), Ok(()), "whoever registered it before");
+        assert_eq!(try_to(large(1, 90), by("shop", 0, 0)), Ok(()), "a renewal ignores the quota");
+        assert_eq!(try_to(registration(0), by("shop", 2, 100)), Ok(()), "the instance had no registrar");
         let others = Err(Refusal::TooManyInstances { registrar: "shop".into(), max: 3 });
-        assert_eq!(try_to(registration(3), by("shop", 3, 1000)), others, "but another registrar's is more");
+        assert_eq!(
+            try_to(registration(3), by("shop", 3, 1000)),
+            others,
+            "another registrar's instance counts as new"
+        );
         assert!(registry.is_checked("i0") && registry.is_checked("i3"));
         for number in 0..4 {
             registry.remove(&format!("i{number}")).unwrap();
@@ -700,13 +716,13 @@ mod tests {
     }
 
     #[test]
-    fn most_of_a_service_expires_over_several_ticks_and_whoever_is_heard_from_meanwhile_stays() {
+    fn a_mass_expiry_is_spread_over_ticks_and_spares_renewed_instances() {
         let mut registry = Registry::default();
         for number in 0..100 {
-            let mortal = Registration { ttl_ms: 1000, ..registration(number) };
-            registry.register(mortal, None, None, number as u64 + 1, 0).unwrap();
+            let expiring = Registration { ttl_ms: 1000, ..registration(number) };
+            registry.register(expiring, None, None, number as u64 + 1, 0).unwrap();
         }
-        // Of a service that lives, few die at once.
+        // Only a fifth of the overdue instances expires at the first tick.
         let now_ms = 1000 + EXPIRY_GRACE_MS;
         assert_eq!(registry.expire(now_ms, FORMAT).len(), 20);
         assert_eq!(registry.spread().map(|name| &**name).collect::<Vec<_>>(), ["api"]);
@@ -723,13 +739,13 @@ mod tests {
             expired += registry.expire(now_ms, FORMAT).len();
         }
         assert_eq!(registry.expire(now_ms, FORMAT), []);
-        assert_eq!(registry.spread().count(), 0, "it has ended by itself");
+        assert_eq!(registry.spread().count(), 0, "the throttling has ended");
         assert!(expired + registry.len() == 100 && registry.len() >= 30, "{} are left", registry.len());
     }
 
     #[test]
-    fn whatever_is_due_is_gone_five_ticks_later_though_more_falls_due_all_the_time() {
-        // So many are due at the first tick, and at each of the following ones.
+    fn overdue_instances_expire_within_five_ticks_while_more_become_overdue() {
+        // `first` instances become overdue at the first tick, and `more` at each later tick.
         for (first, more) in [(25, 0), (100, 0), (150, 0), (1001, 0), (30, 20), (30, 400), (400, 1)] {
             let (mut registry, mut number) = (Registry::default(), 0);
             for tick in 0..40 {
@@ -748,7 +764,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_service_and_a_few_of_a_small_one_expire_at_once() {
+    fn expiry_is_not_spread_for_half_a_service_or_for_a_small_service() {
         let mut registry = Registry::default();
         for number in 0..100 {
             let ttl_ms = if number < 50 { 1000 } else { 0 };

@@ -1,9 +1,8 @@
-//! A backup on its way into the state.
+//! Restores a backup into the replicated state.
 //!
-//! A backup is larger than an entry of the log may be, so it comes in parts: they are gathered beside what the
-//! cluster has, and the last step puts them in its place at once. Invariants: nothing of a restore that was not
-//! finished can be seen; a part that is repeated changes nothing; another restore that begins ends this one; what
-//! was left unfinished is forgotten. Neighbours: `State::apply` calls, `node::backup` makes the parts.
+//! A backup is too large for one log entry, so it arrives in steps. The steps are buffered, and the last one
+//! replaces the cluster's data atomically. An unfinished restore is invisible to readers, and is discarded
+//! after a timeout or when another restore begins. A repeated step has no effect.
 
 use std::sync::Arc;
 
@@ -17,52 +16,52 @@ use super::{
     types::{Instance, Version},
 };
 
-/// An unfinished restore is forgotten after this time on the log clock.
-const FORGET_MS: u64 = 10 * 60 * 1000;
+/// An unfinished restore is discarded this long after it began, on the log clock.
+const RESTORE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
-/// The restore that goes on, and how the last one ended.
+/// The restore in progress and the result of the last finished one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Restores {
-    gathered: Option<Gathered>,
-    /// So that the last step may be repeated: the restore, and the index of its change.
+    gathered: Option<PendingRestore>,
+    /// The id and the change index of the last finished restore, so that its final step can be retried.
     done: Option<(u64, u64)>,
 }
 
-/// What came of a backup.
+/// The data that an unfinished restore has received so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Gathered {
+pub(super) struct PendingRestore {
     restore: u64,
-    /// The part that comes next.
+    /// The number of the next expected step.
     next: u64,
     began_ms: u64,
-    /// Whether it may take the place of something.
+    /// Whether existing instances and documents may be overwritten.
     pub(super) force: bool,
     pub(super) instances: Vec<Arc<Instance>>,
     pub(super) versions: Vec<Arc<Version>>,
-    /// Written from format 6 on, behind the rest of the state.
+    /// The received checks. Since format 6, snapshots store them in the section for checks.
     #[serde(skip)]
-    pub(super) checks: GatheredChecks,
+    pub(super) checks: RestoredChecks,
 }
 
 /// The checks of instances, by their ids.
-pub(crate) type GatheredChecks = Vec<(Arc<str>, Checks)>;
+pub(crate) type RestoredChecks = Vec<(Arc<str>, Checks)>;
 
-/// What a step of a restore asks of the rest of the state.
+/// The result of a restore step, which `State` has to act on.
 pub(super) enum RestoreProgress {
-    /// Nothing.
+    /// The step was buffered or was a duplicate. No action is needed.
     Gathered,
-    /// What an earlier one brought is to be forgotten.
+    /// A new restore began, so the secrets of an earlier one must be discarded.
     Begun,
-    /// These secrets, encrypted with the key of this id, are to be kept until the end.
+    /// These secrets, encrypted with the key of this id, must be buffered until the restore finishes.
     Sealed(u64, Vec<(Arc<str>, Bytes)>),
-    /// It was finished, at this index.
+    /// The restore has already finished at this change index.
     Done(u64),
-    /// It does not follow what came before.
+    /// The step is out of order, or the restore is unknown or incomplete.
     Lost,
-    /// More instances than there may be.
+    /// The backup has more instances than the registry allows.
     TooMany,
-    /// All is there, as it stood at this index: it takes the place of what the cluster has.
-    Complete(Gathered, u64),
+    /// The backup, taken at this change index, is complete and must replace the cluster's data.
+    Complete(PendingRestore, u64),
 }
 
 // === impl Restores ===
@@ -76,9 +75,9 @@ impl Restores {
         now_ms: u64,
     ) -> RestoreProgress {
         if let RestoreStep::Begin { force } = step {
-            let known = self.gathered.as_ref().is_some_and(|gathered| gathered.restore == restore);
-            if !known {
-                self.gathered = Some(Gathered {
+            let is_retry = self.gathered.as_ref().is_some_and(|gathered| gathered.restore == restore);
+            if !is_retry {
+                self.gathered = Some(PendingRestore {
                     restore,
                     next: part + 1,
                     began_ms: now_ms,
@@ -88,7 +87,7 @@ impl Restores {
                     checks: Vec::new(),
                 });
             }
-            return if known { RestoreProgress::Gathered } else { RestoreProgress::Begun };
+            return if is_retry { RestoreProgress::Gathered } else { RestoreProgress::Begun };
         }
         if let Some((_, index)) = self.done.filter(|(done, _)| *done == restore) {
             return RestoreProgress::Done(index);
@@ -113,9 +112,9 @@ impl Restores {
                 gathered.instances.extend(instances.into_iter().map(Arc::new));
             }
             RestoreStep::Checks(checks) => {
-                // They follow their instances.
-                let room = gathered.instances.len().saturating_sub(gathered.checks.len());
-                gathered.checks.extend(checks.into_iter().take(room));
+                // Checks arrive after their instances, so the number of instances bounds them.
+                let capacity = gathered.instances.len().saturating_sub(gathered.checks.len());
+                gathered.checks.extend(checks.into_iter().take(capacity));
             }
             RestoreStep::Document(version) => gathered.add(version),
             RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
@@ -139,13 +138,13 @@ impl Restores {
         self.gathered.as_ref().map_or(&[], |gathered| &gathered.checks)
     }
 
-    pub(super) fn set_checks(&mut self, checks: GatheredChecks) {
+    pub(super) fn set_checks(&mut self, checks: RestoredChecks) {
         if let Some(gathered) = &mut self.gathered {
             gathered.checks = checks;
         }
     }
 
-    pub(super) fn is_under_way(&self) -> bool {
+    pub(super) fn is_in_progress(&self) -> bool {
         self.gathered.is_some()
     }
 
@@ -153,19 +152,20 @@ impl Restores {
         self.gathered = None;
     }
 
-    /// Forgets what nobody goes on with.
-    pub(super) fn forget(&mut self, now_ms: u64) {
-        let forgotten = |gathered: &Gathered| gathered.began_ms.saturating_add(FORGET_MS) <= now_ms;
-        if self.gathered.as_ref().is_some_and(forgotten) {
+    /// Discards a restore that has timed out.
+    pub(super) fn expire(&mut self, now_ms: u64) {
+        let is_expired =
+            |gathered: &PendingRestore| gathered.began_ms.saturating_add(RESTORE_TIMEOUT_MS) <= now_ms;
+        if self.gathered.as_ref().is_some_and(is_expired) {
             self.gathered = None;
         }
     }
 }
 
-// === impl Gathered ===
+// === impl PendingRestore ===
 
-impl Gathered {
-    /// A version, or what follows of the last one's content.
+impl PendingRestore {
+    /// Adds a document version, or appends to the last one if it has the same number.
     fn add(&mut self, version: Version) {
         match self.versions.last_mut() {
             Some(last) if last.version == version.version => {

@@ -1,8 +1,9 @@
-//! Secrets of the cluster, encrypted: bytes under a name, and the key that they are encrypted with, wrapped.
+//! The cluster's encrypted secrets, and the wrapped copies of their encryption key.
 //!
-//! Job: [`Sealed`] stores what it cannot read. Invariants: all values are encrypted with one key; a revision is never
-//! given twice; each member has wraps of its own, so that nodes whose files differ never undo each other's; the last wrap
-//! of a key goes only with the key. Neighbours: gogate's `control::secrets` encrypts, decrypts and wraps.
+//! This module stores only ciphertext; gogate's `control::secrets` does the cryptography. All values are
+//! encrypted with one key, and revisions are never reused. Each member has its own wrapped copies of the key,
+//! so that nodes with different secret files do not overwrite each other's. The last wrapped copy is removed
+//! only together with the key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,14 +16,14 @@ use super::{
     types::NodeId,
 };
 
-/// Bytes of one value, with what encryption adds to 64 KiB.
+/// Maximum size of one value, which is 64 KiB plus the encryption overhead.
 const VALUE_BYTES_MAX: usize = (64 << 10) + 64;
 
 const NAME_BYTES_MAX: usize = 300;
 
 const VALUES_MAX: usize = 20_000;
 
-/// Bytes of all values together.
+/// Maximum total size of all values.
 const BYTES_MAX: usize = 32 << 20;
 
 /// The cluster's secrets.
@@ -36,23 +37,23 @@ pub struct Sealed {
     restored: BTreeMap<Arc<str>, Bytes>,
 }
 
-/// How one node gets the key.
+/// The data from which one node obtains the encryption key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyHolder {
-    /// The key, wrapped by each of the node's secrets.
+    /// The encryption key, wrapped with each of the node's secrets.
     pub wraps: Vec<Bytes>,
-    /// The public key for which it has requested the key.
+    /// The public key with which the node has requested the encryption key.
     pub request: Option<Bytes>,
-    /// The key, wrapped for that.
+    /// The encryption key, wrapped for the public key in `request`.
     pub grant: Option<Bytes>,
 }
 
 /// One secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedValue {
-    /// Of its last change.
+    /// The revision at which the secret last changed.
     pub revision: u64,
-    /// Encrypted.
+    /// The ciphertext.
     pub bytes: Bytes,
     is_backed_up: bool,
 }
@@ -60,9 +61,9 @@ pub struct SealedValue {
 /// Secrets in a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedBackup {
-    /// The id of their key.
+    /// The id of the encryption key.
     pub key: u64,
-    /// All wraps of that key.
+    /// All wrapped copies of the encryption key.
     pub wraps: Vec<Bytes>,
     /// Names and encrypted values.
     pub values: Vec<(Arc<str>, Bytes)>,
@@ -71,13 +72,13 @@ pub struct SealedBackup {
 // === impl Sealed ===
 
 impl Sealed {
-    /// Of the last change; 0: there was none.
+    /// Returns the revision of the last change, or 0 if there was none.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The id of the key; none: nothing was ever stored.
+    /// Returns the id of the encryption key, or `None` if no key has been created.
     #[must_use]
     pub fn key(&self) -> Option<u64> {
         self.key
@@ -89,24 +90,25 @@ impl Sealed {
         &self.holders
     }
 
-    /// The wraps of all nodes.
+    /// Iterates over all nodes' wrapped copies of the encryption key.
     pub fn wraps(&self) -> impl Iterator<Item = &Bytes> {
         self.holders.values().flat_map(|holder| &holder.wraps)
     }
 
-    /// By name.
+    /// Returns the encrypted secrets by name.
     #[must_use]
     pub fn values(&self) -> &BTreeMap<Arc<str>, SealedValue> {
         &self.values
     }
 
-    /// Whether anything would be missed that is lost with the key.
+    /// Returns whether replacing the key would destroy long-lived secrets, meaning those that backups
+    /// include.
     #[must_use]
     pub fn has_lasting_values(&self) -> bool {
         !self.restored.is_empty() || self.values.values().any(|value| value.is_backed_up)
     }
 
-    /// None: there is nothing that belongs in one.
+    /// Returns the secrets to include in a backup, or `None` if there are none.
     pub(crate) fn backup(&self) -> Option<SealedBackup> {
         let lasting = self.values.iter().filter(|(_, value)| value.is_backed_up);
         let values: Vec<_> = lasting.map(|(name, value)| (name.clone(), value.bytes.clone())).collect();
@@ -116,7 +118,7 @@ impl Sealed {
         self.key.filter(|_| !values.is_empty()).map(|key| SealedBackup { key, wraps, values })
     }
 
-    /// Returns the revision of the change.
+    /// Applies a change and returns its revision.
     pub(super) fn apply(&mut self, change: Seal, members: &Members) -> Result<u64, Refusal> {
         let revision = self.revision + 1;
         match change {
@@ -145,7 +147,7 @@ impl Sealed {
             }
             Seal::Request { key, node, public } => {
                 self.check_holder(key, node, members)?;
-                // Its wraps stay: the secret that it lacks may be found again.
+                // Retain the node's wrapped keys, because the operator may still recover the missing secret.
                 let holder = self.holders.entry(node).or_default();
                 if holder.request.as_ref() != Some(&public) {
                     (holder.request, holder.grant) = (Some(public), None);
@@ -163,16 +165,20 @@ impl Sealed {
         Ok(revision)
     }
 
-    /// Keeps values of a backup until its restore is finished.
-    pub(super) fn gather(&mut self, key: u64, values: Vec<(Arc<str>, Bytes)>) -> Result<(), Refusal> {
+    /// Buffers secrets of a backup until the restore finishes.
+    pub(super) fn buffer_restored(
+        &mut self,
+        key: u64,
+        values: Vec<(Arc<str>, Bytes)>,
+    ) -> Result<(), Refusal> {
         self.check_key(key)?;
         self.restored.extend(values);
         let others = self.values.iter().filter(|(name, _)| !self.restored.contains_key(*name));
         check_size(others.map(|(name, value)| (name, &value.bytes)).chain(&self.restored))
     }
 
-    /// Puts what was gathered in the place of the values of the same names. Others stay: a backup that lacks a certificate is no
-    /// reason to order it again.
+    /// Stores the buffered secrets, replacing those with the same names. Other secrets are retained, so that
+    /// a certificate that the backup lacks need not be ordered again.
     pub(super) fn finish_restore(&mut self) {
         for (name, bytes) in std::mem::take(&mut self.restored) {
             self.revision += 1;
@@ -180,7 +186,7 @@ impl Sealed {
         }
     }
 
-    pub(super) fn forget_restore(&mut self) {
+    pub(super) fn discard_restore(&mut self) {
         self.restored.clear();
     }
 
@@ -227,7 +233,7 @@ mod tests {
     fn seal(state: &mut State, change: Seal) -> Result<u64, Refusal> {
         let mut changes = Vec::new();
         let outcome = state.apply(Command::Seal(change), 0, &mut changes);
-        assert_eq!(changes, [], "watchers hear nothing of secrets");
+        assert_eq!(changes, [], "watchers are not notified of secrets");
         match outcome {
             Outcome::Sealed { revision } => Ok(revision),
             Outcome::Refused(refusal) => Err(refusal),
@@ -243,7 +249,7 @@ mod tests {
         Seal::Wrap { key: KEY, node, wraps: vec![wrap.into()] }
     }
 
-    /// Of two members; the first has made the key.
+    /// Returns a state with two members and a key that the first has created.
     fn state() -> State {
         let mut state = State::default();
         state.apply(Command::RaiseFormat { to: FORMAT }, 0, &mut Vec::new());
@@ -262,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_changes_only_from_the_revision_that_is_expected() {
+    fn a_conditional_write_requires_the_expected_revision() {
         let mut state = state();
         let first = seal(&mut state, put("a", "1", Some(0))).unwrap();
         let changed = Err(Refusal::SealedChanged { current: first });
@@ -274,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_new_keys_one_counts_and_nothing_is_stored_with_the_other() {
+    fn a_new_key_requires_the_current_revision_and_invalidates_the_old_key() {
         let mut state = state();
         let new = |expected| Seal::NewKey { key: 8, node: 2, wraps: vec!["two".into()], expected };
         assert_eq!(seal(&mut state, new(0)), Err(Refusal::SealedChanged { current: 1 }));
@@ -286,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn wraps_outlast_their_node_until_another_one_has_its_own() {
+    fn a_removed_nodes_wrapped_key_is_retained_until_a_member_stores_one() {
         let mut state = state();
         seal(&mut state, Seal::Request { key: KEY, node: 1, public: "public".into() }).unwrap();
         state.apply(Command::RetireNode { node: 1 }, 0, &mut Vec::new());
@@ -297,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn values_have_a_bound_each_and_together() {
+    fn secrets_are_limited_in_individual_and_total_size() {
         let mut state = state();
         let large = Bytes::from(vec![0; VALUE_BYTES_MAX]);
         assert_eq!(seal(&mut state, put("a", vec![0; VALUE_BYTES_MAX + 1], None)), Err(Refusal::SealedFull));
@@ -310,21 +316,21 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_brings_its_values_at_its_end_and_none_of_an_unfinished_one() {
+    fn restored_secrets_appear_only_when_their_restore_finishes() {
         let mut state = state();
         seal(&mut state, put("stays", "own", None)).unwrap();
         let before = seal(&mut state, put("both", "own", None)).unwrap();
-        let brings =
+        let secret_step =
             |key, name: &str| RestoreStep::Sealed { key, values: vec![(name.into(), "backup".into())] };
         let begin = || RestoreStep::Begin { force: true };
         let finish = || RestoreStep::Finish { instances: 0, versions: 0, index: 1 };
         restore(&mut state, 1, 0, begin());
-        assert_eq!(restore(&mut state, 1, 1, brings(8, "other")), Outcome::Refused(Refusal::OtherKey));
+        assert_eq!(restore(&mut state, 1, 1, secret_step(8, "other")), Outcome::Refused(Refusal::OtherKey));
         assert_eq!(restore(&mut state, 1, 2, finish()), Outcome::Refused(Refusal::RestoreLost));
         restore(&mut state, 2, 0, begin());
-        restore(&mut state, 2, 1, brings(KEY, "unfinished"));
+        restore(&mut state, 2, 1, secret_step(KEY, "unfinished"));
         restore(&mut state, 3, 0, begin());
-        restore(&mut state, 3, 1, brings(KEY, "both"));
+        restore(&mut state, 3, 1, secret_step(KEY, "both"));
         restore(&mut state, 3, 0, begin());
         assert_eq!(state.sealed().values()["both"].bytes, "own");
         assert!(matches!(restore(&mut state, 3, 2, finish()), Outcome::Restored { .. }));

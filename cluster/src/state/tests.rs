@@ -1,4 +1,4 @@
-//! What each command does to the state, and what time does.
+//! Tests of the effect of each command on the state.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ fn admit(incarnation: u64, id: Option<NodeId>) -> Command {
     Command::AdmitNode(NewNode { name: format!("n{incarnation}"), incarnation, id })
 }
 
-/// A state that commands were applied to.
+/// Returns a new state with `commands` applied.
 fn state(commands: impl IntoIterator<Item = Command>) -> State {
     let mut state = State::default();
     commands.into_iter().for_each(|command| {
@@ -37,7 +37,7 @@ fn state(commands: impl IntoIterator<Item = Command>) -> State {
     state
 }
 
-/// Who expires at a tick.
+/// Applies a tick and returns the ids of the instances that expired.
 fn tick(state: &mut State, elapsed_ms: u64, heartbeats: Vec<Heartbeat>) -> Vec<String> {
     let mut changes = Vec::new();
     state.apply(Command::Tick { elapsed_ms, heartbeats }, 0, &mut changes);
@@ -65,7 +65,7 @@ fn a_tick_moves_the_clock_by_two_periods_at_most() {
 }
 
 #[test]
-fn a_life_is_counted_from_the_registration_and_not_from_the_tick() {
+fn a_ttl_starts_at_the_registration_and_not_at_the_last_tick() {
     let mut state = State::default();
     state.apply(register("a", 1000), 900, &mut Vec::new());
     assert_eq!(tick(&mut state, 1899, vec![]), [""; 0]);
@@ -74,12 +74,12 @@ fn a_life_is_counted_from_the_registration_and_not_from_the_tick() {
 }
 
 #[test]
-fn a_heartbeat_is_counted_from_when_it_was_heard() {
+fn a_heartbeat_renews_the_ttl_from_its_arrival_time() {
     let mut state = state([register("a", 1500)]);
     assert_eq!(tick(&mut state, 1000, vec![heartbeat("a", 1, 400)]), [""; 0]);
     assert_eq!(state.expires_in_ms("a"), Some(1100));
     assert_eq!(tick(&mut state, 0, vec![heartbeat("a", 1, 900)]), [""; 0]);
-    assert_eq!(state.expires_in_ms("a"), Some(1100), "a heartbeat never shortens a life");
+    assert_eq!(state.expires_in_ms("a"), Some(1100), "a heartbeat never shortens a deadline");
     assert_eq!(
         tick(&mut state, 2000, vec![heartbeat("a", 1, 0)]),
         [""; 0],
@@ -88,7 +88,7 @@ fn a_heartbeat_is_counted_from_when_it_was_heard() {
 }
 
 #[test]
-fn a_tick_of_heartbeats_alone_counts_them_from_when_they_were_heard() {
+fn a_tick_without_elapsed_time_renews_from_the_heartbeats_arrival() {
     let mut state = state([register("a", 1500)]);
     let tick = Command::Tick { elapsed_ms: 0, heartbeats: vec![heartbeat("a", 1, 100)] };
     state.apply(tick, 900, &mut Vec::new());
@@ -96,7 +96,7 @@ fn a_tick_of_heartbeats_alone_counts_them_from_when_they_were_heard() {
 }
 
 #[test]
-fn a_heartbeat_in_the_last_moment_counts_while_it_is_on_its_way() {
+fn a_heartbeat_delivered_within_the_grace_period_prevents_expiry() {
     let mut state = state([register("a", 1500)]);
     assert_eq!(tick(&mut state, 1500, vec![]), [""; 0]);
     assert_eq!(tick(&mut state, EXPIRY_GRACE_MS, vec![heartbeat("a", 1, EXPIRY_GRACE_MS)]), [""; 0]);
@@ -104,7 +104,7 @@ fn a_heartbeat_in_the_last_moment_counts_while_it_is_on_its_way() {
 }
 
 #[test]
-fn a_heartbeat_of_an_earlier_life_renews_nothing() {
+fn a_heartbeat_of_an_earlier_registration_renews_nothing() {
     let mut state = state([register("a", 1500), register("a", 1500)]);
     assert_eq!(tick(&mut state, 1000, vec![heartbeat("a", 1, 0), heartbeat("unknown", 1, 0)]), [""; 0]);
     assert_eq!(state.expires_in_ms("a"), Some(500));
@@ -112,7 +112,7 @@ fn a_heartbeat_of_an_earlier_life_renews_nothing() {
 }
 
 #[test]
-fn what_belongs_to_an_earlier_registration_does_not_end_the_one_that_took_its_id() {
+fn deregistering_an_old_epoch_does_not_remove_the_new_registration() {
     let mut state = state([register("a", 1500), register("a", 1500)]);
     let mut deregister =
         |epoch| state.apply(Command::DeregisterEpoch { id: "a".into(), epoch }, 0, &mut Vec::new());
@@ -125,7 +125,7 @@ fn what_belongs_to_an_earlier_registration_does_not_end_the_one_that_took_its_id
 }
 
 #[test]
-fn an_instance_is_held_back_by_its_id_until_that_is_over() {
+fn a_hold_survives_reregistration_until_it_expires_or_is_released() {
     let mut state = state([Command::RaiseFormat { to: FORMAT }, register("a", 0), register("b", 0)]);
     let reason = HoldReason::Disabled;
     let hold = |id: &str, for_ms| Command::HoldBack { id: id.into(), reason, for_ms, at_ms: 7_000_000 };
@@ -148,14 +148,17 @@ fn an_instance_is_held_back_by_its_id_until_that_is_over() {
     state.apply(hold("a", None), 0, &mut changes);
     state.apply(Command::Deregister { id: "a".into() }, 0, &mut changes);
     let release = || Command::Release { id: "a".into(), reason };
-    assert!(matches!(state.apply(release(), 0, &mut changes), Outcome::Held { .. }), "nobody has it now");
+    assert!(
+        matches!(state.apply(release(), 0, &mut changes), Outcome::Held { .. }),
+        "an unregistered id can be released"
+    );
     let unknown = Outcome::Refused(Refusal::UnknownInstance { id: "a".into() });
     assert_eq!(state.apply(release(), 0, &mut changes), unknown);
     assert_eq!(state.apply(hold("a", None), 0, &mut changes), unknown);
 }
 
 #[test]
-fn an_instance_whose_address_another_service_registers_gets_no_requests_until_it_is_heard_from() {
+fn an_instance_whose_address_is_taken_is_held_until_its_next_heartbeat() {
     let register = |id: &str, name: &str, address: &str, ttl_ms| {
         let Command::Register(registration) = register(id, ttl_ms) else { unreachable!() };
         Command::Register(Registration { name: name.into(), address: address.to_owned(), ..registration })
@@ -178,13 +181,17 @@ fn an_instance_whose_address_another_service_registers_gets_no_requests_until_it
         changes.len()
     };
     assert_eq!(apply(&mut state, register("time", "time", "10.0.0.1:80", 9000), 500), 3);
-    assert_eq!(held(&state), ["hello", "hello-2"], "who sends no heartbeats is left alone");
+    assert_eq!(held(&state), ["hello", "hello-2"], "an instance without a TTL is not held");
     assert_eq!(apply(&mut state, register("time", "time", "10.0.0.1:80", 9000), 600), 1);
     let tick = |heartbeats| Command::Tick { elapsed_ms: 1000, heartbeats };
-    assert_eq!(apply(&mut state, tick(vec![heartbeat("hello", 3, 500)]), 0), 0, "it was sent before");
+    assert_eq!(
+        apply(&mut state, tick(vec![heartbeat("hello", 3, 500)]), 0),
+        0,
+        "the heartbeat predates the hold"
+    );
     assert_eq!(apply(&mut state, tick(vec![heartbeat("hello", 3, 500)]), 0), 1);
     assert_eq!(held(&state), ["hello-2"]);
-    // What registers again with the address that it had takes it from nobody; a new registration serves.
+    // Registering again at the same address holds back no other instance, and clears the instance's own hold.
     assert_eq!(apply(&mut state, register("time", "time", "10.0.0.1:80", 9000), 0), 1);
     apply(&mut state, register("hello-2", "hello", "10.0.0.1:80", 9000), 0);
     assert_eq!(held(&state), [""; 0]);
@@ -193,7 +200,7 @@ fn an_instance_whose_address_another_service_registers_gets_no_requests_until_it
 }
 
 #[test]
-fn the_same_id_again_replaces_the_instance() {
+fn registering_the_same_id_replaces_the_instance() {
     let mut state = state([register("a", 1500)]);
     let Command::Register(registration) = register("a", 0) else { unreachable!() };
     let moved = Registration { name: "web".into(), ..registration };
@@ -204,10 +211,10 @@ fn the_same_id_again_replaces_the_instance() {
     assert_eq!((&*instance.name, instance.epoch), ("web", 2));
     assert_eq!(state.registry().of_service("api").count(), 0);
     assert_eq!(state.registry().of_service("web").count(), 1);
-    assert_eq!(tick(&mut state, 2000, vec![]), [""; 0], "the old life's end is forgotten");
+    assert_eq!(tick(&mut state, 2000, vec![]), [""; 0], "the old deadline is removed");
 }
 
-/// Stages a document and puts it into force.
+/// Stages and activates a document.
 fn activate(state: &mut State, content: &str, expected: Option<u64>) -> Outcome {
     match state.apply(put(content, expected), 0, &mut Vec::new()) {
         Outcome::Staged { version } => state.apply(Command::ActivateDocument { version }, 0, &mut Vec::new()),
@@ -233,7 +240,7 @@ fn the_newest_64_versions_are_kept() {
 }
 
 #[test]
-fn what_ran_once_is_known_long_after_its_text_is_gone() {
+fn a_documents_hash_is_retained_after_it_leaves_the_history() {
     let sha256 = |state: &State| state.documents().current().unwrap().sha256.clone();
     let mut state = State::default();
     activate(&mut state, "before the format", None);
@@ -251,7 +258,7 @@ fn what_ran_once_is_known_long_after_its_text_is_gone() {
 }
 
 #[test]
-fn a_document_is_compared_with_the_version_its_author_knew() {
+fn a_document_is_refused_if_the_expected_version_is_stale() {
     let mut state = State::default();
     activate(&mut state, "one", Some(0));
     activate(&mut state, "two", Some(1));
@@ -279,7 +286,7 @@ fn a_staged_document_runs_once_it_is_activated_and_never_if_it_is_refused() {
     assert_eq!(apply(refuse(1)), Outcome::Documented { version: 1, changed: true });
     let activate = |version| Command::ActivateDocument { version };
     assert_eq!(apply(activate(1)), Outcome::Refused(Refusal::NotStaged { version: 1 }));
-    assert_eq!(apply(put("two", Some(0))), Outcome::Staged { version: 2 }, "a number is given once");
+    assert_eq!(apply(put("two", Some(0))), Outcome::Staged { version: 2 }, "version numbers are not reused");
     assert_eq!(apply(activate(2)), Outcome::Documented { version: 2, changed: true });
     assert_eq!(state.documents().fate(1), Fate::Refused { reason });
     assert_eq!(state.documents().fate(2), Fate::Activated);
@@ -287,7 +294,7 @@ fn a_staged_document_runs_once_it_is_activated_and_never_if_it_is_refused() {
 }
 
 #[test]
-fn what_was_asked_with_a_key_is_done_once_and_answered_alike() {
+fn a_retry_with_an_idempotency_key_returns_the_first_outcome() {
     let once = |key: &str, print: u8, command| Command::Once {
         key: key.into(),
         fingerprint: [print; 16],
@@ -303,12 +310,16 @@ fn what_was_asked_with_a_key_is_done_once_and_answered_alike() {
     assert_eq!(reused, Outcome::Refused(Refusal::KeyReused));
     assert_eq!(state.registry().len(), 1);
     state.apply(Command::Deregister { id: "a".into() }, 0, &mut Vec::new());
-    assert_eq!(state.apply(once("k", 1, register("a", 1500)), 0, &mut changes), first, "it is not undone");
+    assert_eq!(
+        state.apply(once("k", 1, register("a", 1500)), 0, &mut changes),
+        first,
+        "the retry returns the cached outcome"
+    );
     assert!(state.registry().is_empty());
 }
 
 #[test]
-fn what_a_registrar_repeats_with_a_key_is_answered_whole_and_not_kept_whole() {
+fn a_retried_registration_returns_its_tags_without_caching_them() {
     let Command::Register(registration) = register("a", 0) else { unreachable!() };
     let registration = Registration { tags: vec!["x".repeat(10_000)], ..registration };
     let registrar = Registrar { name: "shop".into(), instances_max: 1, bytes_max: 20_000, is_checked: true };
@@ -330,7 +341,7 @@ fn what_a_registrar_repeats_with_a_key_is_answered_whole_and_not_kept_whole() {
 }
 
 #[test]
-fn what_was_near_the_nodes_before_the_upgrade_may_return_for_ever() {
+fn loopback_instances_from_before_the_upgrade_may_register_again() {
     let at = |id: &str, address: &str| match register(id, 0) {
         Command::Register(registration) => {
             Command::Register(Registration { address: address.to_owned(), ..registration })
@@ -353,7 +364,7 @@ fn what_was_near_the_nodes_before_the_upgrade_may_return_for_ever() {
 }
 
 #[test]
-fn a_node_id_is_given_once() {
+fn a_node_id_is_assigned_only_once() {
     let mut state = state([admit(10, Some(1)), admit(20, Some(3))]);
     let mut admit = |incarnation, id| state.apply(admit(incarnation, id), 0, &mut Vec::new());
     assert_eq!(admit(10, None), Outcome::Admitted { node: 1 }, "the same incarnation keeps its id");
@@ -366,7 +377,7 @@ fn a_node_id_is_given_once() {
 }
 
 #[test]
-fn a_retired_node_keeps_its_id_for_ever() {
+fn the_id_of_a_retired_node_is_never_reused() {
     let mut state = state([admit(10, Some(1)), admit(20, Some(2))]);
     let mut retire = |node| state.apply(Command::RetireNode { node }, 0, &mut Vec::new());
     assert_eq!(retire(2), Outcome::Retired { node: 2 });

@@ -1,4 +1,4 @@
-//! What commands carry and the state keeps.
+//! The data types that commands and the state share.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,30 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use super::held::Hold;
 
-/// A node's id: at least 1, given once, never used again.
+/// A node's id. Ids start at 1 and are never reused.
 pub type NodeId = u64;
 
-/// An endpoint that was registered and lives by heartbeats.
+/// A registered endpoint of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
-    /// Unique in the cluster.
+    /// The instance id, unique in the cluster.
     pub id: Arc<str>,
-    /// The service that it belongs to.
+    /// The name of the instance's service.
     pub name: Arc<str>,
-    /// `host:port`.
+    /// The instance's address as `host:port`.
     pub address: String,
-    /// How long it lives without a heartbeat; 0: for ever.
+    /// How long the instance stays registered without a heartbeat. With 0 it never expires.
     pub ttl_ms: u64,
-    /// For the weighted balancers, at least 1.
+    /// The load-balancing weight, at least 1.
     pub weight: u32,
-    /// Free to use.
+    /// User-defined key-value pairs.
     pub metadata: BTreeMap<String, String>,
-    /// Free to use, and to filter by.
+    /// User-defined tags, by which instances can be filtered.
     pub tags: Vec<String>,
-    /// The index at which this life began: a new one for every registration.
+    /// The change index of the registration, which distinguishes registrations with the same id.
     pub epoch: u64,
-    /// Why it gets no new requests. In the state it is written behind all else, from format 6 on; outcomes and backups do
-    /// not have it.
+    /// Why the instance gets no new requests. Snapshots store holds in a separate section since format 6.
+    /// Outcomes and backups omit them.
     #[serde(skip)]
     pub held: Option<Hold>,
 }
@@ -37,13 +37,13 @@ pub struct Instance {
 /// One version of the gateway document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// From 1.
+    /// The version number, starting at 1.
     pub version: u64,
-    /// As the operator wrote it.
+    /// The document's text as the operator wrote it.
     pub content: Arc<str>,
-    /// Of the content, in hexadecimal.
+    /// The SHA-256 of `content`, in hexadecimal.
     pub sha256: String,
-    /// Who made it.
+    /// The author of this version.
     pub by: String,
     /// The proposer's wall clock, milliseconds since 1970.
     pub at_ms: u64,

@@ -1,25 +1,25 @@
-//! Values that are larger than one log entry may be: written in parts, then used by one command.
+//! Chunked uploads of values that are too large for one log entry.
 //!
-//! The leader's heartbeats wait behind an entry, so what is large goes ahead in parts that nobody sees, and the
-//! command that uses it names the upload. Invariants: an upload that is not used within [`KEPT_MS`] of its last part, on
-//! the log clock, is forgotten; all together have at most [`BYTES_MAX`], and the oldest goes first; what is not
-//! whole is never used. Neighbours: `Cluster::propose` divides, `State::apply` puts together.
+//! A large entry would delay the leader's heartbeats. `Cluster::propose` therefore sends a large value in
+//! chunks, followed by a command that refers to the upload. An upload expires [`UPLOAD_TTL_MS`] after its last
+//! chunk, and the oldest upload is evicted when the total exceeds [`BYTES_MAX`]. An incomplete upload is
+//! never used.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of one part.
+/// The size of one upload chunk.
 pub const PART_BYTES: usize = 256 << 10;
 
-/// How long an upload waits for its next part or its use.
-const KEPT_MS: u64 = 60_000;
+/// How long an unused upload is retained after its last chunk.
+const UPLOAD_TTL_MS: u64 = 60_000;
 
-/// Bytes of all uploads under way.
+/// Maximum total size of the uploads in progress.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The uploads under way.
+/// The uploads in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Uploads {
     by_id: BTreeMap<u64, Upload>,
@@ -28,14 +28,14 @@ pub(super) struct Uploads {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Upload {
     parts: BTreeMap<u32, Bytes>,
-    /// When the last part came, on the log clock.
+    /// When the last chunk arrived, on the log clock.
     at_ms: u64,
 }
 
 // === impl Uploads ===
 
 impl Uploads {
-    pub(super) fn keep(&mut self, id: u64, part: u32, bytes: Bytes, now_ms: u64) {
+    pub(super) fn insert(&mut self, id: u64, part: u32, bytes: Bytes, now_ms: u64) {
         let upload = self.by_id.entry(id).or_default();
         upload.at_ms = now_ms;
         upload.parts.insert(part, bytes);
@@ -46,16 +46,16 @@ impl Uploads {
         }
     }
 
-    /// The whole, if all its `parts` are there; it is forgotten either way.
+    /// Removes an upload, and returns its data if all `parts` have arrived.
     pub(super) fn take(&mut self, id: u64, parts: u32) -> Option<Vec<u8>> {
         let upload = self.by_id.remove(&id)?;
         let whole = upload.parts.keys().copied().eq(0..parts);
         whole.then(|| upload.parts.into_values().flatten().collect())
     }
 
-    /// Forgets what nobody goes on with.
-    pub(super) fn forget(&mut self, now_ms: u64) {
-        self.by_id.retain(|_, upload| upload.at_ms.saturating_add(KEPT_MS) > now_ms);
+    /// Removes the expired uploads.
+    pub(super) fn expire(&mut self, now_ms: u64) {
+        self.by_id.retain(|_, upload| upload.at_ms.saturating_add(UPLOAD_TTL_MS) > now_ms);
     }
 }
 
@@ -72,28 +72,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_come_in_any_order_and_make_a_whole_once() {
+    fn chunks_in_any_order_are_assembled_once() {
         let mut uploads = Uploads::default();
-        uploads.keep(7, 1, Bytes::from_static(b"b"), 0);
-        uploads.keep(8, 1, Bytes::from_static(b"b"), 0);
-        uploads.keep(7, 0, Bytes::from_static(b"a"), 0);
+        uploads.insert(7, 1, Bytes::from_static(b"b"), 0);
+        uploads.insert(8, 1, Bytes::from_static(b"b"), 0);
+        uploads.insert(7, 0, Bytes::from_static(b"a"), 0);
         assert_eq!(uploads.take(7, 2).as_deref(), Some(&b"ab"[..]));
         assert_eq!(uploads.take(7, 2), None);
         assert_eq!(uploads.take(8, 2), None, "its first part is missing");
     }
 
     #[test]
-    fn what_nobody_goes_on_with_is_forgotten_and_all_is_bounded() {
+    fn abandoned_uploads_expire_and_the_total_size_is_bounded() {
         let mut uploads = Uploads::default();
-        uploads.keep(1, 0, Bytes::from_static(b"a"), 10);
-        uploads.forget(10 + KEPT_MS - 1);
+        uploads.insert(1, 0, Bytes::from_static(b"a"), 10);
+        uploads.expire(10 + UPLOAD_TTL_MS - 1);
         assert!(uploads.by_id.contains_key(&1));
-        uploads.forget(10 + KEPT_MS);
+        uploads.expire(10 + UPLOAD_TTL_MS);
         assert!(uploads.by_id.is_empty());
         for part in 0..=BYTES_MAX / PART_BYTES {
-            uploads.keep(part as u64, 0, Bytes::from(vec![0; PART_BYTES]), part as u64);
+            uploads.insert(part as u64, 0, Bytes::from(vec![0; PART_BYTES]), part as u64);
         }
         assert_eq!(uploads.by_id.len(), BYTES_MAX / PART_BYTES);
-        assert!(!uploads.by_id.contains_key(&0), "the oldest went");
+        assert!(!uploads.by_id.contains_key(&0), "the oldest upload is evicted");
     }
 }

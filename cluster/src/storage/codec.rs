@@ -1,10 +1,8 @@
-//! Types ↔ bytes, versioned: the only place that knows either format.
+//! The versioned binary encoding for the disk and the network.
 //!
-//! Every encoding begins with the number of its format. What is a node's own or as it always was (votes, positions, the
-//! frame of an entry, what peers tell each other) is of the oldest one. What the cluster agrees on, batches and states,
-//! is of the format in the replicated state (`state::format`), so that no member meets what it does not understand.
-//! Invariants: what a reader does not know is an error that stops the node, never something to skip. Neighbours: `raft`
-//! (log, network), `storage::snapshot`, `forward`; `storage::formats` keeps older builds away from a folder.
+//! Every encoded value begins with its format number. Votes, log positions, entry envelopes and peer messages
+//! always use the oldest format. Batches and states use the format recorded in the replicated state, which
+//! every member supports. Data that cannot be decoded is an error that stops the node, and is never skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +14,7 @@ pub use crate::state::{FORMAT, OLDEST};
 
 const STATE: &str = "the state";
 
-/// What cannot be read.
+/// An error while decoding a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Written by a newer build.
@@ -33,162 +31,162 @@ pub enum CodecError {
         /// The format found.
         found: u8,
     },
-    /// Not what any build wrote.
+    /// The bytes are not a valid encoding.
     #[error("cannot be read as {what}: {problem}")]
     Malformed {
-        /// The type.
+        /// The name of the expected type.
         what: &'static str,
-        /// What was found.
+        /// The decoder's error message.
         problem: String,
     },
 }
 
-/// Where an entry stands in the log.
+/// The position of an entry in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition {
-    /// The term of the leader that wrote it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// That leader.
+    /// The id of the leader that created the entry.
     pub node: NodeId,
-    /// Its index.
+    /// The entry's log index.
     pub index: u64,
 }
 
-/// A vote as it is kept.
+/// The stored form of a Raft vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRecord {
-    /// The term.
+    /// The term of the vote.
     pub term: u64,
-    /// For whom.
+    /// The candidate that received the vote.
     pub node: NodeId,
-    /// Whether a majority granted it.
+    /// Whether a majority voted for the candidate.
     pub committed: bool,
 }
 
 /// An entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryRecord {
-    /// Where it stands.
+    /// The entry's position in the log.
     pub position: LogPosition,
-    /// What it carries.
+    /// The entry's content.
     pub payload: PayloadRecord,
 }
 
-/// What an entry carries.
+/// The content of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PayloadRecord {
-    /// Nothing: the first of a term.
+    /// The empty entry with which a leader begins its term.
     Blank,
     /// An encoded [`Batch`].
     Batch(Bytes),
-    /// Who is part of the group.
+    /// A new membership of the Raft group.
     Membership(MembershipRecord),
 }
 
-/// Who is part of the group.
+/// The members of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MembershipRecord {
-    /// The voters; two sets while they change.
+    /// The voters. There are two sets during a membership change (joint consensus).
     pub voters: Vec<BTreeSet<NodeId>>,
     /// All nodes, learners included.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
 }
 
-/// A member as the group knows it.
+/// The name and the addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Stable and unique.
+    /// The node's stable, unique name.
     pub name: String,
-    /// `host:port` of its gRPC service.
+    /// The `host:port` of the node's gRPC service for peers.
     pub peer: String,
-    /// `host:port` of its admin API.
+    /// The `host:port` of the node's admin API.
     pub admin: String,
-    /// Made when its data folder was made.
+    /// The random number that identifies the node's data directory.
     pub incarnation: u64,
 }
 
 /// The commands of one log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The leader's time since its last tick when it took them in.
+    /// The time between the leader's last tick and its creation of this batch.
     pub since_tick_ms: u64,
-    /// In order.
+    /// The commands, in the order in which they are applied.
     pub commands: Vec<Command>,
 }
 
-/// `value` in the oldest format. For every type of this module, and for commands and outcomes between two nodes,
-/// which are as they were when they came.
+/// Encodes `value` in the oldest format. This suits the record types of this module, and commands and
+/// outcomes sent between nodes, because their encoding never changes.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
     encode_in(OLDEST, value)
 }
 
-/// `value` behind the number of `format`.
+/// Encodes `value`, prefixed with the number `format`.
 pub fn encode_in<T: Serialize>(format: u8, value: &T) -> Bytes {
-    Bytes::from(extended(vec![format], value))
+    Bytes::from(append_encoded(vec![format], value))
 }
 
-/// A part of the state that came with a later format, and follows what was there before.
+/// A component of the state that a later format added. It is appended after the older fields.
 struct Section {
     since: u8,
     write: fn(&Frozen, Vec<u8>) -> Vec<u8>,
     read: ReadSection,
 }
 
-/// Reads a section behind what was read before; returns what is left.
+/// Decodes one section into the state, and returns the state and the remaining bytes.
 type ReadSection = for<'a> fn(State, &'a [u8]) -> Result<(State, &'a [u8]), CodecError>;
 
-/// In the order in which they are written: a new one goes to the end.
+/// The snapshot sections in their stored order. Add new sections at the end.
 const SECTIONS: &[Section] = &[
     Section {
         since: 4,
-        write: |state, bytes| extended(bytes, state.budgets()),
-        read: |state, bytes| with(state, bytes, State::with_budgets),
+        write: |state, bytes| append_encoded(bytes, state.budgets()),
+        read: |state, bytes| read_section(state, bytes, State::with_budgets),
     },
     Section {
         since: 5,
-        write: |state, bytes| extended(bytes, &state.registered_by()),
-        read: |state, bytes| with(state, bytes, State::with_registered_by),
+        write: |state, bytes| append_encoded(bytes, &state.registered_by()),
+        read: |state, bytes| read_section(state, bytes, State::with_registered_by),
     },
     Section {
         since: 6,
-        write: |state, bytes| extended(bytes, state.held()),
-        read: |state, bytes| with(state, bytes, State::with_held),
+        write: |state, bytes| append_encoded(bytes, state.held()),
+        read: |state, bytes| read_section(state, bytes, State::with_held),
     },
     Section {
         since: 6,
-        write: |state, bytes| extended(bytes, state.contents()),
-        read: |state, bytes| with(state, bytes, State::with_contents),
+        write: |state, bytes| append_encoded(bytes, state.contents()),
+        read: |state, bytes| read_section(state, bytes, State::with_contents),
     },
     Section {
         since: 6,
-        write: |state, bytes| extended(bytes, &state.chain()),
-        read: |state, bytes| with(state, bytes, State::with_chain),
+        write: |state, bytes| append_encoded(bytes, &state.chain()),
+        read: |state, bytes| read_section(state, bytes, State::with_chain),
     },
     Section {
         since: 6,
-        write: |state, bytes| extended(bytes, state.lineage()),
-        read: |state, bytes| with(state, bytes, State::with_lineage),
+        write: |state, bytes| append_encoded(bytes, state.lineage()),
+        read: |state, bytes| read_section(state, bytes, State::with_lineage),
     },
     Section {
         since: 6,
-        write: |state, bytes| extended(bytes, state.former()),
-        read: |state, bytes| with(state, bytes, State::with_former),
+        write: |state, bytes| append_encoded(bytes, state.legacy_loopback()),
+        read: |state, bytes| read_section(state, bytes, State::with_legacy_loopback),
     },
     Section {
         since: 6,
-        write: |state, bytes| extended(bytes, state.sealed()),
-        read: |state, bytes| with(state, bytes, State::with_sealed),
+        write: |state, bytes| append_encoded(bytes, state.sealed()),
+        read: |state, bytes| read_section(state, bytes, State::with_sealed),
     },
     Section {
         since: 6,
-        write: |state, bytes| extended(bytes, &state.checks()),
-        read: |state, bytes| with(state, bytes, State::with_checks),
+        write: |state, bytes| append_encoded(bytes, &state.checks()),
+        read: |state, bytes| read_section(state, bytes, State::with_checks),
     },
     #[cfg(feature = "next-format")]
     Section {
         since: 8,
-        write: |state, bytes| extended(bytes, &state.counted()),
-        read: |state, bytes| with(state, bytes, State::with_counted),
+        write: |state, bytes| append_encoded(bytes, &state.counted()),
+        read: |state, bytes| read_section(state, bytes, State::with_counted),
     },
 ];
 
@@ -196,50 +194,50 @@ fn sections(format: u8) -> impl Iterator<Item = &'static Section> {
     SECTIONS.iter().filter(move |section| section.since <= format)
 }
 
-/// `state` with the part that `bytes` begin with.
-fn with<T: DeserializeOwned>(
+/// Decodes the section at the start of `bytes` and adds it to `state`.
+fn read_section<T: DeserializeOwned>(
     state: State,
     bytes: &[u8],
     add: fn(State, T) -> State,
 ) -> Result<(State, &[u8]), CodecError> {
-    split_off(STATE, bytes).map(|(part, left)| (add(state, part), left))
+    decode_prefix(STATE, bytes).map(|(part, left)| (add(state, part), left))
 }
 
-/// The state in the format that it says.
+/// Encodes a state in the format that the state records.
 pub fn encode_state(state: &Frozen) -> Bytes {
-    let first = extended(vec![state.format()], state);
+    let first = append_encoded(vec![state.format()], state);
     Bytes::from(sections(state.format()).fold(first, |bytes, section| (section.write)(state, bytes)))
 }
 
-fn extended<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
-    postcard::to_extend(value, bytes).expect("these types have a serialization and memory grows")
+fn append_encoded<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
+    postcard::to_extend(value, bytes).expect("serializing these types into a Vec cannot fail")
 }
 
-/// The value that [`encode`] wrote, whole: bytes left over are an error.
+/// Decodes a value that [`encode`] wrote. Trailing bytes are an error.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
-    let rest = understood(what, bytes)?;
-    let (value, left) = split_off(what, rest)?;
-    ended(what, left)?;
+    let rest = strip_format(what, bytes)?;
+    let (value, left) = decode_prefix(what, rest)?;
+    check_no_trailing_bytes(what, left)?;
     Ok(value)
 }
 
-/// The state that [`encode_state`] wrote, whole.
+/// Decodes a state that [`encode_state`] wrote. Trailing bytes are an error.
 pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
-    let (state, left) = split_off::<State>(STATE, understood(STATE, bytes)?)?;
-    let state = state.read_in(format_of(bytes));
+    let (state, left) = decode_prefix::<State>(STATE, strip_format(STATE, bytes)?)?;
+    let state = state.with_format(format_of(bytes));
     let (state, left) = sections(state.format())
         .try_fold((state, left), |(state, left), section| (section.read)(state, left))?;
-    ended(STATE, left)?;
+    check_no_trailing_bytes(STATE, left)?;
     Ok(state)
 }
 
-/// In which format something was written; 0: it is empty.
+/// Returns the format number of an encoded value, or 0 if `bytes` is empty.
 pub fn format_of(bytes: &[u8]) -> u8 {
     bytes.first().copied().unwrap_or(0)
 }
 
-/// What follows the format, if this build reads that one.
-fn understood<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
+/// Checks that this build supports the format number, and returns the bytes after it.
+fn strip_format<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
     match bytes.split_first() {
         None => Err(CodecError::Malformed { what, problem: "it is empty".to_owned() }),
         Some((&found, _)) if found > FORMAT => Err(CodecError::Newer { found }),
@@ -248,7 +246,7 @@ fn understood<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], Codec
     }
 }
 
-fn split_off<'a, T: DeserializeOwned>(
+fn decode_prefix<'a, T: DeserializeOwned>(
     what: &'static str,
     bytes: &'a [u8],
 ) -> Result<(T, &'a [u8]), CodecError> {
@@ -256,7 +254,7 @@ fn split_off<'a, T: DeserializeOwned>(
         .map_err(|error| CodecError::Malformed { what, problem: error.to_string() })
 }
 
-fn ended(what: &'static str, left: &[u8]) -> Result<(), CodecError> {
+fn check_no_trailing_bytes(what: &'static str, left: &[u8]) -> Result<(), CodecError> {
     match left.len() {
         0 => Ok(()),
         len => Err(CodecError::Malformed { what, problem: format!("{len} bytes are left over") }),

@@ -1,8 +1,8 @@
-//! A node's data folder, opened in the one order that is safe.
+//! Opens a node's data directory and checks that its files are consistent.
 //!
-//! Job: lock, formats, identity, log, snapshots; and whether they belong together. Invariant: what was there once and is
-//! missing now is damage, never a fresh start. A first start makes the log before the identity: an identity
-//! means that all of it was there.
+//! The only safe order is lock, format file, identity, log, snapshots. A missing component is reported as
+//! damage and never causes a fresh start. The first start writes the identity last, so an identity proves
+//! that the log once existed.
 
 use std::{
     io,
@@ -22,54 +22,54 @@ use super::{
     snapshot::Snapshots,
 };
 
-const NOBODYS: &str = "no node has its data here";
+const NO_IDENTITY_MESSAGE: &str = "no node has its data here";
 
-/// The files of what a node held that was not the cluster's; a number stands between the two.
+/// The prefix of the numbered files in which a node saves a diverged state.
 const SET_ASIDE: &str = "set-aside-";
 /// The files with uncommitted entries are numbered separately, so that they never displace a diverged state.
 const SET_ASIDE_UNCOMMITTED: &str = "set-aside-uncommitted-";
 const SET_ASIDE_SUFFIX: &str = ".backup";
 
-/// More of them are not kept: a disk that lies again and again must not fill up.
+/// Maximum number of set-aside files of each kind, so that repeated divergence cannot fill the disk.
 const SET_ASIDE_MAX: usize = 8;
 
-/// Whose folder it must be.
+/// The node that opens a data directory. An existing directory must belong to this node.
 #[derive(Debug, Clone, Copy)]
 pub struct Owner<'a> {
     /// The cluster's name.
     pub cluster_name: &'a str,
     /// The node's name.
     pub name: &'a str,
-    /// Whether a new node follows without a vote; a known one stays what it is.
+    /// Whether a new node joins as a learner. An existing node keeps its role.
     pub learner: bool,
     /// Whether a new node leaves the group when it stops.
     pub temporary: bool,
-    /// The newest format that it understands.
+    /// The newest format that the node supports.
     pub format: u8,
 }
 
-/// All that lies in a data folder. Nobody else can open it until this is dropped.
+/// An open data directory. It stays locked until this value is dropped.
 pub struct DataDir {
-    /// Which node of which cluster; [`DataDir::save_identity`] changes it.
+    /// The identity of the node and its cluster. Change it with [`DataDir::save_identity`].
     pub identity: Identity,
-    /// Which formats it holds.
+    /// The record of the newest format in the directory.
     pub formats: Arc<Formats>,
-    /// The log.
+    /// The Raft log.
     pub log: Arc<dyn LogStore>,
-    /// The snapshots.
+    /// The snapshot store.
     pub snapshots: Arc<Snapshots>,
-    /// Whether a vote, a log or a snapshot was there when it was opened.
+    /// Whether the directory contained a vote, log entries or a snapshot when it was opened.
     pub used: bool,
     path: PathBuf,
     _lock: DirectoryLock,
-    /// Where it lies, if it is a copy: removed with this.
+    /// The temporary directory, if this is a copy. It is removed on drop.
     _copy: Option<TemporaryDirectory>,
 }
 
 // === impl DataDir ===
 
 impl DataDir {
-    /// Opens `path` for `owner`, or makes it on the first start.
+    /// Opens `path` for `owner`, and creates it on the first start.
     pub fn open(path: &Path, owner: Owner<'_>) -> Result<Self, StorageError> {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
         let damaged = |problem: String| StorageError::Damaged { path: path.to_owned(), problem };
@@ -77,17 +77,17 @@ impl DataDir {
         disk.create_private_directory(path).map_err(io)?;
         let lock = disk.lock(path)?;
         let formats = Formats::open(path, owner.format)?;
-        let known = Identity::load(path)?;
-        if let Some(identity) = &known {
+        let stored_identity = Identity::load(path)?;
+        if let Some(identity) = &stored_identity {
             identity.check(path, owner.cluster_name, owner.name)?;
         }
         let log_path = path.join("log");
         renewal::complete(&log_path)?;
-        let known = match known {
+        let stored_identity = match stored_identity {
             Some(identity) if identity.starts_over => Some(start_over(path, identity)?),
-            known => known,
+            stored_identity => stored_identity,
         };
-        if known.is_some() && !disk.has_log(&log_path) {
+        if stored_identity.is_some() && !disk.has_log(&log_path) {
             return Err(damaged("it has an identity, but its log is missing".to_owned()));
         }
         disk.drop_cached_log(&log_path)?;
@@ -101,7 +101,7 @@ impl DataDir {
             )));
         }
         let used = is_used(&*log)? || snapshots.newest_index().is_some();
-        let identity = match known {
+        let identity = match stored_identity {
             Some(identity) => identity,
             None if used => {
                 return Err(damaged("it has a log or a snapshot, but its identity is missing".to_owned()));
@@ -120,24 +120,27 @@ impl DataDir {
         Ok(Self { identity, formats, log, snapshots, used, path: path.to_owned(), _lock: lock, _copy: None })
     }
 
-    /// Opens `path` again after its disk failed: the log is written anew. Makes nothing that is not there.
+    /// Reopens `path` after a disk failure, rewriting the log. A missing directory or log is an error.
     pub fn reopen(path: &Path, format: u8) -> Result<Self, StorageError> {
         {
             let _lock = disk().lock(path)?;
             renewal::renew(&path.join("log"))?;
         }
-        Self::open_known(path, format)
+        Self::open_with_stored_identity(path, format)
     }
 
-    /// Has the node of `path` start over with an empty log, because what it held was not the cluster's. That stays beside
-    /// it in a file, whose path is returned. It votes again once its log is as long as `votes_from`.
-    pub fn set_aside(path: &Path, held: &[u8], votes_from: u64) -> Result<PathBuf, StorageError> {
+    /// Saves the diverged state `backup` to a file, empties the log and the snapshots, and returns the file's
+    /// path. The node does not vote until its log reaches `votes_from`.
+    pub fn set_aside(path: &Path, backup: &[u8], votes_from: u64) -> Result<PathBuf, StorageError> {
         let _lock = disk().lock(path)?;
         let Some(identity) = Identity::load(path)? else {
-            return Err(StorageError::Refused { path: path.to_owned(), problem: NOBODYS.to_owned() });
+            return Err(StorageError::Refused {
+                path: path.to_owned(),
+                problem: NO_IDENTITY_MESSAGE.to_owned(),
+            });
         };
         let file = set_aside_file(path, SET_ASIDE)?;
-        disk().replace(&file, held)?;
+        disk().replace(&file, backup)?;
         let identity = Identity { starts_over: true, votes_from, ..identity };
         identity.save(path)?;
         start_over(path, identity)?;
@@ -151,14 +154,16 @@ impl DataDir {
         Ok(file)
     }
 
-    /// Opens `path`, or, where it is this node's and its disk does not let it, a copy of what it holds: with why.
+    /// Opens `path`. If the directory belongs to this node but its disk fails, opens a temporary copy and
+    /// also returns the original error.
     pub fn open_or_copy(path: &Path, owner: Owner<'_>) -> Result<(Self, Option<StorageError>), StorageError> {
         let error = match Self::open(path, owner) {
             Ok(dir) => return Ok((dir, None)),
             Err(error) => error,
         };
         let copy = match &error {
-            // Another process uses it, or another build wrote it.
+            // Do not copy a directory that another process uses, or that another node or an incompatible
+            // build wrote.
             StorageError::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock => None,
             StorageError::Refused { .. } => None,
             StorageError::Io { .. } | StorageError::Damaged { .. } => Self::open_copy(path, owner),
@@ -169,9 +174,9 @@ impl DataDir {
         }
     }
 
-    /// What `path` holds, as a copy in memory, for when `path` itself cannot be opened: its disk is full, or read-only,
-    /// or lies. What cannot be read is left out, and the log is empty then. None: it is not this node's, or nothing was
-    /// kept yet.
+    /// Opens a temporary copy of `path`, for a disk that is full, read-only or corrupt. If the full copy is
+    /// unusable, only the identity is copied and the log is empty. Returns `None` if the directory is not
+    /// this node's, or the node never joined a cluster.
     fn open_copy(path: &Path, owner: Owner<'_>) -> Option<Self> {
         let identity = Identity::load(path).ok()??;
         identity.check(path, owner.cluster_name, owner.name).ok()?;
@@ -193,23 +198,26 @@ impl DataDir {
         copied(true).or_else(|| copied(false))
     }
 
-    /// Opens the folder of a node that is stopped, whoever it is; makes nothing.
+    /// Opens the existing data directory of any stopped node.
     pub fn open_existing(path: &Path) -> Result<Self, StorageError> {
-        Self::open_known(path, FORMAT)
+        Self::open_with_stored_identity(path, FORMAT)
     }
 
-    fn open_known(path: &Path, format: u8) -> Result<Self, StorageError> {
-        // Read before it is locked, and again by `open`: whoever runs keeps it out there.
+    fn open_with_stored_identity(path: &Path, format: u8) -> Result<Self, StorageError> {
+        // This read happens without the lock. `open` takes the lock, which fails if the node is running, and
+        // reads the identity again.
         match Identity::load(path)? {
             Some(identity) => {
                 let Identity { cluster_name, name, learner, .. } = &identity;
                 Self::open(path, Owner { cluster_name, name, learner: *learner, temporary: false, format })
             }
-            None => Err(StorageError::Refused { path: path.to_owned(), problem: NOBODYS.to_owned() }),
+            None => {
+                Err(StorageError::Refused { path: path.to_owned(), problem: NO_IDENTITY_MESSAGE.to_owned() })
+            }
         }
     }
 
-    /// Keeps what was learned about this node; returns when it is on the disk.
+    /// Replaces the node's identity durably.
     pub fn save_identity(&mut self, identity: Identity) -> Result<(), StorageError> {
         identity.save(&self.path)?;
         self.identity = identity;
@@ -217,7 +225,7 @@ impl DataDir {
     }
 }
 
-/// Removes what the node held; begun again after a crash.
+/// Removes the log entries and the snapshots. After a crash, the next start repeats this.
 fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError> {
     renewal::empty(&path.join("log"))?;
     Snapshots::remove_all(&path.join("snapshots"))?;
@@ -227,7 +235,7 @@ fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError>
     Ok(identity)
 }
 
-/// A name that no file has, after the oldest ones were removed of more than there may be.
+/// Returns an unused name for a set-aside file, after deleting the oldest files beyond the limit.
 fn set_aside_file(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let mut numbers = Vec::new();

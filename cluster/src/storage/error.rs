@@ -1,34 +1,34 @@
-//! What goes wrong with a disk.
+//! The error type of the storage layer.
 
 use std::path::PathBuf;
 
 use super::codec;
 
-/// What goes wrong with a disk.
+/// An error while accessing the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The system refused: full, unwritable, gone.
+    /// An I/O operation failed, for example on a full or read-only disk.
     #[error("{path}: {source}")]
     Io {
-        /// Which file or folder.
+        /// The affected file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// What is there is not what was written.
+    /// Stored data is corrupt or missing.
     #[error("{path}: {problem}")]
     Damaged {
-        /// Which file or folder.
+        /// The affected file or directory.
         path: PathBuf,
-        /// What was found.
+        /// A description of the damage.
         problem: String,
     },
-    /// It is somebody else's, or of a format that this build does not understand.
+    /// The data belongs to another node or cluster, or has a format that this build does not support.
     #[error("{path}: {problem}")]
     Refused {
-        /// Which folder or file.
+        /// The affected file or directory.
         path: PathBuf,
-        /// Whose it is, and what to do.
+        /// The reason, with advice for the operator.
         problem: String,
     },
 }
@@ -36,7 +36,8 @@ pub enum StorageError {
 // === impl StorageError ===
 
 impl StorageError {
-    /// Of something in `path` that cannot be decoded: what another build wrote is sound.
+    /// Converts a decoding error for `path`. An unsupported format is a refusal and not damage, because the
+    /// data is intact.
     pub(crate) fn of(path: impl Into<PathBuf>, error: &codec::CodecError) -> Self {
         let (path, problem) = (path.into(), error.to_string());
         match error {

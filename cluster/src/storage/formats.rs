@@ -1,12 +1,10 @@
-//! Which formats a data folder holds, said where a build that does not understand them sees it first.
+//! The `format` file, which records the newest format in a data directory.
 //!
-//! Job: [`Formats::admit`] is asked before anything of a format is written into the log or the snapshots: a format that
-//! this node does not understand is an error, which stops it with nothing written; a newer one than ever before is
-//! noted on the disk first. So [`Formats::open`], which comes before the store is even opened, can turn an older
-//! build away and leave the folder as it is. Invariant: the note is never behind what is on the disk, and only ever
-//! rises. Neighbours: `raft::log_store` and `raft::state_machine` ask, `data_dir` opens.
+//! [`Formats::admit`] is called before anything is written to the log or a snapshot. It rejects an
+//! unsupported format, and records a newer one durably first. The file therefore never lags behind the data,
+//! and [`Formats::open`] can refuse an older build before that build touches the store.
 //!
-//! The file is text, for people to read, with a checksum; where it is missing, all is of the oldest format.
+//! The file is text with a checksum. A missing file means the oldest format.
 
 use std::{
     io,
@@ -23,28 +21,29 @@ use super::{
 };
 use crate::BUILD;
 
-/// The file's name in the data folder.
+/// The file's name in the data directory.
 const FILE: &str = "format";
 
-/// What a node understands, and what its folder holds.
+/// The newest format that a node supports, and the newest one in its data directory.
 #[derive(Debug)]
 pub struct Formats {
     path: PathBuf,
     understood: u8,
-    noted: Mutex<u8>,
+    recorded: Mutex<u8>,
 }
 
 // === impl Formats ===
 
 impl Formats {
-    /// Of a data folder, for a node that reads up to `understood`; refused if the folder holds more.
+    /// Reads the `format` file, and refuses a directory whose format is newer than `understood` or too old.
     pub fn open(data_dir: &Path, understood: u8) -> Result<Self, StorageError> {
         let path = data_dir.join(FILE);
-        let noted = match disk().read(&path) {
+        let recorded = match disk().read(&path) {
             Ok(bytes) => {
                 let damaged = |problem| StorageError::Damaged { path: path.clone(), problem };
                 let text = unseal_text(&bytes).map_err(damaged)?;
-                let (format, build) = parse(text).ok_or_else(|| damaged(format!("it says `{text}`")))?;
+                let (format, build) =
+                    parse(text).ok_or_else(|| damaged(format!("unexpected content `{text}`")))?;
                 if !(OLDEST..=understood).contains(&format) {
                     let advice = match format < OLDEST {
                         true => "upgrade through a build that understands both".to_owned(),
@@ -62,7 +61,7 @@ impl Formats {
             Err(error) if error.kind() == io::ErrorKind::NotFound => OLDEST,
             Err(source) => return Err(StorageError::Io { path, source }),
         };
-        Ok(Self { path, understood, noted: Mutex::new(noted) })
+        Ok(Self { path, understood, recorded: Mutex::new(recorded) })
     }
 
     /// The newest format that this node understands.
@@ -70,7 +69,8 @@ impl Formats {
         self.understood
     }
 
-    /// Returns once something of `format` may be written.
+    /// Checks that `format` is supported and records it durably. Call this before writing data in that
+    /// format.
     pub fn admit(&self, format: u8) -> Result<(), StorageError> {
         if format > self.understood {
             let problem = format!(
@@ -79,11 +79,11 @@ impl Formats {
             );
             return Err(StorageError::Refused { path: self.path.clone(), problem });
         }
-        let mut noted = self.noted.lock();
-        if format > *noted {
+        let mut recorded = self.recorded.lock();
+        if format > *recorded {
             let text = seal_text(&format!("format {format}, written by gogate {BUILD}"));
             disk().replace(&self.path, text.as_bytes())?;
-            *noted = format;
+            *recorded = format;
         }
         Ok(())
     }
@@ -101,36 +101,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_admitted_keeps_a_build_away_that_does_not_understand_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let formats = Formats::open(folder.path(), 8).unwrap();
+    fn a_recorded_format_locks_out_builds_that_do_not_support_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let formats = Formats::open(directory.path(), 8).unwrap();
         formats.admit(OLDEST).unwrap();
-        assert!(!folder.path().join(FILE).exists(), "the oldest needs no note");
+        assert!(!directory.path().join(FILE).exists(), "the oldest format needs no file");
         formats.admit(7).unwrap();
         formats.admit(5).unwrap();
         let refused = formats.admit(9).unwrap_err().to_string();
         assert!(refused.contains("format 9") && refused.contains("2 to 8"), "{refused}");
         drop(formats);
-        assert_eq!(Formats::open(folder.path(), 7).unwrap().understood(), 7);
-        let refused = Formats::open(folder.path(), 6).unwrap_err().to_string();
-        for said in ["format 7", "2 to 6", &format!("install gogate {BUILD} or newer"), "nothing was changed"]
+        assert_eq!(Formats::open(directory.path(), 7).unwrap().understood(), 7);
+        let refused = Formats::open(directory.path(), 6).unwrap_err().to_string();
+        for fragment in
+            ["format 7", "2 to 6", &format!("install gogate {BUILD} or newer"), "nothing was changed"]
         {
-            assert!(refused.contains(said), "{refused}");
+            assert!(refused.contains(fragment), "{refused}");
         }
     }
 
     #[test]
-    fn any_flipped_bit_or_cut_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        Formats::open(folder.path(), 8).unwrap().admit(7).unwrap();
-        let path = folder.path().join(FILE);
-        let sound = fs::read(&path).unwrap();
-        for at in 0..sound.len() {
-            let mut damaged = sound.clone();
+    fn any_bit_flip_or_truncation_is_detected() {
+        let directory = tempfile::tempdir().unwrap();
+        Formats::open(directory.path(), 8).unwrap().admit(7).unwrap();
+        let path = directory.path().join(FILE);
+        let intact = fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
             damaged[at] ^= 0x10;
-            for content in [&damaged[..], &sound[..at]] {
+            for content in [&damaged[..], &intact[..at]] {
                 fs::write(&path, content).unwrap();
-                let found = Formats::open(folder.path(), 8);
+                let found = Formats::open(directory.path(), 8);
                 assert!(matches!(found, Err(StorageError::Damaged { .. })), "at {at}: {found:?}");
             }
         }

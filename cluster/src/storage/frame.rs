@@ -1,22 +1,22 @@
-//! The frame round every value on the disk: version, length, crc32c over the key and the payload.
+//! The frame around each stored value, with a version, a length and a CRC32C of the key and the payload.
 //!
-//! Invariant: a value that was cut, changed or stored under another key does not open.
+//! The frame detects a value that was truncated, modified or stored under another key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The frame's own version; what it holds has versions of its own.
+/// The version of the frame layout. The payload is versioned separately.
 const VERSION: u8 = 1;
 
-/// Version, length, checksum.
+/// The size of the frame header, which holds the version, the length and the checksum.
 const HEADER_BYTES: usize = 1 + 4 + 4;
 
 /// A chained payload begins with the checksum of the value before it.
 pub(super) const CHAIN_BYTES: usize = 4;
 
-/// `parts`, one after the other, in a frame that belongs under `key`.
+/// Concatenates `parts` into a frame whose checksum also covers `key`.
 pub(super) fn seal(key: &[u8], parts: &[&[u8]]) -> Bytes {
     let len: usize = parts.iter().map(|part| part.len()).sum();
-    let len = u32::try_from(len).expect("what is kept was received in messages far below 4 GiB");
+    let len = u32::try_from(len).expect("stored values come from messages far below 4 GiB");
     let crc = parts.iter().fold(crc32c::crc32c(key), |crc, part| crc32c::crc32c_append(crc, part));
     let mut sealed = BytesMut::with_capacity(HEADER_BYTES + len as usize);
     sealed.put_u8(VERSION);
@@ -26,17 +26,17 @@ pub(super) fn seal(key: &[u8], parts: &[&[u8]]) -> Bytes {
     sealed.freeze()
 }
 
-/// The payload, if it is what was sealed under `key`.
+/// Verifies a frame that was stored under `key`, and returns its payload.
 pub(super) fn unseal<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], String> {
     let Some((header, payload)) = sealed.split_at_checked(HEADER_BYTES) else {
-        return Err(format!("it is cut off after {} bytes", sealed.len()));
+        return Err(format!("the value is truncated after {} bytes", sealed.len()));
     };
     if header[0] != VERSION {
         return Err(format!("its version is {}, this build reads {VERSION}", header[0]));
     }
     let len = u32_at(header, 1);
     if len as usize != payload.len() {
-        return Err(format!("it holds {} bytes of {len}", payload.len()));
+        return Err(format!("the value has {} bytes, expected {len}", payload.len()));
     }
     if crc32c::crc32c_append(crc32c::crc32c(key), payload) != u32_at(header, 5) {
         return Err("its checksum does not match".to_owned());
@@ -44,20 +44,20 @@ pub(super) fn unseal<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], Strin
     Ok(payload)
 }
 
-/// Whether the end of a sealed value is missing.
-pub(super) fn is_cut(sealed: &[u8]) -> bool {
+/// Returns whether a frame is shorter than its header specifies.
+pub(super) fn is_truncated(sealed: &[u8]) -> bool {
     sealed.len() < HEADER_BYTES || sealed.len() - HEADER_BYTES < u32_at(sealed, 1) as usize
 }
 
-/// The checksum that a sealed value carries; of one too short to carry any, 0.
+/// Returns the checksum in a frame's header, or 0 if the header is incomplete.
 pub(super) fn checksum(sealed: &[u8]) -> u32 {
     if sealed.len() < HEADER_BYTES { 0 } else { u32_at(sealed, 5) }
 }
 
-/// The checksum of the value before this one, by which a chained payload begins.
-pub(super) fn chained_to(sealed: &[u8]) -> Result<u32, String> {
+/// Returns the previous record's checksum, with which a chained payload begins.
+pub(super) fn previous_checksum(sealed: &[u8]) -> Result<u32, String> {
     if sealed.len() < HEADER_BYTES + CHAIN_BYTES {
-        return Err("it is too short".to_owned());
+        return Err("the record is too short".to_owned());
     }
     Ok(u32_at(sealed, HEADER_BYTES))
 }

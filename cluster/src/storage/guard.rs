@@ -1,7 +1,7 @@
-//! Turns a panic inside sled into an error: a damaged file trips its assertions.
+//! Converts panics inside sled to errors, because a damaged file trips sled's assertions.
 //!
-//! Invariant: only this thread's panics inside `quietly` are kept off standard error; every other one is
-//! reported as before.
+//! Only panics on the calling thread inside `catch_panic` are kept off standard error. All others are reported as
+//! usual.
 
 use std::{
     cell::Cell,
@@ -16,8 +16,8 @@ thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What `work` returns; `Damaged` if it panics. Whoever gets that must not use the store any further.
-pub(super) fn quietly<T>(
+/// Runs `work` and converts a panic to `Damaged`. The caller must not use the store after such an error.
+pub(super) fn catch_panic<T>(
     path: &Path,
     work: impl FnOnce() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {

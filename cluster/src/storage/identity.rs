@@ -1,8 +1,7 @@
-//! Which node of which cluster a data folder belongs to.
+//! The `identity` file, which records the node and the cluster that a data directory belongs to.
 //!
-//! Invariants: the incarnation is made with the folder and never changes, so a wiped disk is another node; the
-//! file is replaced whole and carries a checksum. It is text, for people to read: JSON and a line with the
-//! checksum. Neighbours: `bootstrap` fills in what the peers agree on, `storage` opens it first.
+//! The incarnation is created with the directory and never changes, so a node with a wiped disk is a new
+//! node. The file is JSON followed by a checksum line, and is replaced atomically.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -16,38 +15,42 @@ use super::{
 };
 use crate::{platform, state::NodeId};
 
-/// The file's name in the data folder.
+/// The file's name in the data directory.
 const FILE: &str = "identity";
 
 const FORMAT: u32 = 1;
 
-/// The upper half of a temporary node's incarnation, so that every member knows it from the records that it has already.
+/// The upper 32 bits of a temporary node's incarnation. They let every member recognize such a node from its
+/// membership record.
 const TEMPORARY: u32 = 0x7e3b_0a1f;
 
-/// Which node of which cluster.
+/// The persistent identity of a node and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Made with the folder: random, never changed.
+    /// A random number that is created with the data directory and never changes.
     pub incarnation: u64,
     /// The node's name.
     pub name: String,
     /// The cluster's name.
     pub cluster_name: String,
-    /// The cluster, once it was formed or joined.
+    /// The cluster's UUID, once the node has formed or joined a cluster.
     pub cluster_uuid: Option<String>,
-    /// The node's id, once it was given one.
+    /// The node's id, once it has been assigned.
     pub node: Option<NodeId>,
-    /// Who forms the cluster, kept before the first of them may act upon it.
+    /// The initial members of the cluster. The list is saved before any of them starts Raft.
     pub founders: Vec<(NodeId, NodeRecord)>,
-    /// Whether it follows without a vote.
+    /// Whether the node is a non-voting learner.
     pub learner: bool,
-    /// Its log and its snapshots are not the cluster's: they are removed before they are read again.
+    /// Whether the log and the snapshots have diverged from the cluster, and must be deleted at the next
+    /// open.
     #[serde(default)]
     pub starts_over: bool,
-    /// It votes once its log is so long: it may have acknowledged what was in the one that was removed.
+    /// The node does not vote until its log reaches this index, because it may have acknowledged entries in a
+    /// log that was deleted.
     #[serde(default)]
     pub votes_from: u64,
-    /// Whether it keeps the cluster's format where it is, so that older builds can start again.
+    /// Whether the node blocks upgrades of the cluster's format, so that a rollback to an older build stays
+    /// possible.
     #[serde(default)]
     pub holds_format: bool,
     /// The moves of voters that were confirmed without a leader, until the membership contains them.
@@ -76,7 +79,7 @@ struct Versioned<T> {
 // === impl Identity ===
 
 impl Identity {
-    /// One for a folder that has none.
+    /// Creates the identity for a new data directory.
     pub(super) fn new(cluster_name: &str, name: &str, learner: bool, temporary: bool) -> Self {
         let upper = if temporary { TEMPORARY } else { platform::random_range(0..TEMPORARY) };
         Self {
@@ -95,12 +98,12 @@ impl Identity {
         }
     }
 
-    /// Whether a node leaves its group when it stops.
+    /// Returns whether the incarnation belongs to a temporary node, which leaves the cluster when it stops.
     pub(crate) fn is_temporary(incarnation: u64) -> bool {
         incarnation >> 32 == u64::from(TEMPORARY)
     }
 
-    /// What the folder says; `None` if it says nothing.
+    /// Reads the identity file. Returns `None` if the file does not exist.
     pub fn load(data_dir: &Path) -> Result<Option<Self>, StorageError> {
         let path = data_dir.join(FILE);
         match disk().read(&path) {
@@ -118,7 +121,7 @@ impl Identity {
         disk().replace(&data_dir.join(FILE), seal_text(&json).as_bytes())
     }
 
-    /// Refuses a folder of somebody else.
+    /// Refuses a data directory that belongs to another node or cluster.
     pub(crate) fn check(&self, data_dir: &Path, cluster_name: &str, name: &str) -> Result<(), StorageError> {
         let problem = if self.cluster_name != cluster_name {
             format!(
@@ -147,10 +150,10 @@ impl Identity {
     }
 }
 
-/// The name of a new group.
+/// Generates a random UUID for a new cluster.
 pub(crate) fn new_uuid() -> String {
     let random: u128 = platform::random();
-    // Version 4, variant 1, as RFC 9562 has them.
+    // Set the bits for UUID version 4 and variant 1 (RFC 9562).
     let bits = (random & !(0xf << 76) & !(0x3 << 62)) | (0x4 << 76) | (0x2 << 62);
     let hex = format!("{bits:032x}");
     format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
@@ -163,21 +166,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_flipped_bit_or_cut_is_found() {
-        let folder = tempfile::tempdir().unwrap();
+    fn any_bit_flip_or_truncation_is_detected() {
+        let directory = tempfile::tempdir().unwrap();
         let mut identity = Identity::new("demo", "n1", false, false);
         identity.node = Some(1);
         identity.cluster_uuid = Some("4f".to_owned());
         identity.founders = vec![(1, NodeRecord { name: "n\"1\n".to_owned(), ..NodeRecord::default() })];
-        identity.save(folder.path()).unwrap();
-        assert_eq!(Identity::load(folder.path()).unwrap().as_ref(), Some(&identity));
-        let sound = fs::read(folder.path().join(FILE)).unwrap();
-        for at in 0..sound.len() {
-            let mut damaged = sound.clone();
+        identity.save(directory.path()).unwrap();
+        assert_eq!(Identity::load(directory.path()).unwrap().as_ref(), Some(&identity));
+        let intact = fs::read(directory.path().join(FILE)).unwrap();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
             damaged[at] ^= 0x10;
-            for content in [&damaged[..], &sound[..at]] {
-                fs::write(folder.path().join(FILE), content).unwrap();
-                let found = Identity::load(folder.path());
+            for content in [&damaged[..], &intact[..at]] {
+                fs::write(directory.path().join(FILE), content).unwrap();
+                let found = Identity::load(directory.path());
                 assert!(matches!(found, Err(StorageError::Damaged { .. })), "at {at}: {found:?}");
             }
         }

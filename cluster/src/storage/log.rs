@@ -1,4 +1,4 @@
-//! What a log on a disk can do. Neighbours: `sled` and `memory` are two, `raft::log_store` writes.
+//! The interface of a log store, implemented by `sled` and `memory`.
 
 use std::{ops::Range, time::Duration};
 
@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::error::StorageError;
 
-/// The small values that are kept beside the log.
+/// The keys of the metadata that is stored with the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Meta {
-    /// Who was voted for in which term.
+    /// The node's latest Raft vote.
     Vote,
-    /// How far the log was known to be committed: a hint, written without a barrier of its own.
+    /// The last known commit position. It is only a hint, so it is written without a sync.
     Committed,
     /// The last log id that was purged.
     Purged,
@@ -23,30 +23,30 @@ impl Meta {
     pub(crate) const ALL: [Self; 3] = [Self::Vote, Self::Committed, Self::Purged];
 }
 
-/// A log of records numbered without gaps, with a few small values beside it.
+/// A log of consecutively numbered records, with a few metadata values.
 ///
-/// Writes are visible to reads at once and durable after the next [`LogStore::barrier`]; they reach the disk
-/// in the order of the calls. One thread writes at a time; reads may come from any. All calls block.
+/// Writes are visible to reads immediately, reach the disk in call order, and are durable after the next
+/// [`LogStore::barrier`]. Only one thread may write at a time, but any thread may read. All calls block.
 pub trait LogStore: Send + Sync + 'static {
-    /// The indexes that are there; empty: `0..0`.
+    /// Returns the range of stored indexes, or `0..0` if the log is empty.
     fn indexes(&self) -> Range<u64>;
     /// Returns the index of the first record. An empty log returns the index after the last purged record, if it knows it.
     fn first(&self) -> u64 {
         self.indexes().start
     }
-    /// Adds records; the first one's index follows the last one that is there, or starts an empty log.
+    /// Appends records. `first` must follow the last stored index, unless the log is empty.
     fn append(&self, first: u64, records: &[Bytes]) -> Result<(), StorageError>;
     /// Removes every record from `index` on.
     fn truncate(&self, index: u64) -> Result<(), StorageError>;
     /// Removes every record up to and including `index`.
     fn purge(&self, index: u64) -> Result<(), StorageError>;
-    /// The records of `range` that are there, in order.
+    /// Returns the stored records within `range`, in order.
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError>;
-    /// Keeps a small value; `None` forgets it.
+    /// Stores a metadata value, or removes it if `value` is `None`.
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError>;
-    /// The small value.
+    /// Returns a metadata value.
     fn get(&self, meta: Meta) -> Result<Option<Bytes>, StorageError>;
-    /// Returns when all that was written before is on the disk.
+    /// Blocks until all earlier writes are durable.
     fn barrier(&self) -> Result<(), StorageError>;
     /// Returns how long the writer waits before the next barrier. A simulated disk reports its latency here, because it
     /// cannot block in virtual time.

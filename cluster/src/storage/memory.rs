@@ -1,4 +1,4 @@
-//! The log in memory: the twin of `sled` for tests and throw-away nodes. Durable for as long as the process.
+//! An in-memory log store, whose contents are lost when the process exits.
 
 use std::{collections::BTreeMap, ops::Range};
 

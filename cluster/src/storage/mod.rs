@@ -1,9 +1,13 @@
-//! What lies on the disk: the log, the vote, the snapshots, the identity.
+//! A node's persistent storage.
 //!
-//! Invariants: nothing here knows Raft's rules, it keeps bytes and says when they are durable; a record that does not
-//! check is reported, never served. Layout of a data folder: `identity` (which node of which cluster), `format` (who
-//! can read it), `log/` (sled), `snapshots/` (our own files). Neighbours: `raft::log_store` decides what to write and
-//! in which order, `codec` alone turns types into bytes.
+//! A data directory contains:
+//! - `identity`, which names the node and its cluster
+//! - `format`, which records the newest format in use
+//! - `log/`, a sled database with the Raft log and the vote
+//! - `snapshots/`, with the latest snapshot of the state
+//!
+//! This layer knows nothing of Raft's rules. It stores bytes and reports when they are durable. A record that
+//! fails its checksum is reported as damage and is never returned.
 
 mod checked_text;
 pub mod codec;

@@ -156,25 +156,25 @@ mod tests {
 
     #[test]
     fn a_file_is_read_from_its_disk_and_not_from_memory() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("db");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
         fs::write(&path, [7; 100_000]).unwrap();
-        // Only what is in memory.
+        // With `NOWAIT`, the read succeeds only if the data is in the page cache.
         let read = || {
             let mut bytes = [0; 4096];
             let file = File::open(&path).unwrap();
             preadv2(&file, &mut [IoSliceMut::new(&mut bytes)], 0, ReadWriteFlags::NOWAIT)
         };
         if read().is_err() {
-            eprintln!("left out: this file system cannot tell");
+            eprintln!("left out: this file system does not support RWF_NOWAIT");
             return;
         }
-        // The system may keep in memory what it is just busy with.
+        // Retry, because the kernel does not drop pages that are busy.
         assert!((0..100).any(|_| {
             read_from_disk(&path).unwrap();
             read() == Err(Errno::AGAIN)
         }));
         assert_eq!(fs::read(&path).unwrap(), [7; 100_000]);
-        read_from_disk(&folder.path().join("missing")).unwrap();
+        read_from_disk(&directory.path().join("missing")).unwrap();
     }
 }

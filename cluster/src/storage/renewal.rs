@@ -1,15 +1,15 @@
-//! A log that is written anew as a whole.
+//! Rewrites the whole log into new files after a failed write or sync.
 //!
-//! Job: after a write or a barrier that failed, [`renew`] makes a new log of the old one. The kernel reports a failed
-//! write-back once and may then take the pages for clean: a later barrier succeeds and proves nothing, and what is read
-//! may be in memory only. So nothing of the old files stays in use. What followed the last barrier that held was told
-//! to nobody: what of it can be read is taken over, as after a crash.
+//! The kernel reports a failed write-back once and may then mark the pages as clean. A later sync then
+//! succeeds without writing them, and reads may return data that is only in memory. [`renew`] therefore stops
+//! using the old files. Records after the last successful barrier were never acknowledged, and are copied if
+//! they are readable, as after a crash.
 //!
-//! | a crash after | leaves | [`complete`] at the next start |
+//! | crash after | files left | [`complete`] at the next start |
 //! |---|---|---|
-//! | the new log is begun | `log`, part of `log.new` | removes `log.new` |
-//! | the old one is set aside | `log.old`, `log.new` | puts `log.new` in its place: it was durable before |
-//! | the new one has its name | `log`, `log.old` | removes `log.old` |
+//! | creating the new log | `log`, a partial `log.new` | removes `log.new` |
+//! | renaming the old log | `log.old`, `log.new` | renames `log.new`, which is already durable |
+//! | renaming the new log | `log`, `log.old` | removes `log.old` |
 
 use std::path::{Path, PathBuf};
 
@@ -19,10 +19,10 @@ use super::{
     log::{LogStore, Meta},
 };
 
-/// Records that are copied at once.
-const STEP: u64 = 32;
+/// The number of records that are copied per batch.
+const COPY_BATCH_RECORDS: u64 = 32;
 
-/// Writes the log in `path` anew. The old one is replaced only when the new one is on the disk.
+/// Rewrites the log at `path`. The old log is replaced only after the new one is durable.
 pub(super) fn renew(path: &Path) -> Result<(), StorageError> {
     complete(path)?;
     // An attempt that must fail would repeatedly take the last free space from the other users of this disk.
@@ -34,7 +34,7 @@ pub(super) fn renew(path: &Path) -> Result<(), StorageError> {
         let indexes = from.indexes();
         let mut next = indexes.start;
         while next < indexes.end {
-            let records = from.read(next..indexes.end.min(next + STEP))?;
+            let records = from.read(next..indexes.end.min(next + COPY_BATCH_RECORDS))?;
             to.append(next, &records)?;
             next += records.len() as u64;
         }
@@ -42,7 +42,8 @@ pub(super) fn renew(path: &Path) -> Result<(), StorageError> {
     })
 }
 
-/// Puts an empty log in the place of the one in `path`. The vote stays: nobody votes twice in a term.
+/// Replaces the log at `path` with an empty one. The vote is retained, so that the node cannot vote twice in
+/// a term.
 pub(super) fn empty(path: &Path) -> Result<(), StorageError> {
     complete(path)?;
     replace(path, |from, to| to.put(Meta::Vote, from.get(Meta::Vote)?.as_deref()))
@@ -54,10 +55,13 @@ fn replace(
 ) -> Result<(), StorageError> {
     let disk = disk();
     if !disk.has_log(path) {
-        // Opening it would form an empty one, and the node would have forgotten its votes.
-        return Err(StorageError::Damaged { path: path.to_owned(), problem: "it is missing".to_owned() });
+        // Opening a missing log would create an empty one, and the node would lose its vote.
+        return Err(StorageError::Damaged {
+            path: path.to_owned(),
+            problem: "the log is missing".to_owned(),
+        });
     }
-    let (new, old) = beside(path);
+    let (new, old) = new_and_old_paths(path);
     {
         let (from, to) = (disk.open_log(path)?, disk.open_log(&new)?);
         fill(&*from, &*to)?;
@@ -68,9 +72,9 @@ fn replace(
     complete(path)
 }
 
-/// Brings to its end what a crash may have left of [`renew`].
+/// Finishes or rolls back a [`renew`] that a crash interrupted.
 pub(super) fn complete(path: &Path) -> Result<(), StorageError> {
-    let (new, old) = beside(path);
+    let (new, old) = new_and_old_paths(path);
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let disk = disk();
     if disk.exists(&old) && !disk.exists(path) {
@@ -80,7 +84,7 @@ pub(super) fn complete(path: &Path) -> Result<(), StorageError> {
     [new, old].iter().try_for_each(|left| disk.remove_directory(left)).map_err(io)
 }
 
-fn beside(path: &Path) -> (PathBuf, PathBuf) {
+fn new_and_old_paths(path: &Path) -> (PathBuf, PathBuf) {
     (path.with_extension("new"), path.with_extension("old"))
 }
 
@@ -111,13 +115,15 @@ mod tests {
         assert_eq!(log.indexes(), 10..100);
         assert_eq!(log.read(10..100).unwrap(), (10..100).map(record).collect::<Vec<_>>());
         assert_eq!(log.get(Meta::Vote).unwrap().as_deref(), Some(&b"a vote"[..]));
-        assert!(beside(path).0.metadata().is_err() && beside(path).1.metadata().is_err());
+        assert!(
+            new_and_old_paths(path).0.metadata().is_err() && new_and_old_paths(path).1.metadata().is_err()
+        );
     }
 
     #[test]
-    fn the_new_log_has_all_of_the_old_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn a_rewritten_log_has_the_same_records_and_vote() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log");
         drop(log(&path));
         renew(&path).unwrap();
         check(&path);
@@ -125,8 +131,8 @@ mod tests {
 
     #[test]
     fn an_emptied_log_keeps_the_vote() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log");
         drop(log(&path));
         empty(&path).unwrap();
         let emptied = SledLog::open(&path).unwrap();
@@ -135,18 +141,18 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_is_missing_is_damage_and_not_made_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn a_missing_log_is_reported_as_damage_and_not_recreated() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log");
         assert!(matches!(renew(&path), Err(StorageError::Damaged { .. })));
         assert!(!path.exists());
     }
 
     #[test]
     fn a_crash_at_any_step_leaves_one_whole_log() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
-        let (new, old) = beside(&path);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log");
+        let (new, old) = new_and_old_paths(&path);
         drop(log(&path));
         fs::create_dir(&new).unwrap();
         fs::write(new.join("db"), "half").unwrap();

@@ -1,67 +1,73 @@
-//! The log in sled: durable after a barrier, checked whole at open.
+//! A [`LogStore`] on sled 0.34, with the syncs and integrity checks that sled lacks.
 //!
-//! Job: carries [`LogStore`] out on sled 0.34, and makes up for what sled does not do. Invariants: what passed
-//! a barrier is there after kill -9 and after a power cut, or `open` says `Damaged`; nothing that does not
-//! check is ever handed out. Neighbours: `raft::log_store` decides what to write and when to wait.
+//! Data written before a barrier survives `kill -9` and a power cut, or else `open` returns `Damaged`. The
+//! whole log is verified on open, and data that fails verification is never returned.
 //!
-//! # What lies in the folder
+//! # Layout
 //!
-//! sled's own `db`, `conf`, `blobs/`, `snap.*`, and our `watermark`. In sled's default tree:
+//! The directory has sled's `db`, `conf`, `blobs/` and `snap.*`, and our `watermark`. sled's default tree
+//! contains:
 //!
 //! | key | value |
 //! |---|---|
-//! | `h` | the [`Head`]: a count of all writes, the first and the next index, the last record's checksum, each meta's |
-//! | `m` + meta | a meta |
-//! | `r` + index + chunk | a record; its value is cut into chunks of [`CHUNK`] bytes, so that sled makes no blob files |
+//! | `h` | the [`Head`]: the write count, the first and the next index, and the checksums of the last record and the metadata |
+//! | `m` + meta | a metadata value |
+//! | `r` + index + chunk | up to [`CHUNK`] bytes of a record, so that sled creates no blob files |
 //!
-//! Every value is framed: version, length, crc32c over key and payload. A record's payload begins with the
-//! checksum of the record before it, so the log is a chain that ends in the head: a record that is missing, stale
-//! or another one than was written shows, even where sled serves it with a good checksum of its own.
+//! Every value is framed with a version, a length and a CRC32C of key and payload. A record's payload begins
+//! with the checksum of the previous record, so the log is a chain that ends in the head. This detects a
+//! missing, stale or substituted record even if sled's own checksum is valid.
 //!
-//! # What is durable when
+//! # Durability
 //!
-//! 1. A write is one sled batch (or several, each whole in itself, when it is large) that carries the new head.
-//!    sled recovers a batch whole or not at all, and never a later batch without the earlier ones. A small record that
-//!    is added to a log that has some is a write without a batch, as each of those has sled write its buffer twice,
-//!    and without the head: it belongs to the log because it follows by its index and its chain. Of its chunks a
-//!    crash may leave the first ones only; such a record was never acknowledged, and `open` removes it.
-//! 2. `barrier`: sled's `flush` hands its buffers to the kernel; on Linux it calls `sync_file_range`, which
-//!    neither waits for the disk's own cache nor writes the file's length. So `sync_data` on a descriptor of our
-//!    own follows. Without it: append 7, flush, acknowledge, power cut, and the file ends before record 7.
-//! 3. Then the count of writes goes to `watermark`, without a sync: it may be older than what is durable, never
-//!    newer. It survives a kill at once and a power cut within the kernel's write-back time.
-//! 4. sled takes for durable what `sync_file_range` has returned from: it says so in the header of its next segment, where
-//!    recovery believes it, and reuses the segments that were replaced. Write three segments, power cut, the disk's cache
-//!    has kept the third header and not the first segment: the store is damaged. So between two barriers there is either less
-//!    than a segment ([`UNSYNCED_BYTES_MAX`]), or one batch, of which sled takes nothing for durable before its end.
+//! 1. A write is one sled batch that includes the new head, or several such batches if it is large. sled
+//!    recovers batches atomically and in order. A small append to a non-empty log skips the batch and the
+//!    head, because a batch makes sled write its buffer twice. Recovery finds such a record by its index and
+//!    its chained checksum. A crash may leave only its first chunks, but then it was never acknowledged, and
+//!    `open` removes it.
+//! 2. `barrier` calls sled's `flush`, which uses `sync_file_range` on Linux. That neither flushes the disk's
+//!    cache nor persists the file's length, so `barrier` also calls `sync_data` on its own descriptor.
+//!    Otherwise a power cut could lose an acknowledged record.
+//! 3. `barrier` then writes the write count to `watermark` without a sync. The watermark may lag behind the
+//!    durable data, but is never ahead. It survives a kill immediately, and a power cut after the kernel's
+//!    write-back delay.
+//! 4. sled treats data as durable once `sync_file_range` returns. It records that in the next segment's
+//!    header, which recovery trusts, and reuses the replaced segments. If a power cut preserves such a header
+//!    but not an earlier segment, the store is damaged. Between two barriers we therefore write either less
+//!    than a segment ([`UNSYNCED_BYTES_MAX`]) or a single batch, which sled does not treat as durable before
+//!    its end.
 //!
-//! At open a head that counts fewer writes than the watermark means that acknowledged writes are gone: sled
-//! stops at the first message that does not check, takes it for the torn end of a crash and zeroes the rest. A
-//! torn end of what never passed a barrier is told apart by this count alone: it is as high as the watermark.
-//! After a power cut the watermark may be old, and then a damaged byte in the last seconds of the log reads as
-//! a torn end. Raft does not notice either; the disk's own checksums are what is left there.
+//! sled's recovery stops at the first corrupt message, treats it as a torn write and zeroes the rest. Only
+//! the watermark distinguishes that from a real torn write, because a write count below the watermark means
+//! that acknowledged writes are lost. After a power cut the watermark may be old, so corruption in the last
+//! seconds of the log looks like a torn write. Raft does not detect that either, which leaves only the disk's
+//! own checksums.
 //!
-//! `open` ends with a barrier: what a killed process wrote without one is in the page cache, will be read and
-//! built upon, and must not vanish in a power cut after that.
+//! `open` ends with a barrier, because unsynced writes of a killed process are still readable from the page
+//! cache. The node builds on them, so a later power cut must not lose them.
 //!
-//! # sled's `snap.*`
+//! # sled's `snap.*` files
 //!
-//! A kill while one is written leaves a `snap.*.generating` on which every later open fails, so those go before
-//! each open. The complete ones must stay, although sled calls them an optimisation. Its recovery begins at the
-//! segment that holds the newest stable position any header tells of. Opening zeroes every segment that no page
-//! lives in any more, that one included: segment 0 is full, every page of it has been rewritten to segment 1,
-//! whose header says "stable up to the end of segment 0". Open: segment 0 is zeroed, and the snapshot says to
-//! begin at segment 1. Without the snapshot the next open looks for segment 0, finds a gap before segment 1,
-//! and drops it: an empty store. Seen in about one of 100 kills, when all `snap.*` were removed.
+//! A kill can leave a `snap.*.generating` file that makes every later open fail, so those files are removed
+//! first. Complete `snap.*` files must stay, although sled calls them an optimisation. Without one, recovery
+//! starts at the segment with the newest stable position that any header records, but opening zeroes every
+//! segment without live pages. Suppose that all pages of segment 0 were rewritten to segment 1, whose header
+//! marks the end of segment 0 as stable. One open zeroes segment 0 and writes a snapshot that starts at
+//! segment 1. Without that snapshot, the next open finds a gap before segment 1 and drops it, leaving an
+//! empty store. With all `snap.*` removed, this happened in about one of 100 kills.
 //!
 //! # Measurements
 //!
-//! On two virtual cores with a virtual disk, ext4: one record of 300 bytes and a barrier take 0.3 to 0.4 ms and
-//! 0.25 ms of CPU, of which 0.18 in the kernel: sled writes through a pool of seven threads and wakes all of
-//! them. So a barrier is worth sharing, which the batcher does. Without barriers 80,000 records a second.
-//! 120,000 records appended and purged 10,000 at a time: `db` stays between 12 and 24 MiB, and the process
-//! below 80 MiB. 59,000 records purged at once: 70 MiB on the disk and 250 MiB of memory that glibc does not give back,
-//! so snapshots should come every few thousand entries. `Mode::LowSpace` costs no speed here and lets `db` shrink.
+//! On two virtual cores with ext4 on a virtual disk:
+//! - A 300-byte record and a barrier take 0.3 to 0.4 ms. They use 0.25 ms of CPU, 0.18 ms of it in the
+//!   kernel, because sled wakes all seven threads of its pool. The batcher therefore shares barriers between
+//!   commands.
+//! - Without barriers, the log appends 80,000 records per second.
+//! - With 120,000 records purged 10,000 at a time, `db` stays between 12 and 24 MiB and the process below 80
+//!   MiB.
+//! - Purging 59,000 records at once takes 70 MiB of disk and 250 MiB of memory that glibc does not release,
+//!   so snapshots should be taken every few thousand entries.
+//! - `Mode::LowSpace` costs no speed here and lets `db` shrink.
 
 #![expect(clippy::disallowed_methods, reason = "sled needs real files and threads, and is not simulated")]
 
@@ -94,59 +100,61 @@ use super::{
 };
 use crate::bugs;
 
-/// sled's unit of reuse, its default: a quarter of it must hold 20 chunks.
+/// sled's default segment size. A quarter of a segment must hold 20 chunks.
 const SEGMENT_BYTES: usize = 512 * 1024;
 
-/// What sled may keep in memory of its pages, counted as they are on the disk: in memory they take several times as much. Every page
-/// that is written stays until this is full, and hardly any is read: `raft::log_store` has the newest entries, and older ones
-/// are read once through.
+/// The size of sled's page cache, measured as on disk. In memory the pages take several times as much. A
+/// small cache suffices, because `raft::log_store` caches the newest entries and older ones are read only
+/// once.
 const CACHE_BYTES: u64 = 512 * 1024;
 
-/// What is added or removed between two barriers, unless it is one batch. sled writes several times as much, because it
-/// rewrites leaves, and that has to stay below a segment.
+/// Maximum number of bytes added or removed between two barriers, except in a single batch. sled writes
+/// several times as much because it rewrites leaves, and that total must stay below one segment.
 const UNSYNCED_BYTES_MAX: usize = 8 * CHUNK;
 
-/// What one batch adds at most, unless it is one record: sled frees no memory during a batch.
+/// Maximum size of a batch with several records, because sled frees no memory during a batch.
 const BATCH_BYTES: usize = 2 << 20;
 
-/// Records that one batch removes at most.
+/// Maximum number of records that one batch removes.
 const BATCH_RECORDS: u64 = 256;
 
-/// How long sled may take to let go of a file that this process has just closed.
-const LINGER: Duration = Duration::from_secs(5);
+/// How long to wait for sled to release the file lock of a store that this process has just closed.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const HEAD: &[u8] = b"h";
 
-/// A [`LogStore`] in a folder.
+/// A [`LogStore`] backed by a sled database.
 pub struct SledLog {
     path: PathBuf,
-    /// Dropped before the lock, which keeps other processes out of the folder until sled has closed it.
+    /// Declared before `_lock`, so that the directory stays locked until the database is dropped.
     db: sled::Db,
-    /// Another descriptor of sled's file, to sync it by.
+    /// A second descriptor of sled's data file, used for syncing.
     file: File,
     head: RwLock<Head>,
     watermark: Mutex<Watermark>,
-    /// Added or removed since the last barrier.
+    /// The number of bytes added or removed since the last barrier.
     unsynced_bytes: AtomicUsize,
-    /// Set when a write or a barrier failed: what is on the disk is not known any more, so nothing is added.
+    /// Set after a failed write or barrier. Further writes are refused, because the state of the disk is
+    /// unknown.
     failed: AtomicBool,
     _lock: DirectoryLock,
 }
 
-/// What must be there: kept in memory, and rewritten by every batch. On the disk it may lack the newest records.
+/// A summary of the log's expected contents, rewritten by every batch. The stored copy may not include the
+/// newest records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Head {
-    /// How many batches were written since the store was formed.
+    /// The number of batches and unbatched records written since the store was created.
     writes: u64,
     first: u64,
     next: u64,
-    /// The checksum of the last record; of the one before the first if there is none.
+    /// The checksum of the last record. In an empty log, it is that of the record before `first`.
     chain: u32,
-    /// The checksum of each meta that is there.
+    /// The checksum of each stored metadata value.
     metas: BTreeMap<u8, u32>,
 }
 
-/// The count of writes that are known to be durable, in its file.
+/// The file that records how many writes are known to be durable.
 struct Watermark {
     file: File,
     writes: u64,
@@ -155,7 +163,7 @@ struct Watermark {
 // === impl SledLog ===
 
 impl SledLog {
-    /// Opens the log in `path`, or forms one if the folder is missing or was left while being formed.
+    /// Opens the log at `path`. Creates the log if it is missing or if its creation was interrupted.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
         fs::create_dir_all(path).map_err(io)?;
@@ -165,9 +173,9 @@ impl SledLog {
         // sled never syncs this file, and does not open again if a power cut kept its length without its content.
         File::open(path.join("conf")).and_then(|conf| conf.sync_all()).map_err(io)?;
         let file = File::open(path.join("db")).map_err(io)?;
-        let (head, torn) = guard::quietly(path, || match durable {
+        let (head, torn) = guard::catch_panic(path, || match durable {
             0 => Ok((Head::default(), Vec::new())),
-            _ => check(&db, path, durable),
+            _ => verify_log(&db, path, durable),
         })?;
         let watermark_path = path.join("watermark");
         let watermark = File::options().write(true).open(&watermark_path).map_err(io)?;
@@ -182,7 +190,8 @@ impl SledLog {
             _lock: lock,
         };
         if durable == 0 {
-            // Forms the store: its files are durable by name before the watermark says that there is something.
+            // Initialize the store. Its files and their names must be durable before the watermark rises
+            // above 0.
             log.write(0, |_, _| Ok(()))?;
             log.db.flush().map_err(|error| sled_error(path, error))?;
             log.file.sync_all().map_err(io)?;
@@ -199,12 +208,13 @@ impl SledLog {
         Ok(log)
     }
 
-    /// Whether `path` holds a log that was formed.
+    /// Returns whether a log was created at `path`.
     pub(super) fn exists(path: &Path) -> bool {
         path.join("watermark").exists()
     }
 
-    /// One batch: what `fill` puts into it, and the head as `fill` leaves it. It adds or removes `bytes`.
+    /// Atomically writes the batch and the head that `fill` prepares. `bytes` is the amount of data that the
+    /// batch adds or removes.
     fn write(
         &self,
         bytes: usize,
@@ -217,7 +227,7 @@ impl SledLog {
         fill(&mut batch, &mut head)?;
         head.writes += 1;
         batch.insert(HEAD, frame::seal(HEAD, &[&codec::encode(&head)]).to_vec());
-        let written = guard::quietly(&self.path, || {
+        let written = guard::catch_panic(&self.path, || {
             self.db.apply_batch(batch).map_err(|error| sled_error(&self.path, error))
         });
         match written {
@@ -227,17 +237,17 @@ impl SledLog {
         written
     }
 
-    /// Puts a barrier before a write that would leave too much without one.
+    /// Runs a barrier first if writing `bytes` would leave too much data unsynced.
     fn begin_write(&self, bytes: usize) -> Result<(), StorageError> {
         let unsynced = self.unsynced_bytes.load(Ordering::Relaxed);
         if unsynced > 0 && unsynced + bytes > UNSYNCED_BYTES_MAX {
             self.barrier()?;
         }
         self.unsynced_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.check_sound()
+        self.check_not_failed()
     }
 
-    fn check_sound(&self) -> Result<(), StorageError> {
+    fn check_not_failed(&self) -> Result<(), StorageError> {
         if self.failed.load(Ordering::Acquire) {
             let source =
                 io::Error::other("an earlier write failed, so nothing more is written: restart the node");
@@ -259,9 +269,9 @@ impl SledLog {
         StorageError::Io { path: self.path.clone(), source }
     }
 
-    /// Every key of the records in `range`, and the bytes under them.
+    /// Returns the keys of the records in `range`, and the total size of their values.
     fn keys(&self, range: Range<u64>) -> Result<(Vec<sled::IVec>, usize), StorageError> {
-        guard::quietly(&self.path, || {
+        guard::catch_panic(&self.path, || {
             let (mut keys, mut bytes) = (Vec::new(), 0);
             for chunk in self.db.range(record_key(range.start, 0)..record_key(range.end, 0)) {
                 let (key, part) = chunk.map_err(|error| sled_error(&self.path, error))?;
@@ -291,12 +301,12 @@ impl LogStore for SledLog {
             return self.append(first + front.len() as u64, back);
         }
         let mut numbered = (first..).zip(records);
-        // Where an empty log goes on only the head can say.
+        // An append to an empty log needs a batch, because only the head records the first index.
         if bytes > UNSYNCED_BYTES_MAX || self.indexes().is_empty() {
             return self.write(bytes, |batch, head| {
                 numbered.try_for_each(|(index, record)| {
                     let sealed = head.seal(index, record);
-                    head.admit(index, &sealed).map_err(|problem| self.invalid(problem))?;
+                    head.advance(index, &sealed).map_err(|problem| self.invalid(problem))?;
                     chunks(index, &sealed).for_each(|(key, part)| batch.insert(&key, part));
                     Ok(())
                 })
@@ -306,9 +316,9 @@ impl LogStore for SledLog {
         let mut head = self.head.write();
         for (index, record) in numbered {
             let sealed = head.seal(index, record);
-            head.admit(index, &sealed).map_err(|problem| self.invalid(problem))?;
+            head.advance(index, &sealed).map_err(|problem| self.invalid(problem))?;
             head.writes += 1;
-            let written = guard::quietly(&self.path, || {
+            let written = guard::catch_panic(&self.path, || {
                 chunks(index, &sealed).try_for_each(|(key, part)| match self.db.insert(key, part) {
                     Ok(_) => Ok(()),
                     Err(error) => Err(sled_error(&self.path, error)),
@@ -323,7 +333,7 @@ impl LogStore for SledLog {
     }
 
     fn truncate(&self, index: u64) -> Result<(), StorageError> {
-        // From the end backwards, so that what is left has no gap wherever this stops.
+        // Remove records from the end backwards, so that a crash leaves no gap.
         loop {
             let head = self.head();
             let index = index.max(head.first);
@@ -333,9 +343,9 @@ impl LogStore for SledLog {
             let from = index.max(head.next.saturating_sub(BATCH_RECORDS));
             let (keys, bytes) = self.keys(from..head.next)?;
             let mut chain = head.chain;
-            guard::quietly(&self.path, || {
+            guard::catch_panic(&self.path, || {
                 each_record(&self.db, &self.path, from..from + 1, |_, sealed, _| {
-                    chain = frame::chained_to(sealed).map_err(|problem| self.damaged(problem))?;
+                    chain = frame::previous_checksum(sealed).map_err(|problem| self.damaged(problem))?;
                     Ok(())
                 })
             })?;
@@ -349,7 +359,7 @@ impl LogStore for SledLog {
     }
 
     fn purge(&self, index: u64) -> Result<(), StorageError> {
-        // From the front, for the same reason.
+        // Remove records from the front, so that a crash leaves no gap.
         loop {
             let Head { first, next, .. } = self.head();
             let end = index.saturating_add(1).min(next);
@@ -367,14 +377,14 @@ impl LogStore for SledLog {
     }
 
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError> {
-        // Held to the end, so that no record is removed while they are gathered.
+        // Hold the lock throughout, so that no record is removed during the read.
         let head = self.head.read();
         let range = range.start.max(head.first)..range.end.min(head.next);
         if range.is_empty() {
             return Ok(Vec::new());
         }
         let mut records = Vec::with_capacity((range.end - range.start) as usize);
-        guard::quietly(&self.path, || {
+        guard::catch_panic(&self.path, || {
             each_record(&self.db, &self.path, range.clone(), |_, _, record| {
                 records.push(record);
                 Ok(())
@@ -403,14 +413,14 @@ impl LogStore for SledLog {
 
     fn get(&self, meta: Meta) -> Result<Option<Bytes>, StorageError> {
         let head = self.head.read();
-        guard::quietly(&self.path, || read_meta(&self.db, &self.path, &head, meta))
+        guard::catch_panic(&self.path, || read_meta(&self.db, &self.path, &head, meta))
     }
 
     fn barrier(&self) -> Result<(), StorageError> {
-        self.check_sound()?;
+        self.check_not_failed()?;
         let writes = self.head().writes;
         self.unsynced_bytes.store(0, Ordering::Relaxed);
-        let synced = guard::quietly(&self.path, || {
+        let synced = guard::catch_panic(&self.path, || {
             self.db.flush().map_err(|error| sled_error(&self.path, error))?;
             if bugs::is("sync-skipped") {
                 return Ok(());
@@ -424,7 +434,8 @@ impl LogStore for SledLog {
                 .map_err(|source| StorageError::Io { path: self.path.join("watermark"), source })
         });
         if synced.is_err() {
-            // The kernel reports a failed write-back once and forgets it: a later sync that succeeds proves nothing.
+            // The kernel reports a failed write-back only once, so a later successful sync would prove
+            // nothing.
             self.failed.store(true, Ordering::Release);
         }
         synced
@@ -434,13 +445,13 @@ impl LogStore for SledLog {
 // === impl Head ===
 
 impl Head {
-    /// The record of `index` as it lies on the disk, behind the last one.
+    /// Frames a record for storage, chained to the checksum of the last record.
     fn seal(&self, index: u64, record: &[u8]) -> Bytes {
         frame::seal(&record_key(index, 0), &[&self.chain.to_le_bytes(), record])
     }
 
-    /// Takes in the next record.
-    fn admit(&mut self, index: u64, sealed: &[u8]) -> Result<(), String> {
+    /// Advances the head past the next record. Fails if `index` is not the next index.
+    fn advance(&mut self, index: u64, sealed: &[u8]) -> Result<(), String> {
         if self.first == self.next {
             (self.first, self.next) = (index, index);
         }
@@ -452,9 +463,9 @@ impl Head {
         Ok(())
     }
 
-    /// Whether a record belongs behind the last one.
+    /// Returns whether a record is chained to the current last record.
     fn is_followed_by(&self, sealed: &[u8]) -> Result<bool, String> {
-        Ok(frame::chained_to(sealed)? == self.chain)
+        Ok(frame::previous_checksum(sealed)? == self.chain)
     }
 }
 
@@ -475,13 +486,16 @@ impl Watermark {
 
     fn decode(bytes: &[u8]) -> Result<u64, String> {
         let payload = frame::unseal(b"watermark", bytes)?;
-        payload.try_into().map(u64::from_le_bytes).map_err(|_| format!("it holds {} bytes", payload.len()))
+        payload
+            .try_into()
+            .map(u64::from_le_bytes)
+            .map_err(|_| format!("the watermark has {} bytes, expected 8", payload.len()))
     }
 }
 
 // === opening ===
 
-/// Clears the folder of what a crash may have left, and says how many writes must be there; 0: form it.
+/// Removes files left by a crash and returns the watermark. 0 means that the store must be initialized.
 fn prepare(path: &Path) -> Result<u64, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let watermark = path.join("watermark");
@@ -506,9 +520,9 @@ fn prepare(path: &Path) -> Result<u64, StorageError> {
     for entry in fs::read_dir(path).map_err(io)? {
         let entry = entry.map_err(io)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        // Nothing was ever acknowledged from a store that was not formed: sled's files may be half of what it needs.
-        let unformed = durable == 0 && (name == "db" || name == "conf" || name.starts_with("snap."));
-        if unformed || name.ends_with(".generating") {
+        // An uninitialized store has acknowledged nothing, and its files may be incomplete, so delete them.
+        let uninitialized = durable == 0 && (name == "db" || name == "conf" || name.starts_with("snap."));
+        if uninitialized || name.ends_with(".generating") {
             fs::remove_file(entry.path()).map_err(io)?;
         }
     }
@@ -523,12 +537,12 @@ fn open_sled(path: &Path) -> Result<sled::Db, StorageError> {
         .segment_size(SEGMENT_BYTES)
         .use_compression(false)
         .flush_every_ms(None);
-    let patience = Instant::now() + LINGER;
+    let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     loop {
-        match guard::quietly(path, || config.open().map_err(|error| sled_error(path, error))) {
-            // The folder's lock is ours: a store that this process has closed is still being let go of.
+        match guard::catch_panic(path, || config.open().map_err(|error| sled_error(path, error))) {
+            // We hold the directory lock, so sled is still releasing a store that this process has closed.
             Err(StorageError::Io { source, .. })
-                if source.to_string().contains("could not acquire lock") && Instant::now() < patience =>
+                if source.to_string().contains("could not acquire lock") && Instant::now() < deadline =>
             {
                 thread::sleep(Duration::from_millis(10));
             }
@@ -537,9 +551,9 @@ fn open_sled(path: &Path) -> Result<sled::Db, StorageError> {
     }
 }
 
-/// The head, once all that it tells of and what was added to that is found to be there; and the keys of a record
-/// that is only half there: it was being written when the process ended, and never passed a barrier.
-fn check(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sled::IVec>), StorageError> {
+/// Verifies the whole log and returns its head, advanced past any unbatched records. Also returns the keys of
+/// a torn last record, which a crash interrupted before its barrier.
+fn verify_log(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sled::IVec>), StorageError> {
     let damaged = |problem: String| StorageError::Damaged { path: path.to_owned(), problem };
     let sealed = db.get(HEAD).map_err(|error| sled_error(path, error))?;
     let sealed = sealed.ok_or_else(|| damaged("its head is missing".to_owned()))?;
@@ -551,9 +565,11 @@ fn check(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sled::IV
     }
     let mut previous = None;
     each_record(db, path, head.first..head.next, |index, sealed, _| {
-        let chained_to = frame::chained_to(sealed).map_err(damaged)?;
-        if previous.is_some_and(|previous| previous != chained_to) {
-            return Err(damaged(format!("record {index} does not belong behind the one before it")));
+        let previous_checksum = frame::previous_checksum(sealed).map_err(damaged)?;
+        if previous.is_some_and(|previous| previous != previous_checksum) {
+            return Err(damaged(format!(
+                "record {index} does not match the checksum of the previous record"
+            )));
         }
         previous = Some(frame::checksum(sealed));
         Ok(())
@@ -563,20 +579,23 @@ fn check(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sled::IV
     }
     let mut records = Records::new(db, path, head.next..u64::MAX);
     let mut torn = Vec::new();
-    // An empty log has no such records.
+    // Recover the records that were appended without updating the head. An empty log has none.
     while head.first < head.next
         && let Some(sealed) = records.next(head.next)?
     {
-        if frame::is_cut(&sealed) {
+        if frame::is_truncated(&sealed) {
             let keys = db.range(record_key(head.next, 0)..record_key(head.next + 1, 0)).keys();
             torn = keys.collect::<Result<_, _>>().map_err(|error| sled_error(path, error))?;
             break;
         }
         unsealed(path, head.next, &sealed)?;
         if !head.is_followed_by(&sealed).map_err(damaged)? {
-            return Err(damaged(format!("record {} does not belong behind the one before it", head.next)));
+            return Err(damaged(format!(
+                "record {} does not match the checksum of the previous record",
+                head.next
+            )));
         }
-        head.admit(head.next, &sealed).map_err(damaged)?;
+        head.advance(head.next, &sealed).map_err(damaged)?;
         head.writes += 1;
     }
     if head.writes < durable {
@@ -600,7 +619,7 @@ fn read_meta(db: &sled::Db, path: &Path, head: &Head, meta: Meta) -> Result<Opti
     let key = meta_key(meta);
     let sealed = db.get(key).map_err(|error| sled_error(path, error))?;
     if sealed.as_ref().map(|sealed| frame::checksum(sealed)) != head.metas.get(&(meta as u8)).copied() {
-        return Err(damaged("it is not what was written last".to_owned()));
+        return Err(damaged("the value differs from the last one written".to_owned()));
     }
     let Some(sealed) = sealed else { return Ok(None) };
     let payload = frame::unseal(&key, &sealed).map_err(damaged)?;

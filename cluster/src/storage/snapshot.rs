@@ -1,10 +1,11 @@
-//! Snapshots: the whole state at one log index, each in a file of its own.
+//! Snapshot files, each with the whole state at one log index.
 //!
-//! Invariants: a snapshot that has its name is complete and on the disk; there is one, and what came before it
-//! is removed only then. A file that does not check is `Damaged`, never passed over: the log before it is gone.
-//! Neighbours: `raft::state_machine` says what is in it, the network sends the file as it lies here.
+//! A file gets its final name only when it is complete and durable, and the previous snapshot is removed
+//! after that. A corrupt file is reported as `Damaged` and never skipped, because the log that it covers has
+//! been purged. Peers receive the file unchanged.
 //!
-//! File: magic, version, index, length of the meta, length of the state; the meta; the state; crc32c over all.
+//! A file consists of the magic, the version, the index, the lengths of the metadata and the state, the
+//! metadata, the state, and a CRC32C of all these.
 
 use std::{
     io,
@@ -22,28 +23,28 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 8 + 4 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
-/// What the names of complete snapshots end in; the index comes before it.
+/// The file name suffix of a complete snapshot, which follows its index.
 const SUFFIX: &str = ".snapshot";
 
-/// What the names of unfinished files end in.
+/// The file name suffix of a snapshot that is still being written.
 const UNFINISHED: &str = ".new";
 
 /// The snapshots of a node.
 #[derive(Debug)]
 pub struct Snapshots {
     path: PathBuf,
-    /// The index of the newest; one writer at a time.
+    /// The index of the newest snapshot. The lock also serializes writers.
     newest: Mutex<Option<u64>>,
     closed: AtomicBool,
     received: AtomicU64,
 }
 
-/// A snapshot that checked.
+/// The contents of a snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The last log index that is in it.
+    /// The last log index that the snapshot includes.
     pub index: u64,
-    /// What Raft keeps with it.
+    /// Raft's encoded snapshot metadata.
     pub meta: Bytes,
     /// The state, encoded.
     pub state: Bytes,
@@ -52,8 +53,8 @@ pub struct Snapshot {
 // === impl Snapshots ===
 
 impl Snapshots {
-    /// Opens the folder, or makes it. Removes what a crash left: unfinished files, and older snapshots once the
-    /// newest is found to be sound.
+    /// Opens or creates the snapshot directory. Removes unfinished files, and removes older snapshots once
+    /// the newest has been verified.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
         let disk = disk();
@@ -61,7 +62,8 @@ impl Snapshots {
             disk.create_directory(path).map_err(io)?;
             disk.sync_parent(path)?;
         }
-        // A killed process may have given the newest its name and no more; what it covers is removed from the log.
+        // A killed process may have renamed the newest snapshot without a sync. The name must be durable
+        // before the log is purged.
         disk.sync_directory(path)?;
         let mut indexes = Vec::new();
         for name in disk.list(path).map_err(io)? {
@@ -91,12 +93,12 @@ impl Snapshots {
         Ok(snapshots)
     }
 
-    /// Removes all of them from a folder that nobody has open.
+    /// Removes the snapshot directory, which must not be open.
     pub(super) fn remove_all(path: &Path) -> Result<(), StorageError> {
         disk().remove_directory(path).map_err(|source| StorageError::Io { path: path.to_owned(), source })
     }
 
-    /// The newest snapshot, read whole and checked.
+    /// Reads and verifies the newest snapshot.
     pub fn newest(&self) -> Result<Option<Snapshot>, StorageError> {
         let Some(index) = self.newest_index() else { return Ok(None) };
         let path = self.file_path(index);
@@ -104,7 +106,7 @@ impl Snapshots {
         let snapshot = Snapshot::decode(&bytes.into())
             .and_then(|snapshot| match snapshot.index == index {
                 true => Ok(snapshot),
-                false => Err(format!("it holds index {}", snapshot.index)),
+                false => Err(format!("the snapshot's index {} does not match its file name", snapshot.index)),
             })
             .map_err(|problem| StorageError::Damaged { path, problem })?;
         Ok(Some(snapshot))
@@ -116,15 +118,15 @@ impl Snapshots {
         *self.newest.lock()
     }
 
-    /// The newest snapshot's file, to send it as it is. It stays readable when a newer one takes its place.
+    /// Opens the newest snapshot file for sending to a peer. The file stays readable after a newer snapshot
+    /// replaces it.
     pub fn newest_file(&self) -> Result<Option<Box<dyn OpenFile>>, StorageError> {
         let Some(index) = self.newest_index() else { return Ok(None) };
         let path = self.file_path(index);
         disk().open(&path).map(Some).map_err(|source| StorageError::Io { path, source })
     }
 
-    /// Keeps a snapshot; returns when it is on the disk, and the older ones are gone. One that is older than
-    /// the newest is not kept.
+    /// Stores a snapshot durably and removes the previous one. A snapshot older than the newest is ignored.
     pub fn write(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
         let mut newest = self.newest.lock();
         if self.closed.load(Ordering::Relaxed) {
@@ -148,21 +150,22 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Refuses to write from now on, and returns when nobody writes: the library does not wait for a snapshot that it
-    /// began.
+    /// Waits for a write in progress and refuses further writes. This is needed because openraft does not
+    /// wait for a running snapshot at shutdown.
     pub fn close(&self) {
         let _writer = self.newest.lock();
         self.closed.store(true, Ordering::Relaxed);
     }
 
-    /// A file to receive a peer's snapshot into. It has no name: what is not installed is gone by itself.
+    /// Creates a file for receiving a peer's snapshot. The file is unlinked, so an aborted transfer leaves
+    /// nothing behind.
     pub fn begin_receiving(&self) -> Result<Box<dyn OpenFile>, StorageError> {
         let number = self.received.fetch_add(1, Ordering::Relaxed);
         let path = self.path.join(format!("received-{number}{UNFINISHED}"));
         disk().create_unnamed(&path).map_err(|source| StorageError::Io { path, source })
     }
 
-    /// Checks what was received and keeps it, as [`Snapshots::write`] does, if `admit` lets it in.
+    /// Verifies a received snapshot and, if `admit` accepts it, stores it like [`Snapshots::write`].
     pub fn install(
         &self,
         received: &Bytes,
@@ -177,7 +180,7 @@ impl Snapshots {
     }
 
     fn file_path(&self, index: u64) -> PathBuf {
-        // As many digits as the largest index has, so that a listing is in order.
+        // Pad the index to the width of `u64::MAX`, so that the names sort by index.
         self.path.join(format!("{index:020}{SUFFIX}"))
     }
 }
@@ -202,7 +205,7 @@ impl Snapshot {
     fn decode(bytes: &Bytes) -> Result<Self, String> {
         let len = bytes.len();
         if len < HEADER_BYTES + CHECKSUM_BYTES {
-            return Err(format!("it is cut off after {len} bytes"));
+            return Err(format!("the snapshot is truncated after {len} bytes"));
         }
         let checked = bytes.slice(..len - CHECKSUM_BYTES);
         let mut header = bytes.slice(..HEADER_BYTES);
@@ -217,7 +220,10 @@ impl Snapshot {
         let (meta_len, state_len) = (u64::from(header.get_u32_le()), header.get_u64_le());
         let body_len = (checked.len() - HEADER_BYTES) as u64;
         if meta_len.checked_add(state_len) != Some(body_len) {
-            return Err(format!("it holds {body_len} bytes of {}", meta_len.saturating_add(state_len)));
+            return Err(format!(
+                "the snapshot has {body_len} bytes, expected {}",
+                meta_len.saturating_add(state_len)
+            ));
         }
         if bytes.slice(len - CHECKSUM_BYTES..).get_u32_le() != crc32c::crc32c(&checked) {
             return Err("its checksum does not match".to_owned());
@@ -247,29 +253,29 @@ mod tests {
     }
 
     #[test]
-    fn only_the_newest_is_kept_and_found_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(folder.path()).unwrap();
+    fn only_the_newest_snapshot_is_retained() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(directory.path()).unwrap();
         assert_eq!(snapshots.newest().unwrap(), None);
         for index in [3, 7, 7, 5] {
             snapshots.write(&snapshot(index)).unwrap();
         }
         assert_eq!(snapshots.newest().unwrap(), Some(snapshot(7)));
         drop(snapshots);
-        let snapshots = Snapshots::open(folder.path()).unwrap();
+        let snapshots = Snapshots::open(directory.path()).unwrap();
         assert_eq!(snapshots.newest().unwrap(), Some(snapshot(7)));
-        assert_eq!(names(folder.path()), ["00000000000000000007.snapshot"]);
+        assert_eq!(names(directory.path()), ["00000000000000000007.snapshot"]);
     }
 
     #[test]
-    fn what_a_crash_left_is_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        Snapshots::open(folder.path()).unwrap().write(&snapshot(7)).unwrap();
-        snapshot(3).write_to(&folder.path().join("00000000000000000003.snapshot")).unwrap();
-        fs::write(folder.path().join("00000000000000000009.new"), b"gogate").unwrap();
-        let snapshots = Snapshots::open(folder.path()).unwrap();
+    fn opening_removes_files_left_by_a_crash() {
+        let directory = tempfile::tempdir().unwrap();
+        Snapshots::open(directory.path()).unwrap().write(&snapshot(7)).unwrap();
+        snapshot(3).write_to(&directory.path().join("00000000000000000003.snapshot")).unwrap();
+        fs::write(directory.path().join("00000000000000000009.new"), b"gogate").unwrap();
+        let snapshots = Snapshots::open(directory.path()).unwrap();
         assert_eq!(snapshots.newest().unwrap(), Some(snapshot(7)));
-        assert_eq!(names(folder.path()), ["00000000000000000007.snapshot"]);
+        assert_eq!(names(directory.path()), ["00000000000000000007.snapshot"]);
     }
 
     async fn contents(mut file: Box<dyn OpenFile>) -> Bytes {
@@ -280,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_is_received_in_pieces_and_installed() {
+    async fn a_snapshot_received_in_chunks_is_installed() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let sender = Snapshots::open(from.path()).unwrap();
         sender.write(&snapshot(7)).unwrap();
@@ -289,8 +295,8 @@ mod tests {
         let receiver = Snapshots::open(to.path()).unwrap();
         receiver.write(&snapshot(2)).unwrap();
         let mut file = receiver.begin_receiving().unwrap();
-        for piece in bytes.chunks(1000) {
-            file.write_all(piece).await.unwrap();
+        for chunk in bytes.chunks(1000) {
+            file.write_all(chunk).await.unwrap();
         }
         assert_eq!(receiver.install(&contents(file).await, |_| Ok(())).unwrap(), snapshot(7));
         assert_eq!(Snapshots::open(to.path()).unwrap().newest().unwrap(), Some(snapshot(7)));
@@ -305,29 +311,29 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_written_into_a_folder_that_was_closed() {
-        let folder = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(folder.path()).unwrap();
+    fn a_closed_snapshot_store_refuses_writes() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(directory.path()).unwrap();
         snapshots.write(&snapshot(7)).unwrap();
         snapshots.close();
         snapshots.write(&snapshot(9)).unwrap_err();
-        assert_eq!(names(folder.path()), ["00000000000000000007.snapshot"]);
+        assert_eq!(names(directory.path()), ["00000000000000000007.snapshot"]);
     }
 
     #[test]
-    fn any_flipped_bit_or_cut_is_found() {
-        let folder = tempfile::tempdir().unwrap();
+    fn any_bit_flip_or_truncation_is_detected() {
+        let directory = tempfile::tempdir().unwrap();
         let small =
             Snapshot { index: 7, meta: Bytes::from_static(b"meta"), state: Bytes::from_static(b"state") };
-        Snapshots::open(folder.path()).unwrap().write(&small).unwrap();
-        let path = folder.path().join("00000000000000000007.snapshot");
-        let sound = fs::read(&path).unwrap();
-        for at in 0..sound.len() {
-            let mut damaged = sound.clone();
+        Snapshots::open(directory.path()).unwrap().write(&small).unwrap();
+        let path = directory.path().join("00000000000000000007.snapshot");
+        let intact = fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
             damaged[at] ^= 0x10;
-            for content in [&damaged[..], &sound[..at]] {
+            for content in [&damaged[..], &intact[..at]] {
                 fs::write(&path, content).unwrap();
-                let found = Snapshots::open(folder.path());
+                let found = Snapshots::open(directory.path());
                 assert!(matches!(found, Err(StorageError::Damaged { .. })), "at {at}: {found:?}");
             }
         }

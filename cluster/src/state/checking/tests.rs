@@ -1,4 +1,4 @@
-//! What checks do to their instances, and what time does to checks.
+//! Tests of how health checks expire and how they affect their instances.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,8 @@ fn tick(heartbeats: Vec<Heartbeat>) -> Command {
     Command::Tick { elapsed_ms: 1000, heartbeats }
 }
 
-/// The changes that a command makes, by name. After each, a snapshot must give the same state.
+/// Applies a command and returns the kinds of its changes. Also asserts that the state survives a snapshot
+/// round trip.
 #[track_caller]
 fn apply(state: &mut State, command: Command) -> Vec<&'static str> {
     let mut changes = Vec::new();
@@ -72,8 +73,8 @@ fn wait(state: &mut State, seconds: usize) -> Vec<&'static str> {
     (0..seconds).flat_map(|_| apply(state, tick(Vec::new()))).collect()
 }
 
-/// What readers of checks see of `a`, and whether it gets requests.
-fn seen(state: &State) -> (Option<CheckStatus>, bool) {
+/// Returns the check status of instance `a`, and whether the instance gets requests.
+fn health(state: &State) -> (Option<CheckStatus>, bool) {
     let registry = state.registry();
     (registry.listed("a").map(|listed| listed.status()), registry.endpoints_of("api").count() > 0)
 }
@@ -82,24 +83,24 @@ fn seen(state: &State) -> (Option<CheckStatus>, bool) {
 fn a_check_begins_critical_lapses_with_its_ttl_and_is_revived_by_a_pass() {
     let mut state = new_state();
     assert_eq!(apply(&mut state, register(vec![ttl("c", 2000, None)])), ["registered"]);
-    assert_eq!(seen(&state), (Some(Critical), false));
+    assert_eq!(health(&state), (Some(Critical), false));
     assert_eq!(apply(&mut state, report("c", Passing)), ["serves"]);
     assert_eq!(apply(&mut state, report("c", Passing)), [""; 0]);
     assert_eq!(apply(&mut state, report("c", Warning)), ["checked"]);
     assert_eq!(apply(&mut state, register(vec![ttl("c", 2000, None)])), ["serves"]);
-    assert_eq!(seen(&state), (Some(Warning), true), "a new registration keeps the status");
+    assert_eq!(health(&state), (Some(Warning), true), "a new registration keeps the status");
     assert_eq!((wait(&mut state, 2), wait(&mut state, 100)), (vec![], vec!["expired"]));
-    assert_eq!((seen(&state), state.registry().len()), ((Some(Critical), false), 0));
+    assert_eq!((health(&state), state.registry().len()), ((Some(Critical), false), 0));
     assert_eq!(apply(&mut state, report("c", Critical)), [""; 0]);
     assert_eq!(apply(&mut state, report("c", Passing)), ["registered"]);
-    assert_eq!((seen(&state), state.expires_in_ms("a")), ((Some(Passing), true), Some(2000)));
+    assert_eq!((health(&state), state.expires_in_ms("a")), ((Some(Passing), true), Some(2000)));
 }
 
 #[test]
-fn what_is_critical_for_too_long_goes_and_leaves_nothing() {
+fn an_instance_that_is_critical_for_too_long_is_removed() {
     let mut state = new_state();
     apply(&mut state, register(vec![ttl("c", 5000, Some(1000))]));
-    assert_eq!(wait(&mut state, 4), [""; 0], "a new check has its TTL to be heard from");
+    assert_eq!(wait(&mut state, 4), [""; 0], "a new check has one TTL for its first report");
     apply(&mut state, report("c", Critical));
     assert_eq!(wait(&mut state, 3), ["deregistered"]);
     apply(&mut state, register(vec![ttl("c", 1000, Some(3000))]));
@@ -127,7 +128,7 @@ fn each_check_has_its_own_ttl() {
 }
 
 #[test]
-fn what_has_lapsed_counts_for_its_registrar_and_leaves_the_id_of_its_check_to_a_successor() {
+fn a_lapsed_instance_counts_towards_the_quota_but_frees_its_check_id() {
     let mut state = new_state();
     let by = || Some(Registrar { name: "shop".into(), instances_max: 1, bytes_max: 100, is_checked: true });
     apply(&mut state, register_by("a", by(), vec![ttl("c", 1000, None)]));
@@ -155,7 +156,7 @@ fn what_has_lapsed_counts_for_its_registrar_and_leaves_the_id_of_its_check_to_a_
 }
 
 #[test]
-fn maintenance_ends_with_its_instance_and_what_an_operator_disabled_does_not() {
+fn deregistration_ends_maintenance_but_not_an_operators_disable() {
     let mut state = new_state();
     let maintain = || Command::Check(CheckChange::Maintain { id: "a".into(), note: Some("why".into()) });
     let disable = Command::HoldBack { id: "a".into(), reason: HoldReason::Disabled, for_ms: None, at_ms: 0 };
@@ -164,15 +165,15 @@ fn maintenance_ends_with_its_instance_and_what_an_operator_disabled_does_not() {
         for command in holds.into_iter().chain([register(vec![])]) {
             apply(&mut state, command);
         }
-        assert_eq!(seen(&state), (Some(Critical), false));
+        assert_eq!(health(&state), (Some(Critical), false));
         apply(&mut state, Command::Check(CheckChange::Deregister { id: "a".into() }));
         apply(&mut state, register(vec![]));
-        assert_eq!(seen(&state).0, Some(afterwards));
+        assert_eq!(health(&state).0, Some(afterwards));
     }
 }
 
 #[test]
-fn one_whose_probes_have_failed_is_not_revived_by_another_service_at_its_address() {
+fn a_failed_instance_is_not_revived_by_another_service_at_its_address() {
     let protocol = ProbeProtocol::Tcp;
     let probe =
         Probe { protocol, port: 80, tls: None, interval_ms: 1000, timeout_ms: 1, successes: 0, failures: 0 };
@@ -200,7 +201,7 @@ fn one_whose_probes_have_failed_is_not_revived_by_another_service_at_its_address
         for command in commands.into_iter().chain([report("c", Passing)]) {
             apply(&mut state, command);
         }
-        assert_eq!(seen(&state).1, serves);
+        assert_eq!(health(&state).1, serves);
     }
 }
 
@@ -221,6 +222,6 @@ fn a_restored_instance_has_its_checks() {
     for (part, step) in (0..).zip(steps) {
         apply(&mut state, Command::Restore { restore: 1, part, step });
     }
-    assert_eq!(seen(&state), (Some(Critical), false));
+    assert_eq!(health(&state), (Some(Critical), false));
     assert_eq!(apply(&mut state, report("c", Passing)), ["serves"]);
 }

@@ -1,8 +1,8 @@
-//! The checks of the registry's instances, and the instances that have expired and are remembered for them.
+//! The health checks of registered instances, and the expired instances that are retained for their checks.
 //!
-//! Invariants: an instance is held back exactly while one of its checks is critical; one with checks that expires is
-//! `lapsed`: no reader sees it but by [`Listed`], it counts towards all bounds, and a report revives it; an id is
-//! alive or lapsed, never both. Neighbours: `check` has the types, `checking` carries out the commands.
+//! An instance has a `CheckFailed` hold exactly while one of its checks is critical. An expired instance with
+//! checks becomes *lapsed*. It is visible only as a [`Listed`], counts towards all limits, and is revived by
+//! a healthy report. An id is never both live and lapsed.
 
 use std::sync::Arc;
 
@@ -10,93 +10,91 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     super::{
-        check::{CHECKS_MAX, Check, CheckStatus, Checks, NewCheck, of_heartbeat},
+        check::{CHECKS_MAX, Check, CheckStatus, Checks, NewCheck, split_heartbeat_id},
         command::{Heartbeat, Refusal, Registrar, Registration},
         held::HoldReason,
         types::Instance,
     },
-    EXPIRY_GRACE_MS, Kept, Life, RegisteredBy, Registry, Replaced,
+    EXPIRY_GRACE_MS, RegisteredBy, Registry, RegistryEntry, RegistrySnapshot, Replaced,
 };
 
-/// The output of a check that was not heard from in time.
+/// The output of a check that was not renewed within its TTL.
 const TTL_EXPIRED: &str = "TTL expired";
 
-/// An instance with its checks, also one that has expired.
+/// A live or expired instance together with its health checks.
 #[derive(Debug, Clone)]
 pub struct Listed {
-    /// As it is, or was last.
+    /// The instance, in its last state if it has expired.
     pub instance: Arc<Instance>,
-    /// Whether it has expired.
+    /// Whether the instance has expired.
     pub is_lapsed: bool,
-    /// Why it is disabled, if that was said.
+    /// The reason that the client gave for maintenance mode.
     pub note: Option<Arc<str>>,
-    /// Whether nodes check where its address leads before they connect to it.
+    /// Whether nodes must validate the instance's resolved address before they connect to it.
     pub is_checked: bool,
-    /// The first reason for which it is held back.
+    /// The first reason for which the instance is held back.
     hold: Option<HoldReason>,
     checks: Option<Checks>,
 }
 
-/// What readers can see of a change of checks.
-pub(in crate::state) enum Effect {
-    /// An instance is held back, or no longer.
+/// The visible effect of changing an instance's checks.
+pub(in crate::state) enum CheckEffect {
+    /// The instance's hold changed.
     Replaced(Replaced),
-    /// Only who reads checks can see it.
+    /// Only the health-check view of the instance changed.
     Checked(Arc<Instance>),
-    /// An instance that was alive is gone.
+    /// A live instance was removed.
     Removed(Arc<Instance>),
 }
 
-/// An instance to be, with its checks.
-pub(in crate::state) struct Planned {
+/// A registration with its final list of checks, ready to be applied.
+pub(in crate::state) struct PlannedRegistration {
     pub(in crate::state) registration: Registration,
     pub(in crate::state) checks: Option<Checks>,
 }
 
-/// What a snapshot has of it, behind the rest of the state.
+/// The snapshot section with all checks and lapsed instances.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct KeptChecks {
+pub(crate) struct ChecksSnapshot {
     alive: Vec<(Arc<str>, Checks)>,
     lapsed: Vec<(Arc<Instance>, Option<RegisteredBy>, Option<Checks>)>,
 }
 
-/// The first check with a TTL has that of its instance.
+/// Returns the first TTL check, which shares its deadline with the instance.
 fn first_with_ttl(checks: &mut [Check]) -> Option<&mut Check> {
     checks.iter_mut().find(|check| check.definition.ttl_ms().is_some())
 }
 
-// === impl Listed, Planned, Life, Kept ===
-
 impl Listed {
-    /// None at all: it was registered without.
+    /// Returns the instance's checks, which may be empty.
     #[must_use]
     pub fn checks(&self) -> &[Check] {
         self.checks.as_deref().unwrap_or_default()
     }
 
-    /// Why it is held back, but for its checks. That another service has its address does not count: Consul's clients
-    /// register one address under several names.
+    /// Returns the reason for a hold that is not caused by checks. `AddressTaken` is ignored too, because
+    /// Consul clients register one address under several names.
     #[must_use]
     pub fn other_hold(&self) -> Option<HoldReason> {
         self.hold.filter(|reason| !matches!(reason, HoldReason::AddressTaken | HoldReason::CheckFailed))
     }
 
-    /// The worst that its checks say, and critical while it has an [`Self::other_hold`].
+    /// Returns the worst status of the checks, or critical if there is an [`Self::other_hold`].
     #[must_use]
     pub fn status(&self) -> CheckStatus {
         let held = self.other_hold().map(|_| CheckStatus::Critical);
         self.checks().iter().map(|check| check.status).chain(held).max().unwrap_or(CheckStatus::Passing)
     }
 
-    /// The one with this id.
+    /// Returns the check with this id.
     #[must_use]
     pub fn check(&self, id: &str) -> Option<&Check> {
         self.checks().iter().find(|check| *check.definition.id == *id)
     }
 }
 
-impl Planned {
-    /// Its TTL is what its checks say.
+impl PlannedRegistration {
+    /// Combines a registration with its checks, taking the instance's TTL from the first TTL check.
     pub(in crate::state) fn new(registration: Registration, mut checks: Vec<Check>) -> Self {
         let mut ttl_ms = 0;
         if let Some(first) = first_with_ttl(&mut checks) {
@@ -108,7 +106,7 @@ impl Planned {
     }
 }
 
-impl Life {
+impl RegistryEntry {
     pub(super) fn checks(&self) -> &[Check] {
         self.checks.as_deref().unwrap_or_default()
     }
@@ -122,39 +120,41 @@ impl Life {
         self.checks.is_some() && self.instance.ttl_ms == 0
     }
 
-    /// When time alone changes one of its checks next.
+    /// Returns when one of the checks next expires or deregisters the instance.
     fn checks_due_ms(&self) -> Option<u64> {
         let due = self.checks().iter().filter_map(|check| check.removes_at_ms().or(check.fails_at_ms()));
         due.min().map(|due_ms| due_ms.saturating_add(EXPIRY_GRACE_MS))
     }
 }
 
-impl Kept {
-    pub(in crate::state) fn checks(&self) -> KeptChecks {
+impl RegistrySnapshot {
+    pub(in crate::state) fn checks(&self) -> ChecksSnapshot {
         let alive =
-            self.lives.iter().filter_map(|life| Some((life.instance.id.clone(), life.checks.clone()?)));
-        let lapsed = self.lapsed.iter().cloned().map(|life| (life.instance, life.registered_by, life.checks));
-        KeptChecks { alive: alive.collect(), lapsed: lapsed.collect() }
+            self.entries.iter().filter_map(|entry| Some((entry.instance.id.clone(), entry.checks.clone()?)));
+        let lapsed =
+            self.lapsed.iter().cloned().map(|entry| (entry.instance, entry.registered_by, entry.checks));
+        ChecksSnapshot { alive: alive.collect(), lapsed: lapsed.collect() }
     }
 }
 
 // === impl Registry: reading ===
 
 impl Registry {
-    /// The instance with this id, alive or lapsed.
+    /// Returns the live or lapsed instance with this id.
     #[must_use]
     pub fn listed(&self, id: &str) -> Option<Listed> {
-        self.alive_or_lapsed(id).map(|life| self.list(life))
+        self.alive_or_lapsed(id).map(|entry| self.list(entry))
     }
 
-    /// Those of one service: the living ones by id, then the lapsed ones.
+    /// Iterates over the live and then the lapsed instances of one service, each ordered by id.
     pub fn listed_of(&self, name: &str) -> impl Iterator<Item = Listed> {
         let lapsed =
             self.lapsed_services.get(name).into_iter().flatten().filter_map(|id| self.lapsed.get(id));
-        self.lives_of(name).chain(lapsed).map(|life| self.list(life))
+        self.entries_of(name).chain(lapsed).map(|entry| self.list(entry))
     }
 
-    /// The name of the service that `name` stands for in any case; itself if a service has it, or none does.
+    /// Returns the registered service name that matches `name` case-insensitively. Returns `name` itself if
+    /// it matches exactly or not at all.
     #[must_use]
     pub fn spelled<'a>(&'a self, name: &'a str) -> &'a str {
         if self.services.contains_key(name) || self.lapsed_services.contains_key(name) {
@@ -164,45 +164,45 @@ impl Registry {
         names.find(|own| own.eq_ignore_ascii_case(name)).map_or(name, |own| own)
     }
 
-    /// All of them: the living ones by id, then the lapsed ones.
+    /// Iterates over all live and then all lapsed instances, each ordered by id.
     pub fn all_listed(&self) -> impl Iterator<Item = Listed> {
-        self.instances.values().chain(self.lapsed.values()).map(|life| self.list(life))
+        self.instances.values().chain(self.lapsed.values()).map(|entry| self.list(entry))
     }
 
-    /// Those that have a check with this id.
+    /// Iterates over the instances that have a check with this id.
     pub fn with_check(&self, check: &str) -> impl Iterator<Item = Listed> {
         self.check_ids.get(check).into_iter().flatten().filter_map(|id| self.listed(id))
     }
 
-    /// The living instances that have checks, by id, with those.
+    /// Iterates over the ids and checks of the live instances that have checks.
     pub fn all_checks(&self) -> impl Iterator<Item = (&Arc<str>, &Checks)> {
-        self.instances.iter().filter_map(|(id, life)| Some((id, life.checks.as_ref()?)))
+        self.instances.iter().filter_map(|(id, entry)| Some((id, entry.checks.as_ref()?)))
     }
 
-    /// Whether the life is there that a heartbeat is of.
+    /// Returns whether the registration that sent `heartbeat` is still live.
     #[must_use]
     pub fn takes(&self, heartbeat: &Heartbeat) -> bool {
-        let id = of_heartbeat(&heartbeat.id).map_or(&*heartbeat.id, |(id, _)| id);
+        let id = split_heartbeat_id(&heartbeat.id).map_or(&*heartbeat.id, |(id, _)| id);
         self.get(id).is_some_and(|instance| instance.epoch == heartbeat.epoch)
     }
 
-    fn list(&self, life: &Life) -> Listed {
-        let id = &life.instance.id;
+    fn list(&self, entry: &RegistryEntry) -> Listed {
+        let id = &entry.instance.id;
         Listed {
-            instance: life.instance.clone(),
+            instance: entry.instance.clone(),
             is_lapsed: self.lapsed.contains_key(id),
             hold: self.held.of(id).map(|hold| hold.reason),
             note: self.held.note(id),
-            is_checked: life.is_checked(),
-            checks: life.checks.clone(),
+            is_checked: entry.is_checked(),
+            checks: entry.checks.clone(),
         }
     }
 
     pub(in crate::state) fn lapsed(&self, id: &str) -> Option<&Arc<Instance>> {
-        self.lapsed.get(id).map(|life| &life.instance)
+        self.lapsed.get(id).map(|entry| &entry.instance)
     }
 
-    pub(super) fn alive_or_lapsed(&self, id: &str) -> Option<&Life> {
+    pub(super) fn alive_or_lapsed(&self, id: &str) -> Option<&RegistryEntry> {
         self.instances.get(id).or_else(|| self.lapsed.get(id))
     }
 }
@@ -210,30 +210,33 @@ impl Registry {
 // === impl Registry: changing ===
 
 impl Registry {
-    /// What an instance is with these new checks. Of the checks that it has at this address, those of the same id hand their
-    /// status on, and the others stay if it `keeps` them.
+    /// Merges `new` checks into a registration. If the instance already exists at this address, checks with
+    /// the same id pass on their status, and its other checks are retained if `keeps_others` is set.
     pub(in crate::state) fn plan(
         &self,
         registration: Registration,
         new: Vec<NewCheck>,
-        keeps: bool,
+        keeps_others: bool,
         now_ms: u64,
-    ) -> Result<Planned, Refusal> {
+    ) -> Result<PlannedRegistration, Refusal> {
         let Registration { id, name, address, .. } = &registration;
-        let is_same = |life: &&Life| (&life.instance.name, &life.instance.address) == (name, address);
-        let before = self.alive_or_lapsed(id).filter(is_same).map_or(&[][..], Life::checks);
+        let is_same =
+            |entry: &&RegistryEntry| (&entry.instance.name, &entry.instance.address) == (name, address);
+        let before = self.alive_or_lapsed(id).filter(is_same).map_or(&[][..], RegistryEntry::checks);
         let is_new = |check: &Check| new.iter().any(|new| new.definition.id == check.definition.id);
-        let mut checks: Vec<Check> = before.iter().filter(|check| keeps && !is_new(check)).cloned().collect();
+        let mut checks: Vec<Check> =
+            before.iter().filter(|check| keeps_others && !is_new(check)).cloned().collect();
         for new in new {
             let check = new.definition.id.clone();
             let has_ttl =
                 |other: &Listed| other.check(&check).is_some_and(|own| own.definition.ttl_ms().is_some());
-            // What an earlier process of the service has left gives way.
-            let is_rival = |other: &Listed| {
+            // A lapsed instance of the same service is left over from an earlier process, and does not block
+            // the check id.
+            let conflicts = |other: &Listed| {
                 other.instance.id != *id && !(other.is_lapsed && other.instance.name == *name)
             };
             if new.definition.ttl_ms().is_some()
-                && self.with_check(&check).any(|other| is_rival(&other) && has_ttl(&other))
+                && self.with_check(&check).any(|other| conflicts(&other) && has_ttl(&other))
             {
                 return Err(Refusal::CheckTaken { check });
             }
@@ -242,83 +245,86 @@ impl Registry {
         if checks.len() > CHECKS_MAX {
             return Err(Refusal::TooManyChecks { max: CHECKS_MAX as u64 });
         }
-        Ok(Planned::new(registration, checks))
+        Ok(PlannedRegistration::new(registration, checks))
     }
 
-    /// As whom an instance is registered again for somebody without bounds: it stays its registrar's.
+    /// Returns the instance's current registrar with unlimited quotas, so that an update by an unrestricted
+    /// caller does not change the registrar.
     pub(in crate::state) fn same_registrar(&self, id: &str) -> Option<Registrar> {
         let RegisteredBy { name, is_checked } = self.alive_or_lapsed(id)?.registered_by.clone()?;
         Some(Registrar { name, instances_max: u64::MAX, bytes_max: u64::MAX, is_checked })
     }
 
-    /// Gives an instance other checks, which leave its TTL as it is.
+    /// Replaces the checks of an instance without changing its TTL.
     pub(in crate::state) fn change_checks(
         &mut self,
         id: &str,
         checks: Checks,
         now_ms: u64,
-    ) -> Option<Effect> {
+    ) -> Option<CheckEffect> {
         self.set_checks(id, checks);
         let instance = self.alive_or_lapsed(id)?.instance.clone();
-        if let Some(life) = self.instances.get(id) {
-            let checks = life.checks.clone();
+        if let Some(entry) = self.instances.get(id) {
+            let checks = entry.checks.clone();
             self.hold_if_critical(&instance.id, checks.as_ref(), now_ms);
         }
-        Some(self.show_held(id).map_or(Effect::Checked(instance), Effect::Replaced))
+        Some(self.refresh_hold(id).map_or(CheckEffect::Checked(instance), CheckEffect::Replaced))
     }
 
-    /// Disables an instance until it is removed, with a reason for people; none: enables it.
+    /// Puts an instance into maintenance mode with `note` as the reason, or enables it if `note` is `None`.
     pub(in crate::state) fn maintain(
         &mut self,
         id: &str,
         note: Option<Arc<str>>,
         now_ms: u64,
-    ) -> Option<Effect> {
+    ) -> Option<CheckEffect> {
         let instance = self.alive_or_lapsed(id)?.instance.clone();
         let disabled = self.held.of(id).filter(|hold| hold.reason == HoldReason::Disabled);
         match (note, disabled.map(|hold| hold.until_ms)) {
-            // Also if it is disabled for a time, which may end before the maintenance does.
-            (Some(note), None | Some(Some(_))) => self.held.add_noted(instance.id.clone(), now_ms, note),
+            // Maintenance replaces a timed hold, because that hold could expire before the maintenance ends.
+            (Some(note), None | Some(Some(_))) => {
+                self.held.add_maintenance(instance.id.clone(), now_ms, note)
+            }
             (None, Some(_)) => {
                 self.held.remove(id, HoldReason::Disabled);
             }
             _ => return None,
         }
-        Some(self.show_held(id).map_or(Effect::Checked(instance), Effect::Replaced))
+        Some(self.refresh_hold(id).map_or(CheckEffect::Checked(instance), CheckEffect::Replaced))
     }
 
     /// Removes an instance, alive or lapsed.
-    pub(in crate::state) fn remove_listed(&mut self, id: &str) -> Option<Effect> {
+    pub(in crate::state) fn remove_listed(&mut self, id: &str) -> Option<CheckEffect> {
         if let Some(instance) = self.take_lapsed(id) {
-            self.held.note_absent(&instance.id, instance.epoch);
-            return Some(Effect::Checked(instance));
+            self.held.mark_unregistered(&instance.id, instance.epoch);
+            return Some(CheckEffect::Checked(instance));
         }
-        self.remove(id).map(Effect::Removed)
+        self.remove(id).map(CheckEffect::Removed)
     }
 
     /// Fails the checks whose own TTL is over, and removes the instances that have been critical for too long.
-    pub(in crate::state) fn end_checks(&mut self, now_ms: u64) -> Vec<Effect> {
+    pub(in crate::state) fn expire_checks(&mut self, now_ms: u64) -> Vec<CheckEffect> {
         let is_over = |due_ms: u64| due_ms.saturating_add(EXPIRY_GRACE_MS) <= now_ms;
         let due = self.checks_due.iter().take_while(|(due_ms, _)| *due_ms <= now_ms);
-        let due: Vec<Life> = due.filter_map(|(_, id)| self.alive_or_lapsed(id).cloned()).collect();
+        let due: Vec<RegistryEntry> = due.filter_map(|(_, id)| self.alive_or_lapsed(id).cloned()).collect();
         let mut effects = Vec::new();
-        for life in due {
-            let mut checks = life.checks().to_vec();
+        for entry in due {
+            let mut checks = entry.checks().to_vec();
             if checks.iter().filter_map(Check::removes_at_ms).any(is_over) {
-                effects.extend(self.remove_listed(&life.instance.id));
+                effects.extend(self.remove_listed(&entry.instance.id));
                 continue;
             }
             for check in checks.iter_mut().filter(|check| check.fails_at_ms().is_some_and(is_over)) {
                 check.set(CheckStatus::Critical, TTL_EXPIRED, now_ms);
             }
-            effects.extend(self.change_checks(&life.instance.id, checks.into(), now_ms));
+            effects.extend(self.change_checks(&entry.instance.id, checks.into(), now_ms));
         }
         effects
     }
 
-    /// Gives a check that has a TTL of its own the whole of it, from when it was heard. Never shortens one.
+    /// Extends a check's own deadline to one TTL after the heartbeat arrived, and never shortens it.
     pub(super) fn renew_check(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Option<()> {
-        let (id, check) = of_heartbeat(&heartbeat.id).filter(|_| self.takes(heartbeat))?;
+        let (id, check) = split_heartbeat_id(&heartbeat.id).filter(|_| self.takes(heartbeat))?;
         let mut checks = self.instances.get(id)?.checks().to_vec();
         let check = checks.iter_mut().find(|own| *own.definition.id == *check)?;
         let renewed_ms = now_ms.saturating_add(check.definition.ttl_ms()?).saturating_sub(heartbeat.age_ms);
@@ -327,34 +333,39 @@ impl Registry {
         Some(())
     }
 
-    /// Takes out an instance that has expired; one with checks is remembered.
+    /// Removes an expired instance. An instance with checks is retained as lapsed.
     pub(super) fn lapse(&mut self, id: &str, now_ms: u64) -> Option<Arc<Instance>> {
-        let life = self.instances.get(id)?;
-        if life.checks.is_none() {
+        let entry = self.instances.get(id)?;
+        if entry.checks.is_none() {
             return self.remove(id);
         }
-        let (mut checks, registered_by) = (life.checks().to_vec(), life.registered_by.clone());
+        let (mut checks, registered_by) = (entry.checks().to_vec(), entry.registered_by.clone());
         if let Some(first) = first_with_ttl(&mut checks) {
             first.set(CheckStatus::Critical, TTL_EXPIRED, now_ms);
         }
         let expired = self.take(id)?;
         let instance = Arc::new(Instance { held: None, ..Instance::clone(&expired) });
-        self.insert_lapsed(Life { instance, deadline_ms: None, registered_by, checks: Some(checks.into()) });
+        self.insert_lapsed(RegistryEntry {
+            instance,
+            deadline_ms: None,
+            registered_by,
+            checks: Some(checks.into()),
+        });
         Some(expired)
     }
 
-    fn insert_lapsed(&mut self, life: Life) {
-        let Instance { id, name, .. } = &*life.instance;
+    fn insert_lapsed(&mut self, entry: RegistryEntry) {
+        let Instance { id, name, .. } = &*entry.instance;
         self.lapsed_services.entry(name.clone()).or_default().insert(id.clone());
-        self.count(&life);
-        self.lapsed.insert(id.clone(), life);
+        self.index_entry(&entry);
+        self.lapsed.insert(id.clone(), entry);
     }
 
     pub(super) fn take_lapsed(&mut self, id: &str) -> Option<Arc<Instance>> {
-        let life = self.lapsed.remove(id)?;
-        super::remove_from(&mut self.lapsed_services, &life.instance.name, id);
-        self.uncount(&life);
-        Some(life.instance)
+        let entry = self.lapsed.remove(id)?;
+        super::remove_from(&mut self.lapsed_services, &entry.instance.name, id);
+        self.unindex_entry(&entry);
+        Some(entry.instance)
     }
 
     pub(super) fn hold_if_critical(&mut self, id: &Arc<str>, checks: Option<&Checks>, now_ms: u64) {
@@ -367,69 +378,69 @@ impl Registry {
 
     fn set_checks(&mut self, id: &str, checks: Checks) {
         let Some(before) = self.alive_or_lapsed(id).cloned() else { return };
-        self.uncount(&before);
-        let life = Life { checks: Some(checks), ..before };
-        self.count(&life);
-        if let Some(place) = self.instances.get_mut(id).or_else(|| self.lapsed.get_mut(id)) {
-            *place = life;
+        self.unindex_entry(&before);
+        let entry = RegistryEntry { checks: Some(checks), ..before };
+        self.index_entry(&entry);
+        if let Some(slot) = self.instances.get_mut(id).or_else(|| self.lapsed.get_mut(id)) {
+            *slot = entry;
         }
     }
 
-    /// Adds a life, alive or lapsed, to the total of its registrar and to the indexes of checks.
-    pub(super) fn count(&mut self, life: &Life) {
-        let id = &life.instance.id;
-        if let Some(by) = &life.registered_by {
-            self.totals.entry(by.name.clone()).or_default().add(life);
+    /// Adds a live or lapsed entry to its registrar's quota usage and to the check indexes.
+    pub(super) fn index_entry(&mut self, entry: &RegistryEntry) {
+        let id = &entry.instance.id;
+        if let Some(by) = &entry.registered_by {
+            self.totals.entry(by.name.clone()).or_default().add(entry);
         }
-        for check in life.checks() {
+        for check in entry.checks() {
             self.check_ids.entry(check.definition.id.clone()).or_default().insert(id.clone());
         }
-        if life.has_only_probes() {
-            self.addresses.insert(&life.instance);
+        if entry.has_only_probes() {
+            self.addresses.insert(&entry.instance);
         }
-        self.checks_due.extend(life.checks_due_ms().map(|due_ms| (due_ms, id.clone())));
+        self.checks_due.extend(entry.checks_due_ms().map(|due_ms| (due_ms, id.clone())));
     }
 
-    /// The opposite of [`Self::count`].
-    pub(super) fn uncount(&mut self, life: &Life) {
-        let id = &life.instance.id;
-        if let Some(by) = &life.registered_by
+    /// Removes an entry from its registrar's quota usage and from the check indexes.
+    pub(super) fn unindex_entry(&mut self, entry: &RegistryEntry) {
+        let id = &entry.instance.id;
+        if let Some(by) = &entry.registered_by
             && let Some(total) = self.totals.get_mut(&by.name)
         {
-            total.remove(life);
+            total.remove(entry);
             if total.instances == 0 {
                 self.totals.remove(&by.name);
             }
         }
-        for check in life.checks() {
+        for check in entry.checks() {
             super::remove_from(&mut self.check_ids, &check.definition.id, id);
         }
-        if life.has_only_probes() {
-            self.addresses.remove(&life.instance);
+        if entry.has_only_probes() {
+            self.addresses.remove(&entry.instance);
         }
-        if let Some(due_ms) = life.checks_due_ms() {
+        if let Some(due_ms) = entry.checks_due_ms() {
             self.checks_due.remove(&(due_ms, id.clone()));
         }
     }
 
-    /// Adds what a snapshot has behind the rest of the state.
-    pub(in crate::state) fn set_kept_checks(&mut self, kept: KeptChecks) {
-        for (id, checks) in kept.alive {
+    /// Restores the checks and the lapsed instances from their snapshot section.
+    pub(in crate::state) fn load_checks(&mut self, snapshot: ChecksSnapshot) {
+        for (id, checks) in snapshot.alive {
             self.set_checks(&id, checks);
         }
-        for (instance, registered_by, checks) in kept.lapsed {
-            self.insert_lapsed(Life { instance, deadline_ms: None, registered_by, checks });
+        for (instance, registered_by, checks) in snapshot.lapsed {
+            self.insert_lapsed(RegistryEntry { instance, deadline_ms: None, registered_by, checks });
         }
     }
 
-    /// Gives the instances of a backup their checks, with the status that they had and their whole time before them.
+    /// Restores the checks of a backup with their saved statuses and fresh deadlines.
     pub(in crate::state) fn restore_checks(&mut self, all: Vec<(Arc<str>, Checks)>, now_ms: u64) {
         for (id, checks) in all.into_iter().filter(|(_, checks)| !checks.is_empty()) {
-            let anew = |check: &Check| {
+            let restart = |check: &Check| {
                 let new = NewCheck { definition: check.definition.clone(), status: None };
                 Check::new(new, Some(check), now_ms)
             };
-            let mut checks: Vec<Check> = checks.iter().map(anew).collect();
+            let mut checks: Vec<Check> = checks.iter().map(restart).collect();
             if let Some(first) = first_with_ttl(&mut checks) {
                 first.deadline_ms = None;
             }

@@ -1,4 +1,4 @@
-//! Records as sled holds them: sealed, and cut into chunks.
+//! Splits framed log records into chunks for sled, and reassembles them.
 
 use std::{io, iter::Peekable, ops::Range, path::Path};
 
@@ -6,16 +6,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::storage::{error::StorageError, frame};
 
-/// The most of a record that lies under one key. sled writes a leaf of up to 20 values as one message, and a
-/// message above a quarter of a segment becomes a file of its own, which is neither synced nor checked in time.
+/// Maximum number of bytes stored under one key. sled writes a leaf of up to 20 values as one message. A
+/// message above a quarter of a segment becomes a blob file, which is neither synced nor verified in time.
 pub(super) const CHUNK: usize = 6 * 1024;
 
-/// Hands over each record of `range` as it is sealed and as it is, in order; a gap is damage.
+/// Calls `visit` with the index, the frame and the content of each record in `range`, in order. A missing
+/// record is reported as damage.
 pub(super) fn each_record(
     db: &sled::Db,
     path: &Path,
     range: Range<u64>,
-    mut take: impl FnMut(u64, &[u8], Bytes) -> Result<(), StorageError>,
+    mut visit: impl FnMut(u64, &[u8], Bytes) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let mut records = Records::new(db, path, range.clone());
     for index in range {
@@ -24,15 +25,16 @@ pub(super) fn each_record(
             return Err(StorageError::Damaged { path: path.to_owned(), problem });
         };
         let record = unsealed(path, index, &sealed)?;
-        take(index, &sealed, record)?;
+        visit(index, &sealed, record)?;
     }
     Ok(())
 }
 
-/// What was sealed as the record of `index`.
+/// Verifies the frame of record `index` and returns the record's content.
 pub(super) fn unsealed(path: &Path, index: u64, sealed: &Bytes) -> Result<Bytes, StorageError> {
-    let payload = frame::unseal(&record_key(index, 0), sealed)
-        .and_then(|payload| payload.get(frame::CHAIN_BYTES..).ok_or_else(|| "it is too short".to_owned()));
+    let payload = frame::unseal(&record_key(index, 0), sealed).and_then(|payload| {
+        payload.get(frame::CHAIN_BYTES..).ok_or_else(|| "the record is too short".to_owned())
+    });
     match payload {
         Ok(payload) => Ok(sealed.slice_ref(payload)),
         Err(problem) => {
@@ -42,7 +44,7 @@ pub(super) fn unsealed(path: &Path, index: u64, sealed: &Bytes) -> Result<Bytes,
     }
 }
 
-/// Sealed records in the order of their indexes, put together from their chunks.
+/// Reads framed records in index order, reassembling them from their chunks.
 pub(super) struct Records<'a> {
     path: &'a Path,
     chunks: Peekable<sled::Iter>,
@@ -56,7 +58,8 @@ impl<'a> Records<'a> {
         Self { path, chunks }
     }
 
-    /// The chunks of `index` up to the first that is missing; none if there are none.
+    /// Concatenates the chunks of record `index` up to the first missing chunk. Returns `None` if the record
+    /// has no chunks.
     pub(super) fn next(&mut self, index: u64) -> Result<Option<Bytes>, StorageError> {
         let mut sealed = BytesMut::new();
         let mut expected = 0;
@@ -76,7 +79,7 @@ impl<'a> Records<'a> {
     }
 }
 
-/// The keys and values under which a sealed record lies.
+/// Splits a framed record into the key-value pairs to store.
 pub(super) fn chunks(index: u64, sealed: &[u8]) -> impl Iterator<Item = ([u8; 13], &[u8])> {
     (0..).zip(sealed.chunks(CHUNK)).map(move |(chunk, part)| (record_key(index, chunk), part))
 }
