@@ -11,7 +11,7 @@ use gogate_cluster::state::{
 
 /// The numbers of instances that are compared. A scan would cost 16 times as much in the larger registry.
 const SIZES: [usize; 2] = [100, 1_600];
-/// The factor that deeper trees may cost.
+/// The allowed cost ratio between the large and the small registry. It leaves a margin for deeper trees.
 const GROWTH_MAX: f64 = 2.0;
 const REPETITIONS: usize = 20;
 

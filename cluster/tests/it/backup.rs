@@ -1,4 +1,4 @@
-//! Backups, and what comes of them in another cluster.
+//! Tests of taking backups and restoring them.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use gogate_cluster::{
 };
 
 use crate::harness::{
-    TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all, start_all, start_steady,
+    TIMEOUT, eventually, fixtures, has, leader, register, registration, shutdown_all, start_all,
+    start_with_stable_leader,
 };
 
 const INSTANCES: usize = 40;
@@ -22,7 +23,7 @@ async fn put(node: &Cluster, content: &str) -> u64 {
     version
 }
 
-/// Instances of 60 KiB each, so that there are several parts, and two versions of a document.
+/// Writes two document versions, and enough 60 KiB instances that a restore needs several steps.
 async fn fill(node: &Cluster) {
     for at in 0..INSTANCES {
         let mut registration = registration(&format!("{at:03}"));
@@ -42,8 +43,9 @@ fn contents(node: &Cluster) -> (Vec<Instance>, Vec<(u64, String)>) {
     })
 }
 
-/// A restore lifts the numbers with the format that all nodes understand.
-async fn newest_format(nodes: &[Cluster]) {
+/// Waits until all nodes use the newest format, because a restore skips ahead in indexes and versions only
+/// since format 6.
+async fn wait_for_newest_format(nodes: &[Cluster]) {
     let is_newest = |node: &Cluster| node.read(|state| state.format()) == FORMAT;
     eventually("the newest format is in use", || nodes.iter().all(is_newest).then_some(())).await;
 }
@@ -55,24 +57,24 @@ async fn backup_of(node: &Cluster) -> Backup {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_has_all_that_the_old_one_had_at_one_index() {
-    let old_places = places(1);
-    let old = old_places[0].start(&old_places).await.unwrap();
+async fn a_restore_reproduces_the_old_cluster_in_one_change() {
+    let old_fixtures = fixtures(1);
+    let old = old_fixtures[0].start(&old_fixtures).await.unwrap();
     fill(&old).await;
     let backup = backup_of(&old).await;
     let (instances, versions) = contents(&old);
     assert_eq!((instances.len(), versions.len()), (INSTANCES, 2));
     old.shutdown().await;
 
-    let places = places(3);
-    let nodes = start_steady(&places).await;
+    let fixtures = fixtures(3);
+    let nodes = start_with_stable_leader(&fixtures).await;
     let follower = &nodes[(leader(&nodes).await + 1) % 3];
     let uuid = follower.status().cluster_uuid;
-    newest_format(&nodes).await;
+    wait_for_newest_format(&nodes).await;
     let mut changes = follower.changes();
     let index = follower.restore(backup.clone(), false, TIMEOUT).await.unwrap();
     assert!(contents(follower) == (instances, versions));
-    assert!(index > backup.index + 1_000_000_000, "whoever watched the old cluster to its end sees it");
+    assert!(index > backup.index + 1_000_000_000, "the index exceeds any of the old cluster");
     let change = changes.next().await.unwrap();
     assert_eq!(
         (change[0].index, &change[0].kind),
@@ -81,9 +83,9 @@ async fn a_new_cluster_has_all_that_the_old_one_had_at_one_index() {
     );
     assert_eq!(follower.status().cluster_uuid, uuid);
     assert_eq!(follower.status().members.len(), 3);
-    let lives = follower.read(|state| state.expires_in_ms("001")).unwrap();
-    assert!(lives > 590_000, "its life begins anew: {lives}");
-    // What comes next is newer.
+    let remaining_ms = follower.read(|state| state.expires_in_ms("001")).unwrap();
+    assert!(remaining_ms > 590_000, "the TTL restarts: {remaining_ms}");
+    // New versions and epochs are higher than any in the old cluster.
     assert_eq!(put(follower, "three").await, 1_000_001, "no version of the old cluster has this number");
     assert!(register(follower, "new").await.epoch > index);
     for node in &nodes {
@@ -91,18 +93,18 @@ async fn a_new_cluster_has_all_that_the_old_one_had_at_one_index() {
     }
     assert!(nodes.iter().all(|node| contents(node) == contents(follower)));
     shutdown_all(nodes).await;
-    // It is in the log like all else.
-    let nodes = start_all(&places).await;
+    // The restored data survives a restart.
+    let nodes = start_all(&fixtures).await;
     assert!(has(&nodes[0], "000"));
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_has_something_is_overwritten_only_when_forced() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn a_non_empty_cluster_is_overwritten_only_when_forced() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     fill(&node).await;
-    newest_format(std::slice::from_ref(&node)).await;
+    wait_for_newest_format(std::slice::from_ref(&node)).await;
     let backup = backup_of(&node).await;
     put(&node, "three").await;
     node.propose(Command::Deregister { id: "000".into() }, TIMEOUT).await.unwrap();
@@ -119,9 +121,9 @@ async fn a_cluster_that_has_something_is_overwritten_only_when_forced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_that_was_not_finished_shows_nothing_and_ends_with_the_next() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn an_unfinished_restore_is_invisible_and_aborted_by_the_next_restore() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     let source = register(&node, "a").await;
     node.propose(Command::Deregister { id: "a".into() }, TIMEOUT).await.unwrap();
     let step = |restore, part, step| node.propose(Command::Restore { restore, part, step }, TIMEOUT);
@@ -133,10 +135,10 @@ async fn a_restore_that_was_not_finished_shows_nothing_and_ends_with_the_next() 
     assert!(!has(&node, "a"));
     assert_eq!(step(8, 0, RestoreStep::Begin { force: false }).await, Ok(Outcome::Gathered));
     let lost = Ok(Outcome::Refused(Refusal::RestoreLost));
-    assert_eq!(step(7, 2, finish.clone()).await, lost, "another one began");
+    assert_eq!(step(7, 2, finish.clone()).await, lost, "another restore began");
     assert_eq!(step(8, 2, instances()).await, lost, "a part is missing");
     assert_eq!(step(8, 1, instances()).await, Ok(Outcome::Gathered));
-    // Somebody registers meanwhile: that must not be overwritten unasked.
+    // An instance that registers during the restore must not be overwritten without `force`.
     register(&node, "b").await;
     let refused = step(8, 2, finish.clone()).await;
     assert!(matches!(refused, Ok(Outcome::Refused(Refusal::NotEmpty { .. }))), "{refused:?}");
@@ -152,14 +154,14 @@ async fn a_restore_that_was_not_finished_shows_nothing_and_ends_with_the_next() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_goes_on_through_a_change_of_leader() {
-    let old_places = places(1);
-    let old = old_places[0].start(&old_places).await.unwrap();
+async fn a_restore_survives_leadership_transfers() {
+    let old_fixtures = fixtures(1);
+    let old = old_fixtures[0].start(&old_fixtures).await.unwrap();
     fill(&old).await;
     let backup = backup_of(&old).await;
     old.shutdown().await;
-    let places = places(3);
-    let nodes = start_all(&places).await;
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
     leader(&nodes).await;
     let moves = async {
         for _ in 0..4 {
@@ -168,6 +170,9 @@ async fn a_restore_goes_on_through_a_change_of_leader() {
     };
     let (restored, ()) = tokio::join!(nodes[1].restore(backup, false, TIMEOUT), moves);
     restored.unwrap();
-    eventually("all nodes have it", || nodes.iter().all(|node| has(node, "039")).then_some(())).await;
+    eventually("all nodes have the restored instances", || {
+        nodes.iter().all(|node| has(node, "039")).then_some(())
+    })
+    .await;
     shutdown_all(nodes).await;
 }

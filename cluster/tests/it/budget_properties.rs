@@ -1,9 +1,9 @@
-//! Shared budgets under generated sequences of events, beside nodes that spend by what they know.
+//! Property tests of shared budgets, with simulated nodes that act on possibly stale replicas.
 //!
-//! Each node has its own replica, which follows the log late or not at all, and goes on with the lease that it last
-//! saw until that ends on its own clock. Whatever becomes of questions, grants and leaders: at no moment may the nodes
-//! spend more than the whole (P9), a grant never outlives its stamp, and replicas with one log hold equal bytes. And the
-//! whole is not wasted: with steady demand nobody lacks what is free.
+//! Each node applies the log late or not at all, and uses its last known lease until that expires on its own
+//! clock. Despite lost, delayed and repeated messages and leader changes, the nodes never use more than the
+//! whole budget, leases expire on time, and replicas with the same log are identical. Under steady demand, no
+//! node runs short while capacity is free.
 
 use std::{
     collections::BTreeMap,
@@ -18,49 +18,50 @@ use gogate_cluster::{
 };
 use proptest::{collection::vec, prelude::*};
 
-/// What happens. A node is named by its place among all that there ever were.
+/// A generated event. Nodes are identified by their index in `World::nodes`.
 #[derive(Debug, Clone)]
 enum Event {
     Wait {
         ms: u64,
     },
-    /// A node applies the log but for the last `late` entries, puts into force what it finds there, and asks.
-    Look {
+    /// A node applies all but the last `late` log entries, adopts its leases and sends a lease request.
+    Refresh {
         node: usize,
         late: usize,
         wanted: [u32; 2],
     },
-    /// What happens all day: the nodes ask, the leader ticks, and they see what they got. One of them wants everything, and
-    /// one may be away.
+    /// A normal round, in which the nodes request leases, the leader ticks, and the nodes apply the grants.
+    /// Node `wants` demands the whole budget, and node `away` is unreachable.
     Round {
         ms: u64,
         wants: usize,
         away: usize,
     },
-    /// The leader hears a question: the last one, or one from so many before it, once more or at last.
-    Hear {
+    /// The leader receives the lease request sent `back` requests before the latest, as a delayed or
+    /// duplicate message.
+    Deliver {
         back: usize,
     },
     Tick,
-    /// A tick that is stamped and never agreed on.
+    /// The leader creates a tick that is never committed.
     LoseTick,
-    /// Grants between two ticks, by the leader's division or by one that gives everybody everything.
+    /// The leader grants leases between ticks. With `greedy`, it proposes the whole budget for every node.
     Divide {
         greedy: bool,
     },
-    /// Grants that were in the log come into it again, from so many entries ago.
+    /// An earlier `Lease` command, `back` such commands before the latest, is committed again.
     Repeat {
         back: usize,
     },
-    /// Another leader, who was asked nothing yet.
-    Lead,
-    /// All nodes are upgraded: idle budgets need no names any more.
+    /// A new leader takes over, without any lease requests.
+    ChangeLeader,
+    /// The cluster upgrades to the newest format, in which a wildcard lease covers idle budgets.
     Upgrade,
     Join,
     Remove {
         node: usize,
     },
-    /// A node's process ends and begins again.
+    /// A node restarts.
     Restart {
         node: usize,
         first: u64,
@@ -76,15 +77,15 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         6 => prop_oneof![0..300u64, 0..3500u64].prop_map(|ms| Event::Wait { ms }),
         8 => (node.clone(), late, wanted)
-            .prop_map(|(node, late, wanted)| Event::Look { node, late, wanted }),
+            .prop_map(|(node, late, wanted)| Event::Refresh { node, late, wanted }),
         8 => (0..1200u64, node.clone(), node.clone())
             .prop_map(|(ms, wants, away)| Event::Round { ms, wants, away }),
-        6 => back.clone().prop_map(|back| Event::Hear { back }),
+        6 => back.clone().prop_map(|back| Event::Deliver { back }),
         4 => Just(Event::Tick),
         1 => Just(Event::LoseTick),
         4 => any::<bool>().prop_map(|greedy| Event::Divide { greedy }),
         1 => back.prop_map(|back| Event::Repeat { back }),
-        1 => Just(Event::Lead),
+        1 => Just(Event::ChangeLeader),
         1 => Just(Event::Upgrade),
         1 => Just(Event::Join),
         2 => node.clone().prop_map(|node| Event::Remove { node }),
@@ -99,13 +100,13 @@ fn wants(parts: [u32; 2], lease: &Lease) -> BTreeMap<Arc<str>, u32> {
     parts.filter(|(_, part)| *part > 0 || lease.needs_all_names).collect()
 }
 
-/// A node as it knows the world.
+/// A simulated node with its own replica.
 struct Node {
     id: NodeId,
     replica: State,
     applied: usize,
     questions: Questions,
-    /// What it spends by.
+    /// The lease that the node currently uses.
     lease: Lease,
 }
 
@@ -115,7 +116,7 @@ impl Node {
         Self { id, replica, applied: 0, questions, lease: Lease::default() }
     }
 
-    fn look(&mut self, log: &[(Command, u64)]) {
+    fn refresh(&mut self, log: &[(Command, u64)]) {
         for (command, since_tick_ms) in log.get(self.applied..).unwrap_or_default() {
             self.replica.apply(command.clone(), *since_tick_ms, &mut Vec::new());
         }
@@ -123,7 +124,7 @@ impl Node {
         self.lease = self.questions.held(&self.replica);
     }
 
-    /// The part of a budget that it may be spending.
+    /// Returns the share of `budget` that the node may be using at `now`.
     fn spends(&self, budget: &str, now: Instant) -> u32 {
         let leased = self.lease.until.is_some_and(|until| until > now);
         let part = if leased { self.lease.part(budget) } else { 0 };
@@ -135,15 +136,15 @@ struct World {
     now: Instant,
     ticked: Option<Instant>,
     nodes: Vec<Node>,
-    /// All questions that were ever asked.
-    asked: Vec<(NodeId, Ask)>,
-    /// What the leader has heard.
-    heard: BTreeMap<NodeId, Ask>,
+    /// Every lease request that was sent.
+    sent: Vec<(NodeId, Ask)>,
+    /// The latest lease request that the leader has received from each node.
+    received: BTreeMap<NodeId, Ask>,
     log: Vec<(Command, u64)>,
-    /// After the whole log.
+    /// The state after applying the whole log.
     state: State,
     clock_ms: u64,
-    /// When the leases of each node end: on the log clock, and at the latest in the world.
+    /// When each node's leases expire, on the log clock and at the latest in real time.
     ends: BTreeMap<NodeId, (u64, Instant)>,
 }
 
@@ -157,8 +158,8 @@ impl World {
             now: Instant::now(),
             ticked: None,
             nodes: Vec::new(),
-            asked: Vec::new(),
-            heard: BTreeMap::new(),
+            sent: Vec::new(),
+            received: BTreeMap::new(),
             log: Vec::new(),
             state: State::default(),
             clock_ms: 0,
@@ -199,22 +200,22 @@ impl World {
         let members = self.state.members();
         let alone = members.ids().find(|id| members.has(*id) && members.count() == 1);
         self.commit(Command::AdmitNode(node));
-        // A lone node leads, so it knows at once that it is not alone any more.
+        // A single node is the leader, so it learns of the new member immediately.
         if let Some(alone) = self.nodes.iter_mut().find(|node| Some(node.id) == alone) {
-            alone.look(&self.log);
+            alone.refresh(&self.log);
         }
         self.nodes.push(Node::new(id));
     }
 
-    fn look(&mut self, at: usize, late: usize, wanted: [u32; 2]) {
+    fn refresh(&mut self, at: usize, late: usize, wanted: [u32; 2]) {
         let Some(node) = self.nodes.get_mut(at) else { return };
-        node.look(&self.log[..self.log.len().saturating_sub(late)]);
-        self.asked.push((node.id, node.questions.ask(wants(wanted, &node.lease), 1, self.now)));
+        node.refresh(&self.log[..self.log.len().saturating_sub(late)]);
+        self.sent.push((node.id, node.questions.ask(wants(wanted, &node.lease), 1, self.now)));
     }
 
-    fn hear(&mut self, back: usize) {
-        if let Some((node, ask)) = self.asked.iter().rev().nth(back) {
-            self.heard.insert(*node, ask.clone());
+    fn deliver(&mut self, back: usize) {
+        if let Some((node, ask)) = self.sent.iter().rev().nth(back) {
+            self.received.insert(*node, ask.clone());
         }
     }
 
@@ -225,14 +226,14 @@ impl World {
         self.commit(Command::Tick { elapsed_ms, heartbeats: Vec::new() });
         for (node, (ends_ms, _)) in &self.ends {
             let parts = self.state.budgets().holding(*node).parts;
-            assert!(*ends_ms > self.clock_ms || parts.is_empty(), "a grant outlives its stamp");
+            assert!(*ends_ms > self.clock_ms || parts.is_empty(), "a lease outlived its expiry time");
         }
         self.divide(true);
     }
 
     fn divide(&mut self, renew: bool) {
         let members = self.state.members().count();
-        let grants = grants(self.state.budgets(), &self.heard, members, renew);
+        let grants = grants(self.state.budgets(), &self.received, members, renew);
         if !grants.is_empty() {
             self.commit(Command::Lease(grants));
         }
@@ -241,20 +242,20 @@ impl World {
     fn step(&mut self, event: &Event) {
         match *event {
             Event::Wait { ms } => self.now += Duration::from_millis(ms),
-            Event::Look { node, late, wanted } => self.look(node, late, wanted),
+            Event::Refresh { node, late, wanted } => self.refresh(node, late, wanted),
             Event::Round { ms, wants, away } => {
                 self.now += Duration::from_millis(ms);
-                let look = |world: &mut Self| {
+                let refresh = |world: &mut Self| {
                     for node in (0..world.nodes.len()).filter(|node| *node != away) {
-                        world.look(node, 0, if node == wants { [WHOLE; 2] } else { [0; 2] });
-                        world.hear(0);
+                        world.refresh(node, 0, if node == wants { [WHOLE; 2] } else { [0; 2] });
+                        world.deliver(0);
                     }
                 };
-                look(self);
+                refresh(self);
                 self.tick();
-                look(self);
+                refresh(self);
             }
-            Event::Hear { back } => self.hear(back),
+            Event::Deliver { back } => self.deliver(back),
             Event::Tick => self.tick(),
             Event::LoseTick => self.ticked = Some(self.now),
             Event::Divide { greedy: false } => self.divide(false),
@@ -263,7 +264,7 @@ impl World {
                     let parts = ask.wanted.keys().map(|budget| (budget.clone(), WHOLE)).collect();
                     Grant { node: *node, turn: ask.turn, ask: ask.number, parts, held: Vec::new() }
                 };
-                self.commit(Command::Lease(self.heard.iter().map(all).collect()));
+                self.commit(Command::Lease(self.received.iter().map(all).collect()));
             }
             Event::Repeat { back } => {
                 let grants = self.log.iter().rev().map(|(command, _)| command);
@@ -272,7 +273,7 @@ impl World {
                     self.commit(again);
                 }
             }
-            Event::Lead => (self.ticked, self.heard) = (None, BTreeMap::new()),
+            Event::ChangeLeader => (self.ticked, self.received) = (None, BTreeMap::new()),
             Event::Upgrade => self.commit(Command::RaiseFormat { to: FORMAT }),
             Event::Join => self.join(),
             Event::Remove { node } => {
@@ -296,8 +297,8 @@ fn bytes(state: &State) -> bytes::Bytes {
 
 // === invariants ===
 
-/// Beside the whole there is only the floor of each node that was taken out and runs on, or that has not heard yet that
-/// floors became smaller.
+/// The total may exceed the budget only by the floors of removed nodes that still run, and of nodes that have
+/// not yet seen their floor shrink.
 fn invariant_nodes_spend_no_more_than_the_whole(world: &World) {
     let members = world.state.members();
     let floor = floor(members.count());
@@ -328,20 +329,20 @@ fn invariant_a_node_stops_before_its_grant_ends(world: &World) {
 // === properties ===
 
 #[test]
-fn a_node_that_has_not_heard_of_the_others_does_not_take_itself_for_alone() {
+fn a_node_with_a_stale_replica_does_not_assume_that_it_is_alone() {
     let mut world = World::new(2);
     for late in (0..3).rev() {
-        world.step(&Event::Look { node: 1, late, wanted: [0; 2] });
+        world.step(&Event::Refresh { node: 1, late, wanted: [0; 2] });
         assert!(world.nodes[1].spends("a", world.now) < WHOLE);
     }
 }
 
 #[test]
-fn who_is_left_alone_waits_for_the_others_lease_to_end() {
+fn the_last_member_waits_for_a_removed_nodes_lease_to_expire() {
     let mut world = World::new(2);
     let spends = |world: &World| world.nodes[1].spends("a", world.now);
-    let look = Event::Look { node: 1, late: 0, wanted: [0; 2] };
-    for event in [Event::Round { ms: 0, wants: 0, away: 2 }, Event::Remove { node: 0 }, look.clone()] {
+    let refresh = Event::Refresh { node: 1, late: 0, wanted: [0; 2] };
+    for event in [Event::Round { ms: 0, wants: 0, away: 2 }, Event::Remove { node: 0 }, refresh.clone()] {
         world.step(&event);
     }
     assert!(spends(&world) < WHOLE, "the first one may still spend its lease");
@@ -349,13 +350,13 @@ fn who_is_left_alone_waits_for_the_others_lease_to_end() {
         world.step(&Event::Wait { ms: 1000 });
         world.step(&Event::Tick);
     }
-    world.step(&look);
+    world.step(&refresh);
     assert_eq!(spends(&world), WHOLE);
     invariant_nodes_spend_no_more_than_the_whole(&world);
 }
 
 #[test]
-fn a_budget_has_a_name_in_the_state_only_while_it_is_in_demand() {
+fn a_budget_has_named_leases_only_while_it_is_in_demand() {
     let mut world = World::in_format(5, 3);
     let rounds = |world: &mut World, wants| {
         (0..4).for_each(|_| world.step(&Event::Round { ms: 1000, wants, away: 9 }));
@@ -375,7 +376,7 @@ fn a_budget_has_a_name_in_the_state_only_while_it_is_in_demand() {
 }
 
 #[test]
-fn one_more_node_among_many_gets_its_part_of_idle_budgets() {
+fn a_node_joining_a_large_cluster_gets_its_share_of_idle_budgets() {
     let mut world = World::new(70);
     for _ in 0..2 {
         (0..4).for_each(|_| world.step(&Event::Round { ms: 1000, wants: 99, away: 99 }));
@@ -389,7 +390,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn whatever_happens_nodes_spend_no_more_than_the_whole(
+    fn nodes_never_spend_more_than_the_whole_budget(
         members in 1..5u64,
         format in 5..=FORMAT,
         events in vec(event(), 1..150),
@@ -411,7 +412,7 @@ proptest! {
             for (command, since_tick_ms) in world.log.split_off(len) {
                 restored.apply(command, since_tick_ms, &mut Vec::new());
             }
-            prop_assert_eq!(bytes(&restored), bytes(&world.state), "snapshot and replay make the same");
+            prop_assert_eq!(bytes(&restored), bytes(&world.state), "snapshot plus replay gives the same state");
         }
     }
 }
@@ -419,9 +420,9 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(30))]
 
-    /// Steady demand after another one: two ticks later everybody has its fair share but for a few hundredths.
+    /// Two ticks after demand changes, the nodes have their fair shares to within a few percent.
     #[test]
-    fn nobody_lacks_what_is_free_after_two_ticks(
+    fn leases_converge_to_fair_shares_within_two_ticks(
         demand in vec([0..2 * WHOLE, 0..2 * WHOLE], 2..24),
         is_skewed in any::<bool>(),
     ) {
@@ -434,8 +435,8 @@ proptest! {
                 for _ in 0..5 {
                     world.now += Duration::from_millis(200);
                     for at in 0..nodes {
-                        world.look(at, 0, [demand(at, phase), 0]);
-                        world.hear(0);
+                        world.refresh(at, 0, [demand(at, phase), 0]);
+                        world.deliver(0);
                         world.divide(false);
                     }
                 }

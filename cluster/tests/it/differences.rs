@@ -1,5 +1,5 @@
-//! Replicas that do not hold the same, as disks leave them that were put back or that lie: whoever differs from the
-//! majority takes its state, and keeps its own in a file.
+//! Tests of replicas that diverge because of restored or corrupt disks. A node that differs from the majority
+//! saves its own state to a file and adopts the majority's.
 
 use std::{
     fs,
@@ -16,9 +16,11 @@ use gogate_cluster::{
     },
 };
 
-use crate::harness::{Place, TIMEOUT, eventually, has, leader, places, register, shutdown_all, start_all};
+use crate::harness::{
+    NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, shutdown_all, start_all,
+};
 
-/// Twice as many as the ticks of the clock add to a log while a test waits.
+/// A lead in log entries that is twice what ticks can add while a test waits.
 const ENTRIES_AHEAD: usize = 2 * TIMEOUT.as_secs() as usize;
 
 fn copy(from: &Path, to: &Path) {
@@ -34,23 +36,23 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What its disk holds while its node is stopped.
-pub struct Copy(tempfile::TempDir);
+/// A copy of a stopped node's data directory.
+pub struct DiskCopy(tempfile::TempDir);
 
-impl Copy {
-    pub fn of(place: &Place) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        copy(&place.data_dir(), folder.path());
-        Self(folder)
+impl DiskCopy {
+    pub fn of(fixture: &NodeFixture) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        copy(&fixture.data_dir(), directory.path());
+        Self(directory)
     }
 
     pub fn path(&self) -> PathBuf {
         self.0.path().to_owned()
     }
 
-    fn put_back(&self, place: &Place) {
-        place.wipe();
-        copy(self.0.path(), &place.data_dir());
+    fn restore(&self, fixture: &NodeFixture) {
+        fixture.wipe();
+        copy(self.0.path(), &fixture.data_dir());
     }
 }
 
@@ -60,15 +62,15 @@ async fn register_all(node: &Cluster, name: &str, count: usize) {
     }
 }
 
-/// The states that a node set aside.
-fn set_aside(place: &Place) -> Vec<Backup> {
-    let files = fs::read_dir(place.data_dir()).unwrap().map(|entry| entry.unwrap().path());
+/// Reads the diverged states that a node has saved to files.
+fn set_aside_states(fixture: &NodeFixture) -> Vec<Backup> {
+    let files = fs::read_dir(fixture.data_dir()).unwrap().map(|entry| entry.unwrap().path());
     let files = files.filter(|path: &PathBuf| path.extension().is_some_and(|suffix| suffix == "backup"));
     files.map(|path| Backup::decode(&fs::read(path).unwrap()).unwrap()).collect()
 }
 
-async fn all_hold_the_same(nodes: &[Cluster]) {
-    eventually("all hold the same and take part", || {
+async fn wait_for_convergence(nodes: &[Cluster]) {
+    eventually("all nodes have the same instances and participate", || {
         let ids = |node: &Cluster| {
             node.read(|state| state.registry().iter().map(|instance| instance.id.clone()).collect::<Vec<_>>())
         };
@@ -78,95 +80,103 @@ async fn all_hold_the_same(nodes: &[Cluster]) {
     .await;
 }
 
-/// Starts these nodes; the one at `first` leads unless it is slow.
-async fn start_led_by(places: &[Place], count: usize, first: usize, format: u8) -> Vec<Cluster> {
-    let started = futures_util::future::join_all(places[..count].iter().map(|place| {
-        let mut config = place.config(places);
+/// Starts the first `count` nodes, and makes node `first` the likely leader.
+async fn start_led_by(fixtures: &[NodeFixture], count: usize, first: usize, format: u8) -> Vec<Cluster> {
+    let started = futures_util::future::join_all(fixtures[..count].iter().map(|fixture| {
+        let mut config = fixture.config(fixtures);
         config.format = format;
         Cluster::start(config)
     }));
     let nodes: Vec<_> = started.await.into_iter().map(|started| started.unwrap()).collect();
-    nodes.iter().enumerate().filter(|(place, _)| *place != first).for_each(|(_, node)| node.hold_back());
+    nodes.iter().enumerate().filter(|(index, _)| *index != first).for_each(|(_, node)| node.hold_back());
     leader(&nodes).await;
     nodes
 }
 
-/// Two of three disks are put back to an older moment, and their nodes write on before the third one comes. Until then `led`
-/// led, and `leads` does after it, in the same term: by the positions of its entries the third log is longer, or even the
-/// same and longer. Nobody writes until it has taken over.
-async fn two_disks_are_put_back(led: usize, leads: usize, format: u8) {
-    let places = places(3);
-    let nodes = start_led_by(&places, 3, 0, format).await;
+/// Restores two of three disks to an older state, lets those nodes write, and checks that the third node
+/// adopts their state without a further write.
+///
+/// Node `old_leader` leads before the restore and node `new_leader` after it, in the same term. By log positions alone,
+/// the third log looks longer than the majority's, or even like an extension of it.
+async fn check_recovery_from_two_restored_disks(old_leader: usize, new_leader: usize, format: u8) {
+    let fixtures = fixtures(3);
+    let nodes = start_led_by(&fixtures, 3, 0, format).await;
     register(&nodes[0], "always").await;
     shutdown_all(nodes).await;
-    let copies = [Copy::of(&places[0]), Copy::of(&places[1])];
-    let nodes = start_led_by(&places, 3, led, format).await;
+    let copies = [DiskCopy::of(&fixtures[0]), DiskCopy::of(&fixtures[1])];
+    let nodes = start_led_by(&fixtures, 3, old_leader, format).await;
     register_all(&nodes[0], "old", ENTRIES_AHEAD).await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
-    // It sets aside the state that it starts with.
+    // Persist the applied position, because the node will set aside the state that it starts with.
     nodes[2].keep_applied().await;
     shutdown_all(nodes).await;
 
-    copies.iter().zip(&places).for_each(|(copy, place)| copy.put_back(place));
-    let mut nodes = start_led_by(&places, 2, leads, format).await;
+    copies.iter().zip(&fixtures).for_each(|(copy, fixture)| copy.restore(fixture));
+    let mut nodes = start_led_by(&fixtures, 2, new_leader, format).await;
     register(&nodes[0], "new").await;
-    // It is never elected, as it could be on a busy machine: without hashes nothing would tell its entries from theirs.
-    let mut config = places[2].config(&places);
+    // Prevent the third node's election on a busy machine, because without log hashes its diverged entries
+    // would go undetected.
+    let mut config = fixtures[2].config(&fixtures);
     (config.timers.campaign_min, config.timers.campaign_max) = (10 * TIMEOUT, 10 * TIMEOUT);
     nodes.push(Cluster::start(config).await.unwrap());
-    eventually("the third one takes over", || {
+    eventually("the third node adopts the majority's state", || {
         (has(&nodes[2], "new") && !has(&nodes[2], "old-0")).then_some(())
     })
     .await;
     assert_eq!([0, 1, 2].map(|node: usize| nodes[node].metrics().differences), [0, 0, 1]);
-    let kept = set_aside(&places[2]);
-    assert_eq!(kept.len(), 1);
-    let old = kept[0].instances.iter().filter(|instance| instance.id.starts_with("old-"));
-    assert_eq!(old.count(), ENTRIES_AHEAD, "all that it held is kept");
+    let saved = set_aside_states(&fixtures[2]);
+    assert_eq!(saved.len(), 1);
+    let old = saved[0].instances.iter().filter(|instance| instance.id.starts_with("old-"));
+    assert_eq!(old.count(), ENTRIES_AHEAD, "the whole diverged state is saved");
     let reports = nodes[0].member_reports(TIMEOUT).await;
     for (member, report) in reports {
-        let told = report.unwrap().difference;
-        assert_eq!(told.contains("set-aside-1.backup"), member.name == "n3", "{}: {told}", member.name);
+        let reported = report.unwrap().difference;
+        assert_eq!(
+            reported.contains("set-aside-1.backup"),
+            member.name == "n3",
+            "{}: {reported}",
+            member.name
+        );
     }
 
-    // It is as good as any once it has what it may have acknowledged.
+    // The third node votes again once its log covers every index that it may have acknowledged.
     register_all(&nodes[0], "later", ENTRIES_AHEAD + 10).await;
-    all_hold_the_same(&nodes).await;
+    wait_for_convergence(&nodes).await;
     shutdown_all(nodes).await;
-    let nodes = start_with_short_logs(&places[1..], &places).await;
+    let nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
     register(&nodes[1], "last").await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disks_of_different_moments_come_to_hold_what_the_majority_holds() {
-    two_disks_are_put_back(2, 0, FORMAT).await;
+async fn replicas_converge_on_the_majority_after_two_disks_are_restored() {
+    check_recovery_from_two_restored_disks(2, 0, FORMAT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_ahead_of_its_leader_takes_over_what_that_one_has() {
-    two_disks_are_put_back(0, 0, FORMAT).await;
+async fn a_node_ahead_of_its_leader_adopts_the_leaders_state() {
+    check_recovery_from_two_restored_disks(0, 0, FORMAT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_ahead_takes_over_also_where_no_hashes_tell() {
-    two_disks_are_put_back(1, 1, OLDEST).await;
+async fn a_node_ahead_of_its_leader_adopts_its_state_without_log_hashes() {
+    check_recovery_from_two_restored_disks(1, 1, OLDEST).await;
 }
 
-/// Entries between two snapshots, and as many are kept behind one.
+/// The number of entries between snapshots, and the number that the log retains after a snapshot.
 const SNAPSHOT_ENTRIES: usize = 20;
 
-async fn start_with_short_logs(started: &[Place], places: &[Place]) -> Vec<Cluster> {
-    let started = futures_util::future::join_all(started.iter().map(|place| {
-        let mut config = place.config(places);
+async fn start_with_short_logs(started: &[NodeFixture], fixtures: &[NodeFixture]) -> Vec<Cluster> {
+    let started = futures_util::future::join_all(started.iter().map(|fixture| {
+        let mut config = fixture.config(fixtures);
         config.timers.snapshot_entries = Some(SNAPSHOT_ENTRIES as u64);
         Cluster::start(config)
     }));
     started.await.into_iter().map(|started| started.unwrap()).collect()
 }
 
-/// Writes, and returns when each of `nodes` would start with that.
-async fn write_and_keep(nodes: &[Cluster], name: &str, count: usize) {
+/// Registers `count` instances, and waits until every node would still have them after a restart.
+async fn write_and_persist(nodes: &[Cluster], name: &str, count: usize) {
     register_all(&nodes[0], name, count).await;
     for node in nodes {
         node.linearizable(TIMEOUT).await.unwrap();
@@ -174,99 +184,106 @@ async fn write_and_keep(nodes: &[Cluster], name: &str, count: usize) {
     }
 }
 
-/// Three stopped nodes, of which two have their disks put back. The third is ahead by so many terms, each with so many writes.
-async fn third_is_ahead_by(terms: usize, writes: usize) -> Vec<Place> {
-    let places = places(3);
-    let nodes = start_with_short_logs(&places, &places).await;
-    eventually("the format has the chain", || (nodes[0].read(State::format) >= 6).then_some(())).await;
-    write_and_keep(&nodes, "always", 1).await;
+/// Prepares three stopped nodes, two of them with restored disks. The third is ahead by `terms` terms with
+/// `writes` writes each.
+async fn third_is_ahead_by(terms: usize, writes: usize) -> Vec<NodeFixture> {
+    let fixtures = fixtures(3);
+    let nodes = start_with_short_logs(&fixtures, &fixtures).await;
+    eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(())).await;
+    write_and_persist(&nodes, "always", 1).await;
     shutdown_all(nodes).await;
-    let copies = [Copy::of(&places[0]), Copy::of(&places[1])];
+    let copies = [DiskCopy::of(&fixtures[0]), DiskCopy::of(&fixtures[1])];
     for _ in 0..terms {
-        let nodes = start_with_short_logs(&places, &places).await;
-        write_and_keep(&nodes, "old", writes).await;
+        let nodes = start_with_short_logs(&fixtures, &fixtures).await;
+        write_and_persist(&nodes, "old", writes).await;
         shutdown_all(nodes).await;
     }
-    copies.iter().zip(&places).for_each(|(copy, place)| copy.put_back(place));
-    places
+    copies.iter().zip(&fixtures).for_each(|(copy, fixture)| copy.restore(fixture));
+    fixtures
 }
 
-async fn third_takes_over(nodes: &[Cluster], places: &[Place]) {
-    all_hold_the_same(nodes).await;
+async fn assert_third_adopts_majority_state(nodes: &[Cluster], fixtures: &[NodeFixture]) {
+    wait_for_convergence(nodes).await;
     assert!(nodes.iter().all(|node| has(node, "new-0")), "an acknowledged write is lost");
     assert_eq!([0, 1, 2].map(|node: usize| nodes[node].metrics().differences), [0, 0, 1]);
-    assert!(set_aside(&places[2])[0].instances.iter().any(|instance| &*instance.id == "old-0"));
+    assert!(set_aside_states(&fixtures[2])[0].instances.iter().any(|instance| &*instance.id == "old-0"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_ahead_by_more_than_its_log_keeps_takes_nothing_from_the_majority() {
-    let places = third_is_ahead_by(3, 2 * SNAPSHOT_ENTRIES).await;
-    let mut nodes = start_with_short_logs(&places[..2], &places).await;
-    write_and_keep(&nodes, "new", 1).await;
-    // So the third one is elected.
+async fn a_node_ahead_by_more_than_its_retained_log_does_not_overwrite_the_majority() {
+    let fixtures = third_is_ahead_by(3, 2 * SNAPSHOT_ENTRIES).await;
+    let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
+    write_and_persist(&nodes, "new", 1).await;
+    // Delay the other nodes' campaigns, so that the third node is elected.
     nodes.iter().for_each(Cluster::hold_back);
-    nodes.extend(start_with_short_logs(&places[2..], &places).await);
-    third_takes_over(&nodes, &places).await;
+    nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
+    assert_third_adopts_majority_state(&nodes, &fixtures).await;
 
-    // It votes long before the majority's log is as long as its own was, also after a restart.
-    eventually("it knows how far it has to catch up", || {
-        let votes_from = Identity::load(&places[2].data_dir()).ok()??.votes_from;
+    // The third node votes again long before the majority's log is as long as its old log, even after a
+    // restart.
+    eventually("the third node may vote again", || {
+        let votes_from = Identity::load(&fixtures[2].data_dir()).ok()??.votes_from;
         (votes_from <= nodes[2].status().applied).then_some(())
     })
     .await;
     shutdown_all(nodes).await;
-    let nodes = start_with_short_logs(&places[1..], &places).await;
+    let nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
     register(&nodes[0], "last").await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_differs_and_is_behind_by_more_than_the_logs_keep_sets_its_state_aside() {
-    let places = third_is_ahead_by(1, 1).await;
-    let mut nodes = start_with_short_logs(&places[..2], &places).await;
-    write_and_keep(&nodes, "new", 4 * SNAPSHOT_ENTRIES).await;
-    nodes.extend(start_with_short_logs(&places[2..], &places).await);
-    third_takes_over(&nodes, &places).await;
+async fn a_diverged_node_that_needs_a_snapshot_saves_its_state_first() {
+    let fixtures = third_is_ahead_by(1, 1).await;
+    let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
+    write_and_persist(&nodes, "new", 4 * SNAPSHOT_ENTRIES).await;
+    nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
+    assert_third_adopts_majority_state(&nodes, &fixtures).await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gives_way_to_a_leader_that_was_elected_for_a_log_that_only_it_has() {
-    let places = third_is_ahead_by(4, 1).await;
-    let nodes = start_with_short_logs(&places[..2], &places).await;
-    write_and_keep(&nodes, "new", 2 * SNAPSHOT_ENTRIES).await;
+async fn followers_do_not_adopt_the_state_of_a_diverged_leader() {
+    let fixtures = third_is_ahead_by(4, 1).await;
+    let nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
+    write_and_persist(&nodes, "new", 2 * SNAPSHOT_ENTRIES).await;
     shutdown_all(nodes).await;
 
-    // The third one wins by its term, with the shorter log; without the first one no majority tells who is right.
-    let mut nodes = start_with_short_logs(&places[1..], &places).await;
-    eventually("they are found to differ", || {
+    // The third node wins with its higher term and shorter log. While the first node is down, neither state
+    // has a majority.
+    let mut nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
+    eventually("the divergence is detected", || {
         nodes.iter().any(|node| node.metrics().differences > 0).then_some(())
     })
     .await;
-    nodes.extend(start_with_short_logs(&places[..1], &places).await);
-    all_hold_the_same(&nodes).await;
+    nodes.extend(start_with_short_logs(&fixtures[..1], &fixtures).await);
+    wait_for_convergence(&nodes).await;
     let reports = nodes[0].member_reports(TIMEOUT).await.into_iter();
-    let told: Vec<_> =
+    let reported: Vec<_> =
         reports.map(|(member, report)| (member.name, report.map(|report| report.difference))).collect();
-    assert_eq!(places.iter().map(|place| set_aside(place).len()).collect::<Vec<_>>(), [0, 0, 1], "{told:?}");
+    assert_eq!(
+        fixtures.iter().map(|fixture| set_aside_states(fixture).len()).collect::<Vec<_>>(),
+        [0, 0, 1],
+        "{reported:?}"
+    );
     assert!(nodes.iter().all(|node| has(node, "new-0")), "an acknowledged write is lost");
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_old_disks_that_wrote_nothing_since_take_the_snapshot_of_the_third() {
-    let places = third_is_ahead_by(1, 4 * SNAPSHOT_ENTRIES).await;
-    let mut nodes = start_with_short_logs(&places[1..], &places).await;
-    write_and_keep(&nodes, "new", 1).await;
-    nodes.extend(start_with_short_logs(&places[..1], &places).await);
-    all_hold_the_same(&nodes).await;
+async fn two_restored_nodes_without_new_writes_install_the_third_nodes_snapshot() {
+    let fixtures = third_is_ahead_by(1, 4 * SNAPSHOT_ENTRIES).await;
+    let mut nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
+    write_and_persist(&nodes, "new", 1).await;
+    nodes.extend(start_with_short_logs(&fixtures[..1], &fixtures).await);
+    wait_for_convergence(&nodes).await;
     assert!(nodes.iter().all(|node| has(node, "old-0") && node.metrics().differences == 0));
     shutdown_all(nodes).await;
 }
 
-/// Changes what the last registration on a disk says, and nothing of where it stands in the log.
-fn falsify(place: &Place) {
-    let dir = DataDir::open_existing(&place.data_dir()).unwrap();
+/// Changes the id of the last registration in a node's log, without changing the entry's position.
+fn tamper_with_log(fixture: &NodeFixture) {
+    let dir = DataDir::open_existing(&fixture.data_dir()).unwrap();
     let indexes = dir.log.indexes();
     let mut records = dir.log.read(indexes.clone()).unwrap();
     let changed = records.iter().rposition(|bytes| {
@@ -290,11 +307,12 @@ fn falsify(place: &Place) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_with_the_same_positions_and_another_content_is_found_wherever_it_is() {
-    let places = places(3);
+async fn a_modified_log_entry_is_detected_on_any_node() {
+    let fixtures = fixtures(3);
     for falsified in 0..3 {
-        let nodes = start_all(&places).await;
-        eventually("the format has the chain", || (nodes[0].read(State::format) >= 6).then_some(())).await;
+        let nodes = start_all(&fixtures).await;
+        eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(()))
+            .await;
         let right = format!("right-{falsified}");
         register(&nodes[0], &right).await;
         for node in &nodes {
@@ -302,14 +320,17 @@ async fn a_log_with_the_same_positions_and_another_content_is_found_wherever_it_
             node.keep_applied().await;
         }
         shutdown_all(nodes).await;
-        falsify(&places[falsified]);
-        let nodes = start_all(&places).await;
-        eventually("it is found", || (nodes[falsified].metrics().differences == 1).then_some(())).await;
-        all_hold_the_same(&nodes).await;
-        // It may have led.
+        tamper_with_log(&fixtures[falsified]);
+        let nodes = start_all(&fixtures).await;
+        eventually("the divergence is detected", || {
+            (nodes[falsified].metrics().differences == 1).then_some(())
+        })
+        .await;
+        wait_for_convergence(&nodes).await;
+        // Wait for an election, because the diverged node may have been the leader.
         leader(&nodes).await;
         register(&nodes[(falsified + 1) % 3], "after").await;
-        all_hold_the_same(&nodes).await;
+        wait_for_convergence(&nodes).await;
         assert!(nodes.iter().all(|node| has(node, &right) && !has(node, "false")));
         let differences: u64 = nodes.iter().map(|node| node.metrics().differences).sum();
         assert_eq!(differences, 1);
@@ -318,90 +339,92 @@ async fn a_log_with_the_same_positions_and_another_content_is_found_wherever_it_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_whose_disk_was_put_back_catches_up_with_a_leader_that_lives_on() {
-    let places = places(3);
-    let mut nodes = start_all(&places).await;
+async fn a_follower_with_a_restored_disk_catches_up_with_the_running_leader() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_all(&fixtures).await;
     register(&nodes[0], "first").await;
     let follower = (leader(&nodes).await + 1) % 3;
     nodes.remove(follower).shutdown().await;
-    let copy = Copy::of(&places[follower]);
-    let back = places[follower].start(&places).await.unwrap();
+    let copy = DiskCopy::of(&fixtures[follower]);
+    let back = fixtures[follower].start(&fixtures).await.unwrap();
     register_all(&nodes[0], "later", 40).await;
-    eventually("it has all", || has(&back, "later-39").then_some(())).await;
+    eventually("the follower catches up", || has(&back, "later-39").then_some(())).await;
     back.shutdown().await;
-    copy.put_back(&places[follower]);
-    nodes.insert(follower, places[follower].start(&places).await.unwrap());
+    copy.restore(&fixtures[follower]);
+    nodes.insert(follower, fixtures[follower].start(&fixtures).await.unwrap());
     register(&nodes[0], "last").await;
-    all_hold_the_same(&nodes).await;
+    wait_for_convergence(&nodes).await;
     assert!(nodes.iter().all(|node| has(node, "later-39") && node.metrics().differences == 0));
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn founders_whose_disks_are_from_before_the_first_vote_do_not_found_anew() {
-    let places = places(3);
-    // The identity alone, as it was kept before the first vote.
-    let nodes = start_all(&places).await;
+async fn nodes_restored_to_before_their_first_vote_do_not_form_a_new_cluster() {
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
     leader(&nodes).await;
     register(&nodes[0], "first").await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
     shutdown_all(nodes).await;
-    for place in &places[..2] {
-        let identity = fs::read(place.data_dir().join("identity")).unwrap();
-        place.wipe();
-        // An empty log, with the identity of then.
+    for fixture in &fixtures[..2] {
+        let identity = fs::read(fixture.data_dir().join("identity")).unwrap();
+        fixture.wipe();
+        // Recreate the directory as it was before the first vote, with the identity and an empty log.
         let owner = Owner {
             cluster_name: "demo",
-            name: &place.name,
+            name: &fixture.name,
             learner: false,
             temporary: false,
             format: FORMAT,
         };
-        drop(DataDir::open(&place.data_dir(), owner).unwrap());
-        fs::write(place.data_dir().join("identity"), identity).unwrap();
+        drop(DataDir::open(&fixture.data_dir(), owner).unwrap());
+        fs::write(fixture.data_dir().join("identity"), identity).unwrap();
     }
-    let nodes = start_all(&places).await;
-    eventually("all have what was left", || nodes.iter().all(|node| has(node, "first")).then_some(())).await;
-    all_hold_the_same(&nodes).await;
+    let nodes = start_all(&fixtures).await;
+    eventually("all nodes have the surviving write", || {
+        nodes.iter().all(|node| has(node, "first")).then_some(())
+    })
+    .await;
+    wait_for_convergence(&nodes).await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_majority_keeps_its_state_when_the_first_node_is_restored_to_when_it_was_alone() {
-    let places = places(3);
-    let first = places[0].start(&places[..1]).await.unwrap();
+    let fixtures = fixtures(3);
+    let first = fixtures[0].start(&fixtures[..1]).await.unwrap();
     register(&first, "always").await;
     first.shutdown().await;
-    let copy = Copy::of(&places[0]);
-    let mut nodes = vec![places[0].start(&places[..1]).await.unwrap()];
-    for place in &places[1..] {
-        nodes.push(place.start(&places[..1]).await.unwrap());
+    let copy = DiskCopy::of(&fixtures[0]);
+    let mut nodes = vec![fixtures[0].start(&fixtures[..1]).await.unwrap()];
+    for fixture in &fixtures[1..] {
+        nodes.push(fixture.start(&fixtures[..1]).await.unwrap());
     }
     eventually("three nodes vote", || {
         (nodes[0].status().members.iter().filter(|member| member.voter).count() == 3).then_some(())
     })
     .await;
-    write_and_keep(&nodes, "acknowledged", 20).await;
+    write_and_persist(&nodes, "acknowledged", 20).await;
 
     // The restored node believes that it is the only voter, and elects itself.
     nodes.remove(0).shutdown().await;
-    copy.put_back(&places[0]);
-    nodes.push(places[0].start(&places[..1]).await.unwrap());
+    copy.restore(&fixtures[0]);
+    nodes.push(fixtures[0].start(&fixtures[..1]).await.unwrap());
     eventually("the restored node takes the majority's state", || {
         has(&nodes[2], "acknowledged-19").then_some(())
     })
     .await;
-    all_hold_the_same(&nodes).await;
-    assert!(set_aside(&places[1]).is_empty() && set_aside(&places[2]).is_empty());
+    wait_for_convergence(&nodes).await;
+    assert!(set_aside_states(&fixtures[1]).is_empty() && set_aside_states(&fixtures[2]).is_empty());
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
-    let places = third_is_ahead_by(1, ENTRIES_AHEAD).await;
-    let mut nodes = start_with_short_logs(&places[..2], &places).await;
-    write_and_keep(&nodes, "new", 1).await;
-    nodes.extend(start_with_short_logs(&places[2..], &places).await);
+    let fixtures = third_is_ahead_by(1, ENTRIES_AHEAD).await;
+    let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
+    write_and_persist(&nodes, "new", 1).await;
+    nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
     let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = nodes[2].linearizable(TIMEOUT).await {
         assert!(Instant::now() < deadline, "no read succeeds: {error}");
@@ -414,22 +437,22 @@ async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
 /// The third node has the write in its log, but may not have recorded that the write is committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_write_of_a_log_is_saved_before_restored_nodes_replace_it() {
-    let places = places(3);
-    let nodes = start_all(&places).await;
-    eventually("the format has the chain", || (nodes[0].read(State::format) >= 6).then_some(())).await;
-    write_and_keep(&nodes, "always", 1).await;
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
+    eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(())).await;
+    write_and_persist(&nodes, "always", 1).await;
     shutdown_all(nodes).await;
-    let copies = [Copy::of(&places[0]), Copy::of(&places[1])];
-    let nodes = start_all(&places).await;
+    let copies = [DiskCopy::of(&fixtures[0]), DiskCopy::of(&fixtures[1])];
+    let nodes = start_all(&fixtures).await;
     register(&nodes[2], "last").await;
     shutdown_all(nodes).await;
 
-    copies.iter().zip(&places).for_each(|(copy, place)| copy.put_back(place));
-    let mut nodes = start_with_short_logs(&places[..2], &places).await;
-    write_and_keep(&nodes, "new", 5).await;
-    nodes.extend(start_with_short_logs(&places[2..], &places).await);
+    copies.iter().zip(&fixtures).for_each(|(copy, fixture)| copy.restore(fixture));
+    let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
+    write_and_persist(&nodes, "new", 5).await;
+    nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
     eventually("the third node follows", || has(&nodes[2], "new-4").then_some(())).await;
-    let saved = set_aside(&places[2]);
+    let saved = set_aside_states(&fixtures[2]);
     assert!(saved.iter().flat_map(|backup| &backup.instances).any(|instance| &*instance.id == "last"));
     shutdown_all(nodes).await;
 }

@@ -1,4 +1,5 @@
-//! A disk that fails: its node shows what it last knew, and returns with all that it had acknowledged.
+//! Tests of disk failures. The node serves its last known state, and later rejoins with all that it had
+//! acknowledged.
 
 use std::fs;
 
@@ -6,58 +7,61 @@ use futures_util::future::join_all;
 use gogate_cluster::{Changes, Cluster, state::ChangeKind};
 use gogate_proto::v1::{IdentifyRequest, peer_client::PeerClient};
 
-use crate::harness::{TIMEOUT, eventually, has, places, register};
+use crate::harness::{TIMEOUT, eventually, fixtures, has, register};
 
-async fn returns(node: &Cluster) {
-    eventually("it takes part again", || node.absence().is_none().then_some(())).await;
+async fn wait_for_rejoin(node: &Cluster) {
+    eventually("the node participates again", || node.absence().is_none().then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_starts_without_its_log_takes_all_of_it_up_later_and_is_never_taken_for_a_fresh_one() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn a_node_with_unreadable_storage_recovers_later_and_never_appears_pristine() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     register(&node, "a").await;
     node.shutdown().await;
-    // Neither the folder can be opened nor a whole copy of it, as where there is no room for one.
-    let obstacle = places[0].data_dir().join("snapshots/1.new");
+    // Make both the data directory and a full copy of it impossible to open, as on a machine without free
+    // space.
+    let obstacle = fixtures[0].data_dir().join("snapshots/1.new");
     fs::create_dir(&obstacle).unwrap();
 
-    let mut config = places[0].config(&places);
+    let mut config = fixtures[0].config(&fixtures);
     config.secret = None;
     let node = Cluster::start(config).await.unwrap();
     assert!(node.absence().is_some() && !has(&node, "a"));
-    let mut peer = PeerClient::connect(format!("http://{}", places[0].address)).await.unwrap();
+    let mut peer = PeerClient::connect(format!("http://{}", fixtures[0].address)).await.unwrap();
     let reply = peer.identify(IdentifyRequest::default()).await;
-    assert!(!reply.is_ok_and(|reply| reply.into_inner().pristine), "nobody may form a cluster with it");
+    assert!(!reply.is_ok_and(|reply| reply.into_inner().pristine), "the node must not appear pristine");
 
     fs::remove_dir(obstacle).unwrap();
-    returns(&node).await;
+    wait_for_rejoin(&node).await;
     assert!(has(&node, "a"));
     register(&node, "b").await;
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_follows_the_changes_follows_them_beyond_a_return() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn change_subscriptions_survive_a_storage_reopen() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     register(&node, "a").await;
-    let mut followers: Vec<_> = (0..20).map(|_| node.changes()).collect();
-    // The next snapshot fails, and with it this node's part in the group; it can return at once.
-    fs::remove_dir_all(places[0].data_dir().join("snapshots")).unwrap();
+    let mut subscribers: Vec<_> = (0..20).map(|_| node.changes()).collect();
+    // Make the next snapshot fail, which stops Raft on this node. The storage can be reopened immediately.
+    fs::remove_dir_all(fixtures[0].data_dir().join("snapshots")).unwrap();
     let written = node.snapshot_all(TIMEOUT).await;
     assert!(written.iter().all(|(_, index)| index.is_none()), "{written:?}");
-    all_hear(&mut followers, |kind| *kind == ChangeKind::Reset).await;
-    returns(&node).await;
+    wait_for_change(&mut subscribers, |kind| *kind == ChangeKind::Reset).await;
+    wait_for_rejoin(&node).await;
     assert!(has(&node, "a"));
     register(&node, "b").await;
-    all_hear(&mut followers, |kind| matches!(kind, ChangeKind::Registered(now) if &*now.id == "b")).await;
+    wait_for_change(&mut subscribers, |kind| matches!(kind, ChangeKind::Registered(now) if &*now.id == "b"))
+        .await;
     node.shutdown().await;
 }
 
-async fn all_hear(followers: &mut [Changes], what: fn(&ChangeKind) -> bool) {
-    let each = followers.iter_mut().map(|follower| async move {
-        while !follower.next().await.expect("it runs").iter().any(|change| what(&change.kind)) {}
+async fn wait_for_change(subscribers: &mut [Changes], what: fn(&ChangeKind) -> bool) {
+    let each = subscribers.iter_mut().map(|subscriber| async move {
+        while !subscriber.next().await.expect("the node is running").iter().any(|change| what(&change.kind)) {
+        }
     });
-    tokio::time::timeout(TIMEOUT, join_all(each)).await.expect("all hear of it");
+    tokio::time::timeout(TIMEOUT, join_all(each)).await.expect("every subscriber receives the change");
 }

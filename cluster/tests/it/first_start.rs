@@ -1,4 +1,4 @@
-//! What a first start leaves on the disk, also when it crashes in the middle.
+//! Tests of the first start of a cluster, including crashes during bootstrap.
 
 use std::{fs::Permissions, os::unix::fs::PermissionsExt};
 
@@ -7,56 +7,57 @@ use gogate_cluster::storage::{
     codec::{FORMAT, NodeRecord},
 };
 
-use crate::harness::{Place, has, leader, places, register, shutdown_all, start_all};
+use crate::harness::{NodeFixture, fixtures, has, leader, register, shutdown_all, start_all};
 
-/// Gives the folders of `marked` the identity that a founder made and then died of.
-fn leave_unfinished(places: &[Place], uuid: &str, marked: &[usize]) {
-    let mut folders: Vec<_> = places
+/// Writes the identities that an interrupted bootstrap leaves behind, for the nodes in `marked`.
+fn simulate_interrupted_bootstrap(fixtures: &[NodeFixture], uuid: &str, marked: &[usize]) {
+    let mut directories: Vec<_> = fixtures
         .iter()
-        .map(|place| {
+        .map(|fixture| {
             let owner = Owner {
                 cluster_name: "demo",
-                name: &place.name,
+                name: &fixture.name,
                 learner: false,
                 temporary: false,
                 format: FORMAT,
             };
-            DataDir::open(&place.data_dir(), owner).unwrap()
+            DataDir::open(&fixture.data_dir(), owner).unwrap()
         })
         .collect();
-    let mut records: Vec<_> = places
+    let mut records: Vec<_> = fixtures
         .iter()
-        .zip(&folders)
-        .map(|(place, folder)| NodeRecord {
-            name: place.name.clone(),
-            peer: place.address.clone(),
+        .zip(&directories)
+        .map(|(fixture, directory)| NodeRecord {
+            name: fixture.name.clone(),
+            peer: fixture.address.clone(),
             admin: String::new(),
-            incarnation: folder.identity.incarnation,
+            incarnation: directory.identity.incarnation,
         })
         .collect();
     records.sort_by(|left, right| left.peer.cmp(&right.peer));
     let founders: Vec<_> = (1..).zip(records).collect();
     for at in marked {
-        let folder = &mut folders[*at];
-        let own = founders.iter().find(|(_, record)| record.peer == places[*at].address);
+        let directory = &mut directories[*at];
+        let own = founders.iter().find(|(_, record)| record.peer == fixtures[*at].address);
         let identity = Identity {
             cluster_uuid: Some(uuid.to_owned()),
             node: own.map(|(id, _)| *id),
             founders: founders.clone(),
-            ..folder.identity.clone()
+            ..directory.identity.clone()
         };
-        folder.save_identity(identity).unwrap();
+        directory.save_identity(identity).unwrap();
     }
 }
 
-/// The place of the designated founder.
-fn founder(places: &[Place]) -> usize {
-    let lowest = places.iter().map(|place| &place.address).min();
-    places.iter().position(|place| Some(&place.address) == lowest).unwrap()
+/// Returns the index of the node that coordinates the bootstrap, which has the lowest address.
+fn coordinator(fixtures: &[NodeFixture]) -> usize {
+    let lowest = fixtures.iter().map(|fixture| &fixture.address).min();
+    fixtures.iter().position(|fixture| Some(&fixture.address) == lowest).unwrap()
 }
 
-async fn works(places: &[Place]) -> String {
-    let nodes = start_all(places).await;
+/// Starts all nodes, checks that they form one working cluster, and returns its UUID.
+async fn assert_cluster_forms(fixtures: &[NodeFixture]) -> String {
+    let nodes = start_all(fixtures).await;
     leader(&nodes).await;
     register(&nodes[0], "a").await;
     nodes[1].linearizable(crate::harness::TIMEOUT).await.unwrap();
@@ -69,50 +70,50 @@ async fn works(places: &[Place]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_that_died_before_it_asked_anybody_goes_on() {
-    let places = places(3);
-    leave_unfinished(&places, "5eed", &[founder(&places)]);
-    assert_eq!(works(&places).await, "5eed");
+async fn bootstrap_resumes_after_a_crash_before_contacting_peers() {
+    let fixtures = fixtures(3);
+    simulate_interrupted_bootstrap(&fixtures, "5eed", &[coordinator(&fixtures)]);
+    assert_eq!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_that_died_before_it_began_goes_on() {
-    let places = places(3);
-    leave_unfinished(&places, "5eed", &[0, 1, 2]);
-    assert_eq!(works(&places).await, "5eed");
+async fn bootstrap_resumes_after_a_crash_before_starting_raft() {
+    let fixtures = fixtures(3);
+    simulate_interrupted_bootstrap(&fixtures, "5eed", &[0, 1, 2]);
+    assert_eq!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_that_lost_its_disk_before_it_began_founds_anew() {
-    let places = places(3);
-    let others: Vec<_> = (0..3).filter(|at| *at != founder(&places)).collect();
-    leave_unfinished(&places, "5eed", &others);
-    places[founder(&places)].wipe();
-    assert_ne!(works(&places).await, "5eed");
+async fn bootstrap_starts_over_if_the_coordinator_lost_its_disk() {
+    let fixtures = fixtures(3);
+    let others: Vec<_> = (0..3).filter(|at| *at != coordinator(&fixtures)).collect();
+    simulate_interrupted_bootstrap(&fixtures, "5eed", &others);
+    fixtures[coordinator(&fixtures)].wipe();
+    assert_ne!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_replaces_one_that_lost_its_disk_before_it_began() {
-    let places = places(3);
-    leave_unfinished(&places, "5eed", &[0, 1, 2]);
-    places[(founder(&places) + 1) % 3].wipe();
-    assert_eq!(works(&places).await, "5eed");
+async fn bootstrap_replaces_an_initial_member_that_lost_its_disk() {
+    let fixtures = fixtures(3);
+    simulate_interrupted_bootstrap(&fixtures, "5eed", &[0, 1, 2]);
+    fixtures[(coordinator(&fixtures) + 1) % 3].wipe();
+    assert_eq!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[test]
-fn a_data_folder_is_made_for_its_owner_alone() {
-    let place = places(1).remove(0);
+fn a_data_directory_is_accessible_only_to_its_owner() {
+    let fixture = fixtures(1).remove(0);
     let owner =
-        Owner { cluster_name: "demo", name: &place.name, learner: false, temporary: false, format: FORMAT };
-    let mode = || std::fs::metadata(place.data_dir()).unwrap().permissions().mode() & 0o777;
+        Owner { cluster_name: "demo", name: &fixture.name, learner: false, temporary: false, format: FORMAT };
+    let mode = || std::fs::metadata(fixture.data_dir()).unwrap().permissions().mode() & 0o777;
     for was_made in [false, true] {
         if was_made {
-            // By a package, or by hand.
-            std::fs::create_dir(place.data_dir()).unwrap();
-            std::fs::set_permissions(place.data_dir(), Permissions::from_mode(0o755)).unwrap();
+            // A package or an operator may have created the directory.
+            std::fs::create_dir(fixture.data_dir()).unwrap();
+            std::fs::set_permissions(fixture.data_dir(), Permissions::from_mode(0o755)).unwrap();
         }
-        DataDir::open(&place.data_dir(), owner).unwrap();
+        DataDir::open(&fixture.data_dir(), owner).unwrap();
         assert_eq!(mode(), 0o700, "documents have secrets in them");
-        place.wipe();
+        fixture.wipe();
     }
 }

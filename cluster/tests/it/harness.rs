@@ -1,4 +1,4 @@
-//! Nodes of one process with real gRPC between them and real stores.
+//! Runs several nodes in one process, with real gRPC connections and real storage.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,29 +15,30 @@ use gogate_cluster::{
     state::{Command, FORMAT, Instance, Outcome, Registration},
 };
 
-/// Nothing takes longer, however busy the machine.
+/// The timeout for any test operation, long enough for a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections of those who were not authenticated yet, at each node.
-pub const STRANGERS: usize = 16;
+/// Maximum number of unauthenticated connections per node.
+pub const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
 
-/// A place for a node: its address, and the folder that outlives it.
-pub struct Place {
+/// The name, address and data directory of a test node, which persist across its restarts.
+pub struct NodeFixture {
     pub name: String,
     pub address: String,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
-pub fn places(count: usize) -> Vec<Place> {
-    let place = |number| Place {
+pub fn fixtures(count: usize) -> Vec<NodeFixture> {
+    let fixture = |number| NodeFixture {
         name: format!("n{number}"),
         address: free_address(),
-        folder: tempfile::tempdir().unwrap(),
+        directory: tempfile::tempdir().unwrap(),
     };
-    (1..=count).map(place).collect()
+    (1..=count).map(fixture).collect()
 }
 
-/// Given once, and below the ports that the system hands out: a node that restarts finds it free, and no other test's node there.
+/// Returns a free address that no other test in this process gets. The port is below the ephemeral range, so
+/// that it stays free while its node restarts.
 fn free_address() -> String {
     static GIVEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let mut given = GIVEN.lock().unwrap();
@@ -49,16 +50,16 @@ fn free_address() -> String {
     }
 }
 
-impl Place {
+impl NodeFixture {
     pub fn data_dir(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.directory.path().join("data")
     }
 
     pub fn wipe(&self) {
         std::fs::remove_dir_all(self.data_dir()).unwrap();
     }
 
-    /// Where its node listens; the address was free a moment ago.
+    /// Binds the node's address, retrying while a previous listener is still closing.
     pub fn listener(&self) -> TcpListener {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -70,11 +71,11 @@ impl Place {
         }
     }
 
-    pub fn config(&self, peers: &[Place]) -> ClusterConfig {
+    pub fn config(&self, peers: &[NodeFixture]) -> ClusterConfig {
         self.config_on(self.listener(), peers)
     }
 
-    pub fn config_on(&self, listener: TcpListener, peers: &[Place]) -> ClusterConfig {
+    pub fn config_on(&self, listener: TcpListener, peers: &[NodeFixture]) -> ClusterConfig {
         ClusterConfig {
             name: self.name.clone(),
             data_dir: self.data_dir(),
@@ -84,7 +85,7 @@ impl Place {
             learner: false,
             temporary: false,
             listener: Some(listener),
-            strangers: STRANGERS,
+            strangers: UNAUTHENTICATED_CONNECTIONS_MAX,
             advertise: self.address.clone(),
             admin: String::new(),
             secret: Some(Arc::new(PeerSecret::new("between-us").unwrap())),
@@ -96,21 +97,23 @@ impl Place {
         }
     }
 
-    pub async fn start(&self, peers: &[Place]) -> Result<Cluster, StartError> {
+    pub async fn start(&self, peers: &[NodeFixture]) -> Result<Cluster, StartError> {
         Cluster::start(self.config(peers)).await
     }
 }
 
-/// Starts a node at each place, all at once.
-pub async fn start_all(places: &[Place]) -> Vec<Cluster> {
-    let started = futures_util::future::join_all(places.iter().map(|place| place.start(places))).await;
+/// Starts all nodes concurrently.
+pub async fn start_all(fixtures: &[NodeFixture]) -> Vec<Cluster> {
+    let started =
+        futures_util::future::join_all(fixtures.iter().map(|fixture| fixture.start(fixtures))).await;
     started.into_iter().map(|started| started.unwrap()).collect()
 }
 
-/// The same, for a test in which the leader has to stay: no pause of a busy machine starts an election.
-pub async fn start_steady(places: &[Place]) -> Vec<Cluster> {
-    let started = places.iter().map(|place| {
-        let mut config = place.config(places);
+/// Starts all nodes with long election timeouts, so that a pause on a busy machine does not change the
+/// leader.
+pub async fn start_with_stable_leader(fixtures: &[NodeFixture]) -> Vec<Cluster> {
+    let started = fixtures.iter().map(|fixture| {
+        let mut config = fixture.config(fixtures);
         config.timers.campaign_min = Duration::from_secs(3);
         config.timers.campaign_max = Duration::from_secs(4);
         Cluster::start(config)
@@ -142,7 +145,7 @@ pub async fn eventually_within<T>(
     }
 }
 
-/// The place in `nodes` of the one leader that all of them agree on.
+/// Waits until all nodes agree on a leader, and returns its index in `nodes`.
 pub async fn leader(nodes: &[Cluster]) -> usize {
     eventually("all nodes agree on a leader", || {
         let leader = nodes[0].status().leader?;
@@ -152,7 +155,7 @@ pub async fn leader(nodes: &[Cluster]) -> usize {
     .await
 }
 
-/// Has `to` lead. A busy machine may not elect it in the time for which the leader pauses.
+/// Transfers leadership to node `to`. It retries, because the transfer can time out on a busy machine.
 pub async fn make_leader(node: &Cluster, to: u64) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -179,7 +182,8 @@ pub async fn register(node: &Cluster, id: &str) -> Arc<Instance> {
     register_as(node, registration(id)).await
 }
 
-/// A busy machine may elect another leader at any moment, which leaves an outcome unknown: the same id again does no harm.
+/// Registers an instance, retrying if a leader change leaves the outcome unknown. Registering the same id
+/// again is harmless.
 pub async fn register_as(node: &Cluster, registration: Registration) -> Arc<Instance> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -195,7 +199,7 @@ pub fn has(node: &Cluster, id: &str) -> bool {
     node.read(|state| state.registry().get(id).is_some())
 }
 
-/// A TCP proxy before a node: while it is shut, nothing reaches the node, and nobody is told so.
+/// A TCP proxy in front of a node. While it is shut, it silently drops all traffic.
 pub struct Gate {
     pub address: String,
     open: watch::Sender<bool>,
@@ -209,7 +213,7 @@ impl Gate {
         let (open, opened) = watch::channel(true);
         let task = tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
-                tokio::spawn(pass(near, target.clone(), opened.clone()));
+                tokio::spawn(forward(near, target.clone(), opened.clone()));
             }
         });
         Self { address, open, task }
@@ -231,7 +235,7 @@ impl Drop for Gate {
 }
 
 /// Copies both ways until the gate is shut; then holds the connection until it opens, and drops it.
-async fn pass(mut near: tokio::net::TcpStream, target: String, mut open: watch::Receiver<bool>) {
+async fn forward(mut near: tokio::net::TcpStream, target: String, mut open: watch::Receiver<bool>) {
     if *open.borrow() {
         let Ok(mut far) = tokio::net::TcpStream::connect(target).await else { return };
         tokio::select! {

@@ -1,4 +1,4 @@
-//! Many learners: they join together, and follow with few messages.
+//! Tests of learners that join concurrently or respond slowly.
 
 use std::{collections::BTreeSet, net::TcpListener, time::Duration};
 
@@ -6,23 +6,23 @@ use futures_util::future::join_all;
 use gogate_cluster::{Cluster, ClusterConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Place, eventually, has, leader, places, register, shutdown_all, start_all};
+use crate::harness::{NodeFixture, eventually, fixtures, has, leader, register, shutdown_all, start_all};
 
-fn learner(place: &Place, voters: &[Place]) -> ClusterConfig {
-    ClusterConfig { learner: true, ..place.config(voters) }
+fn learner(fixture: &NodeFixture, voters: &[NodeFixture]) -> ClusterConfig {
+    ClusterConfig { learner: true, ..fixture.config(voters) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn learners_that_come_at_once_get_ids_of_their_own_and_follow_each_leader() {
-    let places = places(15);
-    let (voters, others) = places.split_at(3);
+async fn concurrently_joining_learners_get_unique_ids_and_follow_a_new_leader() {
+    let fixtures = fixtures(15);
+    let (voters, others) = fixtures.split_at(3);
     let mut nodes = start_all(voters).await;
     register(&nodes[0], "before").await;
-    let learners = join_all(others.iter().map(|place| Cluster::start(learner(place, voters)))).await;
+    let learners = join_all(others.iter().map(|fixture| Cluster::start(learner(fixture, voters)))).await;
     nodes.extend(learners.into_iter().map(Result::unwrap));
-    assert_eq!(nodes.iter().map(Cluster::node_id).collect::<BTreeSet<_>>().len(), places.len());
+    assert_eq!(nodes.iter().map(Cluster::node_id).collect::<BTreeSet<_>>().len(), fixtures.len());
     let all_have = |nodes: &[Cluster], id| nodes.iter().all(|node| has(node, id)).then_some(());
-    eventually("all have what was there before them", || all_have(&nodes, "before")).await;
+    eventually("all learners have the earlier write", || all_have(&nodes, "before")).await;
     let first = nodes.remove(leader(&nodes).await);
     first.shutdown().await;
     register(nodes.last().unwrap(), "after").await;
@@ -32,8 +32,8 @@ async fn learners_that_come_at_once_get_ids_of_their_own_and_follow_each_leader(
     shutdown_all(nodes).await;
 }
 
-/// Passes connections on to `target`, and holds back each piece of a response for `delay`.
-async fn slow_way(listener: TcpListener, target: String, delay: Duration) {
+/// Forwards connections to `target`, and delays each response chunk by `delay`.
+async fn delaying_proxy(listener: TcpListener, target: String, delay: Duration) {
     listener.set_nonblocking(true).unwrap();
     let listener = tokio::net::TcpListener::from_std(listener).unwrap();
     let mut connections = tokio::task::JoinSet::new();
@@ -42,10 +42,10 @@ async fn slow_way(listener: TcpListener, target: String, delay: Duration) {
         connections.spawn(async move {
             let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
             let back = async {
-                let mut piece = vec![0; 1 << 16];
-                while let length @ 1.. = from_far.read(&mut piece).await? {
+                let mut chunk = vec![0; 1 << 16];
+                while let length @ 1.. = from_far.read(&mut chunk).await? {
                     tokio::time::sleep(delay).await;
-                    to_near.write_all(&piece[..length]).await?;
+                    to_near.write_all(&chunk[..length]).await?;
                 }
                 std::io::Result::Ok(())
             };
@@ -58,22 +58,23 @@ async fn slow_way(listener: TcpListener, target: String, delay: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_responds_later_than_a_heartbeat_follows_all_the_same() {
-    let places = places(2);
-    let mut nodes = start_all(&places[..1]).await;
+async fn a_learner_slower_than_the_heartbeat_interval_still_replicates() {
+    let fixtures = fixtures(2);
+    let mut nodes = start_all(&fixtures[..1]).await;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let advertise = listener.local_addr().unwrap().to_string();
-    let way = tokio::spawn(slow_way(listener, places[1].address.clone(), Duration::from_millis(100)));
+    let proxy =
+        tokio::spawn(delaying_proxy(listener, fixtures[1].address.clone(), Duration::from_millis(100)));
     nodes.push(
-        Cluster::start(ClusterConfig { advertise, ..learner(&places[1], &places[..1]) }).await.unwrap(),
+        Cluster::start(ClusterConfig { advertise, ..learner(&fixtures[1], &fixtures[..1]) }).await.unwrap(),
     );
     for round in 0..10 {
         let id = format!("i{round}");
         register(&nodes[0], &id).await;
-        eventually("the learner has it", || has(&nodes[1], &id).then_some(())).await;
+        eventually("the learner has the write", || has(&nodes[1], &id).then_some(())).await;
     }
     let has_no_lag = || nodes[0].status().members.iter().all(|member| member.lag == Some(0)).then_some(());
     eventually("the leader knows how far the learner is", has_no_lag).await;
     shutdown_all(nodes).await;
-    way.abort();
+    proxy.abort();
 }

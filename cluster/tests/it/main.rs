@@ -1,5 +1,5 @@
-//! The cluster crate from outside.
-#![allow(clippy::unwrap_used, reason = "a test ends where it finds something else than it expects")]
+//! Integration tests of the cluster crate's public interface.
+#![allow(clippy::unwrap_used, reason = "a test should panic on an unexpected value")]
 #![allow(clippy::disallowed_methods, reason = "these tests use real sockets, files and time")]
 
 mod apply_cost;

@@ -1,4 +1,4 @@
-//! Running a group: handing the leadership over, letting nodes in, taking them out.
+//! Tests of leadership transfer, and of adding and removing members.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -11,37 +11,37 @@ use gogate_cluster::{
 };
 
 use crate::harness::{
-    Place, TIMEOUT, eventually, has, leader, make_leader, places, register, registration, shutdown_all,
-    start_all, start_steady,
+    NodeFixture, TIMEOUT, eventually, fixtures, has, leader, make_leader, register, registration,
+    shutdown_all, start_all, start_with_stable_leader,
 };
 
 fn voters(node: &Cluster) -> Vec<u64> {
     node.status().members.iter().filter(|member| member.voter).map(|member| member.id).collect()
 }
 
-fn place_of<'a>(places: &'a [Place], node: &Cluster) -> &'a Place {
+fn fixture_of<'a>(fixtures: &'a [NodeFixture], node: &Cluster) -> &'a NodeFixture {
     let members = node.status().members;
-    let own = members.iter().find(|member| member.id == node.node_id()).expect("it is a member");
-    places.iter().find(|place| place.name == own.name).expect("it was started from a place")
+    let own = members.iter().find(|member| member.id == node.node_id()).expect("the node is a member");
+    fixtures.iter().find(|fixture| fixture.name == own.name).expect("the node has a fixture")
 }
 
-/// A node that forms nothing and waits to be added.
-fn waiting(place: &Place, learner: bool) -> ClusterConfig {
-    let mut config = place.config(&[]);
+/// Returns the configuration of a node that has no peers and waits to be added.
+fn waiting(fixture: &NodeFixture, learner: bool) -> ClusterConfig {
+    let mut config = fixture.config(&[]);
     config.learner = learner;
     config
 }
 
-/// What a writer saw: the ids of what was acknowledged, and what was not.
+/// The ids of a writer's acknowledged registrations, and its failures.
 #[derive(Default)]
-struct Written {
+struct WriteResults {
     acknowledged: Vec<String>,
     failures: Vec<String>,
 }
 
-/// Registers one after the other until told to end.
-async fn write(node: &Cluster, name: &str, done: &AtomicBool) -> Written {
-    let mut written = Written::default();
+/// Registers instances sequentially until `done` is set.
+async fn write(node: &Cluster, name: &str, done: &AtomicBool) -> WriteResults {
+    let mut written = WriteResults::default();
     let mut number = 0;
     while !done.load(Ordering::SeqCst) {
         let id = format!("{name}-{number}");
@@ -55,17 +55,17 @@ async fn write(node: &Cluster, name: &str, done: &AtomicBool) -> Written {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_goes_over_without_losing_or_failing_a_write() {
+async fn leadership_transfers_neither_lose_nor_fail_a_write() {
     const ROUNDS: usize = 8;
-    let places = places(3);
-    let nodes = start_steady(&places).await;
+    let fixtures = fixtures(3);
+    let nodes = start_with_stable_leader(&fixtures).await;
     leader(&nodes).await;
     let done = AtomicBool::new(false);
     let hand_over = async {
         for round in 0..ROUNDS {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let before = nodes[leader(&nodes).await].node_id();
-            // From any node: the leader itself, and those that pass it on.
+            // Request the transfer at each node in turn, so that followers have to forward it.
             let after = nodes[round % 3].transfer_leader(None, TIMEOUT).await.unwrap();
             assert_ne!(before, after);
             assert_eq!(nodes[leader(&nodes).await].node_id(), after);
@@ -78,7 +78,7 @@ async fn the_leadership_goes_over_without_losing_or_failing_a_write() {
     for node in &nodes {
         node.linearizable(TIMEOUT).await.unwrap();
     }
-    for Written { acknowledged, failures } in written {
+    for WriteResults { acknowledged, failures } in written {
         assert_eq!(failures, [""; 0]);
         let lost: Vec<_> = acknowledged.iter().filter(|id| !has(&nodes[0], id)).collect();
         assert!(lost.is_empty(), "{lost:?}");
@@ -87,15 +87,15 @@ async fn the_leadership_goes_over_without_losing_or_failing_a_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_goes_to_whom_it_was_meant_for_and_to_nobody_who_cannot_lead() {
-    let all = places(4);
+async fn leadership_transfers_to_the_requested_voter_but_not_to_a_learner() {
+    let all = fixtures(4);
     let (founders, other) = all.split_at(3);
-    let nodes = start_steady(founders).await;
+    let nodes = start_with_stable_leader(founders).await;
     let leads = leader(&nodes).await;
     let to = nodes[(leads + 1) % 3].node_id();
     make_leader(&nodes[(leads + 2) % 3], to).await;
     assert_eq!(nodes[leader(&nodes).await].node_id(), to);
-    assert_eq!(nodes[0].transfer_leader(Some(to), TIMEOUT).await, Ok(to), "it leads already");
+    assert_eq!(nodes[0].transfer_leader(Some(to), TIMEOUT).await, Ok(to), "the target already leads");
     let unknown = nodes[0].transfer_leader(Some(9), TIMEOUT).await;
     assert!(matches!(unknown, Err(ManageError::UnknownNode(_))), "{unknown:?}");
     let mut config = other[0].config(founders);
@@ -111,9 +111,9 @@ async fn the_leadership_goes_to_whom_it_was_meant_for_and_to_nobody_who_cannot_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_cannot_hand_over_leads_on() {
-    let places = places(3);
-    let mut nodes = start_steady(&places).await;
+async fn a_leader_keeps_leading_after_a_failed_transfer() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_with_stable_leader(&fixtures).await;
     let leads = nodes.remove(leader(&nodes).await);
     let gone = nodes.remove(0);
     let gone_id = gone.node_id();
@@ -122,7 +122,7 @@ async fn a_leader_that_cannot_hand_over_leads_on() {
     assert!(matches!(refused, Err(ManageError::NotDone(_))), "{refused:?}");
     assert_eq!(leads.status().leader, Some(leads.node_id()));
     register(&leads, "a").await;
-    // And the one that lives is chosen by itself.
+    // Without a target, the leader picks the follower that is running.
     assert_eq!(leads.transfer_leader(None, TIMEOUT).await, Ok(nodes[0].node_id()));
     register(&leads, "b").await;
     leads.shutdown().await;
@@ -130,15 +130,15 @@ async fn a_leader_that_cannot_hand_over_leads_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_hears_of_it_and_never_comes_back_under_its_id() {
-    let places = places(3);
-    let mut nodes = start_steady(&places).await;
+async fn a_removed_node_is_notified_and_cannot_rejoin_with_its_id() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_with_stable_leader(&fixtures).await;
     let out = nodes.remove((leader(&nodes).await + 1) % 3);
-    let (id, place) = (out.node_id(), place_of(&places, &out));
+    let (id, fixture) = (out.node_id(), fixture_of(&fixtures, &out));
     register(&out, "a").await;
     assert_eq!(out.remove_member(id, TIMEOUT).await, Ok(id));
-    eventually("it knows", || out.is_removed().then_some(())).await;
-    assert!(has(&out, "a"), "it shows what it last knew");
+    eventually("the node learns of its removal", || out.is_removed().then_some(())).await;
+    assert!(has(&out, "a"), "the node serves its last known state");
     eventually("two voters are left", || (voters(&nodes[0]).len() == 2).then_some(())).await;
     assert!(nodes[0].status().members.iter().all(|member| member.id != id));
     let again = nodes[0].remove_member(id, TIMEOUT).await;
@@ -149,59 +149,61 @@ async fn a_removed_node_hears_of_it_and_never_comes_back_under_its_id() {
     register(&nodes[0], "b").await;
     out.shutdown().await;
 
-    // Its disk is not added again: it asks, as it hears of nobody.
+    // Restarted with its old disk, the node gets no heartbeats, queries its peers and learns that it was
+    // removed.
     let term = nodes[0].status().term;
-    let back = place.start(&places).await.unwrap();
-    eventually("it is told again", || back.is_removed().then_some(())).await;
+    let back = fixture.start(&fixtures).await.unwrap();
+    eventually("the restarted node learns of its removal", || back.is_removed().then_some(())).await;
     assert!(!has(&back, "b"));
-    assert_eq!(nodes[0].status().term, term, "it disturbs nobody");
+    assert_eq!(nodes[0].status().term, term, "the removed node causes no election");
     back.shutdown().await;
-    // With another disk it is another node.
-    place.wipe();
-    let back = place.start(&places).await.unwrap();
+    // With a wiped disk, the node joins under a new id.
+    fixture.wipe();
+    let back = fixture.start(&fixtures).await.unwrap();
     assert_eq!(back.node_id(), 4);
-    eventually("it votes", || voters(&nodes[0]).contains(&4).then_some(())).await;
+    eventually("the new node is a voter", || voters(&nodes[0]).contains(&4).then_some(())).await;
     back.shutdown().await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_returns_with_an_empty_disk_takes_the_place_of_its_old_self() {
-    let places = places(2);
-    let nodes = start_all(&places[..1]).await;
+async fn a_learner_with_a_wiped_disk_replaces_its_old_membership() {
+    let fixtures = fixtures(2);
+    let nodes = start_all(&fixtures[..1]).await;
     for id in 2..5 {
-        let config = ClusterConfig { learner: true, ..places[1].config(&places[..1]) };
+        let config = ClusterConfig { learner: true, ..fixtures[1].config(&fixtures[..1]) };
         let learner = Cluster::start(config).await.unwrap();
         let members = || nodes[0].status().members.iter().map(|member| member.id).collect::<Vec<_>>();
-        eventually("it is the only learner", || (members() == [1, id]).then_some(())).await;
+        eventually("the new node is the only learner", || (members() == [1, id]).then_some(())).await;
         assert_eq!(nodes[0].read(|state| state.members().count()), 2);
         learner.shutdown().await;
-        places[1].wipe();
+        fixtures[1].wipe();
     }
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_may_be_removed_at_itself_and_writes_go_on() {
-    let places = places(3);
-    let mut nodes = start_all(&places).await;
+async fn writes_continue_after_the_leader_removes_itself() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_all(&fixtures).await;
     let old = nodes.remove(leader(&nodes).await);
     let id = old.node_id();
     assert_eq!(old.remove_member(id, TIMEOUT).await, Ok(id));
-    eventually("it knows", || old.is_removed().then_some(())).await;
+    eventually("the node learns of its removal", || old.is_removed().then_some(())).await;
     let begun = Instant::now();
     register(&nodes[0], "a").await;
     println!("the first write after it took {:?}", begun.elapsed());
-    eventually("it is gone", || (!voters(&nodes[0]).contains(&id)).then_some(())).await;
+    eventually("the old leader is no longer a voter", || (!voters(&nodes[0]).contains(&id)).then_some(()))
+        .await;
     old.shutdown().await;
     register(&nodes[1], "b").await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_removed_that_the_majority_needs() {
-    let places = places(3);
-    let mut nodes = start_steady(&places).await;
+async fn a_removal_that_would_lose_the_quorum_is_refused() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_with_stable_leader(&fixtures).await;
     let leads = nodes.remove(leader(&nodes).await);
     let dead = nodes.remove(0);
     let (dead_id, living) = (dead.node_id(), nodes.remove(0));
@@ -212,7 +214,7 @@ async fn nothing_is_removed_that_the_majority_needs() {
         "{refused:?}"
     );
     assert_eq!(voters(&leads).len(), 3);
-    // The dead one may go, from a node that does not lead; then the other one; never the last.
+    // The dead node can be removed through a follower, and then that follower, but never the last voter.
     assert_eq!(living.remove_member(dead_id, TIMEOUT).await, Ok(dead_id));
     assert_eq!(leads.remove_member(living.node_id(), TIMEOUT).await, Ok(living.node_id()));
     let last = leads.remove_member(leads.node_id(), TIMEOUT).await;
@@ -225,10 +227,10 @@ async fn nothing_is_removed_that_the_majority_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_waits_is_let_in_and_votes_when_it_has_caught_up() {
-    let all = places(5);
+async fn an_added_node_becomes_a_voter_after_catching_up() {
+    let all = fixtures(5);
     let (founders, others) = all.split_at(3);
-    let nodes = start_steady(founders).await;
+    let nodes = start_with_stable_leader(founders).await;
     let follower = &nodes[(leader(&nodes).await + 1) % 3];
     register(follower, "a").await;
 
@@ -239,9 +241,13 @@ async fn a_node_that_waits_is_let_in_and_votes_when_it_has_caught_up() {
     let (fourth, id) = tokio::join!(starting, invited);
     let fourth = fourth.unwrap();
     assert_eq!((fourth.node_id(), id), (4, 4));
-    eventually("it votes", || voters(follower).contains(&4).then_some(())).await;
-    eventually("it has the state", || has(&fourth, "a").then_some(())).await;
-    assert_eq!(follower.add_member(&others[0].address, false, TIMEOUT).await, Ok(4), "it is one already");
+    eventually("the new node is a voter", || voters(follower).contains(&4).then_some(())).await;
+    eventually("the new node has the state", || has(&fourth, "a").then_some(())).await;
+    assert_eq!(
+        follower.add_member(&others[0].address, false, TIMEOUT).await,
+        Ok(4),
+        "the node is already a member"
+    );
 
     let starting = Cluster::start(waiting(&others[1], true));
     let invited = async {
@@ -253,7 +259,7 @@ async fn a_node_that_waits_is_let_in_and_votes_when_it_has_caught_up() {
     let fifth = fifth.unwrap();
     assert_eq!((fifth.node_id(), id), (5, 5));
     assert_eq!(voters(follower), [1, 2, 3, 4]);
-    // It may be given a vote later.
+    // A learner can be promoted later.
     assert_eq!(follower.promote_member(5, TIMEOUT).await, Ok(5));
     assert_eq!(voters(follower), [1, 2, 3, 4, 5]);
     fifth.shutdown().await;
@@ -261,7 +267,7 @@ async fn a_node_that_waits_is_let_in_and_votes_when_it_has_caught_up() {
     shutdown_all(nodes).await;
 }
 
-/// Its server may be a moment away.
+/// Adds a member, retrying until its server has started.
 async fn eventually_added(node: &Cluster, address: &str, learner: bool) -> u64 {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -285,31 +291,31 @@ async fn eventually_refused(node: &Cluster, address: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_joins_is_not_held_up_by_a_removed_node_that_still_runs() {
-    // In the order in which they are asked: the removed one is the last that responds as a member.
-    let mut all = places(4);
+async fn a_removed_node_that_still_runs_does_not_block_a_join() {
+    // Sort the nodes in the order in which they are contacted, so that the removed node responds last.
+    let mut all = fixtures(4);
     all.sort_by(|left, right| left.address.cmp(&right.address));
-    let (joining, founders) = all.split_first().expect("there are four");
+    let (joining, founders) = all.split_first().expect("there are four nodes");
     let nodes = start_all(founders).await;
-    let [one, other, removed] = &nodes[..] else { panic!("there are three") };
+    let [one, other, removed] = &nodes[..] else { panic!("expected three nodes") };
     leader(&nodes).await;
     make_leader(one, one.node_id()).await;
     one.remove_member(removed.node_id(), TIMEOUT).await.unwrap();
-    eventually("it knows", || removed.is_removed().then_some(())).await;
-    // It does not hear that another leads now.
+    eventually("the node learns of its removal", || removed.is_removed().then_some(())).await;
+    // The removed node does not learn of the new leader.
     make_leader(one, other.node_id()).await;
     let joined = tokio::time::timeout(TIMEOUT, joining.start(&all)).await;
-    let joined = joined.expect("it joins in time").unwrap();
-    eventually("it votes", || voters(other).contains(&joined.node_id()).then_some(())).await;
+    let joined = joined.expect("the node joins in time").unwrap();
+    eventually("the new node is a voter", || voters(other).contains(&joined.node_id()).then_some(())).await;
     joined.shutdown().await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_that_does_not_answer_is_not_promoted() {
-    let all = places(4);
+    let all = fixtures(4);
     let (founders, other) = all.split_at(3);
-    let nodes = start_steady(founders).await;
+    let nodes = start_with_stable_leader(founders).await;
     leader(&nodes).await;
     let mut config = other[0].config(founders);
     config.learner = true;
@@ -318,13 +324,13 @@ async fn a_learner_that_does_not_answer_is_not_promoted() {
     learner.shutdown().await;
     let refused = nodes[0].promote_member(id, TIMEOUT).await;
     assert!(matches!(&refused, Err(ManageError::Refused(why)) if why.contains("respond")), "{refused:?}");
-    assert_eq!(nodes[0].remove_member(id, TIMEOUT).await, Ok(id), "a dead learner may go");
+    assert_eq!(nodes[0].remove_member(id, TIMEOUT).await, Ok(id), "a dead learner can be removed");
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_takes_every_call_and_never_leads() {
-    let all = places(4);
+async fn a_learner_serves_all_requests_and_never_leads() {
+    let all = fixtures(4);
     let (founders, other) = all.split_at(3);
     let mut nodes = start_all(founders).await;
     leader(&nodes).await;
@@ -336,10 +342,10 @@ async fn a_learner_takes_every_call_and_never_leads() {
     assert!(has(&learner, "a"));
     let leads = learner.transfer_leader(None, TIMEOUT).await.unwrap();
     assert_ne!(leads, learner.node_id());
-    // With one voter and a learner there is no quorum: nobody leads, and the learner least of all.
+    // One remaining voter and a learner are no quorum, and the learner must not become the leader.
     nodes.remove(0).shutdown().await;
     nodes.remove(0).shutdown().await;
-    // Whoever leads finds out that no majority hears it.
+    // Wait until the loss of the quorum has been noticed.
     while nodes[0].linearizable(Duration::from_millis(300)).await.is_ok() {}
     let until = Instant::now() + Duration::from_secs(1);
     while Instant::now() < until {
@@ -355,12 +361,12 @@ async fn a_learner_takes_every_call_and_never_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_temporary_node_that_disappears_is_removed_and_another_learner_is_not() {
-    let all = places(3);
+    let all = fixtures(3);
     let mut config = all[0].config(&all[..1]);
     config.timers.silence = Duration::from_secs(2);
     let leader = Cluster::start(config).await.unwrap();
-    for (place, temporary) in all[1..].iter().zip([false, true]) {
-        let config = ClusterConfig { learner: true, temporary, ..place.config(&all[..1]) };
+    for (fixture, temporary) in all[1..].iter().zip([false, true]) {
+        let config = ClusterConfig { learner: true, temporary, ..fixture.config(&all[..1]) };
         let learner = Cluster::start(config).await.unwrap();
         if temporary {
             let refused = leader.promote_member(learner.node_id(), TIMEOUT).await;
@@ -373,7 +379,7 @@ async fn a_temporary_node_that_disappears_is_removed_and_another_learner_is_not(
         learner.shutdown().await;
     }
     let names = || leader.status().members.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
-    eventually("it is no member any more", || (names().len() == 2).then_some(())).await;
+    eventually("the temporary node is removed", || (names().len() == 2).then_some(())).await;
     assert_eq!(names(), [all[0].name.clone(), all[1].name.clone()]);
     leader.shutdown().await;
 }

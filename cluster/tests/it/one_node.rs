@@ -1,4 +1,4 @@
-//! A cluster of one: everything but the peers.
+//! Tests of a single-node cluster.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use gogate_cluster::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{TIMEOUT, has, places, register};
+use crate::harness::{TIMEOUT, fixtures, has, register};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_one_agrees_with_itself_and_remembers() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn a_single_node_commits_writes_and_retains_them_across_a_restart() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     assert_eq!(node.node_id(), 1);
     let mut changes = node.changes();
     let instance = register(&node, "a").await;
@@ -26,24 +26,24 @@ async fn a_cluster_of_one_agrees_with_itself_and_remembers() {
     node.shutdown().await;
     assert!(changes.next().await.is_none());
 
-    let again = places[0].start(&places).await.unwrap();
+    let again = fixtures[0].start(&fixtures).await.unwrap();
     assert!(has(&again, "a"), "its last known state is readable at once");
     register(&again, "b").await;
     again.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_in_use_or_of_another_cluster_is_refused() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn a_directory_in_use_or_of_another_cluster_is_refused() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     let elsewhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let config = places[0].config_on(elsewhere, &places);
+    let config = fixtures[0].config_on(elsewhere, &fixtures);
     match gogate_cluster::Cluster::start(config).await {
         Err(StartError::DataDir { problem, .. }) => assert!(problem.contains("another gogate"), "{problem}"),
         other => panic!("the folder is in use: {:?}", other.err()),
     }
     node.shutdown().await;
-    let mut config = places[0].config(&places);
+    let mut config = fixtures[0].config(&fixtures);
     config.cluster_name = "other".to_owned();
     match gogate_cluster::Cluster::start(config).await {
         Err(StartError::DataDir { problem, .. }) => assert!(problem.contains("demo"), "{problem}"),
@@ -52,9 +52,9 @@ async fn a_folder_in_use_or_of_another_cluster_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_share_entries() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn concurrent_writes_are_batched_into_shared_log_entries() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     register(&node, "first").await;
     let before = node.status().applied;
     let writers = (0..500).map(|writer| {
@@ -72,22 +72,22 @@ async fn many_writers_share_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proposal_without_time_is_not_done_or_unknown() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
+async fn a_proposal_with_a_zero_timeout_fails() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     let reply = node.propose(Command::Deregister { id: "a".into() }, Duration::ZERO).await;
     assert!(reply.is_err(), "{reply:?}");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_connection_of_a_peer_that_vanished_is_given_up() {
-    let places = places(1);
-    let node = places[0].start(&places).await.unwrap();
-    let mut vanished = tokio::net::TcpStream::connect(&places[0].address).await.unwrap();
-    // The preface and an empty SETTINGS (RFC 9113, 3.4), and never a response to a ping.
+async fn the_connection_of_an_unresponsive_peer_is_closed() {
+    let fixtures = fixtures(1);
+    let node = fixtures[0].start(&fixtures).await.unwrap();
+    let mut vanished = tokio::net::TcpStream::connect(&fixtures[0].address).await.unwrap();
+    // Send the HTTP/2 preface and an empty SETTINGS frame (RFC 9113, 3.4), and then ignore all pings.
     vanished.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     let ended = tokio::time::timeout(TIMEOUT, vanished.read_to_end(&mut Vec::new())).await;
-    assert!(ended.is_ok(), "it is open after {TIMEOUT:?}");
+    assert!(ended.is_ok(), "the connection is still open after {TIMEOUT:?}");
     node.shutdown().await;
 }

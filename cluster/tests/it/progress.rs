@@ -1,4 +1,4 @@
-//! A majority that can communicate makes progress, and a node that cannot write reports it (P10).
+//! A majority that can communicate makes progress, and a node that cannot write reports it.
 
 use std::{net::TcpListener, time::Duration};
 
@@ -12,27 +12,27 @@ use tokio::{
 };
 
 use crate::harness::{
-    Gate, Place, TIMEOUT, eventually, has, leader, places, register, registration, shutdown_all,
+    Gate, NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, registration, shutdown_all,
 };
 
 /// Starts nodes that are reached only through `addresses`.
-async fn start_behind(places: &[Place], addresses: &[String]) -> Vec<Cluster> {
-    let start = |(place, address): (&Place, &String)| {
-        let config = place.config(places);
+async fn start_behind(fixtures: &[NodeFixture], addresses: &[String]) -> Vec<Cluster> {
+    let start = |(fixture, address): (&NodeFixture, &String)| {
+        let config = fixture.config(fixtures);
         Cluster::start(ClusterConfig { advertise: address.clone(), peers: addresses.to_vec(), ..config })
     };
-    let nodes = try_join_all(places.iter().zip(addresses).map(start)).await.unwrap();
+    let nodes = try_join_all(fixtures.iter().zip(addresses).map(start)).await.unwrap();
     register(&nodes[0], "first").await;
     nodes
 }
 
-async fn start_behind_gates(places: &[Place]) -> (Vec<Cluster>, Vec<Gate>) {
+async fn start_behind_gates(fixtures: &[NodeFixture]) -> (Vec<Cluster>, Vec<Gate>) {
     let mut gates = Vec::new();
-    for place in places {
-        gates.push(Gate::before(place.address.clone()).await);
+    for fixture in fixtures {
+        gates.push(Gate::before(fixture.address.clone()).await);
     }
     let addresses: Vec<_> = gates.iter().map(|gate| gate.address.clone()).collect();
-    (start_behind(places, &addresses).await, gates)
+    (start_behind(fixtures, &addresses).await, gates)
 }
 
 /// Forwards connections to `target`, and delays the bytes of each direction by `delay`.
@@ -71,14 +71,14 @@ async fn copy_delayed(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
-    let places = places(3);
+    let fixtures = fixtures(3);
     let (mut links, mut addresses) = (JoinSet::new(), Vec::new());
-    for place in &places {
+    for fixture in &fixtures {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         addresses.push(listener.local_addr().unwrap().to_string());
-        links.spawn(long_link(listener, place.address.clone(), Duration::from_millis(150)));
+        links.spawn(long_link(listener, fixture.address.clone(), Duration::from_millis(150)));
     }
-    let mut nodes = start_behind(&places, &addresses).await;
+    let mut nodes = start_behind(&fixtures, &addresses).await;
     nodes.remove(leader(&nodes).await).shutdown().await;
     register(&nodes[0], "after").await;
     nodes[1].linearizable(TIMEOUT).await.unwrap();
@@ -88,8 +88,8 @@ async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_steps_down_and_reports_that_writes_are_impossible() {
-    let places = places(3);
-    let (nodes, gates) = start_behind_gates(&places).await;
+    let fixtures = fixtures(3);
+    let (nodes, gates) = start_behind_gates(&fixtures).await;
     let old = &nodes[leader(&nodes).await];
     gates.iter().for_each(Gate::shut);
     eventually("no node leads, and all report it", || {
@@ -104,8 +104,8 @@ async fn a_leader_without_a_majority_steps_down_and_reports_that_writes_are_impo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_write_although_a_firewall_blocks_calls_to_the_leader() {
-    let places = places(3);
-    let (nodes, gates) = start_behind_gates(&places).await;
+    let fixtures = fixtures(3);
+    let (nodes, gates) = start_behind_gates(&fixtures).await;
     let blocked = leader(&nodes).await;
     gates[blocked].shut();
     for follower in (0..3).filter(|node| *node != blocked) {

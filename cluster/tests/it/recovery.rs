@@ -1,13 +1,13 @@
-//! A majority is gone for good: one disk makes a new group.
+//! Tests of recovering a cluster from one disk after the permanent loss of its majority.
 
 use gogate_cluster::{Cluster, state::Command, storage::DataDir};
 
-use crate::harness::{TIMEOUT, eventually, has, leader, places, register, shutdown_all, start_all};
+use crate::harness::{TIMEOUT, eventually, fixtures, has, leader, register, shutdown_all, start_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_disk_leads_on_under_another_uuid_and_lets_new_nodes_in() {
-    let places = places(3);
-    let nodes = start_all(&places).await;
+async fn a_recovered_node_forms_a_cluster_with_a_new_uuid_and_admits_nodes() {
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
     leader(&nodes).await;
     for at in 0..20 {
         register(&nodes[at % 3], &format!("i{at}")).await;
@@ -17,26 +17,26 @@ async fn one_disk_leads_on_under_another_uuid_and_lets_new_nodes_in() {
     }
     let uuid = nodes[0].status().cluster_uuid;
     let id = nodes[0].node_id();
-    let folder = places[0].data_dir();
-    let in_use = gogate_cluster::survivor(&folder).unwrap_err().to_string();
+    let directory = fixtures[0].data_dir();
+    let in_use = gogate_cluster::survivor(&directory).unwrap_err().to_string();
     assert!(in_use.contains("another gogate is using this folder"), "{in_use}");
     shutdown_all(nodes).await;
 
-    let nobody = gogate_cluster::survivor(&folder.join("nowhere")).unwrap_err().to_string();
-    assert!(nobody.contains("no node has its data here") && !folder.join("nowhere").exists(), "{nobody}");
-    let survivor = gogate_cluster::survivor(&folder).unwrap();
+    let nobody = gogate_cluster::survivor(&directory.join("nowhere")).unwrap_err().to_string();
+    assert!(nobody.contains("no node has its data here") && !directory.join("nowhere").exists(), "{nobody}");
+    let survivor = gogate_cluster::survivor(&directory).unwrap();
     assert_eq!((survivor.node, survivor.instances, survivor.others.len()), (id, 20, 2));
     assert_eq!(survivor.cluster_uuid, uuid);
-    let recovered = gogate_cluster::recover(&folder).unwrap();
+    let recovered = gogate_cluster::recover(&directory).unwrap();
     assert_ne!(recovered.cluster_uuid, uuid);
-    let again = gogate_cluster::recover(&folder).unwrap_err().to_string();
+    let again = gogate_cluster::recover(&directory).unwrap_err().to_string();
     assert!(again.contains("the only member"), "{again}");
 
-    // One of the old ones is still there, with its disk: neither speaks to the other.
-    let old = places[1].start(&places).await.unwrap();
-    let node = places[0].start(&places).await.unwrap();
+    // A member of the old cluster still runs with its old disk. The two clusters must not communicate.
+    let old = fixtures[1].start(&fixtures).await.unwrap();
+    let node = fixtures[0].start(&fixtures).await.unwrap();
     let next = register(&node, "after").await.epoch;
-    assert!(next > 1_000_000_000, "the others may have gone further: {next}");
+    assert!(next > 1_000_000_000, "the index must exceed any of the old cluster: {next}");
     assert!((0..20).all(|at| has(&node, &format!("i{at}"))));
     assert_eq!(node.status().members.len(), 1);
     assert_eq!(node.status().cluster_uuid, recovered.cluster_uuid);
@@ -46,15 +46,15 @@ async fn one_disk_leads_on_under_another_uuid_and_lets_new_nodes_in() {
     assert!(write.is_err(), "{write:?}");
     old.shutdown().await;
 
-    // With empty disks the others come back, as new nodes.
-    places[1].wipe();
-    places[2].wipe();
-    let (second, third) = tokio::join!(places[1].start(&places), places[2].start(&places));
+    // With wiped disks, the other nodes rejoin under new ids.
+    fixtures[1].wipe();
+    fixtures[2].wipe();
+    let (second, third) = tokio::join!(fixtures[1].start(&fixtures), fixtures[2].start(&fixtures));
     let nodes = vec![node, second.unwrap(), third.unwrap()];
     let mut ids: Vec<_> = nodes[1..].iter().map(Cluster::node_id).collect();
     ids.sort_unstable();
     assert_eq!(ids, [4, 5]);
-    eventually("all vote and have all", || {
+    eventually("all nodes vote and have all writes", || {
         let voters = nodes[0].status().members.iter().filter(|member| member.voter).count();
         let all = nodes.iter().all(|node| has(node, "i0") && has(node, "after"));
         (voters == 3 && all).then_some(())
@@ -72,31 +72,34 @@ async fn one_disk_leads_on_under_another_uuid_and_lets_new_nodes_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_that_was_cut_short_is_finished_by_the_same_call() {
-    let places = places(3);
-    let nodes = start_all(&places).await;
+async fn an_interrupted_recovery_can_be_repeated() {
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
     leader(&nodes).await;
     register(&nodes[0], "a").await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
     shutdown_all(nodes).await;
-    let folder = places[2].data_dir();
-    // It died after its first step.
-    let mut dir = DataDir::open_existing(&folder).unwrap();
+    let directory = fixtures[2].data_dir();
+    // Simulate a recovery that crashed after changing the cluster's UUID.
+    let mut dir = DataDir::open_existing(&directory).unwrap();
     let mut identity = dir.identity.clone();
     identity.cluster_uuid = Some("5eed".to_owned());
     dir.save_identity(identity).unwrap();
     drop(dir);
-    let old = places[0].start(&places).await.unwrap();
-    let alone = places[2].start(&places).await.unwrap();
-    assert!(has(&alone, "a"), "it shows what it knows");
-    assert!(alone.linearizable(std::time::Duration::from_millis(800)).await.is_err(), "and leads nothing");
+    let old = fixtures[0].start(&fixtures).await.unwrap();
+    let alone = fixtures[2].start(&fixtures).await.unwrap();
+    assert!(has(&alone, "a"), "the node serves its last known state");
+    assert!(
+        alone.linearizable(std::time::Duration::from_millis(800)).await.is_err(),
+        "the node has no quorum"
+    );
     shutdown_all(vec![alone, old]).await;
 
-    gogate_cluster::recover(&folder).unwrap();
-    let dir = DataDir::open_existing(&folder).unwrap();
+    gogate_cluster::recover(&directory).unwrap();
+    let dir = DataDir::open_existing(&directory).unwrap();
     assert!(dir.log.indexes().is_empty(), "its snapshot covers the log");
     drop(dir);
-    let node = places[2].start(&places).await.unwrap();
+    let node = fixtures[2].start(&fixtures).await.unwrap();
     register(&node, "b").await;
     assert!(has(&node, "a"));
     node.shutdown().await;

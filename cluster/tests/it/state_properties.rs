@@ -1,8 +1,8 @@
-//! The replicated state under generated sequences of commands, beside a model that knows the real time.
+//! Property tests that compare the state machine with a model that knows the real time.
 //!
-//! Two replicas with one log hold equal bytes, though one of them is started from a snapshot again and again; a snapshot
-//! and the rest of the log make what the whole log makes; the invariants hold after every step; and nothing
-//! expires early (P6), whatever the leaders do.
+//! Two replicas with the same log stay identical, although one is repeatedly restarted from a snapshot. A
+//! snapshot plus the remaining log gives the same state as the whole log. The invariants hold after every
+//! step, and no instance expires early, regardless of leader changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -19,17 +19,17 @@ use gogate_cluster::{
 };
 use proptest::{collection::vec, option, prelude::*};
 
-/// What happens, as the world sees it. Small ranges, so that things meet.
+/// A generated event. Ids come from small ranges, so that events often affect the same object.
 #[derive(Debug, Clone)]
 enum Event {
     Wait {
         ms: u64,
     },
     Tick,
-    /// A tick that is stamped and never agreed on.
+    /// The leader creates a tick that is never committed.
     LoseTick,
-    /// Another leader; the heartbeats that the old one gathered may be sent to it again.
-    Lead {
+    /// A new leader takes over. The pending heartbeats are either resent to it or lost.
+    ChangeLeader {
         keeps_heartbeats: bool,
     },
     Register {
@@ -40,7 +40,7 @@ enum Event {
     Deregister {
         id: u8,
     },
-    /// An instance is held back, or is not any more.
+    /// An operator disables an instance.
     Hold {
         id: u8,
         for_ms: Option<u64>,
@@ -48,7 +48,7 @@ enum Event {
     Release {
         id: u8,
     },
-    /// A heartbeat is heard; of an earlier life, if `stale`.
+    /// A heartbeat arrives. If it is `stale`, it comes from the previous registration.
     Heartbeat {
         id: u8,
         stale: bool,
@@ -57,7 +57,7 @@ enum Event {
         expected: Option<u64>,
         content: u8,
     },
-    /// A part of a document whose two parts are both there, or not.
+    /// One of the two chunks of a document is uploaded.
     Store {
         upload: u64,
         part: u32,
@@ -68,12 +68,12 @@ enum Event {
     Rollback {
         to: u64,
     },
-    /// The nodes have said whether they can run what is staged; or what was, if `late`.
+    /// The staged document is activated or refused. If `late`, the decision names the already active version.
     Decide {
         ready: bool,
         late: bool,
     },
-    /// A registration that is sent again under its key.
+    /// A registration with an idempotency key, which may be a retry.
     Repeat {
         key: u8,
         id: u8,
@@ -85,15 +85,15 @@ enum Event {
     Retire {
         node: NodeId,
     },
-    /// Nothing but ticks, until what nobody goes on with is forgotten.
+    /// A series of ticks, which lets abandoned uploads and restores expire.
     Idle {
         ticks: usize,
     },
-    /// A part of a backup: the one that comes next, or one `off` from it.
+    /// A restore step whose number is `off` away from the expected number.
     Restore {
         restore: u64,
         off: i64,
-        brings: Brings,
+        payload: RestorePayload,
     },
     Raise {
         to: u8,
@@ -102,32 +102,33 @@ enum Event {
     Restart,
 }
 
-/// What a part of a backup brings.
+/// The payload of a generated restore step.
 #[derive(Debug, Clone)]
-enum Brings {
+enum RestorePayload {
     Begin {
         force: bool,
     },
-    /// Instance, epoch, time to live.
+    /// The id, epoch and TTL of each instance.
     Instances(Vec<(u8, u64, u64)>),
-    /// Of the version so many numbers after the last one; 0: more of its content.
+    /// A document version that is `gap` above the previous one. A gap of 0 appends to the previous version.
     Document {
         gap: u64,
     },
-    /// Whether it says truly how much there must be, and the index at which all stood.
+    /// The final step. `whole` selects whether its counts are correct, and `index` is the backup's change
+    /// index.
     Finish {
         whole: bool,
         index: u64,
     },
 }
 
-fn brings() -> impl Strategy<Value = Brings> {
+fn payload() -> impl Strategy<Value = RestorePayload> {
     let ttl_ms = prop_oneof![Just(0), 1..8000u64];
     prop_oneof![
-        2 => any::<bool>().prop_map(|force| Brings::Begin { force }),
-        2 => vec((0..6u8, 1..200u64, ttl_ms), 0..3).prop_map(Brings::Instances),
-        2 => (0..3u64).prop_map(|gap| Brings::Document { gap }),
-        2 => (prop::bool::weighted(0.8), 0..200u64).prop_map(|(whole, index)| Brings::Finish { whole, index }),
+        2 => any::<bool>().prop_map(|force| RestorePayload::Begin { force }),
+        2 => vec((0..6u8, 1..200u64, ttl_ms), 0..3).prop_map(RestorePayload::Instances),
+        2 => (0..3u64).prop_map(|gap| RestorePayload::Document { gap }),
+        2 => (prop::bool::weighted(0.8), 0..200u64).prop_map(|(whole, index)| RestorePayload::Finish { whole, index }),
     ]
 }
 
@@ -136,7 +137,7 @@ fn event() -> impl Strategy<Value = Event> {
         6 => (0..3500u64).prop_map(|ms| Event::Wait { ms }),
         6 => Just(Event::Tick),
         1 => Just(Event::LoseTick),
-        1 => any::<bool>().prop_map(|keeps_heartbeats| Event::Lead { keeps_heartbeats }),
+        1 => any::<bool>().prop_map(|keeps_heartbeats| Event::ChangeLeader { keeps_heartbeats }),
         4 => (0..6u8, 0..3u8, prop_oneof![Just(0), 1..8000u64])
             .prop_map(|(id, name, ttl_ms)| Event::Register { id, name, ttl_ms }),
         1 => (0..6u8).prop_map(|id| Event::Deregister { id }),
@@ -152,36 +153,36 @@ fn event() -> impl Strategy<Value = Event> {
         2 => (0..8u64, option::of(0..4u64)).prop_map(|(incarnation, id)| Event::Admit { incarnation, id }),
         1 => (0..6u64).prop_map(|node| Event::Retire { node }),
         1 => prop_oneof![9 => 1..40usize, 1 => Just(310)].prop_map(|ticks| Event::Idle { ticks }),
-        8 => (0..2u64, prop_oneof![8 => Just(0i64), 1 => Just(-1), 1 => Just(1)], brings())
-            .prop_map(|(restore, off, brings)| Event::Restore { restore, off, brings }),
+        8 => (0..2u64, prop_oneof![8 => Just(0i64), 1 => Just(-1), 1 => Just(1)], payload())
+            .prop_map(|(restore, off, payload)| Event::Restore { restore, off, payload }),
         1 => (OLDEST..=FORMAT).prop_map(|to| Event::Raise { to }),
         2 => Just(Event::Restart),
     ]
 }
 
-/// A life as the world knows it.
+/// The model of one registration.
 #[derive(Debug, Clone)]
-struct Life {
+struct ModelInstance {
     epoch: u64,
     ttl_ms: u64,
-    heard_ms: u64,
-    /// What the state said last, to see that its clock never goes back.
+    received_ms: u64,
+    /// The remaining TTL at the previous step, used to check that the log clock never goes backwards.
     expires_in_ms: Option<u64>,
-    /// The registrar that it is from, if it is from one, and the bytes of its texts.
+    /// The registrar whose quota the instance counts towards, if any.
     registrar: Option<u8>,
     bytes: u64,
 }
 
-/// The world: real time, the leader's clock, what is on its way, and what must be true.
+/// The reference model, with the real time, the pending heartbeats and the expected state.
 #[derive(Default)]
-struct World {
+struct Model {
     now_ms: u64,
     ticked_ms: Option<u64>,
-    /// Instance, epoch, when it was heard.
+    /// The instance id, epoch and arrival time of each heartbeat that waits for a tick.
     pending: Vec<(u8, u64, u64)>,
-    lives: BTreeMap<u8, Life>,
+    registrations: BTreeMap<u8, ModelInstance>,
     epochs: BTreeMap<u8, Vec<u64>>,
-    /// Who is held back, and until when on the log clock.
+    /// The disabled instances, with the expiry of each hold on the log clock.
     held: BTreeMap<u8, Option<u64>>,
     admitted: BTreeMap<NodeId, u64>,
     retired: BTreeSet<NodeId>,
@@ -189,27 +190,27 @@ struct World {
     clock_ms: u64,
     index: u64,
     format: u8,
-    /// The document's current version, those that are kept, the staged one, and the last number given.
+    /// The active version of the document.
     version: u64,
     versions: Vec<u64>,
     staged: Option<u64>,
     last_version: u64,
-    /// The last that were refused, and why.
+    /// The most recently refused versions, with their reasons.
     refused: VecDeque<(u64, &'static str)>,
-    /// The parts that are stored, and since when on the log clock.
+    /// The chunks of each upload, and the log time of its last chunk.
     stored: BTreeMap<u64, (BTreeSet<u32>, u64)>,
-    /// The backup that comes in, and how the last one ended.
-    gathered: Option<Gathered>,
+    /// The restore in progress.
+    gathered: Option<PendingRestore>,
     restored: Option<(u64, u64)>,
-    /// What was registered under a key.
+    /// The instances that were registered with an idempotency key.
     kept: BTreeSet<u8>,
-    /// The outcome under a key, and for which instance.
+    /// The instance and the first outcome for each idempotency key.
     replies: BTreeMap<u8, (u8, Outcome)>,
 }
 
-/// What came of a backup.
+/// The data that an unfinished restore has received so far.
 #[derive(Debug, Clone)]
-struct Gathered {
+struct PendingRestore {
     restore: u64,
     next: u64,
     began_ms: u64,
@@ -218,17 +219,17 @@ struct Gathered {
     versions: Vec<u64>,
 }
 
-/// As they are in `state::{config, restore, uploads}`.
+/// These limits mirror private constants in `state::{config, restore, uploads}`.
 const REFUSED_MAX: usize = 16;
-const RESTORE_FORGOTTEN_MS: u64 = 10 * 60 * 1000;
-const UPLOAD_FORGOTTEN_MS: u64 = 60_000;
+const RESTORE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
+const UPLOAD_TTL_MS: u64 = 60_000;
 
-/// The next multiple.
-fn beyond(number: u64, step: u64) -> u64 {
+/// Returns the smallest multiple of `step` that is greater than `number`.
+fn next_multiple(number: u64, step: u64) -> u64 {
     (number / step + 1) * step
 }
 
-/// What a registrar may have.
+/// The quota of each registrar.
 const REGISTRAR_INSTANCES_MAX: u64 = 2;
 const REGISTRAR_BYTES_MAX: u64 = 60;
 
@@ -255,8 +256,8 @@ fn text_bytes(ttl_ms: u64) -> u64 {
     ("i0".len() + "s0".len() + "10.0.0.1:80".len()) as u64 + ttl_ms % 40
 }
 
-impl World {
-    /// The command that the leader makes of an event, with its time since its last tick.
+impl Model {
+    /// Converts an event to the command that the leader proposes, and the time since its last tick.
     fn command(&mut self, event: &Event) -> Option<(Command, u64)> {
         let since_tick_ms = self.ticked_ms.map_or(0, |ticked_ms| self.now_ms - ticked_ms);
         let command = match *event {
@@ -268,7 +269,7 @@ impl World {
                 self.ticked_ms = Some(self.now_ms);
                 return None;
             }
-            Event::Lead { keeps_heartbeats } => {
+            Event::ChangeLeader { keeps_heartbeats } => {
                 self.ticked_ms = None;
                 if !keeps_heartbeats {
                     self.pending.clear();
@@ -284,10 +285,10 @@ impl World {
             }
             Event::Tick => {
                 self.ticked_ms = Some(self.now_ms);
-                let heartbeats = self.pending.iter().map(|(number, epoch, heard_ms)| Heartbeat {
+                let heartbeats = self.pending.iter().map(|(number, epoch, received_ms)| Heartbeat {
                     id: id(*number),
                     epoch: *epoch,
-                    age_ms: self.now_ms - heard_ms,
+                    age_ms: self.now_ms - received_ms,
                 });
                 Command::Tick { elapsed_ms: since_tick_ms, heartbeats: heartbeats.collect() }
             }
@@ -307,7 +308,7 @@ impl World {
                 }
             }
             Event::Deregister { id: number } => Command::Deregister { id: id(number) },
-            // They are proposed in their format only.
+            // Holds cannot be proposed before format 6.
             Event::Hold { .. } | Event::Release { .. } if self.format < 6 => return None,
             Event::Hold { id: number, for_ms } => {
                 Command::HoldBack { id: id(number), reason: HoldReason::Disabled, for_ms, at_ms: self.now_ms }
@@ -361,8 +362,8 @@ impl World {
                 Command::AdmitNode(NewNode { name: format!("n{incarnation}"), incarnation, id })
             }
             Event::Retire { node } => Command::RetireNode { node },
-            Event::Restore { restore, off, ref brings } => {
-                let (part, step) = self.restore_step(restore, off, brings);
+            Event::Restore { restore, off, ref payload } => {
+                let (part, step) = self.restore_step(restore, off, payload);
                 Command::Restore { restore, part, step }
             }
             Event::Raise { to } => Command::RaiseFormat { to },
@@ -371,39 +372,41 @@ impl World {
         Some((command, since_tick_ms))
     }
 
-    /// As soon as they may be proposed, two of three services are registered by somebody who may have only so much.
+    /// Returns the registrar of a service. From format 5 on, two of the three services have one.
     fn registrar(&self, name: u8) -> Option<u8> {
         Some(name).filter(|name| *name < 2 && self.format >= 5)
     }
 
-    /// Why a registrar may not register this. What is its own, or nobody's, it may always renew as it is.
-    fn over_the_bounds(&self, number: u8, registrar: u8, bytes: u64) -> Option<Refusal> {
-        let others = self.lives.iter().filter(|(other, _)| **other != number).map(|(_, life)| life);
-        let others: Vec<_> = others.filter(|life| life.registrar == Some(registrar)).collect();
-        let bytes_of_others: u64 = others.iter().map(|life| life.bytes).sum();
-        let renewed = self.lives.get(&number);
-        let renewed = renewed.filter(|life| life.registrar.is_none_or(|known| known == registrar));
+    /// Returns the expected quota refusal. A registrar may always renew an unchanged instance that is its own
+    /// or has no registrar.
+    fn quota_refusal(&self, number: u8, registrar: u8, bytes: u64) -> Option<Refusal> {
+        let others =
+            self.registrations.iter().filter(|(other, _)| **other != number).map(|(_, modelled)| modelled);
+        let others: Vec<_> = others.filter(|modelled| modelled.registrar == Some(registrar)).collect();
+        let bytes_of_others: u64 = others.iter().map(|modelled| modelled.bytes).sum();
+        let renewed = self.registrations.get(&number);
+        let renewed = renewed.filter(|modelled| modelled.registrar.is_none_or(|known| known == registrar));
         let name: Arc<str> = format!("r{registrar}").into();
         if renewed.is_none() && others.len() as u64 >= REGISTRAR_INSTANCES_MAX {
             return Some(Refusal::TooManyInstances { registrar: name, max: REGISTRAR_INSTANCES_MAX });
         }
-        let grows = renewed.is_none_or(|life| life.bytes < bytes);
+        let grows = renewed.is_none_or(|modelled| modelled.bytes < bytes);
         (grows && bytes_of_others + bytes > REGISTRAR_BYTES_MAX)
             .then_some(Refusal::TooManyBytes { registrar: name, max: REGISTRAR_BYTES_MAX })
     }
 
-    fn gathered(&mut self, restore: u64) -> Option<&mut Gathered> {
+    fn gathered(&mut self, restore: u64) -> Option<&mut PendingRestore> {
         self.gathered.as_mut().filter(|gathered| gathered.restore == restore)
     }
 
-    /// The number of the part, and the step.
-    fn restore_step(&mut self, restore: u64, off: i64, brings: &Brings) -> (u64, RestoreStep) {
+    /// Builds a restore step and returns it with its number.
+    fn restore_step(&mut self, restore: u64, off: i64, payload: &RestorePayload) -> (u64, RestoreStep) {
         let gathered = self.gathered(restore);
         let next = gathered.as_ref().map_or(1, |gathered| gathered.next);
         let part = next.saturating_add_signed(off);
-        let step = match brings {
-            Brings::Begin { force } => return (0, RestoreStep::Begin { force: *force }),
-            Brings::Instances(instances) => {
+        let step = match payload {
+            RestorePayload::Begin { force } => return (0, RestoreStep::Begin { force: *force }),
+            RestorePayload::Instances(instances) => {
                 let instance = |(number, epoch, ttl_ms): &(u8, u64, u64)| Instance {
                     id: id(*number),
                     name: "restored".into(),
@@ -417,14 +420,14 @@ impl World {
                 };
                 RestoreStep::Instances(instances.iter().map(instance).collect())
             }
-            Brings::Document { gap } => RestoreStep::Document(Version {
+            RestorePayload::Document { gap } => RestoreStep::Document(Version {
                 version: next_version(gathered.as_deref(), *gap),
                 content: "restored".into(),
                 sha256: String::new(),
                 by: "a test".to_owned(),
                 at_ms: 0,
             }),
-            Brings::Finish { whole, index } => {
+            RestorePayload::Finish { whole, index } => {
                 let counts = gathered.map_or((0, 0), |all| (all.instances.len(), all.versions.len()));
                 let (instances, versions) = (counts.0 as u64 + u64::from(!whole), counts.1 as u64);
                 RestoreStep::Finish { instances, versions, index: *index }
@@ -433,17 +436,17 @@ impl World {
         (part, step)
     }
 
-    /// What the world learns from an outcome, and whether it is a possible one.
-    fn judge(&mut self, event: &Event, since_tick_ms: u64, outcome: &Outcome, changes: &[Change]) {
+    /// Asserts that the model allows `outcome`, and updates the model.
+    fn check_outcome(&mut self, event: &Event, since_tick_ms: u64, outcome: &Outcome, changes: &[Change]) {
         let now_ms = self.clock_ms + since_tick_ms.min(ELAPSED_MS_MAX);
         for change in changes.iter().filter(|change| change.kind != ChangeKind::Reset) {
             self.index += 1;
             assert_eq!(change.index, self.index, "changes are numbered without gaps");
         }
         match (event, outcome) {
-            (Event::Tick, Outcome::Ticked) => self.judge_tick(since_tick_ms, changes),
-            (Event::Restore { restore, off, brings }, outcome) => {
-                self.judge_restore(*restore, *off, brings, now_ms, outcome, changes);
+            (Event::Tick, Outcome::Ticked) => self.check_tick(since_tick_ms, changes),
+            (Event::Restore { restore, off, payload }, outcome) => {
+                self.check_restore(*restore, *off, payload, now_ms, outcome, changes);
             }
             (Event::Retire { node }, Outcome::Retired { node: retired }) => {
                 assert_eq!(node, retired);
@@ -459,47 +462,47 @@ impl World {
                 if self.format >= 6 {
                     self.index = self.index.max(1);
                 }
-                assert_eq!(*format, self.format, "it never falls");
+                assert_eq!(*format, self.format, "the format never decreases");
             }
             (Event::Register { id, name, ttl_ms }, Outcome::Refused(refusal)) => {
-                let registrar = self.registrar(*name).expect("others have no bounds");
-                let expected = self.over_the_bounds(*id, registrar, text_bytes(*ttl_ms));
+                let registrar = self.registrar(*name).expect("only a registrar has a quota");
+                let expected = self.quota_refusal(*id, registrar, text_bytes(*ttl_ms));
                 assert_eq!(Some(refusal), expected.as_ref());
             }
             (Event::Register { id, name, ttl_ms }, Outcome::Registered { instance, created, .. }) => {
                 let (registrar, bytes) = (self.registrar(*name), text_bytes(*ttl_ms));
-                let refusal = registrar.and_then(|registrar| self.over_the_bounds(*id, registrar, bytes));
+                let refusal = registrar.and_then(|registrar| self.quota_refusal(*id, registrar, bytes));
                 assert_eq!(refusal, None);
                 assert_eq!(
                     instance.epoch, changes[0].index,
-                    "a life is named after the index at which it begins"
+                    "the epoch is the change index of the registration"
                 );
-                let life = Life {
+                let modelled = ModelInstance {
                     epoch: instance.epoch,
                     ttl_ms: *ttl_ms,
-                    heard_ms: self.now_ms,
+                    received_ms: self.now_ms,
                     expires_in_ms: None,
                     registrar,
                     bytes,
                 };
-                assert_eq!(self.lives.insert(*id, life).is_none(), *created);
+                assert_eq!(self.registrations.insert(*id, modelled).is_none(), *created);
                 self.epochs.entry(*id).or_default().push(instance.epoch);
             }
             (Event::Deregister { id }, Outcome::Deregistered { index }) => {
                 assert_eq!(*index, self.index);
-                assert!(self.lives.remove(id).is_some());
+                assert!(self.registrations.remove(id).is_some());
             }
-            (Event::Deregister { id }, Outcome::Refused(_)) => assert!(!self.lives.contains_key(id)),
+            (Event::Deregister { id }, Outcome::Refused(_)) => assert!(!self.registrations.contains_key(id)),
             (Event::Hold { id, for_ms }, Outcome::Held { .. }) => {
-                assert!(self.lives.contains_key(id));
+                assert!(self.registrations.contains_key(id));
                 self.held.insert(*id, for_ms.map(|for_ms| now_ms + for_ms));
             }
             (Event::Release { id }, Outcome::Held { .. }) => {
-                assert!(self.held.remove(id).is_some() || self.lives.contains_key(id));
+                assert!(self.held.remove(id).is_some() || self.registrations.contains_key(id));
             }
-            (Event::Hold { id, .. }, Outcome::Refused(_)) => assert!(!self.lives.contains_key(id)),
+            (Event::Hold { id, .. }, Outcome::Refused(_)) => assert!(!self.registrations.contains_key(id)),
             (Event::Release { id }, Outcome::Refused(_)) => {
-                assert!(!self.held.contains_key(id) && !self.lives.contains_key(id));
+                assert!(!self.held.contains_key(id) && !self.registrations.contains_key(id));
             }
             (Event::Store { upload, part }, Outcome::Stored) => {
                 let stored = self.stored.entry(*upload).or_default();
@@ -547,10 +550,10 @@ impl World {
             }
             (Event::Decide { late, .. }, Outcome::Refused(_)) => assert!(*late || self.staged.is_none()),
             (Event::Repeat { key, id }, outcome) => match self.replies.get(key) {
-                Some((of, reply)) if of == id => assert_eq!(outcome, reply, "it is answered alike"),
+                Some((of, reply)) if of == id => assert_eq!(outcome, reply, "a retry gets the first outcome"),
                 Some(_) => assert_eq!(*outcome, Outcome::Refused(Refusal::KeyReused)),
                 None => {
-                    assert!(!changes.is_empty(), "it is done the first time");
+                    assert!(!changes.is_empty(), "the first attempt is executed");
                     self.replies.insert(*key, (*id, outcome.clone()));
                     self.kept.insert(*id);
                 }
@@ -582,32 +585,38 @@ impl World {
         }
     }
 
-    /// Why a backup may not take this world's place unasked.
-    fn occupied(&self) -> Option<Outcome> {
-        let instances = (self.lives.len() + self.kept.len()) as u64;
+    /// Returns the expected refusal of a restore without `force`, if the model is not empty.
+    fn refusal_if_not_empty(&self) -> Option<Outcome> {
+        let instances = (self.registrations.len() + self.kept.len()) as u64;
         let version = self.staged.unwrap_or(self.version);
         (instances > 0 || version > 0).then_some(Outcome::Refused(Refusal::NotEmpty { instances, version }))
     }
 
-    fn judge_restore(
+    fn check_restore(
         &mut self,
         restore: u64,
         off: i64,
-        brings: &Brings,
+        payload: &RestorePayload,
         now_ms: u64,
         outcome: &Outcome,
         changes: &[Change],
     ) {
         let lost = Outcome::Refused(Refusal::RestoreLost);
-        let occupied = self.occupied();
-        let expected = if let Brings::Begin { force } = *brings {
-            match occupied.filter(|_| !force) {
+        let refusal_if_not_empty = self.refusal_if_not_empty();
+        let expected = if let RestorePayload::Begin { force } = *payload {
+            match refusal_if_not_empty.filter(|_| !force) {
                 Some(refused) => refused,
                 None => {
                     if self.gathered(restore).is_none() {
                         let (instances, versions) = (Vec::new(), Vec::new());
-                        self.gathered =
-                            Some(Gathered { restore, next: 1, began_ms: now_ms, force, instances, versions });
+                        self.gathered = Some(PendingRestore {
+                            restore,
+                            next: 1,
+                            began_ms: now_ms,
+                            force,
+                            instances,
+                            versions,
+                        });
                     }
                     Outcome::Gathered
                 }
@@ -620,22 +629,22 @@ impl World {
                 (Some(_), ..=-1) => Outcome::Gathered,
                 (Some(gathered), 0) => {
                     gathered.next += 1;
-                    match brings {
-                        Brings::Begin { .. } => unreachable!("it came before"),
-                        Brings::Instances(instances) => {
+                    match payload {
+                        RestorePayload::Begin { .. } => unreachable!("`Begin` is handled above"),
+                        RestorePayload::Instances(instances) => {
                             gathered.instances.extend(instances);
                             Outcome::Gathered
                         }
-                        Brings::Document { gap } => {
+                        RestorePayload::Document { gap } => {
                             let version = next_version(Some(gathered), *gap);
                             if gathered.versions.last() != Some(&version) {
                                 gathered.versions.push(version);
                             }
                             Outcome::Gathered
                         }
-                        Brings::Finish { whole, index } => {
-                            let gathered = self.gathered.take().expect("it was there");
-                            match occupied.filter(|_| !gathered.force) {
+                        RestorePayload::Finish { whole, index } => {
+                            let gathered = self.gathered.take().expect("a restore is in progress");
+                            match refusal_if_not_empty.filter(|_| !gathered.force) {
                                 _ if !whole => lost,
                                 Some(refused) => refused,
                                 None => self.replace(gathered, *index, changes),
@@ -648,8 +657,8 @@ impl World {
         assert_eq!(*outcome, expected);
     }
 
-    /// The backup takes the place of all instances and documents.
-    fn replace(&mut self, gathered: Gathered, index: u64, changes: &[Change]) -> Outcome {
+    /// Replaces the model's instances and documents with those of the backup.
+    fn replace(&mut self, gathered: PendingRestore, index: u64, changes: &[Change]) -> Outcome {
         let newest = gathered.instances.iter().map(|(_, epoch, _)| *epoch).max().unwrap_or(0);
         let leaves_old = self.format >= 6;
         self.index = self.index.max(newest).max(index);
@@ -658,17 +667,17 @@ impl World {
         }
         self.index += 1;
         assert_eq!(changes, [Change { index: self.index, kind: ChangeKind::Reset }]);
-        (self.lives, self.kept) = (BTreeMap::new(), BTreeSet::new());
+        (self.registrations, self.kept) = (BTreeMap::new(), BTreeSet::new());
         for (number, epoch, ttl_ms) in gathered.instances {
-            let life = Life {
+            let modelled = ModelInstance {
                 epoch,
                 ttl_ms,
-                heard_ms: self.now_ms,
+                received_ms: self.now_ms,
                 expires_in_ms: None,
                 registrar: None,
                 bytes: ("i0".len() + "restored".len() + "10.0.0.2:80".len()) as u64,
             };
-            self.lives.insert(number, life);
+            self.registrations.insert(number, modelled);
             self.epochs.entry(number).or_default().push(epoch);
         }
         if let Some(staged) = self.staged.take() {
@@ -676,11 +685,11 @@ impl World {
         }
         self.versions = gathered.versions;
         let current = self.versions.last().copied();
-        // A number is given once.
+        // Since format 3, version numbers are never reused.
         let given = if self.format >= 3 { self.last_version } else { self.version };
         self.last_version = self.last_version.max(current.unwrap_or(0));
         if leaves_old {
-            self.last_version = beyond(self.last_version, 1_000_000);
+            self.last_version = next_multiple(self.last_version, 1_000_000);
         }
         if current.is_some_and(|current| current <= given) {
             self.last_version += 1;
@@ -688,41 +697,43 @@ impl World {
         }
         self.version = self.versions.last().copied().unwrap_or(0);
         let refused = self.refused.iter().any(|(refused, _)| *refused == self.version);
-        assert!(self.format < 3 || !refused, "what was refused is not in force");
+        assert!(self.format < 3 || !refused, "a refused version is never active");
         self.restored = Some((gathered.restore, self.index));
         Outcome::Restored { index: self.index }
     }
 
-    fn judge_tick(&mut self, elapsed_ms: u64, changes: &[Change]) {
+    fn check_tick(&mut self, elapsed_ms: u64, changes: &[Change]) {
         self.clock_ms += elapsed_ms.min(ELAPSED_MS_MAX);
         let clock_ms = self.clock_ms;
-        self.stored.retain(|_, (_, at_ms)| *at_ms + UPLOAD_FORGOTTEN_MS > clock_ms);
-        self.gathered.take_if(|gathered| gathered.began_ms + RESTORE_FORGOTTEN_MS <= clock_ms);
-        for (number, epoch, heard_ms) in std::mem::take(&mut self.pending) {
-            if let Some(life) = self.lives.get_mut(&number).filter(|life| life.epoch == epoch) {
-                life.heard_ms = life.heard_ms.max(heard_ms);
-                life.expires_in_ms = None;
+        self.stored.retain(|_, (_, at_ms)| *at_ms + UPLOAD_TTL_MS > clock_ms);
+        self.gathered.take_if(|gathered| gathered.began_ms + RESTORE_TIMEOUT_MS <= clock_ms);
+        for (number, epoch, received_ms) in std::mem::take(&mut self.pending) {
+            if let Some(modelled) =
+                self.registrations.get_mut(&number).filter(|modelled| modelled.epoch == epoch)
+            {
+                modelled.received_ms = modelled.received_ms.max(received_ms);
+                modelled.expires_in_ms = None;
             }
         }
         self.held.retain(|_, end_ms| end_ms.is_none_or(|end_ms| end_ms > clock_ms));
         for change in changes {
             let instance = match &change.kind {
                 ChangeKind::Expired(instance) => instance,
-                // A time is over, or whoever has an address that another service registered was heard from.
+                // A hold expired, or a heartbeat released an `AddressTaken` hold.
                 ChangeKind::Updated { was, now } if was.held.is_some() && was.held != now.held => continue,
                 other => panic!("a tick made {other:?}"),
             };
             let number = instance.id[1..].parse().unwrap();
-            let life = self.lives.remove(&number).expect("it lived");
-            let due_ms = life.heard_ms + life.ttl_ms;
+            let modelled = self.registrations.remove(&number).expect("the expired instance was registered");
+            let due_ms = modelled.received_ms + modelled.ttl_ms;
             assert!(self.now_ms >= due_ms, "{} expired {} ms early", instance.id, due_ms - self.now_ms);
-            assert_ne!(life.ttl_ms, 0, "it lives for ever");
+            assert_ne!(modelled.ttl_ms, 0, "an instance without a TTL expired");
         }
     }
 }
 
-/// The number of a version so many after the last that came.
-fn next_version(gathered: Option<&Gathered>, gap: u64) -> u64 {
+/// Returns the version number that is `gap` above the last one received.
+fn next_version(gathered: Option<&PendingRestore>, gap: u64) -> u64 {
     match gathered.and_then(|gathered| gathered.versions.last()) {
         Some(last) => last + gap,
         None => 1 + gap,
@@ -731,20 +742,21 @@ fn next_version(gathered: Option<&Gathered>, gap: u64) -> u64 {
 
 // === invariants ===
 
-fn invariant_the_lives_are_those_of_the_world(state: &State, world: &World) {
+fn invariant_instances_match_the_model(state: &State, model: &Model) {
     let living = state.registry().iter().filter(|instance| &*instance.name != "kept");
-    let lives: Vec<_> = living.map(|instance| (instance.id.clone(), instance.epoch)).collect();
-    let expected: Vec<_> = world.lives.iter().map(|(number, life)| (id(*number), life.epoch)).collect();
-    assert_eq!(lives, expected);
-    // Through new registrations, and after a backup was restored.
-    for number in world.lives.keys() {
+    let registrations: Vec<_> = living.map(|instance| (instance.id.clone(), instance.epoch)).collect();
+    let expected: Vec<_> =
+        model.registrations.iter().map(|(number, modelled)| (id(*number), modelled.epoch)).collect();
+    assert_eq!(registrations, expected);
+    // A hold survives new registrations and restores.
+    for number in model.registrations.keys() {
         let instance = state.registry().get(&id(*number)).unwrap();
         let is_disabled = instance.held.is_some_and(|held| held.reason == HoldReason::Disabled);
-        assert_eq!(is_disabled, world.held.contains_key(number), "{instance:?}");
+        assert_eq!(is_disabled, model.held.contains_key(number), "{instance:?}");
     }
 }
 
-fn invariant_the_indexes_tell_of_the_same_instances(state: &State) {
+fn invariant_indexes_match_the_instances(state: &State) {
     let registry = state.registry();
     let mut listed = 0;
     for (name, count) in registry.services() {
@@ -758,31 +770,31 @@ fn invariant_the_indexes_tell_of_the_same_instances(state: &State) {
     for instance in registry.iter() {
         assert_eq!(state.expires_in_ms(&instance.id).is_some(), instance.ttl_ms > 0);
     }
-    // The indexes are not in the bytes: they are rebuilt, and equal those that were kept step by step.
+    // Snapshots omit the indexes. The rebuilt indexes must equal the incrementally maintained ones.
     assert_eq!(decode_state(&bytes(state)).unwrap(), *state);
 }
 
-fn invariant_the_clock_never_goes_back(state: &State, world: &mut World) {
-    for (number, life) in &mut world.lives {
+fn invariant_the_clock_never_goes_back(state: &State, model: &mut Model) {
+    for (number, modelled) in &mut model.registrations {
         let left = state.expires_in_ms(&id(*number));
-        if let (Some(before), Some(now)) = (life.expires_in_ms, left) {
+        if let (Some(before), Some(now)) = (modelled.expires_in_ms, left) {
             assert!(now <= before, "i{number} had {before} ms left, and has {now}");
         }
-        life.expires_in_ms = left;
+        modelled.expires_in_ms = left;
     }
 }
 
-fn invariant_what_was_activated_is_kept_and_nothing_else_runs(state: &State, world: &World) {
+fn invariant_documents_match_the_model(state: &State, model: &Model) {
     let documents = state.documents();
     let versions: Vec<_> = documents.iter().map(|document| document.version).collect();
-    assert_eq!(versions, world.versions[world.versions.len().saturating_sub(HISTORY)..]);
-    assert_eq!(documents.current_version(), world.version);
-    assert_eq!(documents.staged().map(|staged| staged.version), world.staged);
+    assert_eq!(versions, model.versions[model.versions.len().saturating_sub(HISTORY)..]);
+    assert_eq!(documents.current_version(), model.version);
+    assert_eq!(documents.staged().map(|staged| staged.version), model.staged);
     assert!(versions.is_sorted_by(|earlier, later| earlier < later), "{versions:?}");
-    for version in world.last_version.saturating_sub(3)..=world.last_version {
-        let refused = world.refused.iter().find(|(refused, _)| *refused == version);
+    for version in model.last_version.saturating_sub(3)..=model.last_version {
+        let refused = model.refused.iter().find(|(refused, _)| *refused == version);
         let expected = match refused {
-            _ if world.staged == Some(version) => Fate::Staged,
+            _ if model.staged == Some(version) => Fate::Staged,
             Some((_, reason)) => Fate::Refused { reason: (*reason).to_owned() },
             None if versions.contains(&version) => Fate::Activated,
             None => Fate::Unknown,
@@ -791,19 +803,19 @@ fn invariant_what_was_activated_is_kept_and_nothing_else_runs(state: &State, wor
     }
 }
 
-fn invariant_ids_are_given_once_and_for_ever(state: &State, world: &World) {
+fn invariant_node_ids_match_the_model(state: &State, model: &Model) {
     let members = state.members();
-    assert!(members.ids().eq(world.admitted.keys().copied()));
-    assert!(members.retired().eq(world.retired.iter().copied()));
-    for (node, incarnation) in &world.admitted {
+    assert!(members.ids().eq(model.admitted.keys().copied()));
+    assert!(members.retired().eq(model.retired.iter().copied()));
+    for (node, incarnation) in &model.admitted {
         assert!(members.knows(*node));
         assert_eq!(members.by_incarnation(*incarnation), Some(*node));
-        assert_eq!(members.is_retired(*node), world.retired.contains(node));
+        assert_eq!(members.is_retired(*node), model.retired.contains(node));
     }
 }
 
-fn invariant_the_format_is_the_one_it_is_written_in(state: &State, world: &World) {
-    assert_eq!(state.format(), world.format.max(OLDEST));
+fn invariant_snapshots_use_the_clusters_format(state: &State, model: &Model) {
+    assert_eq!(state.format(), model.format.max(OLDEST));
     assert_eq!(format_of(&bytes(state)), state.format());
 }
 
@@ -815,7 +827,7 @@ fn bytes(state: &State) -> bytes::Bytes {
 
 #[derive(Default)]
 struct Run {
-    world: World,
+    model: Model,
     log: Vec<(Command, u64)>,
     state: State,
     twin: State,
@@ -836,21 +848,21 @@ impl Run {
     }
 
     fn command(&mut self, event: &Event) {
-        let Some((command, since_tick_ms)) = self.world.command(event) else { return };
+        let Some((command, since_tick_ms)) = self.model.command(event) else { return };
         let (mut changes, mut twins) = (Vec::new(), Vec::new());
         let outcome = self.state.apply(command.clone(), since_tick_ms, &mut changes);
         assert_eq!(self.twin.apply(command.clone(), since_tick_ms, &mut twins), outcome);
         assert_eq!(changes, twins);
         self.log.push((command, since_tick_ms));
-        self.world.judge(event, since_tick_ms, &outcome, &changes);
-        assert_eq!(self.state.index(), self.world.index);
+        self.model.check_outcome(event, since_tick_ms, &outcome, &changes);
+        assert_eq!(self.state.index(), self.model.index);
         assert_eq!(bytes(&self.state), bytes(&self.twin), "two replicas with one log hold equal bytes");
-        invariant_the_lives_are_those_of_the_world(&self.state, &self.world);
-        invariant_the_indexes_tell_of_the_same_instances(&self.state);
-        invariant_the_clock_never_goes_back(&self.state, &mut self.world);
-        invariant_what_was_activated_is_kept_and_nothing_else_runs(&self.state, &self.world);
-        invariant_ids_are_given_once_and_for_ever(&self.state, &self.world);
-        invariant_the_format_is_the_one_it_is_written_in(&self.state, &self.world);
+        invariant_instances_match_the_model(&self.state, &self.model);
+        invariant_indexes_match_the_instances(&self.state);
+        invariant_the_clock_never_goes_back(&self.state, &mut self.model);
+        invariant_documents_match_the_model(&self.state, &self.model);
+        invariant_node_ids_match_the_model(&self.state, &self.model);
+        invariant_snapshots_use_the_clusters_format(&self.state, &self.model);
     }
 }
 
@@ -858,7 +870,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn whatever_happens_the_invariants_hold(events in vec(event(), 1..150), cut in 0..150usize) {
+    fn invariants_hold_for_any_event_sequence(events in vec(event(), 1..150), cut in 0..150usize) {
         let mut run = Run::default();
         let mut snapshot = None;
         for (at, event) in events.iter().enumerate() {
@@ -872,7 +884,7 @@ proptest! {
             for (command, since_tick_ms) in run.log.split_off(len) {
                 restored.apply(command, since_tick_ms, &mut Vec::new());
             }
-            prop_assert_eq!(bytes(&restored), bytes(&run.state), "snapshot and replay make the same");
+            prop_assert_eq!(bytes(&restored), bytes(&run.state), "snapshot plus replay gives the same state");
         }
     }
 }

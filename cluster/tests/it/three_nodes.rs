@@ -1,4 +1,4 @@
-//! Three nodes: forming, forwarding, failing over, coming back.
+//! Tests of bootstrap, forwarding, failover and restarts in a three-node cluster.
 
 use std::{
     sync::{
@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use crate::harness::{
-    Gate, Place, STRANGERS, TIMEOUT, eventually, has, leader, places, register, register_as, registration,
-    shutdown_all, start_all, start_steady,
+    Gate, NodeFixture, TIMEOUT, UNAUTHENTICATED_CONNECTIONS_MAX, eventually, fixtures, has, leader, register,
+    register_as, registration, shutdown_all, start_all, start_with_stable_leader,
 };
 
 fn voters(node: &Cluster) -> Vec<u64> {
@@ -28,9 +28,9 @@ fn voters(node: &Cluster) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_at_once_they_form_one_cluster() {
-    let places = places(3);
-    let nodes = start_all(&places).await;
+async fn nodes_started_together_form_one_cluster() {
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
     leader(&nodes).await;
     let mut ids: Vec<_> = nodes.iter().map(Cluster::node_id).collect();
     ids.sort_unstable();
@@ -49,15 +49,16 @@ async fn all_at_once_they_form_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_any_order_they_wait_for_the_last() {
+async fn bootstrap_waits_for_the_last_node_in_any_start_order() {
     for late in 0..3 {
-        let places = places(3);
-        let early = places.iter().enumerate().filter(|(at, _)| *at != late);
-        let mut early: Vec<_> = early.map(|(_, place)| Box::pin(place.start(&places))).collect();
+        let fixtures = fixtures(3);
+        let early = fixtures.iter().enumerate().filter(|(at, _)| *at != late);
+        let mut early: Vec<_> = early.map(|(_, fixture)| Box::pin(fixture.start(&fixtures))).collect();
         let waiting = futures_util::future::select_all(&mut early);
         let too_early = tokio::time::timeout(Duration::from_millis(300), waiting).await;
         assert!(too_early.is_err(), "nothing forms without node {late}");
-        let (last, first) = tokio::join!(places[late].start(&places), futures_util::future::join_all(early));
+        let (last, first) =
+            tokio::join!(fixtures[late].start(&fixtures), futures_util::future::join_all(early));
         let mut nodes: Vec<_> = first.into_iter().map(Result::unwrap).collect();
         nodes.push(last.unwrap());
         let uuid = nodes[0].status().cluster_uuid;
@@ -68,22 +69,22 @@ async fn in_any_order_they_wait_for_the_last() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_when_the_leader_stops() {
-    let places = places(3);
-    let mut nodes = start_all(&places).await;
+async fn writes_continue_when_the_leader_stops() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_all(&fixtures).await;
     for round in 0..5 {
         let stopped = leader(&nodes).await;
-        let name = places.iter().position(|place| {
+        let name = fixtures.iter().position(|fixture| {
             nodes[stopped]
                 .status()
                 .members
                 .iter()
-                .any(|member| member.id == nodes[stopped].node_id() && member.name == place.name)
+                .any(|member| member.id == nodes[stopped].node_id() && member.name == fixture.name)
         });
         let old = nodes.remove(stopped);
         old.shutdown().await;
         register(&nodes[0], &format!("i{round}")).await;
-        let back = places[name.unwrap()].start(&places).await.unwrap();
+        let back = fixtures[name.unwrap()].start(&fixtures).await.unwrap();
         eventually("the stopped node has what it missed", || has(&back, &format!("i{round}")).then_some(()))
             .await;
         nodes.push(back);
@@ -92,9 +93,9 @@ async fn writes_go_on_when_the_leader_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_with_a_key_is_done_though_its_leader_stops_over_it() {
-    let places = places(3);
-    let mut nodes = start_all(&places).await;
+async fn an_idempotent_write_succeeds_across_a_leader_shutdown() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_all(&fixtures).await;
     let stopped = leader(&nodes).await;
     let old = nodes.remove(stopped);
     let done = AtomicBool::new(false);
@@ -120,14 +121,14 @@ async fn a_write_with_a_key_is_done_though_its_leader_stops_over_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_the_stop_of_all() {
-    let places = places(3);
-    let nodes = start_all(&places).await;
+async fn acknowledged_writes_survive_a_full_restart() {
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
     for at in 0..20 {
         register(&nodes[at % 3], &format!("i{at}")).await;
     }
     shutdown_all(nodes).await;
-    let nodes = start_all(&places).await;
+    let nodes = start_all(&fixtures).await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
     assert!((0..20).all(|at| has(&nodes[2], &format!("i{at}"))));
     register(&nodes[1], "after").await;
@@ -135,25 +136,25 @@ async fn what_was_acknowledged_survives_the_stop_of_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_starts_and_shows_what_it_last_knew() {
-    let places = places(3);
-    let nodes = start_all(&places).await;
+async fn a_node_without_a_quorum_starts_and_serves_its_last_known_state() {
+    let fixtures = fixtures(3);
+    let nodes = start_all(&fixtures).await;
     register(&nodes[0], "a").await;
     nodes[1].linearizable(TIMEOUT).await.unwrap();
     shutdown_all(nodes).await;
-    let alone = places[1].start(&places).await.unwrap();
+    let alone = fixtures[1].start(&fixtures).await.unwrap();
     assert!(has(&alone, "a"));
     let read = alone.linearizable(Duration::from_millis(200)).await;
-    assert!(read.is_err(), "nobody confirms it");
+    assert!(read.is_err(), "a linearizable read needs a quorum");
     let write = alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(200)).await;
     assert!(write.is_err(), "{write:?}");
     alone.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_hears_no_leader_names_none() {
-    let places = places(3);
-    let mut nodes = start_all(&places).await;
+async fn a_follower_without_heartbeats_reports_no_leader() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_all(&fixtures).await;
     let leader = leader(&nodes).await;
     let last = nodes.remove((leader + 1) % 3);
     shutdown_all(nodes).await;
@@ -162,25 +163,25 @@ async fn a_follower_that_hears_no_leader_names_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_node_comes_back_as_another() {
-    let places = places(3);
-    let mut nodes = start_all(&places).await;
+async fn a_wiped_node_rejoins_under_a_new_id() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_all(&fixtures).await;
     register(&nodes[0], "a").await;
     let wiped = nodes.remove(1);
     let old_id = wiped.node_id();
     wiped.shutdown().await;
-    places[1].wipe();
-    let back = places[1].start(&places).await.unwrap();
+    fixtures[1].wipe();
+    let back = fixtures[1].start(&fixtures).await.unwrap();
     assert_eq!(back.node_id(), 4);
-    eventually("the new one votes in the place of the old one", || {
+    eventually("the new node replaces the old voter", || {
         let voters = voters(&nodes[0]);
         (voters.len() == 3 && voters.contains(&4) && !voters.contains(&old_id)).then_some(())
     })
     .await;
     assert!(nodes[0].status().members.iter().all(|member| member.id != old_id));
-    eventually("it holds the state", || has(&back, "a").then_some(())).await;
+    eventually("the new node has the state", || has(&back, "a").then_some(())).await;
     register(&back, "b").await;
-    // It counts: with it and one other there is a majority.
+    // The new node's vote counts, because it forms a majority with one other node.
     nodes.remove(0).shutdown().await;
     register(&back, "c").await;
     back.shutdown().await;
@@ -188,8 +189,8 @@ async fn a_wiped_node_comes_back_as_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fourth_node_joins_and_a_living_name_is_refused() {
-    let all = places(5);
+async fn a_fourth_node_joins_but_a_duplicate_name_is_refused() {
+    let all = fixtures(5);
     let (founders, others) = all.split_at(3);
     let nodes = start_all(founders).await;
     leader(&nodes).await;
@@ -197,7 +198,7 @@ async fn a_fourth_node_joins_and_a_living_name_is_refused() {
     learner.learner = true;
     let learner = Cluster::start(learner).await.unwrap();
     register(&learner, "a").await;
-    eventually("it follows", || has(&learner, "a").then_some(())).await;
+    eventually("the learner has the write", || has(&learner, "a").then_some(())).await;
     assert_eq!(voters(&nodes[0]), [1, 2, 3]);
     let mut namesake = others[1].config(founders);
     namesake.name = "n2".to_owned();
@@ -210,8 +211,8 @@ async fn a_fourth_node_joins_and_a_living_name_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_refused_and_told_why() {
-    let all = places(5);
+async fn a_node_with_the_wrong_secret_or_cluster_name_is_refused_with_a_reason() {
+    let all = fixtures(5);
     let (founders, others) = all.split_at(3);
     let nodes = start_all(founders).await;
     let mut config = others[0].config(founders);
@@ -230,11 +231,11 @@ async fn strangers_are_refused_and_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_is_refused_before_its_message_and_does_not_stay() {
-    let places = places(1);
-    let nodes = start_all(&places).await;
-    let mut stream = TcpStream::connect(&places[0].address).await.unwrap();
-    // HTTP/2 by hand: settings, and the head of a call whose message does not come.
+async fn an_unauthenticated_call_is_refused_before_its_body_and_disconnected() {
+    let fixtures = fixtures(1);
+    let nodes = start_all(&fixtures).await;
+    let mut stream = TcpStream::connect(&fixtures[0].address).await.unwrap();
+    // Send raw HTTP/2 settings and the headers of a gRPC call, but never its body.
     let mut head = Vec::new();
     for (name, value) in [
         (":method", "POST"),
@@ -253,11 +254,11 @@ async fn a_stranger_is_refused_before_its_message_and_does_not_stay() {
     call.extend(head);
     stream.write_all(&call).await.unwrap();
 
-    let mut said = Vec::new();
-    let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut said)).await;
-    assert!(closed.is_ok(), "it may stay");
+    let mut response = Vec::new();
+    let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
+    assert!(closed.is_ok(), "the connection was not closed");
     let mut kinds = Vec::new();
-    let mut left = &said[..];
+    let mut left = &response[..];
     while let [high, middle, low, kind, rest @ ..] = left {
         kinds.push(*kind);
         let length = usize::from(*high) << 16 | usize::from(*middle) << 8 | usize::from(*low);
@@ -268,44 +269,47 @@ async fn a_stranger_is_refused_before_its_message_and_does_not_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_stranger_that_is_there_for_longest_makes_room() {
-    let places = places(1);
-    let nodes = start_all(&places).await;
+async fn the_oldest_unauthenticated_connection_is_evicted_at_the_limit() {
+    let fixtures = fixtures(1);
+    let nodes = start_all(&fixtures).await;
     let mut silent = Vec::new();
-    for _ in 0..=STRANGERS {
-        silent.push(TcpStream::connect(&places[0].address).await.unwrap());
+    for _ in 0..=UNAUTHENTICATED_CONNECTIONS_MAX {
+        silent.push(TcpStream::connect(&fixtures[0].address).await.unwrap());
     }
     let (first, others) = silent.split_first_mut().unwrap();
-    // Whichever way it is closed.
+    // Accept both a clean close and a reset.
     let _ = tokio::time::timeout(TIMEOUT, first.read_to_end(&mut Vec::new())).await.unwrap();
     for other in others {
-        assert!(other.read_to_end(&mut Vec::new()).now_or_never().is_none(), "one is enough");
+        assert!(
+            other.read_to_end(&mut Vec::new()).now_or_never().is_none(),
+            "only the oldest connection is evicted"
+        );
     }
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_on_an_isolated_leader_is_unknown_in_time() {
-    let places = places(3);
-    let mut nodes = start_steady(&places).await;
+async fn a_write_on_an_isolated_leader_times_out_with_an_unknown_outcome() {
+    let fixtures = fixtures(3);
+    let mut nodes = start_with_stable_leader(&fixtures).await;
     let alone = leader(&nodes).await;
     let registration = Registration { ttl_ms: 60_000, ..registration("a") };
     register_as(&nodes[0], registration).await;
     let alone = nodes.remove(alone);
-    // The leader's own tick must not be what is on its way when the others go: the next one is a second off.
-    let lives_ms = || alone.read(|state| state.expires_in_ms("a"));
+    // Wait until just after a tick, so that no tick is in flight when the followers stop.
+    let remaining_ms = || alone.read(|state| state.expires_in_ms("a"));
     for _ in 0..2 {
-        let before = lives_ms();
-        eventually("a tick passes", || (lives_ms() != before).then_some(())).await;
+        let before = remaining_ms();
+        eventually("a tick passes", || (remaining_ms() != before).then_some(())).await;
     }
-    // Writes are on their way then, so that some were taken into the log.
+    // Keep writes in flight while the followers stop, so that some reach the leader's log.
     let writes = async {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let begun = Instant::now();
             let write = || alone.propose(Command::Deregister { id: "b".into() }, Duration::from_millis(400));
             let replies = futures_util::future::join_all((0..50).map(|_| write())).await;
-            assert!(begun.elapsed() < TIMEOUT, "they end at their deadline: {:?}", begun.elapsed());
+            assert!(begun.elapsed() < TIMEOUT, "the writes end at their deadline: {:?}", begun.elapsed());
             if replies.iter().any(|reply| matches!(reply, Err(ProposeError::Unknown { .. }))) {
                 break;
             }
@@ -313,8 +317,8 @@ async fn a_write_on_an_isolated_leader_is_unknown_in_time() {
         }
     };
     futures_util::future::join(shutdown_all(nodes), writes).await;
-    eventually("it knows that nobody hears it", || alone.status().leader.is_none().then_some(())).await;
-    // On a busy machine the caller's own timeout may come first, which is "unknown".
+    eventually("the isolated leader steps down", || alone.status().leader.is_none().then_some(())).await;
+    // On a busy machine the caller's timeout may fire first, which gives an unknown outcome.
     for tries in 1.. {
         match alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(400)).await {
             Err(ProposeError::NotDone { .. }) => break,
@@ -325,19 +329,19 @@ async fn a_write_on_an_isolated_leader_is_unknown_in_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
+async fn a_partitioned_follower_does_not_depose_the_leader() {
     const ROUNDS: u64 = 6;
-    let places = places(3);
+    let fixtures = fixtures(3);
     let mut gates = Vec::new();
-    for place in &places {
-        gates.push(Gate::before(place.address.clone()).await);
+    for fixture in &fixtures {
+        gates.push(Gate::before(fixture.address.clone()).await);
     }
     let addresses: Vec<_> = gates.iter().map(|gate| gate.address.clone()).collect();
-    let started = places.iter().zip(&addresses).map(|(place, address)| {
-        let mut config = place.config(&places);
+    let started = fixtures.iter().zip(&addresses).map(|(fixture, address)| {
+        let mut config = fixture.config(&fixtures);
         config.peers.clone_from(&addresses);
         config.advertise.clone_from(address);
-        // Longer than a pause of a busy machine, after which a vote is granted with good reason.
+        // Use timeouts longer than a pause on a busy machine, which would cause a legitimate election.
         let (ms, timers) = (Duration::from_millis, &mut config.timers);
         (timers.election_min, timers.election_max) = (ms(1_400), ms(1_500));
         (timers.campaign_min, timers.campaign_max) = (ms(1_500), ms(1_600));
@@ -351,11 +355,12 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
     for round in 0..ROUNDS {
         let cut = (leads + 1 + usize::try_from(round % 2).unwrap()) % 3;
         gates[cut].shut();
-        // By then it has asked for votes.
-        eventually("it hears no leader", || nodes[cut].status().leader.is_none().then_some(())).await;
+        // Once the follower reports no leader, it has already requested votes.
+        eventually("the follower reports no leader", || nodes[cut].status().leader.is_none().then_some(()))
+            .await;
         register(&nodes[leads], &format!("i{round}")).await;
         gates[cut].open();
-        eventually("it has what it missed", || has(&nodes[cut], &format!("i{round}")).then_some(())).await;
+        eventually("the follower catches up", || has(&nodes[cut], &format!("i{round}")).then_some(())).await;
         assert_eq!(leader(&nodes).await, leads, "round {round}");
         assert!(nodes.iter().all(|node| node.status().term == term), "round {round}");
     }
@@ -363,12 +368,12 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_stays_one_whatever_its_file_says_later() {
-    let places = places(2);
-    let (first, second) = (&places[..1], &places[1]);
-    let voter = places[0].start(first).await.unwrap();
+async fn a_learner_is_not_promoted_by_changing_its_configuration() {
+    let fixtures = fixtures(2);
+    let (first, second) = (&fixtures[..1], &fixtures[1]);
+    let voter = fixtures[0].start(first).await.unwrap();
     let config = |learner| {
-        let mut config = second.config(&places);
+        let mut config = second.config(&fixtures);
         config.expect = 1;
         config.learner = learner;
         config
@@ -378,26 +383,26 @@ async fn a_learner_stays_one_whatever_its_file_says_later() {
     learner.shutdown().await;
     let learner = Cluster::start(config(false)).await.unwrap();
     register(&learner, "b").await;
-    // It would have asked for a vote by now, every 200 ms, and been given one.
-    let asked = Instant::now() + Duration::from_secs(1);
-    while Instant::now() < asked {
+    // A node that wants a vote requests it every 200 ms, so a promotion would show within a second.
+    let until = Instant::now() + Duration::from_secs(1);
+    while Instant::now() < until {
         assert_eq!(voters(&voter), [1]);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     shutdown_all(vec![learner, voter]).await;
 }
 
-/// Passes connections on to `target`, at about 25 Mbit/s in that direction.
-async fn narrow_way(listener: tokio::net::TcpListener, target: String) {
+/// Forwards connections to `target`, limited to about 25 Mbit/s towards the target.
+async fn throttling_proxy(listener: tokio::net::TcpListener, target: String) {
     let mut connections = tokio::task::JoinSet::new();
     while let Ok((mut near, _)) = listener.accept().await {
         let Ok(mut far) = TcpStream::connect(&target).await else { continue };
         connections.spawn(async move {
             let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
             let there = async {
-                let mut piece = vec![0; 32 << 10];
-                while let length @ 1.. = from_near.read(&mut piece).await? {
-                    to_far.write_all(&piece[..length]).await?;
+                let mut chunk = vec![0; 32 << 10];
+                while let length @ 1.. = from_near.read(&mut chunk).await? {
+                    to_far.write_all(&chunk[..length]).await?;
                     if length > 1 << 10 {
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
@@ -414,21 +419,21 @@ async fn narrow_way(listener: tokio::net::TcpListener, target: String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
-    let (places, mut ways) = (places(3), tokio::task::JoinSet::new());
+    let (fixtures, mut proxies) = (fixtures(3), tokio::task::JoinSet::new());
     let mut addresses = Vec::new();
-    for place in &places {
+    for fixture in &fixtures {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         addresses.push(listener.local_addr().unwrap().to_string());
-        ways.spawn(narrow_way(listener, place.address.clone()));
+        proxies.spawn(throttling_proxy(listener, fixture.address.clone()));
     }
-    let start = |(place, address): (&Place, &String)| {
+    let start = |(fixture, address): (&NodeFixture, &String)| {
         Cluster::start(ClusterConfig {
             advertise: address.clone(),
             peers: addresses.clone(),
-            ..place.config(&places)
+            ..fixture.config(&fixtures)
         })
     };
-    let nodes = futures_util::future::try_join_all(places.iter().zip(&addresses).map(start)).await.unwrap();
+    let nodes = futures_util::future::try_join_all(fixtures.iter().zip(&addresses).map(start)).await.unwrap();
     for id in ["a", "b", "c"] {
         let large = Registration { tags: vec!["x".repeat(500 << 10)], ..registration(id) };
         let mut is_written = false;
@@ -439,7 +444,7 @@ async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
                 is_written || leader.propose(Command::Register(large.clone()), TIMEOUT).await.is_ok();
         }
         assert!(is_written, "{id}");
-        eventually("all have it", || nodes.iter().all(|node| has(node, id)).then_some(())).await;
+        eventually("all nodes have the write", || nodes.iter().all(|node| has(node, id)).then_some(())).await;
     }
     shutdown_all(nodes).await;
 }
