@@ -33,8 +33,6 @@ fn parts_by_budget(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
     parts.into_iter().take(BUDGETS_MAX).map(|want| (want.budget.into(), want.part)).collect()
 }
 
-// === impl Asks ===
-
 impl Asks {
     /// Stores the lease request of `node` and wakes the leader task.
     pub(crate) fn put(&self, node: NodeId, ask: Ask) {

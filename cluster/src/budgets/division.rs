@@ -40,8 +40,6 @@ pub struct Ask {
     pub held: BTreeMap<Arc<str>, u32>,
 }
 
-// === impl Ask ===
-
 impl Ask {
     /// Returns the node's demand for `budget`, or `None` if the node does not share that budget.
     fn wants(&self, budget: &str) -> Option<u32> {

@@ -27,8 +27,6 @@ pub(crate) struct Lineage {
     checkpoints: VecDeque<(u64, u64)>,
 }
 
-// === impl Lineage ===
-
 impl Lineage {
     pub(super) fn extend(&mut self, leader: (u64, NodeId), index: u64, chain: u64) {
         if self.leader != leader {
