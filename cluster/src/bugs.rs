@@ -7,14 +7,14 @@
 //!
 //! | name | what is wrong |
 //! |---|---|
-//! | `barrier-skipped` | appends and votes are acknowledged before the store handed them over |
+//! | `barrier-skipped` | appends and votes are acknowledged before the store has flushed them |
 //! | `sync-skipped` | a barrier hands the log to the kernel, and does not sync it |
 //! | `stale-read` | a linearizable read is served from what the node last knew |
-//! | `vote-forgotten` | a vote is not kept on the disk |
+//! | `vote-forgotten` | a vote is not persisted |
 //! | `wall-clock` | the log clock follows the machine's wall clock |
-//! | `forwarded-twice` | a follower passes a write on again when the leader's response did not come |
+//! | `forwarded-twice` | a follower forwards a write again when the leader's response did not come |
 //! | `lease-from-answer` | a lease of a budget is counted from when the node reads it in its replica, not from when it asked for it |
-//! | `floors-for-each` | every node has the floors of all as its own |
+//! | `floors-for-each` | every node uses the guaranteed budget shares (floors) of all nodes |
 //! | `claim-believed` | a node discards its state for any node that claims to lead another history |
 //! | `clone-votes` | a node votes at an address that is not confirmed |
 //! | `probe-truncates` | any append of a new leader truncates the log after the commit hint, and no file is saved |
@@ -23,14 +23,14 @@
 //! | `leader-stays` | a leader that no majority answers does not step down |
 
 #[cfg(feature = "bugs")]
-mod put_in {
+mod injection {
     use std::{sync::OnceLock, time::UNIX_EPOCH};
 
     use tokio::time::Instant;
 
     use crate::platform;
 
-    /// Whether this bug is put in.
+    /// Returns whether `GOGATE_BUG` enables `bug`.
     pub(crate) fn is(bug: &str) -> bool {
         static BUG: OnceLock<String> = OnceLock::new();
         #[expect(clippy::disallowed_methods, reason = "a switch for experiments, not a setting")]
@@ -38,7 +38,8 @@ mod put_in {
         named == bug
     }
 
-    /// The time by which ticks are stamped.
+    /// Returns the time with which the leader stamps ticks. The `wall-clock` bug makes it follow the wall
+    /// clock.
     pub(crate) fn now() -> Instant {
         static ORIGIN: OnceLock<Instant> = OnceLock::new();
         if !is("wall-clock") {
@@ -50,7 +51,7 @@ mod put_in {
 }
 
 #[cfg(not(feature = "bugs"))]
-mod put_in {
+mod injection {
     use tokio::time::Instant;
 
     pub(crate) const fn is(_bug: &str) -> bool {
@@ -62,4 +63,4 @@ mod put_in {
     }
 }
 
-pub(crate) use put_in::{is, now};
+pub(crate) use injection::{is, now};

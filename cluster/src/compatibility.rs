@@ -1,15 +1,15 @@
-//! Which formats and commands fit a cluster.
+//! Compatibility checks against the cluster's data format version.
 //!
-//! Job: [`check`] says whether a node may join, and [`allows`] whether a command may be proposed: the one place that
-//! keeps new ones out of the log until every member understands them. Neighbours: `state::format` has the list,
-//! `upgrade` raises the cluster's format.
+//! [`check`] decides whether a node may join. [`allows`] is the only check that keeps new commands out of the
+//! log until every member supports them.
 
 use crate::state::Command;
 
-/// What a build understands that does not say it yet.
-const UNSAID: u8 = 2;
+/// The format version that is assumed for an old build which does not report one.
+const UNREPORTED_FORMAT: u8 = 2;
 
-/// Whether a build that understands `oldest` to `format` can be part of a cluster of `current`, and if not, why.
+/// Checks that a build which supports the formats `oldest..=format` can join a cluster that uses format
+/// `current`.
 pub(crate) fn check(format: u8, oldest: u8, current: u8) -> Result<(), String> {
     let advice = if format < current {
         "install the gogate that the other nodes run"
@@ -23,20 +23,20 @@ pub(crate) fn check(format: u8, oldest: u8, current: u8) -> Result<(), String> {
     ))
 }
 
-/// Whether `command` may be proposed in a cluster of `format`, and if not, why.
+/// Checks that `command` may be proposed in a cluster that uses `format`.
 pub(crate) fn allows(format: u8, command: &Command) -> Result<(), String> {
     let needed = command.format();
-    // A raise is proposed by `Upgrade` alone, which has asked.
+    // Only `Upgrade` proposes `RaiseFormat`, after it has checked that all members support the new format.
     if needed <= format || matches!(command, Command::RaiseFormat { .. }) {
         return Ok(());
     }
     Err(format!("this needs format {needed}, and the cluster still writes {format}: update all nodes first"))
 }
 
-/// The newest format that a peer understands, as it says; one that says nothing is of a build before this was said.
-pub(crate) fn said(format: u32) -> u8 {
+/// Converts the format version in a peer's message. Old builds leave the field at 0.
+pub(crate) fn reported_format(format: u32) -> u8 {
     match format {
-        0 => UNSAID,
+        0 => UNREPORTED_FORMAT,
         format => u8::try_from(format).unwrap_or(u8::MAX),
     }
 }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_joins_whose_build_reads_what_the_cluster_writes() {
+    fn a_node_may_join_only_if_it_supports_the_cluster_format() {
         assert_eq!(check(5, 3, 3), Ok(()));
         assert_eq!(check(5, 3, 5), Ok(()));
         let newer = check(5, 3, 6).unwrap_err();
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_understands_the_format_of_then_and_nonsense_is_not_believed_to_be_little() {
-        assert_eq!([0, 3, 1000].map(said), [2, 3, u8::MAX]);
+    fn a_missing_format_defaults_to_2_and_an_oversized_one_saturates() {
+        assert_eq!([0, 3, 1000].map(reported_format), [2, 3, u8::MAX]);
     }
 }

@@ -1,4 +1,4 @@
-//! What a node is told when it starts.
+//! Startup configuration of a cluster node.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -6,72 +6,78 @@ use tokio::sync::watch;
 
 use crate::{secret::PeerSecret, tls::PeerTls};
 
-/// What a node needs to take part.
+/// The settings with which a node forms or joins a cluster.
 #[derive(Debug)]
 pub struct ClusterConfig {
     /// This node's name: stable and unique in the cluster.
     pub name: String,
-    /// Where its identity, log and snapshots lie; made if it is not there.
+    /// The directory for the node's identity, log and snapshots. It is created if it does not exist.
     pub data_dir: PathBuf,
-    /// The group's name; a data folder of another one is refused.
+    /// The name of the cluster. A data directory that belongs to another cluster is refused.
     pub cluster_name: String,
-    /// How many nodes form the group on the first start; 1 with no peers: a cluster of one; 0: this node forms
-    /// none, it waits for a member among its peers or for an invitation.
+    /// The number of voters that bootstrap the cluster on the first start. With 0, this node never bootstraps
+    /// a cluster, and waits until it finds a member among `peers` or is invited.
     pub expect: usize,
-    /// `host:port` of all nodes that may form it, this one included or not.
+    /// The `host:port` of every node that may bootstrap the cluster. The list may include this node.
     pub peers: Vec<String>,
-    /// Whether this node follows without a vote.
+    /// Whether this node is a learner, which replicates the log but does not vote.
     pub learner: bool,
-    /// Whether it is taken out of the group when it was silent for [`Timers::silence`]. It has a new data folder at each start.
+    /// Whether this node is removed automatically after it was unresponsive for [`Timers::silence`]. A
+    /// temporary node has a new data directory at each start.
     pub temporary: bool,
-    /// Where the gRPC service listens: a bound listener, so that a test can use port 0. None: nobody can join, and no
-    /// other member can reach this node, which suits a cluster of one.
+    /// The listener for the peer gRPC service, already bound so that tests can use port 0. With `None`, no
+    /// peer can reach this node, which suits a single-node cluster.
     pub listener: Option<std::net::TcpListener>,
-    /// The most connections there of whoever has not shown the secret or a certificate: one more takes the oldest's place.
+    /// Maximum number of unauthenticated connections on the peer port. At the limit, a new connection evicts
+    /// the oldest.
     pub strangers: usize,
-    /// `host:port` by which the other nodes reach it.
+    /// The `host:port` at which peers reach this node.
     pub advertise: String,
-    /// `host:port` of its admin API, told to whoever asks for the cluster's status.
+    /// The `host:port` of this node's admin API, which appears in the cluster status.
     pub admin: String,
-    /// Shared by all nodes; none: every peer is believed that `tls` accepts.
+    /// The shared secret that authenticates peers. With `None`, every peer that `tls` accepts is trusted.
     pub secret: Option<Arc<PeerSecret>>,
-    /// The peers' certificates; none: they speak without TLS.
+    /// The mutual TLS configuration for peer connections. With `None`, they are not encrypted.
     pub tls: Option<Arc<PeerTls>>,
-    /// Reported by `Status`.
+    /// The build version that this node reports in its status.
     pub build: String,
-    /// The newest format that it understands: the build's [`FORMAT`](crate::state::FORMAT), less only in tests.
+    /// The newest data format that this node supports. Only tests set it below
+    /// [`FORMAT`](crate::state::FORMAT).
     pub format: u8,
-    /// Timers; the defaults are the design's.
+    /// Timeouts and snapshot thresholds.
     pub timers: Timers,
-    /// Has what a first start waits for, while it does.
+    /// Publishes the reason why the first start is still waiting, such as unreachable peers.
     pub waits_for: watch::Sender<String>,
 }
 
-/// The timers of the cluster. Those of elections are extended by the measured round trip and disk latency.
+/// Timeouts and snapshot thresholds. Election timeouts are extended by the measured round trip and disk
+/// latency.
 #[derive(Debug, Clone)]
 pub struct Timers {
-    /// Between the leader's heartbeats. 75 ms.
+    /// The interval between the leader's heartbeats. The default is 75 ms.
     pub heartbeat: Duration,
-    /// How long a first campaign may take. Each further campaign gets twice as long. 300 ms.
+    /// Timeout of the first election campaign, which doubles with each further campaign. The default is 300
+    /// ms.
     pub election_min: Duration,
-    /// How long a node refuses to vote after a leader's last message. 400 ms.
+    /// How long a node refuses to vote after a leader's last message. The default is 400 ms.
     pub election_max: Duration,
-    /// The shortest time without a leader's message before a node campaigns. 400 ms.
+    /// The shortest time without a leader's message before a node campaigns. The default is 400 ms.
     pub campaign_min: Duration,
-    /// The longest time without a leader's message before a node campaigns. A leader steps down after twice as long without
-    /// a majority. 500 ms.
+    /// The longest time without a leader's message before a node campaigns. A leader steps down after twice
+    /// as long without a majority. The default is 500 ms.
     pub campaign_max: Duration,
-    /// Entries between two snapshots, and kept behind one. None: 50,000.
+    /// The number of log entries between two snapshots. The log retains as many entries before the latest
+    /// snapshot. The default is 50,000.
     pub snapshot_entries: Option<u64>,
-    /// Bytes of entries between two snapshots, and kept behind one. None: 256 MiB.
+    /// The number of log bytes between two snapshots. The log retains as many bytes before the latest
+    /// snapshot. The default is 256 MiB.
     pub snapshot_bytes: Option<u64>,
-    /// A temporary node that received nothing for so long is gone. 10 min.
+    /// A temporary node is removed after it was unresponsive for this long. The default is 10 minutes.
     pub silence: Duration,
-    /// A new node takes the place of one of its name that received nothing for so long. 15 s: longer than a restart.
+    /// How long a member must be unresponsive before a new node with the same name may replace it. The
+    /// default is 15 s, which is longer than a restart.
     pub replacement: Duration,
 }
-
-// === impl Timers ===
 
 impl Default for Timers {
     fn default() -> Self {

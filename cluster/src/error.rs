@@ -1,22 +1,23 @@
-//! Why a call failed, and what is known of its outcome.
+//! The errors of the public API. Write errors distinguish a definite failure from an unknown outcome.
 
 use std::{io, path::PathBuf};
 
 use crate::storage::StorageError;
 
-/// For callers: fewer than a majority of the voters can reach each other, or this node reaches too few.
+/// The error message for a request that reached no leader, because the cluster has no quorum or this node is
+/// partitioned.
 pub(crate) const NO_LEADER: &str =
     "no leader responded in time: GET /v1/cluster (`gogate cluster status`) shows which nodes respond";
 
-/// Why a node could not take part. Each message is one line that names the thing and what to do.
+/// An error that prevents a node from starting. Each message is one line with the cause and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error("data folder {path}: {problem}")]
     DataDir {
-        /// Which folder.
+        /// The path of the data directory.
         path: PathBuf,
-        /// What is wrong and what to do.
+        /// The cause of the error and its remedy.
         problem: String,
     },
     /// The store is damaged; it is left as it is, for inspection.
@@ -24,64 +25,62 @@ pub enum StartError {
         "the store in {path} is damaged: {problem}; it is not used: move it away and restart, and the node copies the data from its peers"
     )]
     Damaged {
-        /// Which file or folder.
+        /// The damaged file or directory.
         path: PathBuf,
-        /// What was found.
+        /// A description of the damage.
         problem: String,
     },
-    /// The peers refuse it.
+    /// This node cannot form or join the cluster, for example because the peers refuse it.
     #[error("cannot join cluster `{cluster}`: {problem}")]
     Bootstrap {
-        /// Which cluster.
+        /// The name of the cluster.
         cluster: String,
-        /// What they said and what to do.
+        /// The cause of the error and its remedy.
         problem: String,
     },
 }
 
-/// What became of a proposal whose outcome is not an [`Outcome`](crate::state::Outcome).
+/// The error of a proposal that returned no [`Outcome`](crate::state::Outcome).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Nothing was written: there is no leader to write to, or this node is shedding.
+    /// Nothing was written, for example because there is no leader or this node is overloaded.
     #[error("{reason}; nothing was written")]
     NotDone {
-        /// Why.
+        /// The reason why the command was not written.
         reason: String,
     },
-    /// It may have been written, or may yet be (P5).
+    /// The command may have been written, or may still be written later.
     #[error("no response within {waited_ms} ms: the change may or may not have been written")]
     Unknown {
-        /// How long was waited.
+        /// The time that was spent waiting for the outcome, in milliseconds.
         waited_ms: u64,
     },
 }
 
-/// Why a read cannot be linearizable now.
+/// The error of a linearizable read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}; add `stale` to read this node's last known state")]
 pub struct ReadError {
-    /// Why.
+    /// The reason why the read could not be confirmed.
     pub reason: String,
 }
 
-/// Why a change of the group was not made.
+/// The error of an administrative operation, such as a membership change or a restore.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManageError {
     /// There is no such node.
     #[error("{0}")]
     UnknownNode(String),
-    /// It would be unsafe, or makes no sense as things are.
+    /// The change is unsafe or invalid in the cluster's current state.
     #[error("{0}; nothing was changed")]
     Refused(String),
-    /// Nothing was changed; it may be asked for again.
+    /// Nothing was changed, and the request can be retried.
     #[error("{0}; nothing was changed")]
     NotDone(String),
-    /// It may have been done, or may yet be.
+    /// The change may have been made, or may still be made later.
     #[error("{0}; the change may or may not have been made: check the cluster's status")]
     Unknown(String),
 }
-
-// === impl StartError ===
 
 impl From<StorageError> for StartError {
     fn from(error: StorageError) -> Self {
@@ -99,10 +98,8 @@ impl From<StorageError> for StartError {
     }
 }
 
-// === impl ManageError ===
-
 impl ManageError {
-    /// Why, without what follows from it.
+    /// Returns the cause, without the note on the outcome that `Display` appends.
     pub(crate) fn reason(&self) -> &str {
         let (Self::UnknownNode(reason)
         | Self::Refused(reason)

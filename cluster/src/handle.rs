@@ -1,7 +1,7 @@
-//! This process's part in the group: propose, read, watch, status.
+//! [`Cluster`], the public handle for proposing, reading, watching and administration.
 //!
-//! Job: the whole public interface of the crate beside the state's own types. Invariants: every call is
-//! bounded by its deadline; what may have happened is `Unknown`, what cannot have happened is `NotDone`.
+//! Calls that depend on other nodes have a timeout. A failed change is reported as `NotDone` only if it
+//! cannot have happened, and as `Unknown` otherwise.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use crate::{
+    assemble::{Settings, Stores, Tasks, open_node},
     budgets::owners::Spent,
     bugs,
     config::ClusterConfig,
@@ -33,8 +34,7 @@ use crate::{
         readiness::DryRun,
         status::{self, BudgetReport, Member, MemberReport, Status},
     },
-    participation::{self, Session, Shown},
-    parts::{Settings, Stores, Tasks, open_node},
+    participation::{self, PublishedNode, Session},
     peers,
     platform::{self, Listener},
     profile::{NodeSettings, role_name},
@@ -43,10 +43,10 @@ use crate::{
     storage::{DataDir, Owner},
 };
 
-/// Before a write whose outcome is unknown is proposed again.
-const REPEAT_PAUSE: Duration = Duration::from_millis(20);
+/// The pause before an idempotent write with an unknown outcome is proposed again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// This process's part in the group. Cheap to clone.
+/// A handle to this process's cluster node. Cheap to clone.
 #[derive(Clone)]
 pub struct Cluster {
     inner: Arc<Inner>,
@@ -54,31 +54,29 @@ pub struct Cluster {
 
 struct Inner {
     id: NodeId,
-    shown: Arc<Shown>,
+    published: Arc<PublishedNode>,
     node_identity: Arc<NodeIdentity>,
     stop: watch::Sender<bool>,
-    /// The peers' server, and this node's part in the group. Taken by the first shutdown.
+    /// The peer server's tasks and the consensus supervisor task. The first call of `shutdown` takes them.
     running: tokio::sync::Mutex<Option<(Tasks, JoinHandle<()>)>>,
 }
 
-/// Changes as they are applied here, from the moment of subscription.
+/// A subscription to the state changes that this node applies.
 pub struct Changes {
     inner: broadcast::Receiver<Arc<[Change]>>,
     node: watch::Receiver<Arc<Node>>,
     stop: watch::Receiver<bool>,
 }
 
-/// Tells when the secrets may have changed here, from the moment of subscription.
+/// A subscription that signals when the encrypted secrets may have changed on this node.
 pub struct SealedChanges {
     inner: watch::Receiver<()>,
     node: watch::Receiver<Arc<Node>>,
 }
 
-// === impl Cluster ===
-
 impl Cluster {
-    /// Opens the store, serves the peers, forms the group or joins it. Returns once this node has its id and
-    /// its last known state is readable; it does not wait for a leader.
+    /// Opens the store, starts the peer server, and forms or joins the cluster. Returns once this node has
+    /// its id and its last known state is readable, without waiting for a leader.
     pub async fn start(mut config: ClusterConfig) -> Result<Self, StartError> {
         let listener = config.listener.take().map(platform::listener).transpose().map_err(|error| {
             let problem = format!("cannot listen on the peer port: {error}");
@@ -130,7 +128,8 @@ impl Cluster {
         let configured =
             NodeSettings { name, cluster_name, expect, peers, learner, advertise, admin, secret, format };
         let node_identity = Arc::new(NodeIdentity::new(configured, links, dir));
-        // What a peer had a copy keep would be lost with it: peers hear nothing of this node until it takes part.
+        // A node that runs on a temporary copy of its data directory refuses peers, because anything that it
+        // stored for them would be lost with the copy.
         let copy = if absence.is_some() { node_identity.close() } else { None };
 
         let (stop, stopping) = watch::channel(false);
@@ -139,14 +138,14 @@ impl Cluster {
             let (served, server_stop, tls) = (node_identity.clone(), stopping.clone(), config.tls);
             server.spawn(async move {
                 if let Err(error) = peers::serve(listener, strangers, tls, served, server_stop).await {
-                    tracing::error!(error, "the peer port is no longer served");
+                    tracing::error!(error, "the peer server has failed");
                 }
             });
         }
         let started = async {
             if copy.is_some() {
-                let (parts, writer) = open_node(&node_identity, &settings, stores, None).await?;
-                let node = parts.idle().await;
+                let (assembled, writer) = open_node(&node_identity, &settings, stores, None).await?;
+                let node = assembled.idle().await;
                 participation::close(writer, copy).await;
                 return Ok((node, None));
             }
@@ -164,20 +163,21 @@ impl Cluster {
             }
         };
         let id = node.id;
-        let shown = Arc::new(Shown { node: watch::Sender::new(node), absence: watch::Sender::new(absence) });
+        let published =
+            Arc::new(PublishedNode { node: watch::Sender::new(node), absence: watch::Sender::new(absence) });
         let part =
-            participation::take_part(settings, node_identity.clone(), shown.clone(), session, stopping);
+            participation::supervise(settings, node_identity.clone(), published.clone(), session, stopping);
         let running = tokio::sync::Mutex::new(Some((server, tokio::spawn(part))));
-        Ok(Self { inner: Arc::new(Inner { id, shown, node_identity, stop, running }) })
+        Ok(Self { inner: Arc::new(Inner { id, published, node_identity, stop, running }) })
     }
 
-    /// Whether this node takes part, and if not, why.
-    fn present(&self) -> Result<(), String> {
+    /// Returns an error if this node has left the consensus.
+    fn check_participating(&self) -> Result<(), String> {
         self.absence().map_or(Ok(()), |reason| Err(format!("this node has left the consensus: {reason}")))
     }
 
     fn node(&self) -> Arc<Node> {
-        self.inner.shown.node.borrow().clone()
+        self.inner.published.node.borrow().clone()
     }
 
     /// This node's id.
@@ -185,21 +185,22 @@ impl Cluster {
         self.inner.id
     }
 
-    /// Has `command` agreed on: acknowledged once it is on a majority's disks and applied by the leader. A
-    /// follower passes it on once, inside `timeout`. A large document goes ahead in parts.
+    /// Commits `command`, and returns once it is on a majority's disks and applied by the leader. A follower
+    /// forwards the command within `timeout`. A large document is first uploaded in chunks.
     pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
-        self.present().map_err(|reason| ProposeError::NotDone { reason })?;
+        self.check_participating().map_err(|reason| ProposeError::NotDone { reason })?;
         let begun = Instant::now();
         let deadline = begun + timeout;
-        let command = self.in_parts(command, deadline).await?;
-        // A command with a key is applied once, however often it is proposed.
+        let command = self.upload_if_large(command, deadline).await?;
+        // A command with an idempotency key is applied at most once, so it can be retried after an unknown
+        // outcome.
         let again = matches!(command, Command::Once { .. }).then(|| command.clone());
         let proposed = self.propose_until(command, deadline).await;
         let (Err(ProposeError::Unknown { .. }), Some(again)) = (&proposed, again) else {
             return proposed;
         };
-        while self.present().is_ok() && Instant::now() + REPEAT_PAUSE < deadline {
-            tokio::time::sleep(REPEAT_PAUSE).await;
+        while self.check_participating().is_ok() && Instant::now() + RETRY_PAUSE < deadline {
+            tokio::time::sleep(RETRY_PAUSE).await;
             if let Ok(outcome) = self.propose_until(again.clone(), deadline).await {
                 return Ok(outcome);
             }
@@ -213,25 +214,26 @@ impl Cluster {
         self.node().proposer.propose(command, deadline.saturating_duration_since(Instant::now())).await
     }
 
-    /// The same command, or one that uses what was stored of it in parts.
-    async fn in_parts(&self, command: Command, deadline: Instant) -> Result<Command, ProposeError> {
+    /// Uploads a large document in chunks, and returns a command that refers to the upload. Other commands
+    /// are returned unchanged.
+    async fn upload_if_large(&self, command: Command, deadline: Instant) -> Result<Command, ProposeError> {
         match command {
             Command::PutDocument(mut document) if document.content.len() > PART_BYTES => {
                 let content = Bytes::copy_from_slice(document.content.as_bytes());
                 document.content = "".into();
-                let (upload, parts) = self.store(&content, deadline).await?;
+                let (upload, parts) = self.upload_chunks(&content, deadline).await?;
                 Ok(Command::PutUploaded { upload, parts, document })
             }
             Command::Once { key, fingerprint, command } => {
-                let command = Box::new(Box::pin(self.in_parts(*command, deadline)).await?);
+                let command = Box::new(Box::pin(self.upload_if_large(*command, deadline)).await?);
                 Ok(Command::Once { key, fingerprint, command })
             }
             other => Ok(other),
         }
     }
 
-    /// Stores `bytes` in parts that nobody sees yet; the upload's number, and how many parts it has.
-    async fn store(&self, bytes: &Bytes, deadline: Instant) -> Result<(u64, u32), ProposeError> {
+    /// Commits `bytes` in chunks that readers cannot see yet. Returns the upload id and the number of chunks.
+    async fn upload_chunks(&self, bytes: &Bytes, deadline: Instant) -> Result<(u64, u32), ProposeError> {
         let upload = platform::random();
         let node = self.node();
         let parts = (0..).zip(bytes.chunks(PART_BYTES)).map(|(part, chunk)| {
@@ -250,7 +252,7 @@ impl Cluster {
 
     /// Returns once this node's state holds every write that was acknowledged before the call.
     pub async fn linearizable(&self, timeout: Duration) -> Result<(), ReadError> {
-        self.present().map_err(|reason| ReadError { reason })?;
+        self.check_participating().map_err(|reason| ReadError { reason })?;
         let node = self.node();
         if bugs::is("stale-read") {
             return Ok(());
@@ -267,78 +269,84 @@ impl Cluster {
         })
     }
 
-    /// Looks at what this node last knew. `look` runs under a lock: it must be short, and copy what it needs.
-    pub fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        self.node().replica.read(look)
+    /// Reads the local state, which may be stale. `inspect` runs under a lock, so it must return quickly.
+    pub fn read<R>(&self, inspect: impl FnOnce(&State) -> R) -> R {
+        self.node().replica.read(inspect)
     }
 
-    /// Every change that is applied here from now on. A subscriber that falls too far behind gets `Reset`.
+    /// Subscribes to the changes that this node applies from now on. A subscriber that falls too far behind
+    /// receives `Reset`.
     pub fn changes(&self) -> Changes {
-        let mut node = self.inner.shown.node.subscribe();
+        let mut node = self.inner.published.node.subscribe();
         let inner = node.borrow_and_update().replica.changes();
         Changes { inner, node, stop: self.inner.stop.subscribe() }
     }
 
-    /// Tells of changes of [`State::sealed`], which [`Self::changes`] does not.
+    /// Subscribes to changes of the encrypted secrets ([`State::sealed`]), which [`Self::changes`] does not
+    /// report.
     pub fn sealed_changes(&self) -> SealedChanges {
-        let mut node = self.inner.shown.node.subscribe();
+        let mut node = self.inner.published.node.subscribe();
         let inner = node.borrow_and_update().replica.sealed_changes();
         SealedChanges { inner, node }
     }
 
-    /// Passes on to the leader which instances were heard from; it puts them into its next tick. `age_ms` is
-    /// how long ago each was heard. Returns the places of those whose instance is not there, or lives another life; the
-    /// others live for a TTL from when they were heard, whoever leads. Tried once; on an error
-    /// the caller passes them on again, older, or says what the error says.
+    /// Forwards instance heartbeats to the leader, which commits them with its next tick.
+    ///
+    /// Returns the indexes of the heartbeats whose instance is not registered or has another epoch. The other
+    /// instances stay registered for one TTL from their heartbeat, even if the leader changes. The call is
+    /// not retried. A caller that retries must increase each `age_ms`.
     pub async fn forward_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Vec<usize>, ProposeError> {
         match self.absence() {
-            None => heartbeats::pass_on(&self.node(), heartbeats).await,
-            Some(_) => heartbeats::pass_on_from_outside(&self.node(), heartbeats).await,
+            None => heartbeats::deliver(&self.node(), heartbeats).await,
+            Some(_) => heartbeats::deliver_while_absent(&self.node(), heartbeats).await,
         }
     }
 
-    /// This node's leases of cluster-wide budgets. One holder at a time.
+    /// Returns the handle for this node's leases of cluster-wide rate limits. Only one handle may be in use
+    /// at a time.
     pub fn leases(&self) -> Leases {
-        Leases::new(self.inner.shown.node.subscribe())
+        Leases::new(self.inner.published.node.subscribe())
     }
 
-    /// Tells the nodes that count these keys of a budget what was admitted here. Returns the keys whose node responded,
-    /// with how much all nodes together spent of each; of its own keys this node knows that already.
+    /// Reports this node's usage of a per-key budget to the nodes that own the keys. Returns the cluster-wide
+    /// usage of each key whose owner responded. Keys that this node owns are left out.
     pub async fn tell_spent(&self, budget: &str, spent: Vec<Spent>) -> Vec<(u64, u64)> {
         let node = self.node();
         node.owners.tell(&node.group, budget, spent).await
     }
 
-    /// Says what counts here for other nodes: it is told a budget and its keys, and returns how much of each is spent
-    /// then. It must be quick, and is asked from several threads.
+    /// Sets the callback that counts other nodes' usage of the keys that this node owns. It receives a budget
+    /// name and the usage, and returns each key's total. It is called from several threads and must return
+    /// quickly.
     pub fn count_with(&self, count: impl Fn(&str, &[Spent]) -> Vec<u64> + Send + Sync + 'static) {
         self.node().owners.count_with(Box::new(count));
     }
 
-    /// Asks the node that has this budget for all for so many requests: how many it admits; none: nobody responds.
+    /// Requests admission of `requests` requests from the node that owns `budget`. Returns the number
+    /// admitted, or `None` if the owner does not respond.
     pub async fn ask_owner(&self, budget: &str, requests: u32) -> Option<u32> {
         let node = self.node();
         node.owners.ask(&node.group, budget, requests).await
     }
 
-    /// Says who admits requests of the budgets that this node has for all; none: it cannot say now. As
-    /// [`Self::count_with`].
+    /// Sets the callback that admits requests against the budgets that this node owns. It returns the number
+    /// admitted, or `None` if it cannot decide. It is called from several threads and must return quickly.
     pub fn admit_with(&self, admit: impl Fn(&str, u32) -> Option<u32> + Send + Sync + 'static) {
         self.node().owners.admit_with(Box::new(admit));
     }
 
-    /// Has another voter lead: `to`, or whichever is best. Returns who leads then. Any node takes this call and
-    /// those below.
+    /// Transfers the leadership to `to`, or to the best voter if `to` is `None`, and returns the new leader.
+    /// Can be called on any node.
     pub async fn transfer_leader(
         &self,
         to: Option<NodeId>,
         timeout: Duration,
     ) -> Result<NodeId, ManageError> {
-        manage::carry_out(&self.node(), manage::Change::Transfer(to), timeout).await
+        manage::execute(&self.node(), manage::Change::Transfer(to), timeout).await
     }
 
-    /// Lets the node in that waits at `address`, the one of its gRPC service: returns its id once it follows. One
-    /// that is to vote does so by itself when it has caught up.
+    /// Adds the node that is waiting at the peer address `address`, and returns its id once it is a learner.
+    /// A node that is configured as a voter requests its own promotion when it has caught up.
     pub async fn add_member(
         &self,
         address: &str,
@@ -346,65 +354,69 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<NodeId, ManageError> {
         let change = manage::Change::Add { address: address.to_owned(), learner };
-        manage::carry_out(&self.node(), change, timeout).await
+        manage::execute(&self.node(), change, timeout).await
     }
 
-    /// Has a node that follows vote; waits until it has caught up.
+    /// Promotes a learner to voter, after waiting for it to catch up.
     pub async fn promote_member(&self, id: NodeId, timeout: Duration) -> Result<NodeId, ManageError> {
-        manage::carry_out(&self.node(), manage::Change::Promote(id), timeout).await
+        manage::execute(&self.node(), manage::Change::Promote(id), timeout).await
     }
 
-    /// Takes a node out for good, dead or alive; the leader hands over before.
+    /// Removes a member permanently, whether or not it is running. A leader first transfers its leadership.
     pub async fn remove_member(&self, id: NodeId, timeout: Duration) -> Result<NodeId, ManageError> {
-        manage::carry_out(&self.node(), manage::Change::Remove(id), timeout).await
+        manage::execute(&self.node(), manage::Change::Remove(id), timeout).await
     }
 
-    /// All instances and documents as this node knows them; `made_at_ms` is the caller's wall clock.
+    /// Returns a backup of the local state. `made_at_ms` is the caller's wall-clock time.
     pub fn backup(&self, made_at_ms: u64) -> Backup {
         let node = self.node();
         node.replica.read(|state| Backup::of(&node.profile, state, made_at_ms))
     }
 
-    /// Puts a backup in the place of what the cluster has, which must be nothing unless `force`. Returns the index
-    /// of that one change, which this node has applied then; until it, nothing of the backup can be seen.
+    /// Atomically replaces the cluster's data with a backup. The cluster must be empty unless `force` is set.
+    /// Returns the index of the change, after waiting for this node to apply it.
     pub async fn restore(&self, backup: Backup, force: bool, timeout: Duration) -> Result<u64, ManageError> {
         let index = backup::restore(&self.node(), backup, force, timeout).await?;
-        // The leader has applied it; a caller that asks this node for it must find it.
+        // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
         let mut applied = self.node().replica.applied();
         let seen = applied.wait_for(|_| self.read(|state| state.index() >= index));
         let _ = tokio::time::timeout(timeout, seen).await;
         Ok(index)
     }
 
-    /// Has every member write its state to its disk, and drop what its log need not keep any more. Returns the last
-    /// log index that each has on its disk then; `None` for those that did not do it in time.
+    /// Makes every member write a snapshot and compact its log. Returns each member's snapshot index, or
+    /// `None` for a member that did not finish in time.
     pub async fn snapshot_all(&self, timeout: Duration) -> Vec<(Member, Option<u64>)> {
         status::snapshot_members(&self.node(), timeout).await
     }
 
-    /// Has every member keep the cluster's format where it is after an upgrade, so that older builds can start again, or lets
-    /// it rise. One that holds it suffices. Returns who did so; the others are away, or of a build that cannot.
+    /// Sets or clears the format hold on every member. While any member has the hold, the cluster does not
+    /// upgrade its data format, so a rollback to an older build stays possible.
+    ///
+    /// Returns for each member whether it stored the setting. Unreachable members and old builds do not.
     pub async fn hold_format(&self, hold: bool, timeout: Duration) -> Vec<(Member, bool)> {
         let here = async { self.inner.node_identity.hold_format(hold).ok() };
         let node = self.node();
-        let held = status::ask_members(&node, timeout, here, |link| async move {
+        let held = status::query_members(&node, timeout, here, |link| async move {
             let request = link.request(v1::HoldFormatRequest { hold }, None);
             link.client().hold_format(request).await.ok().map(drop)
         });
         held.await.into_iter().map(|(member, held)| (member, held.is_some())).collect()
     }
 
-    /// This node is to stop soon: from now on it leads only if nobody else can.
+    /// Marks this node as draining, so that it becomes the leader only if no other voter can.
     pub fn hold_back(&self) {
         self.node().election.hold_back();
     }
 
-    /// Whether this node was taken out of its cluster. It shows what it last knew, and takes part in nothing.
+    /// Returns whether this node was removed from the cluster. A removed node only serves its last known
+    /// state.
     pub fn is_removed(&self) -> bool {
         *self.node().removed.borrow()
     }
 
-    /// Why this node is taken for a copy of a member that runs elsewhere, while it is. It takes part in nothing.
+    /// Returns the reason if this node is excluded because its data directory is a copy of a running
+    /// member's.
     pub fn copied(&self) -> Option<String> {
         self.node().copied.borrow().clone()
     }
@@ -421,32 +433,32 @@ impl Cluster {
 
     /// Returns why a write at this node cannot succeed now, if there is a reason.
     pub fn write_problem(&self) -> Option<String> {
-        self.present().err().or_else(|| status::write_problem(&self.node()))
+        self.check_participating().err().or_else(|| status::write_problem(&self.node()))
     }
 
-    /// Returns once this node was taken out of its cluster, if it ever is.
+    /// Waits until this node is removed from the cluster.
     pub async fn removed(&self) {
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because the node holds the sender.
         let _ = self.node().removed.subscribe().wait_for(|removed| *removed).await;
     }
 
-    /// Where this node stands.
+    /// Returns this node's view of the cluster.
     pub fn status(&self) -> Status {
-        status::of(&self.node(), &self.inner.node_identity.profile.identity().cluster_uuid)
+        status::local_status(&self.node(), &self.inner.node_identity.profile.identity().cluster_uuid)
     }
 
-    /// As [`Status::leader`], at a cost that does not grow with the members.
+    /// Returns [`Status::leader`] without the cost of building the member list.
     pub fn leader(&self) -> Option<NodeId> {
         let node = self.node();
-        status::living_leader(&node, node.group.core.roles().leader())
+        status::responsive_leader(&node, node.group.core.roles().leader())
     }
 
-    /// Whether this node leads, and a majority hears it.
+    /// Returns whether this node is the leader and a majority has responded recently.
     pub fn leads(&self) -> bool {
         self.node().group.core.roles().leading().is_some()
     }
 
-    /// The log index that the state has reached.
+    /// Returns the index of the last applied log entry.
     pub fn applied(&self) -> u64 {
         *self.node().replica.applied().borrow()
     }
@@ -456,19 +468,20 @@ impl Cluster {
         status::metrics(&self.node())
     }
 
-    /// Tells what this node replies when it is asked which document it runs.
+    /// Sets the configuration version and error that this node reports in its status.
     pub fn report(&self, config_version: u64, config_error: String) {
         let node = self.node();
         let mut report = node.report.lock();
         (report.config_version, report.config_error) = (config_version, config_error);
     }
 
-    /// Tells why this node's own gateway file is refused; empty: it is not.
+    /// Sets the gateway file error that this node reports in its status. An empty string clears the error.
     pub fn report_file(&self, file_error: String) {
         self.node().report.lock().file_error = file_error;
     }
 
-    /// Says how this node replies when it is asked for its cluster-wide budgets. Only the first call counts.
+    /// Sets the callback that reports this node's usage of cluster-wide budgets. Only the first call has an
+    /// effect.
     pub fn report_budgets_with(&self, report: impl Fn() -> Vec<BudgetReport> + Send + Sync + 'static) {
         let message = |budget| {
             let BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;
@@ -477,13 +490,14 @@ impl Cluster {
         let _ = self.node().budgets.set(Box::new(move || report().into_iter().map(message).collect()));
     }
 
-    /// Tells whether this node can run the staged document `version`, or why not; the leader waits for it.
+    /// Reports whether this node can run the staged document `version`. The leader waits for this result
+    /// before it activates the document.
     pub fn ready(&self, version: u64, result: Result<(), String>) {
-        self.node().readiness.say(version, result);
+        self.node().readiness.set_verdict(version, result);
     }
 
-    /// Asks every member, this one too, whether it could run a document, which changes nothing; an error says why not,
-    /// `None` that it did not respond in time.
+    /// Checks on every member, including this node, whether a document could run, without changing anything.
+    /// The result is `None` for a member that did not respond in time.
     pub async fn dry_run(
         &self,
         content: &Arc<str>,
@@ -492,48 +506,52 @@ impl Cluster {
         activation::dry_run(&self.node(), content, timeout).await
     }
 
-    /// The dry runs that this node is asked for. One holder at a time.
+    /// Returns the receiver of dry-run requests for this node. Each call replaces the previous receiver.
     pub fn dry_runs(&self) -> mpsc::Receiver<DryRun> {
         self.node().readiness.dry_runs()
     }
 
-    /// What became of a document that was staged: once it is activated or refused here, or after `timeout`.
+    /// Waits until the staged document `version` is activated or refused on this node, or until `timeout`,
+    /// and returns its status.
     pub async fn fate(&self, version: u64, timeout: Duration) -> Fate {
-        let look = || self.read(|state| state.documents().fate(version));
+        let inspect = || self.read(|state| state.documents().fate(version));
         let mut applied = self.node().replica.applied();
         let decided = async {
             loop {
-                // Unknown: this node's state may be behind the leader's, which staged it.
-                match look() {
+                // Keep waiting for an unknown version too, because this replica may not have applied the
+                // entry that staged it.
+                match inspect() {
                     Fate::Staged | Fate::Unknown => {}
                     decided => return decided,
                 }
                 if applied.changed().await.is_err() {
-                    // The store was opened anew.
+                    // The store was reopened, so subscribe to the new replica.
                     applied = self.node().replica.applied();
                 }
             }
         };
-        tokio::time::timeout(timeout, decided).await.unwrap_or_else(|_| look())
+        tokio::time::timeout(timeout, decided).await.unwrap_or_else(|_| inspect())
     }
 
-    /// Returns once this node's disk knows how far its state has come: a restart shows no less, even alone.
+    /// Persists the commit index, so that after a restart this node recovers at least its current state, even
+    /// without peers.
     pub async fn keep_applied(&self) {
-        self.node().committed.keep().await;
+        self.node().committed.persist().await;
     }
 
-    /// Asks every member, this one too, what it runs; `None` for those that do not respond in time.
+    /// Queries the status of every member, including this node. The report is `None` for a member that does
+    /// not respond in time.
     pub async fn member_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
-        status::of_members(&self.node(), status::BRIEF, timeout).await
+        status::member_reports(&self.node(), status::WITHOUT_BUDGETS, timeout).await
     }
 
-    /// Like [`Self::member_reports`], with their budgets.
+    /// Like [`Self::member_reports`], but the reports include budget usage.
     pub async fn budget_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
-        status::of_members(&self.node(), v1::StatusRequest { without_budgets: false }, timeout).await
+        status::member_reports(&self.node(), v1::StatusRequest { without_budgets: false }, timeout).await
     }
 
-    /// Asks every member, this one too, for the state of the certificates of these names, in their order; `None` for those
-    /// that do not respond in time.
+    /// Queries every member for the status of the certificates for `names`, in that order. The result is
+    /// `None` for a member that does not respond in time.
     pub async fn member_certificates(
         &self,
         names: &[String],
@@ -542,78 +560,75 @@ impl Cluster {
         status::certificates_of_members(&self.node(), names, timeout).await
     }
 
-    /// Sets the function that reports the state of this node's certificate of a name. As [`Self::count_with`].
+    /// Sets the callback that reports the status of this node's certificate for a name. It is called from
+    /// several threads and must return quickly. Only the first call has an effect.
     pub fn report_certificates_with(
         &self,
         report: impl Fn(&str) -> v1::CertificateReport + Send + Sync + 'static,
     ) {
-        // The first one stays.
         let _ = self.node().certificates.set(Box::new(report));
     }
 
-    /// Asks every member, this one too, for what it sees, as JSON; `None` for those that do not respond in time, or are of a
-    /// build without this view.
+    /// Queries every member for the JSON of the diagnostic view `view`. The result is `None` for a member
+    /// that does not respond in time or does not support the view.
     pub async fn member_observations(&self, view: &str, timeout: Duration) -> Vec<(Member, Option<Bytes>)> {
         status::observations_of_members(&self.node(), view, timeout).await
     }
 
-    /// Sets the function that says what this node sees; empty: it has no such view. As [`Self::count_with`].
+    /// Sets the callback that renders a named diagnostic view as JSON, or returns no bytes for an unknown
+    /// view. Only the first call has an effect.
     pub fn observe_with(
         &self,
         observe: impl Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
     ) {
-        // The first one stays.
         let _ = self.node().observe.set(Box::new(observe));
     }
 
-    /// Why this node takes no part in the group, while it does not: its disk failed. What it shows is what it last
-    /// knew, and it returns by itself.
+    /// Returns the reason if this node has temporarily left the consensus, for example after a disk failure.
+    /// The node serves its last known state meanwhile, and rejoins automatically.
     pub fn absence(&self) -> Option<String> {
-        self.inner.shown.absence.borrow().clone()
+        self.inner.published.absence.borrow().clone()
     }
 
-    /// Stops taking part: the core, the gRPC service, the log writer; returns when the store is closed.
+    /// Stops Raft, the peer server and the log writer, and returns when the store is closed.
     pub async fn shutdown(&self) {
         let Some((server, part)) = self.inner.running.lock().await.take() else { return };
         self.inner.stop.send_replace(true);
         if part.await.is_err() {
-            tracing::error!("the owner of this node's part in the group panicked");
+            tracing::error!("consensus supervisor task panicked");
         }
         participation::end(server).await;
     }
 }
 
-// === impl Changes ===
-
 impl Changes {
-    /// The next changes, all of one log entry; none: the cluster was shut down.
+    /// Returns the changes of the next log entry, or `None` after shutdown.
     pub async fn next(&mut self) -> Option<Arc<[Change]>> {
         let received = tokio::select! {
             received = self.inner.recv() => received.ok(),
             Ok(()) = self.node.changed() => None,
             _ = self.stop.wait_for(|stop| *stop) => return None,
         };
-        // It fell behind, or the store was opened anew: what came in between is not told one by one.
-        Some(received.unwrap_or_else(|| self.start_over()))
+        // Changes were missed because the subscriber lagged or the store was reopened, so send a reset.
+        Some(received.unwrap_or_else(|| self.resubscribe()))
     }
 
-    fn start_over(&mut self) -> Arc<[Change]> {
+    fn resubscribe(&mut self) -> Arc<[Change]> {
         let node = self.node.borrow_and_update().clone();
-        // Subscribe anew first: what is applied in between is then seen twice, not missed.
+        // Subscribe before reading the index, so that a concurrent change is seen twice instead of being
+        // missed.
         self.inner = node.replica.changes();
         let index = node.replica.read(State::index);
         [Change { index, kind: ChangeKind::Reset }].into()
     }
 }
 
-// === impl SealedChanges ===
-
 impl SealedChanges {
-    /// Returns after the next change.
+    /// Waits until the secrets may have changed.
     pub async fn next(&mut self) {
         tokio::select! {
             Ok(()) = self.inner.changed() => {}
-            // The store was opened anew.
+            // The store was reopened, so subscribe to the new replica.
             Ok(()) = self.node.changed() => self.inner = self.node.borrow_and_update().replica.sealed_changes(),
             else => std::future::pending().await,
         }

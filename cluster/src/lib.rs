@@ -1,13 +1,47 @@
-//! What gogate nodes agree on.
+//! The Raft cluster that replicates gogate's shared state.
 //!
-//! A [`Cluster`] is this process's part in a Raft group that replicates a [`State`](state::State): the registry of
-//! service instances, the gateway documents and the members. The promises it keeps (names from the project's design):
-//! P2 an acknowledged write is on the disks of a majority; P3 any node takes any call; P4 reads are linearizable unless
-//! asked to be stale; P5 an outcome that is not known is said to be unknown.
+//! A [`Cluster`] is this process's node in a Raft group. The group replicates a [`State`](state::State),
+//! which holds the service registry, the gateway documents and the members.
 //!
-//! Raft does not show here: `raft/` alone names the library, `storage/` alone names the disk, `state/` names neither a
-//! clock nor a file, and [`platform`] wraps the rest of the operating system for the simulation in `tests/sim`.
-//! Reading order: `handle`, then `state/mod`, then `consensus/batch` and `consensus/election`.
+//! # Guarantees
+//!
+//! - An acknowledged write is on the disks of a majority.
+//! - Any node accepts any call, and forwards it to the leader if necessary.
+//! - A read that follows [`Cluster::linearizable`] sees every write that was acknowledged before.
+//! - A write that may or may not have happened fails with [`ProposeError::Unknown`].
+//!
+//! # Example
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use gogate_cluster::{Cluster, ClusterConfig, state::Command};
+//!
+//! # async fn example(config: ClusterConfig) -> Result<(), Box<dyn std::error::Error>> {
+//! let timeout = Duration::from_secs(5);
+//! let cluster = Cluster::start(config).await?;
+//! cluster.propose(Command::Deregister { id: "web-1".into() }, timeout).await?;
+//!
+//! cluster.linearizable(timeout).await?;
+//! println!("{} instances", cluster.read(|state| state.registry().len()));
+//! cluster.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Layout
+//!
+//! Only `raft` uses openraft, and only [`storage`] accesses the disk. [`state`] is deterministic, and
+//! [`platform`] wraps the rest of the operating system for the simulation in `tests/sim`. Start reading at
+//! `handle`, and continue with `state`, `consensus::batch` and `consensus::election`.
+//!
+//! # Terms
+//!
+//! - A *tick* is a command that the leader commits about once a second. It advances the replicated clock and
+//!   carries the heartbeats of service instances.
+//! - An *incarnation* is a random number that identifies one data directory.
+//! - A *format* is a version of the encoding of the log and the state.
+//! - A *budget* is a cluster-wide rate limit, and a *lease* is one node's temporary share of it.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests run on the real operating system"))]
@@ -16,6 +50,7 @@ pub mod platform;
 pub mod state;
 pub mod storage;
 
+mod assemble;
 mod budgets;
 mod bugs;
 mod compatibility;
@@ -27,7 +62,6 @@ mod membership;
 mod metrics;
 mod node;
 mod participation;
-mod parts;
 mod peers;
 mod profile;
 mod raft;
@@ -50,7 +84,7 @@ pub use raft::{Survivor, check_owner, has_other_members, owner_of, recover, surv
 pub use secret::PeerSecret;
 pub use tls::{PeerTls, certificate_is_for};
 
-/// The build, as messages and the status name it.
+/// The build version that appears in messages and in the cluster status.
 pub const BUILD: &str = match cfg!(feature = "next-format") {
     true => concat!(env!("CARGO_PKG_VERSION"), "+next-format"),
     false => env!("CARGO_PKG_VERSION"),

@@ -1,6 +1,5 @@
-//! How long things took: totals that a scrape reads.
-//!
-//! Invariant: recording is a few relaxed additions; nothing here allocates or locks.
+//! Cluster metrics and latency histograms. Recording uses relaxed atomic additions, without locks or
+//! allocation.
 
 use std::{
     array,
@@ -12,19 +11,19 @@ use std::{
 pub const BUCKETS: [f64; 14] =
     [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, f64::INFINITY];
 
-/// Durations, counted by [`BUCKETS`].
+/// A histogram of durations with the bounds in [`BUCKETS`].
 #[derive(Debug, Default)]
-pub(crate) struct Durations {
+pub(crate) struct DurationHistogram {
     buckets: [AtomicU64; BUCKETS.len()],
     sum_us: AtomicU64,
 }
 
-/// What was recorded so far.
+/// A snapshot of a duration histogram.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DurationTotals {
-    /// How many fell into each of [`BUCKETS`] and not into one before.
+    /// The number of samples in each of [`BUCKETS`]. The counts are not cumulative.
     pub buckets: [u64; BUCKETS.len()],
-    /// All of them added up, in seconds.
+    /// The sum of all samples, in seconds.
     pub sum_seconds: f64,
 }
 
@@ -35,19 +34,17 @@ pub struct ClusterMetrics {
     pub term: u64,
     /// Whether this node leads.
     pub is_leader: bool,
-    /// The log index that the state has reached.
+    /// The index of the last applied log entry.
     pub applied: u64,
-    /// On the leader, from handing a batch to the log until it was applied.
+    /// The time on the leader from submitting a batch until it is applied.
     pub commit: DurationTotals,
-    /// The barriers that made the log durable.
+    /// The durations of the log's disk syncs.
     pub fsync: DurationTotals,
-    /// How often this node's state differed from that of others.
+    /// The number of times that this node found its state to differ from other replicas.
     pub differences: u64,
 }
 
-// === impl Durations ===
-
-impl Durations {
+impl DurationHistogram {
     pub(crate) fn record(&self, duration: Duration) {
         let seconds = duration.as_secs_f64();
         let bucket = BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or(BUCKETS.len() - 1);
@@ -57,7 +54,7 @@ impl Durations {
     }
 
     pub(crate) fn totals(&self) -> DurationTotals {
-        #[expect(clippy::cast_precision_loss, reason = "a sum for people")]
+        #[expect(clippy::cast_precision_loss, reason = "a metric does not need full precision")]
         let sum_seconds = self.sum_us.load(Ordering::Relaxed) as f64 / 1e6;
         let buckets = array::from_fn(|bucket| self.buckets[bucket].load(Ordering::Relaxed));
         DurationTotals { buckets, sum_seconds }

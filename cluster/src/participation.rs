@@ -1,10 +1,12 @@
-//! This node's part in its group, for as long as its disk lets it take part.
+//! Supervises this node's participation in Raft, and restarts it after a disk failure or a divergence.
 //!
-//! Job: a [`Session`] is one opening of the data folder: the node, its tasks, and the log's writer. [`take_part`]
-//! closes it when the core has stopped, which it does when the log, a snapshot or the disk fails, and opens the next
-//! one as soon as that is possible. Invariants: the process goes on, and so does whoever reads the state: what is shown
-//! is what was last known, and never goes back; a store in which a write failed is written anew as a whole before it is
-//! used (`storage::renewal`). A node whose state is not the majority's sets it aside and starts over. Neighbours: `handle` starts it and is the callers' side, `node` is what runs.
+//! A [`Session`] lasts from opening the data directory until closing it. When Raft stops because storage has
+//! failed, [`supervise`] closes the session and opens a new one as soon as possible. A store with a failed
+//! write is rewritten completely before it is used again (`storage::renewal`).
+//!
+//! The process keeps running meanwhile. Readers see the last known state until the new session has caught up,
+//! so the state does not go backwards. A node that has diverged from the majority saves its state to a backup
+//! file and replicates the majority's state from scratch.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,99 +14,99 @@ use bytes::Bytes;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use crate::{
+    assemble::{Settings, Stores, Tasks, open_node},
     error::StartError,
     membership::bootstrap::NodeIdentity,
     node::{Divergence, Node, set_aside},
-    parts::{Settings, Stores, Tasks, open_node},
     platform::{self, ThreadEnd},
     storage::{DataDir, StorageError},
 };
 
-/// Between the end of one session and the next try to begin another: a disk has room again at any moment.
-const RETURN_PAUSE: Duration = Duration::from_secs(1);
+/// Minimum pause between attempts to reopen the data directory. It is short, because a full disk may get
+/// space at any time.
+const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The same after a try that took long: a disk that works again is used within ten seconds.
-const RETURN_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Maximum pause between attempts to reopen the data directory, so that a repaired disk is used within ten
+/// seconds.
+const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Why this node takes no part while its disk works again.
-const CATCHES_UP: &str = "its disk works again, and it is catching up";
+/// The status message of a node that is catching up after a disk failure.
+const CATCHING_UP_REASON: &str = "its disk works again, and it is catching up";
 
-/// Why it takes none while it takes over another state.
-const STARTS_OVER: &str = "its state differed from that of the majority, which it is taking over";
+/// The status message of a node that is replacing its diverged state.
+const DIVERGED_REASON: &str = "its state differed from that of the majority, which it is taking over";
 
-/// How often it is logged that this node takes no part.
+/// The interval at which a node that has left the consensus repeats the error in its log.
 const REMINDER_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long the calls of peers may go on after the end was announced.
-const GRACE: Duration = Duration::from_millis(500);
+/// How long tasks and peer calls may keep running after the stop signal.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
-/// One opening of the data folder.
+/// The node, its tasks and its log writer, from opening the data directory until closing it.
 pub(crate) struct Session {
     node: Arc<Node>,
     stop: watch::Sender<bool>,
-    /// [`own`], which ends when `stop` turned true and they have.
+    /// The [`supervise_tasks`] task, which ends after the stop signal once all of the node's tasks have ended.
     tasks: JoinHandle<()>,
     writer: ThreadEnd,
 }
 
-/// What a node held that was not what the majority holds.
-struct Differing {
+/// The state of a node that has diverged from the majority, captured before it is discarded.
+struct DivergedState {
     divergence: Divergence,
-    /// As a backup has it.
-    held: Bytes,
-    /// Where its log ended.
+    /// The state, encoded as a backup file.
+    backup: Bytes,
+    /// The index of the last entry in the diverged log.
     last_log: u64,
 }
 
-/// What callers see of it.
-pub(crate) struct Shown {
-    /// The node of the present session, or of the last one while there is none.
+/// The node that the public handle currently uses, and whether that node participates in Raft.
+pub(crate) struct PublishedNode {
+    /// The node of the current session, or of the previous session until a new one has caught up.
     pub(crate) node: watch::Sender<Arc<Node>>,
-    /// Why this node takes no part, while it does not.
+    /// Holds the reason while this node is out of the consensus.
     pub(crate) absence: watch::Sender<Option<String>>,
 }
 
-// === impl Differing ===
-
-impl Differing {
-    /// Stops the node's core first, so that the backup contains every entry that the node has acknowledged.
-    async fn of(node: &Node, divergence: Divergence) -> std::io::Result<Self> {
+impl DivergedState {
+    /// Captures the node's state. Raft is stopped first, so that the backup contains every entry that the
+    /// node has acknowledged.
+    async fn capture(node: &Node, divergence: Divergence) -> std::io::Result<Self> {
         let (state, last_log) = node.group.core.shutdown_with_state().await?;
-        Ok(Self { divergence, held: set_aside::backup_file(node, &state), last_log })
+        Ok(Self { divergence, backup: set_aside::backup_file(node, &state), last_log })
     }
 
-    /// Returns once the data folder holds nothing of it but a file to restore it from.
+    /// Writes the diverged state to a backup file, and clears the log and the snapshots.
     async fn set_aside(&self, settings: &Settings, node: &Node) -> Result<(), StartError> {
-        let (path, held) = (settings.data_dir.clone(), self.held.clone());
-        // It may have acknowledged all that its log had.
+        let (path, backup) = (settings.data_dir.clone(), self.backup.clone());
+        // The node may have acknowledged every entry of its old log, so it must not vote with a shorter log.
         let votes_from = self.last_log.max(self.divergence.majority_index);
-        let file = blocking(settings, move || DataDir::set_aside(&path, &held, votes_from)).await?;
+        let file = blocking(settings, move || DataDir::set_aside(&path, &backup, votes_from)).await?;
         let (index, file) = (self.divergence.index, file.display());
         tracing::error!(
             index, %file,
-            "this node held another state than the majority, and takes theirs; acknowledged writes may now exist only in this backup file"
+            "replica diverged from the majority; replacing its state; acknowledged writes may now exist only in this backup file"
         );
-        node.differences.note(format!("differed from the majority at entry {index}: kept in {file}"));
+        node.differences.set_last(format!("differed from the majority at entry {index}: kept in {file}"));
         Ok(())
     }
 }
 
-// === impl Session ===
-
 impl Session {
-    /// `before`: the node of the session before, whose callers go on.
+    /// Builds a node and starts its tasks. The node inherits the callbacks and metrics of `before`, the
+    /// previous session's node.
     pub(crate) async fn begin(
         node_identity: &Arc<NodeIdentity>,
         settings: &Settings,
         stores: Stores,
         before: Option<&Node>,
     ) -> Result<Self, StartError> {
-        let (parts, writer) = open_node(node_identity, settings, stores, before).await?;
+        let (assembled, writer) = open_node(node_identity, settings, stores, before).await?;
         let (stop, stopping) = watch::channel(false);
         let mut tasks = Tasks::new();
-        let node = parts.run(node_identity, &mut tasks, &stopping);
+        let node = assembled.run(node_identity, &mut tasks, &stopping);
         let core = node.group.core.clone();
-        let tasks = tokio::spawn(own(tasks, stopping, async move { core.shutdown().await }));
+        let tasks = tokio::spawn(supervise_tasks(tasks, stopping, async move { core.shutdown().await }));
         Ok(Self { node, stop, tasks, writer })
     }
 
@@ -112,22 +114,22 @@ impl Session {
         &self.node
     }
 
-    /// Returns when the data folder is closed.
+    /// Stops Raft and all tasks, and closes the data directory.
     async fn end(self, node_identity: &NodeIdentity) {
         let dir = node_identity.close();
         self.stop.send_replace(true);
         self.node.group.core.shutdown().await;
         self.node.group.links.close();
         if self.tasks.await.is_err() {
-            tracing::error!("the owner of the node's tasks panicked");
+            tracing::error!("the supervisor of the cluster tasks panicked");
         }
         close(self.writer, dir).await;
     }
 }
 
-/// Returns when the data folder of a node whose core has ended is closed.
+/// Waits for the log writer to exit, and closes the data directory. Raft must already be stopped.
 pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
-    // The writer ends when the library's last task has let go of the log, which waits for one call at most.
+    // The writer exits when openraft's last task drops the log, which takes at most one peer call.
     if writer.await.is_err() {
         tracing::error!("the log's writer panicked");
     }
@@ -141,28 +143,29 @@ pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
     }
 }
 
-/// Takes part until `stop` turns true, in one session after another. Without a first one, the node that is shown knows
-/// what a copy of the data folder held.
-pub(crate) async fn take_part(
+/// Runs one session after another until `stop` turns true. `session` is `None` if the node started from a
+/// temporary copy of an unwritable data directory.
+pub(crate) async fn supervise(
     settings: Settings,
     node_identity: Arc<NodeIdentity>,
-    shown: Arc<Shown>,
+    published: Arc<PublishedNode>,
     mut session: Option<Session>,
     mut stop: watch::Receiver<bool>,
 ) {
     loop {
-        let mut differing = None;
+        let mut diverged_state = None;
         if let Some(present) = session.take() {
             let core = &present.node.group.core;
             let reason = tokio::select! {
-                () = ends(&mut stop) => return present.end(&node_identity).await,
-                divergence = diverges(&present.node) => match Differing::of(&present.node, divergence).await {
+                () = wait_for_stop(&mut stop) => return present.end(&node_identity).await,
+                divergence = wait_for_divergence(&present.node) => match DivergedState::capture(&present.node, divergence).await {
                     Ok(found) => {
                         present.node.differences.count();
-                        differing = Some(found);
-                        STARTS_OVER.to_owned()
+                        diverged_state = Some(found);
+                        DIVERGED_REASON.to_owned()
                     }
-                    // Nothing is discarded without a file. The next session finds the divergence again.
+                    // The state is never discarded without a backup file. The next session detects the
+                    // divergence again.
                     Err(error) => format!("its state differs from the majority's and cannot be saved: {error}"),
                 },
                 reason = core.stopped() => reason,
@@ -171,39 +174,39 @@ pub(crate) async fn take_part(
                 %reason,
                 "this node has left the consensus: it serves its last known state and rejoins by itself"
             );
-            shown.absence.send_replace(Some(reason));
+            published.absence.send_replace(Some(reason));
             present.end(&node_identity).await;
         }
         let next = tokio::select! {
-            () = ends(&mut stop) => return drop(node_identity.close()),
-            next = return_to_group(&settings, &node_identity, &shown, differing.as_ref()) => next,
+            () = wait_for_stop(&mut stop) => return drop(node_identity.close()),
+            next = reopen_with_retries(&settings, &node_identity, &published, diverged_state.as_ref()) => next,
         };
-        let (why, known) = match &differing {
-            Some(differing) => (STARTS_OVER, differing.divergence.majority_index),
-            None => (CATCHES_UP, *shown.node.borrow().replica.applied().borrow()),
+        let (why, target_index) = match &diverged_state {
+            Some(diverged_state) => (DIVERGED_REASON, diverged_state.divergence.majority_index),
+            None => (CATCHING_UP_REASON, *published.node.borrow().replica.applied().borrow()),
         };
-        shown.absence.send_replace(Some(why.to_owned()));
+        published.absence.send_replace(Some(why.to_owned()));
         let has_caught_up = tokio::select! {
-            () = ends(&mut stop) => return next.end(&node_identity).await,
-            // It failed once more: what was shown stays.
+            () = wait_for_stop(&mut stop) => return next.end(&node_identity).await,
+            // The new session has failed too, so readers keep the previous node's state.
             _ = next.node.group.core.stopped() => false,
-            _ = diverges(&next.node) => false,
-            () = next.node.replica.reaches(known) => true,
+            _ = wait_for_divergence(&next.node) => false,
+            () = next.node.replica.reaches(target_index) => true,
         };
         if has_caught_up {
-            // A drain may have begun meanwhile.
-            if shown.node.borrow().election.holds_back() {
+            // Pass on the draining flag, which may have been set while the new node was catching up.
+            if published.node.borrow().election.is_draining() {
                 next.node.election.hold_back();
             }
-            shown.node.send_replace(next.node.clone());
-            shown.absence.send_replace(None);
+            published.node.send_replace(next.node.clone());
+            published.absence.send_replace(None);
             tracing::info!("this node has rejoined the consensus");
         }
         session = Some(next);
     }
 }
 
-async fn diverges(node: &Node) -> Divergence {
+async fn wait_for_divergence(node: &Node) -> Divergence {
     let mut diverged = node.diverged.subscribe();
     loop {
         if let Some(divergence) = *diverged.borrow_and_update() {
@@ -214,50 +217,51 @@ async fn diverges(node: &Node) -> Divergence {
     }
 }
 
-async fn ends(stop: &mut watch::Receiver<bool>) {
-    // Without a sender nobody is left to wait for.
+async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
+    // A dropped sender also counts as a stop signal.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Opens the data folder as often as it takes.
-async fn return_to_group(
+/// Retries opening the data directory until a new session starts.
+async fn reopen_with_retries(
     settings: &Settings,
     node_identity: &Arc<NodeIdentity>,
-    shown: &Shown,
-    mut differing: Option<&Differing>,
+    published: &PublishedNode,
+    mut diverged_state: Option<&DivergedState>,
 ) -> Session {
     let mut reminded = Instant::now();
-    // A disk that failed needs a moment, and one that holds the wrong thing does not.
-    let mut pause = if differing.is_some() { Duration::ZERO } else { RETURN_PAUSE };
+    // A failed disk needs time to recover, but a diverged state can be replaced immediately.
+    let mut pause = if diverged_state.is_some() { Duration::ZERO } else { REOPEN_PAUSE };
     loop {
         tokio::time::sleep(pause).await;
         let begun = Instant::now();
         let returned = async {
-            if let Some(held) = differing {
-                let node = shown.node.borrow().clone();
-                held.set_aside(settings, &node).await?;
-                differing = None;
+            if let Some(state) = diverged_state {
+                let node = published.node.borrow().clone();
+                state.set_aside(settings, &node).await?;
+                diverged_state = None;
             }
-            reopen(settings, node_identity, shown).await
+            reopen(settings, node_identity, published).await
         };
         let problem = match returned.await {
             Ok(session) => return session,
             Err(error) => error.to_string(),
         };
-        // A large store that is damaged takes long to read: the processors are for the proxy.
-        pause = (begun.elapsed() * 4).clamp(RETURN_PAUSE, RETURN_PAUSE_MAX);
+        // Pause longer after a slow attempt, so that rereading a large damaged store does not take CPU time
+        // from the proxy.
+        pause = (begun.elapsed() * 4).clamp(REOPEN_PAUSE, REOPEN_PAUSE_MAX);
         if reminded.elapsed() >= REMINDER_PERIOD {
             tracing::error!(%problem, "this node takes no part in the consensus");
             reminded = Instant::now();
         }
-        shown.absence.send_replace(Some(problem));
+        published.absence.send_replace(Some(problem));
     }
 }
 
 async fn reopen(
     settings: &Settings,
     node_identity: &Arc<NodeIdentity>,
-    shown: &Shown,
+    published: &PublishedNode,
 ) -> Result<Session, StartError> {
     let (path, format) = (settings.data_dir.clone(), node_identity.profile.configured.format);
     let dir = blocking(settings, move || DataDir::reopen(&path, format)).await?;
@@ -265,7 +269,7 @@ async fn reopen(
     node_identity
         .reopen(dir)
         .map_err(|problem| StartError::DataDir { path: settings.data_dir.clone(), problem })?;
-    let before = shown.node.borrow().clone();
+    let before = published.node.borrow().clone();
     let session = Session::begin(node_identity, settings, stores, Some(&*before)).await;
     if session.is_err() {
         drop(node_identity.close());
@@ -273,7 +277,7 @@ async fn reopen(
     session
 }
 
-/// Runs what waits for the disk off the tasks' threads.
+/// Runs blocking disk I/O outside the async worker threads.
 pub(crate) async fn blocking<T: Send + 'static>(
     settings: &Settings,
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
@@ -286,9 +290,13 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Owns the node's tasks until `stop` turns true. One that panics takes the core with it, and so the session: a leader
-/// that takes no writes any more would lead on, and keep the others from it.
-async fn own(mut tasks: Tasks, mut stop: watch::Receiver<bool>, end_core: impl Future<Output = ()>) {
+/// Supervises the node's tasks until `stop` turns true. If a task panics, Raft is stopped and the session
+/// restarts. Otherwise a leader that can no longer process writes would keep its leadership.
+async fn supervise_tasks(
+    mut tasks: Tasks,
+    mut stop: watch::Receiver<bool>,
+    end_core: impl Future<Output = ()>,
+) {
     let watched = async {
         while let Some(ended) = tasks.join_next().await {
             if ended.is_err() {
@@ -305,10 +313,10 @@ async fn own(mut tasks: Tasks, mut stop: watch::Receiver<bool>, end_core: impl F
     end(tasks).await;
 }
 
-/// Gives the tasks a moment to end by themselves.
+/// Waits briefly for the tasks to finish, and then aborts the rest.
 pub(crate) async fn end(mut tasks: Tasks) {
     let ended = async { while tasks.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(GRACE, ended).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, ended).await;
     tasks.shutdown().await;
 }
 
@@ -317,20 +325,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_task_that_panics_ends_the_core_and_one_that_ends_does_not() {
+    async fn raft_is_stopped_when_a_task_panics_but_not_when_it_finishes() {
         let (stop, stopping) = watch::channel(false);
         let (mut sound, mut defective) = (Tasks::new(), Tasks::new());
         sound.spawn(async {});
         defective.spawn(async { panic!("a defect") });
         let core = watch::Sender::new("runs");
-        let end_core = |said| {
+        let end_core = |status| {
             let core = core.clone();
-            async move { _ = core.send_replace(said) }
+            async move { _ = core.send_replace(status) }
         };
-        own(defective, stopping.clone(), end_core("ended")).await;
+        supervise_tasks(defective, stopping.clone(), end_core("ended")).await;
         assert_eq!(*core.borrow(), "ended");
         stop.send_replace(true);
-        own(sound, stopping, end_core("ended twice")).await;
+        supervise_tasks(sound, stopping, end_core("ended twice")).await;
         assert_eq!(*core.borrow(), "ended");
     }
 }

@@ -1,9 +1,8 @@
-//! What peers may call.
+//! The gRPC service on the peer port.
 //!
-//! Job: checks who calls and whom they mean, then hands each call to its owner: Raft's own to the core, the others to
-//! `batch`, `reads`, `heartbeats`, `bootstrap`, `admission` and `manage`. Invariants: nothing of a message is taken in
-//! before its metadata was looked at; a refusal is logged once a minute for each kind and not once per call; what is refused
-//! with `FAILED_PRECONDITION` or `RESOURCE_EXHAUSTED` has certainly not been written.
+//! The service authenticates the caller before it reads the message body, checks that the call is addressed
+//! to this node, and dispatches it. Each kind of refusal is logged at most once a minute. The codes
+//! `FAILED_PRECONDITION` and `RESOURCE_EXHAUSTED` guarantee that nothing was written.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +31,7 @@ use crate::{
     platform::Listener,
     raft::{
         message_position,
-        stream::{Shown, accept},
+        stream::{ConnectionAuth, accept},
         wire::{
             KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER, META_FROM,
             META_INCARNATION, META_SECRET, META_TARGET, WINDOW_BYTES,
@@ -43,45 +42,46 @@ use crate::{
     tls::PeerTls,
 };
 
-/// Calls of one connection at once; further ones wait at the caller.
+/// Maximum number of concurrent calls on one connection. Further calls queue at the client.
 const CALLS_PER_CONNECTION: u32 = 256;
 
-/// AppendEntries in the core's hands at once. A leader has one on its way; more are left of those that it gave
-/// up while this node's disk stood still. Beyond, it is told so and pauses: the core's own queue has no bound.
+/// Maximum number of appends that openraft processes or queues at a time, because its own queue is unbounded.
+/// A leader sends one at a time, but abandoned appends pile up while this node's disk is stalled.
 const APPENDS_MAX: usize = 8;
 
-/// The same for appends without entries. Each read on the leader sends one, so they must not use up the permits for entries.
+/// Maximum number of concurrent appends without entries. They have their own limit, because each linearizable
+/// read sends one and must not block replication.
 const EMPTY_APPENDS_MAX: usize = 256;
 
-/// Batches of other nodes in hand at once; beyond, they are told to come again.
+/// Maximum number of forwarded batches in progress. Further batches are refused, and their senders retry.
 const PROPOSALS_MAX: usize = 64;
 
-/// Heartbeats of one call.
+/// Maximum number of instance heartbeats in one call.
 const HEARTBEATS_MAX: usize = 200_000;
 
-/// Connections that were made and not looked at yet.
+/// Maximum number of accepted connections that wait for the gRPC server.
 const ACCEPTED_MAX: usize = 16;
 
-/// The longest that a call may ask to wait.
+/// Maximum timeout that a forwarded proposal may specify.
 const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The gRPC service of a node, from before it has an identity until it stops.
 #[derive(Clone)]
 pub(crate) struct Service {
     node_identity: Arc<NodeIdentity>,
-    /// Whether callers show certificates.
+    /// Whether peers authenticate with TLS client certificates.
     has_tls: bool,
     appends: Arc<Semaphore>,
     empty_appends: Arc<Semaphore>,
     proposals: Arc<Semaphore>,
-    /// Refusals that were logged lately, and when.
+    /// The recently logged refusal messages, each with the time at which it was logged.
     refused: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
-/// Serves `listener` until `stop` turns true. Calls that wait then are dropped.
+/// Serves the peer gRPC service on `listener` until `stop` turns true.
 pub(crate) async fn serve(
     listener: Box<dyn Listener>,
-    strangers_max: usize,
+    unauthenticated_max: usize,
     tls: Option<Arc<PeerTls>>,
     node_identity: Arc<NodeIdentity>,
     mut stop: watch::Receiver<bool>,
@@ -90,7 +90,7 @@ pub(crate) async fn serve(
     let incoming = stream::poll_fn(move |context| {
         accepted.poll_recv(context).map(|stream| stream.map(Ok::<_, io::Error>))
     });
-    let accepting = accept(listener, strangers_max, tls.clone(), node_identity.profile.clone(), ready);
+    let accepting = accept(listener, unauthenticated_max, tls.clone(), node_identity.profile.clone(), ready);
     let service = Service {
         node_identity,
         has_tls: tls.is_some(),
@@ -103,13 +103,14 @@ pub(crate) async fn serve(
     let service = PeerServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    // Before a byte of the message is taken in: it may be large, and many may come at once.
-    let service = InterceptedService::new(service, move |call| guard.let_in(call));
+    // Authenticate in an interceptor, so that an unauthenticated client cannot make this node buffer large
+    // messages.
+    let service = InterceptedService::new(service, move |call| guard.authenticate(call));
     let serving = Server::builder()
         .max_concurrent_streams(CALLS_PER_CONNECTION)
         .initial_stream_window_size(Some(WINDOW_BYTES))
         .initial_connection_window_size(Some(WINDOW_BYTES))
-        // Of a peer that vanished nothing else would tell: each of its connections would stay for ever.
+        // Without keep-alive pings, the connections of a peer that has vanished would stay open forever.
         .http2_keepalive_interval(Some(LONG_KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .serve_with_incoming_shutdown(service, incoming, async move {
@@ -121,27 +122,25 @@ pub(crate) async fn serve(
     }
 }
 
-// === impl Service ===
-
 impl Service {
-    /// Passes on what comes from a peer, and nothing else.
-    fn let_in(&self, call: Request<()>) -> Result<Request<()>, Status> {
-        let shown = call.extensions().get::<Shown>();
-        self.check_caller(&call, shown)?;
-        if let Some(shown) = shown {
-            shown.let_in();
+    /// Authenticates a call, and marks its connection as authenticated.
+    fn authenticate(&self, call: Request<()>) -> Result<Request<()>, Status> {
+        let auth = call.extensions().get::<ConnectionAuth>();
+        self.check_caller(&call, auth)?;
+        if let Some(auth) = auth {
+            auth.mark_authenticated();
         }
         Ok(call)
     }
 
-    /// Whether the caller may speak at all.
-    fn check_caller(&self, call: &Request<()>, shown: Option<&Shown>) -> Result<(), Status> {
+    /// Verifies the caller's certificate and shared secret, if they are configured.
+    fn check_caller(&self, call: &Request<()>, auth: Option<&ConnectionAuth>) -> Result<(), Status> {
         let metadata = call.metadata();
         if self.has_tls {
             let from = metadata.get(META_FROM).and_then(|value| value.to_str().ok()).unwrap_or_default();
-            let shown =
-                shown.map_or_else(|| Err("there is no certificate".to_owned()), |shown| shown.is_for(from));
-            if let Err(problem) = shown {
+            let auth = auth
+                .map_or_else(|| Err("there is no certificate".to_owned()), |auth| auth.verify_address(from));
+            if let Err(problem) = auth {
                 return Err(self.refuse(Status::unauthenticated(format!(
                     "node `{}` refuses a peer that advertises `{from}`: {problem}: give each node a certificate for the host of its `peer.advertise`",
                     self.node_identity.profile.configured.name
@@ -150,7 +149,7 @@ impl Service {
         }
         let Some(secret) = self.node_identity.profile.configured.secret.as_deref() else { return Ok(()) };
         let given = metadata.get(META_SECRET).map(|value| value.as_encoded_bytes());
-        if given.is_some_and(|given| secret.knows(given)) {
+        if given.is_some_and(|given| secret.accepts(given)) {
             return Ok(());
         }
         let given = if given.is_none() { "no secret" } else { "another secret" };
@@ -160,8 +159,9 @@ impl Service {
         ))))
     }
 
-    /// The node that runs here, if it is the one that is meant.
-    fn check<T>(&self, request: &Request<T>) -> Result<Arc<Node>, Status> {
+    /// Returns the running node, after checking that the call is addressed to its cluster, id and
+    /// incarnation.
+    fn check_target<T>(&self, request: &Request<T>) -> Result<Arc<Node>, Status> {
         let metadata = request.metadata();
         let identity = self.node_identity.profile.identity();
         let text = |name| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -189,16 +189,16 @@ impl Service {
                 identity.incarnation
             ))));
         }
-        if request.extensions().get::<Shown>().is_some_and(|shown| !shown.proved) {
-            node.group.links.note_unproven();
+        if request.extensions().get::<ConnectionAuth>().is_some_and(|auth| !auth.handshake_done) {
+            node.group.links.record_legacy_call();
         }
         Ok(node)
     }
 
-    /// Like [`Self::check`], for a call of the leader or candidate that holds `vote`. Refuses a process at an address that this
-    /// node has confirmed the member to have left.
+    /// Like [`Self::check_target`], for a call from the leader or candidate that holds `vote`. Also refuses a caller
+    /// at the old address of a member whose move is confirmed.
     fn check_voter<T>(&self, request: &Request<T>, vote: Option<v1::Vote>) -> Result<Arc<Node>, Status> {
-        let node = self.check(request)?;
+        let node = self.check_target(request)?;
         let from = request.metadata().get(META_FROM).and_then(|value| value.to_str().ok());
         if let Some((vote, from)) = vote.zip(from)
             && let Some(to) = node.group.links.moved_to(vote.node, from)
@@ -237,7 +237,7 @@ fn answer_heartbeat(node: &Node, vote: Option<v1::Vote>) -> Result<v1::AppendRep
     Ok(reply)
 }
 
-fn not_proposed(error: ProposeError) -> Status {
+fn propose_error_status(error: ProposeError) -> Status {
     match error {
         ProposeError::NotDone { reason } => Status::failed_precondition(reason),
         ProposeError::Unknown { .. } => Status::deadline_exceeded(error.to_string()),
@@ -257,7 +257,8 @@ impl Peer for Service {
             return answer_heartbeat(&node, vote).map(Response::new);
         }
         let permits = if message.entries.is_empty() { &self.empty_appends } else { &self.appends };
-        // A leader that is refused here does not count as heard, so that this node may campaign.
+        // Check the append before resetting the election timer, so that a refused leader does not keep this
+        // node from campaigning.
         let checked = node.group.core.check_append(message).await?;
         if node.group.core.is_current(vote.as_ref()) {
             node.election.record_leader_contact();
@@ -303,7 +304,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::ConfirmMoveRequest>,
     ) -> Result<Response<v1::ConfirmMoveReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         Ok(Response::new(moves::respond(&self.node_identity, &node, request.into_inner()).await))
     }
 
@@ -311,7 +312,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let message = request.into_inner();
         let _permit = self
             .proposals
@@ -330,7 +331,8 @@ impl Peer for Service {
             commands.push(command);
         }
         let timeout = Duration::from_millis(message.timeout_ms).min(TIMEOUT_MAX);
-        let outcomes = node.proposer.propose_as_leader(commands, timeout).await.map_err(not_proposed)?;
+        let outcomes =
+            node.proposer.propose_as_leader(commands, timeout).await.map_err(propose_error_status)?;
         Ok(Response::new(v1::ProposeReply { outcomes: outcomes.iter().map(codec::encode).collect() }))
     }
 
@@ -338,8 +340,8 @@ impl Peer for Service {
         &self,
         request: Request<v1::ReadIndexRequest>,
     ) -> Result<Response<v1::ReadIndexReply>, Status> {
-        let node = self.check(&request)?;
-        reads::answer(&node.group, &node.replica)
+        let node = self.check_target(&request)?;
+        reads::handle_read_index(&node.group, &node.replica)
             .await
             .map(Response::new)
             .map_err(Status::failed_precondition)
@@ -349,39 +351,39 @@ impl Peer for Service {
         &self,
         request: Request<v1::HeartbeatsRequest>,
     ) -> Result<Response<v1::HeartbeatsReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let message = request.into_inner();
         if message.heartbeats.len() > HEARTBEATS_MAX {
             return Err(Status::resource_exhausted(format!(
                 "more than {HEARTBEATS_MAX} heartbeats in one call"
             )));
         }
-        let reply = heartbeats::take_passed_on(&node, message.heartbeats).await;
-        Ok(Response::new(reply.map_err(not_proposed)?))
+        let reply = heartbeats::accept_forwarded(&node, message.heartbeats).await;
+        Ok(Response::new(reply.map_err(propose_error_status)?))
     }
 
     async fn keep_heartbeats(
         &self,
         request: Request<v1::KeepHeartbeatsRequest>,
     ) -> Result<Response<v1::KeepHeartbeatsReply>, Status> {
-        let node = self.check(&request)?;
-        heartbeats::keep_for_leader(&node, request.into_inner());
+        let node = self.check_target(&request)?;
+        heartbeats::store_copy(&node, request.into_inner());
         Ok(Response::new(v1::KeepHeartbeatsReply {}))
     }
 
     async fn lease(&self, request: Request<v1::LeaseRequest>) -> Result<Response<v1::LeaseReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         node.asks.take(request.into_inner());
         Ok(Response::new(v1::LeaseReply {}))
     }
 
     async fn spend(&self, request: Request<v1::SpendRequest>) -> Result<Response<v1::SpendReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         Ok(Response::new(node.owners.take(request.into_inner())))
     }
 
     async fn admit(&self, request: Request<v1::AdmitRequest>) -> Result<Response<v1::AdmitReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let v1::AdmitRequest { budget, requests } = request.into_inner();
         let admitted = node.owners.admit(&budget, requests);
         let admitted = admitted.ok_or_else(|| Status::unavailable("this node does not own this budget"))?;
@@ -406,7 +408,7 @@ impl Peer for Service {
         };
         let from = request.metadata().get(META_FROM).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let message = request.into_inner();
-        // A member passes on what another one requested; that one was checked there.
+        // The address in a forwarded request was already verified by the member that forwarded it.
         if self.has_tls && !message.passed_on && from.as_deref() != Some(message.peer.as_str()) {
             return Err(self.refuse(Status::permission_denied(format!(
                 "node `{}` refuses a peer that wants to join as `{}` and advertises another address",
@@ -420,7 +422,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::CompareRequest>,
     ) -> Result<Response<v1::CompareReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         Ok(Response::new(comparison::respond(&node, request.into_inner())))
     }
 
@@ -428,7 +430,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::HoldFormatRequest>,
     ) -> Result<Response<v1::HoldFormatReply>, Status> {
-        self.check(&request)?;
+        self.check_target(&request)?;
         self.node_identity.hold_format(request.into_inner().hold).map_err(Status::unavailable)?;
         Ok(Response::new(v1::HoldFormatReply {}))
     }
@@ -437,7 +439,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::TakeSnapshotRequest>,
     ) -> Result<Response<v1::TakeSnapshotReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let index = node.group.core.snapshot().await.map_err(Status::unavailable)?;
         Ok(Response::new(v1::TakeSnapshotReply { index }))
     }
@@ -451,7 +453,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::CampaignRequest>,
     ) -> Result<Response<v1::CampaignReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let message = request.into_inner();
         let last_log = message.last_log.as_ref().map(message_position);
         let refused = node.election.campaign_for(message.term, last_log).await.err();
@@ -459,12 +461,12 @@ impl Peer for Service {
     }
 
     async fn manage(&self, request: Request<v1::ManageRequest>) -> Result<Response<v1::ManageReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         Ok(Response::new(manage::respond(&node, request.into_inner()).await))
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         Ok(Response::new(node.status_reply(request.into_inner())))
     }
 
@@ -472,7 +474,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::CertificatesRequest>,
     ) -> Result<Response<v1::CertificatesReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let certificates = node.certificates(&request.into_inner().names);
         Ok(Response::new(v1::CertificatesReply { certificates }))
     }
@@ -481,7 +483,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::ObserveRequest>,
     ) -> Result<Response<v1::ObserveReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let json = node.observe(&request.into_inner().view).await;
         Ok(Response::new(v1::ObserveReply { json }))
     }
@@ -490,18 +492,18 @@ impl Peer for Service {
         &self,
         request: Request<v1::ReadinessRequest>,
     ) -> Result<Response<v1::ReadinessReply>, Status> {
-        let node = self.check(&request)?;
+        let node = self.check_target(&request)?;
         let v1::ReadinessRequest { version, wait_ms } = request.into_inner();
-        let said = node.readiness.of(version, activation::wait(wait_ms)).await;
-        Ok(Response::new(activation::reply(said)))
+        let verdict = node.readiness.wait_for_verdict(version, activation::long_poll_duration(wait_ms)).await;
+        Ok(Response::new(activation::reply(verdict)))
     }
 
     async fn dry_run(
         &self,
         request: Request<v1::DryRunRequest>,
     ) -> Result<Response<v1::ReadinessReply>, Status> {
-        let node = self.check(&request)?;
-        let said = node.readiness.dry_run(request.into_inner().content.into()).await;
-        Ok(Response::new(activation::reply(said)))
+        let node = self.check_target(&request)?;
+        let verdict = node.readiness.dry_run(request.into_inner().content.into()).await;
+        Ok(Response::new(activation::reply(verdict)))
     }
 }

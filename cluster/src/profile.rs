@@ -1,4 +1,4 @@
-//! Who this node is, for its peers.
+//! This node's settings and identity, as it presents them to its peers.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::{
     storage::{Identity, codec::NodeRecord},
 };
 
-/// What is configured of this node and its group.
+/// The configured settings of this node and its cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSettings {
     pub(crate) name: String,
@@ -25,31 +25,30 @@ pub(crate) struct NodeSettings {
     pub(crate) format: u8,
 }
 
-/// What is configured, and what became of it.
+/// This node's settings together with its current identity.
 pub(crate) struct Profile {
     pub(crate) configured: NodeSettings,
-    /// Made at each start: tells a node from one that runs on a copy of its disk.
+    /// A random id of this process, which distinguishes it from a process that runs on a copy of the data
+    /// directory.
     pub(crate) process: u64,
     current: RwLock<Arc<IdentitySnapshot>>,
 }
 
-/// What the calls of peers are checked against.
+/// An in-memory copy of the persistent identity, against which peer calls are checked.
 #[derive(Debug)]
 pub(crate) struct IdentitySnapshot {
-    /// Empty: not part of a cluster yet.
+    /// The cluster's UUID, or an empty string before this node has joined.
     pub(crate) cluster_uuid: String,
-    /// 0: none yet.
+    /// This node's id, or 0 before one is assigned.
     pub(crate) node: NodeId,
     pub(crate) incarnation: u64,
-    /// It votes once its log is so long.
+    /// The log index that this node must reach before it may vote.
     pub(crate) votes_from: u64,
-    /// It keeps the cluster's format where it is.
+    /// Whether this node blocks upgrades of the cluster's data format.
     pub(crate) holds_format: bool,
-    /// The node was a voter when it moved.
+    /// Whether this node was a voter when its address changed, so that it requests promotion again.
     moved_as_voter: bool,
 }
-
-// === impl Profile ===
 
 impl Profile {
     pub(crate) fn new(configured: NodeSettings, identity: &Identity) -> Self {
@@ -64,17 +63,17 @@ impl Profile {
         self.current.read().clone()
     }
 
-    /// From now on this is who the node is.
-    pub(crate) fn show(&self, identity: &Identity) {
+    /// Replaces the in-memory copy of the identity.
+    pub(crate) fn publish(&self, identity: &Identity) {
         *self.current.write() = Arc::new(IdentitySnapshot::of(identity));
     }
 
-    /// Returns whether this node requests a vote when it has none.
+    /// Returns whether this node should request promotion while it is a learner.
     pub(crate) fn wants_vote(&self) -> bool {
         !self.configured.learner || self.identity().moved_as_voter
     }
 
-    /// This node as the others know it.
+    /// Returns the membership record that describes this node.
     pub(crate) fn record(&self) -> NodeRecord {
         NodeRecord {
             name: self.configured.name.clone(),
@@ -88,8 +87,6 @@ impl Profile {
 pub(crate) fn role_name(learner: bool) -> &'static str {
     if learner { "learner" } else { "voter" }
 }
-
-// === impl IdentitySnapshot ===
 
 impl IdentitySnapshot {
     fn of(identity: &Identity) -> Self {

@@ -1,9 +1,7 @@
-//! What peers prove to each other by a word that all of them know.
+//! The shared secrets with which peers authenticate each other.
 //!
-//! Job: holds this node's secrets, which may be replaced while it runs. Invariant: a node shows the first and accepts
-//! whoever shows any of them, so that nodes which hear of a new one at different times go on speaking. Neighbours:
-//! `raft::proof` proves it before it is shown, `raft::network` shows, `peers` compares; who reads the file is
-//! not this crate's business.
+//! The secrets can be replaced at runtime. A node sends its first secret and accepts any of them, so that
+//! nodes stay connected while a new secret is rolled out.
 
 use std::fmt;
 
@@ -11,53 +9,52 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use parking_lot::RwLock;
 use tonic::metadata::AsciiMetadataValue;
 
-/// More than these are no secrets of a cluster.
+/// Maximum size of a secret file. A larger file is probably the wrong file.
 const BYTES_MAX: usize = 4096;
 
-/// The secrets that this node knows.
+/// The shared secrets that this node accepts from peers.
 pub struct PeerSecret {
-    /// At least one.
-    known: RwLock<Vec<AsciiMetadataValue>>,
+    /// The accepted secrets. The list is never empty.
+    accepted: RwLock<Vec<AsciiMetadataValue>>,
 }
 
-// === impl PeerSecret ===
-
 impl PeerSecret {
-    /// One secret a line.
+    /// Parses one secret per line.
     ///
     /// # Errors
-    /// What is wrong with them, and what to do.
+    /// Returns an error if the text is empty or too long, or if a line is not one word of printable ASCII.
     pub fn new(lines: &str) -> Result<Self, String> {
-        parse(lines).map(|known| Self { known: RwLock::new(known) })
+        parse(lines).map(|accepted| Self { accepted: RwLock::new(accepted) })
     }
 
-    /// From now on these are known, and no others.
+    /// Replaces all secrets.
     ///
     /// # Errors
-    /// As of [`PeerSecret::new`]; nothing has changed then.
+    /// Fails like [`PeerSecret::new`], and then keeps the current secrets.
     pub fn replace(&self, lines: &str) -> Result<(), String> {
-        *self.known.write() = parse(lines)?;
+        *self.accepted.write() = parse(lines)?;
         Ok(())
     }
 
-    /// What is shown to others.
-    pub(crate) fn shown(&self) -> AsciiMetadataValue {
-        self.known.read()[0].clone()
+    /// Returns the secret that this node sends to peers.
+    pub(crate) fn primary(&self) -> AsciiMetadataValue {
+        self.accepted.read()[0].clone()
     }
 
-    /// The first of which `is_it` says yes.
-    pub(crate) fn find(&self, is_it: impl Fn(&[u8]) -> bool) -> Option<AsciiMetadataValue> {
-        let known = self.known.read();
-        known.iter().find(|known| is_it(known.as_encoded_bytes())).cloned()
+    /// Returns the first secret for which `matches` returns true.
+    pub(crate) fn find(&self, matches: impl Fn(&[u8]) -> bool) -> Option<AsciiMetadataValue> {
+        let accepted = self.accepted.read();
+        accepted.iter().find(|accepted| matches(accepted.as_encoded_bytes())).cloned()
     }
 
-    /// Whether `given` is one of them.
-    pub(crate) fn knows(&self, given: &[u8]) -> bool {
-        let known = self.known.read();
-        // All are compared, whichever it is.
-        let is_it =
-            |known: &AsciiMetadataValue| verify_slices_are_equal(given, known.as_encoded_bytes()).is_ok();
-        known.iter().fold(false, |found, known| found | is_it(known))
+    /// Returns whether `given` is one of the accepted secrets.
+    pub(crate) fn accepts(&self, given: &[u8]) -> bool {
+        let accepted = self.accepted.read();
+        // Compare with every secret, so that the timing does not reveal which one matched.
+        let matches = |accepted: &AsciiMetadataValue| {
+            verify_slices_are_equal(given, accepted.as_encoded_bytes()).is_ok()
+        };
+        accepted.iter().fold(false, |found, accepted| found | matches(accepted))
     }
 }
 
@@ -72,13 +69,13 @@ fn parse(lines: &str) -> Result<Vec<AsciiMetadataValue>, String> {
         return Err(format!("has more than {BYTES_MAX} bytes: name the right file"));
     }
     let words = lines.lines().map(str::trim).filter(|word| !word.is_empty());
-    let known = words.map(|word| {
+    let accepted = words.map(|word| {
         let value = AsciiMetadataValue::try_from(word).ok();
         value.filter(|_| word.bytes().all(|byte| byte.is_ascii_graphic()))
     });
-    match known.collect::<Option<Vec<_>>>() {
-        Some(known) if known.is_empty() => Err("is empty: write the shared secret into it".to_owned()),
-        Some(known) => Ok(known),
+    match accepted.collect::<Option<Vec<_>>>() {
+        Some(accepted) if accepted.is_empty() => Err("is empty: write the shared secret into it".to_owned()),
+        Some(accepted) => Ok(accepted),
         None => Err(
             "has a line that is not one word of printable ASCII: make a secret with `openssl rand -hex 32`"
                 .to_owned(),
@@ -91,27 +88,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_is_shown_and_any_is_known() {
+    fn the_first_secret_is_sent_and_all_are_accepted() {
         let secret = PeerSecret::new("  old\r\n\nnew\n").unwrap();
-        assert_eq!(secret.shown(), "old");
-        assert!(secret.knows(b"old") && secret.knows(b"new"));
-        assert!(!secret.knows(b"") && !secret.knows(b"ol") && !secret.knows(b"old\nnew"));
+        assert_eq!(secret.primary(), "old");
+        assert!(secret.accepts(b"old") && secret.accepts(b"new"));
+        assert!(!secret.accepts(b"") && !secret.accepts(b"ol") && !secret.accepts(b"old\nnew"));
         secret.replace("new").unwrap();
-        assert!(secret.shown() == "new" && !secret.knows(b"old"));
+        assert!(secret.primary() == "new" && !secret.accepts(b"old"));
     }
 
     #[test]
-    fn what_is_no_secret_changes_nothing() {
+    fn an_invalid_replacement_keeps_the_current_secrets() {
         let secret = PeerSecret::new("old").unwrap();
-        for (lines, says) in [
+        for (lines, expected) in [
             ("\n \n", "empty"),
             ("two words", "not one word"),
             ("é", "not one word"),
             (&"x".repeat(4097), "4096"),
         ] {
             let problem = secret.replace(lines).unwrap_err();
-            assert!(problem.contains(says), "{problem}");
+            assert!(problem.contains(expected), "{problem}");
         }
-        assert!(secret.knows(b"old"));
+        assert!(secret.accepts(b"old"));
     }
 }

@@ -1,9 +1,7 @@
-//! What peers prove to each other by certificates.
+//! Mutual TLS between peers.
 //!
-//! Job: holds the configuration of both ends of a connection, which may be replaced: connections that are open go on
-//! as they are. Invariants: each side shows a certificate of the peers' own CA, and it has to be for the host by
-//! which the node is reached (`advertise`); nobody is asked by an end that has no certificate. Neighbours:
-//! `raft::stream` makes the connections; who reads the files is not this crate's business.
+//! Each side must present a certificate from the peer CA that is valid for its advertised host. The
+//! configuration can be replaced at runtime, which does not affect open connections.
 
 use std::{fmt, sync::Arc};
 
@@ -15,37 +13,36 @@ use tokio_rustls::rustls::{
     server::ParsedCertificate,
 };
 
-/// The certificates of this node, and whom it believes.
+/// The client and server TLS configurations for peer connections.
 pub struct PeerTls {
-    ends: RwLock<Ends>,
+    configs: RwLock<TlsConfigs>,
 }
 
 #[derive(Clone)]
-struct Ends {
+struct TlsConfigs {
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
 }
 
-// === impl PeerTls ===
-
 impl PeerTls {
-    /// Both have to show this node's certificate, and to ask for the peer's.
+    /// Creates the peer TLS settings. Both configurations must present this node's certificate and require
+    /// the peer's.
     #[must_use]
     pub fn new(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Self {
-        Self { ends: RwLock::new(Ends { client, server }) }
+        Self { configs: RwLock::new(TlsConfigs { client, server }) }
     }
 
-    /// From now on connections are made and taken with these.
+    /// Replaces the TLS configurations for future connections.
     pub fn replace(&self, client: Arc<ClientConfig>, server: Arc<ServerConfig>) {
-        *self.ends.write() = Ends { client, server };
+        *self.configs.write() = TlsConfigs { client, server };
     }
 
     pub(crate) fn client(&self) -> Arc<ClientConfig> {
-        self.ends.read().client.clone()
+        self.configs.read().client.clone()
     }
 
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
-        self.ends.read().server.clone()
+        self.configs.read().server.clone()
     }
 }
 
@@ -55,10 +52,10 @@ impl fmt::Debug for PeerTls {
     }
 }
 
-/// Whether a certificate is for the host of `address`, a `host:port`.
+/// Verifies that a certificate is valid for the host of `address`, a `host:port`.
 ///
 /// # Errors
-/// That it is not, or why it cannot be told.
+/// Returns an error if the name does not match, or if the host or the certificate cannot be parsed.
 pub fn certificate_is_for(certificate: &CertificateDer<'_>, address: &str) -> Result<(), String> {
     let name = host_name(address)?;
     let parsed = ParsedCertificate::try_from(certificate).map_err(|error| error.to_string())?;
@@ -67,7 +64,7 @@ pub fn certificate_is_for(certificate: &CertificateDer<'_>, address: &str) -> Re
     })
 }
 
-/// The host of a `host:port` as certificates name it.
+/// Converts the host of a `host:port` into a TLS server name.
 pub(crate) fn host_name(address: &str) -> Result<ServerName<'static>, String> {
     let host = host(address);
     ServerName::try_from(host.to_owned()).map_err(|_| format!("no certificate can be for `{host}`"))
@@ -83,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_of_an_address_is_what_a_certificate_names() {
+    fn the_tls_server_name_is_the_host_of_the_address() {
         for (address, expected) in
             [("n1.internal:7170", "n1.internal"), ("[fd00::1]:7170", "fd00::1"), ("10.0.0.1:1", "10.0.0.1")]
         {

@@ -1,16 +1,13 @@
-//! Letting nodes into the group, on the leader.
+//! Handles join requests on the leader.
 //!
-//! Job: [`Admission`] gives a node that joins an id that was never used (`Command::AdmitNode`), has it follow as a
-//! learner, and makes it a voter when it has caught up, in one change that also removes the dead node of its name: a
-//! wiped disk comes back as somebody new, and its old self is gone. Neighbours: `bootstrap` and `join` ask, `manage`
-//! has its own way in.
+//! [`Admission`] assigns an unused id to a joining node, adds the node as a learner, and promotes it once it
+//! has caught up. The promotion also removes a dead member of the same name, so a node with a wiped disk
+//! replaces its former identity. [`Admission::relocate`] updates the address of a member that has moved.
 //!
-//! A member that responds at a new address is known there from then on ([`Admission::relocate`]).
-//!
-//! Invariants: every step is idempotent and is driven by the node that wants in, which asks again through any
-//! change of leader; one change of the members at a time, which adds all who wait with names of their own;
-//! a living node is never replaced; who does not understand what the cluster
-//! writes is not added (`compatibility`).
+//! - Every step is idempotent and is driven by the joining node, which retries across leader changes.
+//! - Only one membership change runs at a time. It adds all waiting nodes that have distinct names.
+//! - A running member is never replaced.
+//! - A node that does not support the cluster's data format is refused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +24,7 @@ use crate::{
     consensus::{
         batch::Proposer,
         group::{Group, Leader},
-        newcomers::Newcomers,
+        pending_joins::PendingJoins,
     },
     profile::Profile,
     raft::{Link, Membership, Replica},
@@ -35,19 +32,20 @@ use crate::{
     storage::codec::NodeRecord,
 };
 
-/// A learner this close to the end of the log is caught up.
+/// Maximum number of entries by which a learner may lag when it is promoted to voter.
 const PROMOTE_LAG_MAX: u64 = 1000;
 
-/// Agreement on a new id.
+/// Timeout for committing a new node id or a membership change.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a new node waits while others are added.
-const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a joining node waits for another membership change to finish.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Passing a join on to the leader.
-const PASS_ON_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for forwarding a join request to the leader.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A voter counts for the demotion of another one if it responded to the leader within this time.
+/// When a voter is demoted, only voters that responded to the leader within this time count towards the
+/// remaining majority.
 const RESPONSIVE_WITHIN: Duration = Duration::from_millis(300);
 
 const NO_MAJORITY: &str = "no majority of the other voters agreed in time";
@@ -57,36 +55,32 @@ pub(crate) struct Admission {
     group: Group,
     replica: Arc<Replica>,
     proposer: Proposer,
-    /// How long a member must be silent before a new node of its name takes its place.
+    /// How long a member must be unresponsive before a new node with the same name may replace it.
     replacement: Duration,
-    /// Held while a join is carried out.
+    /// Serializes membership changes.
     busy: Mutex<()>,
-    newcomers: Newcomers,
+    pending_joins: PendingJoins,
 }
 
-/// Why a join is not done.
-pub(crate) enum NotYet {
-    /// Ask again.
+/// The reason why a join request did not succeed.
+pub(crate) enum JoinError {
+    /// The failure is temporary, and the node should retry.
     Retry(String),
-    /// Never.
+    /// The request is refused permanently.
     Refused(String),
-    /// Never again: it was removed.
+    /// The node was removed from the cluster and cannot rejoin with this data directory.
     Removed(String),
-    /// Not while the member runs whose disk it has a copy of.
+    /// The node's data directory is a copy of that of a running member.
     Copied(String),
 }
 
-// === impl NotYet ===
-
-impl NotYet {
+impl JoinError {
     pub(crate) fn reason(self) -> String {
         let (Self::Retry(reason) | Self::Refused(reason) | Self::Removed(reason) | Self::Copied(reason)) =
             self;
         reason
     }
 }
-
-// === impl Admission ===
 
 impl Admission {
     pub(crate) fn new(
@@ -103,18 +97,21 @@ impl Admission {
             proposer,
             replacement,
             busy: Mutex::new(()),
-            newcomers: Newcomers::default(),
+            pending_joins: PendingJoins::default(),
         }
     }
 
-    /// The right to change the members, once nobody else is at it: a node that wants a vote asks again and again, which
-    /// is short. None: not by `deadline`.
-    pub(crate) async fn claim_by(&self, deadline: Instant) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    /// Waits for the lock on membership changes, and returns `None` at `deadline`. Waiting is worthwhile
+    /// because a learner's repeated promotion requests each hold the lock briefly.
+    pub(crate) async fn lock_membership_until(
+        &self,
+        deadline: Instant,
+    ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         tokio::time::timeout_at(deadline, self.busy.lock()).await.ok()
     }
 
-    /// The right to change the members, if nobody else is at it.
-    pub(crate) fn claim(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    /// Takes the lock on membership changes, or returns `None` if a change is in progress.
+    pub(crate) fn try_lock_membership(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.busy.try_lock().ok()
     }
 
@@ -122,98 +119,102 @@ impl Admission {
         &self.profile.configured.cluster_name
     }
 
-    /// Takes one step for the node that asks, or passes it on to the leader once.
+    /// Advances a join by one step on the leader. A follower forwards the request, at most once.
     pub(crate) async fn join(&self, request: v1::JoinRequest) -> v1::JoinReply {
         let reply = match self.group.leader() {
-            Leader::Here { .. } => self.lead_in(&request).await,
-            _ if request.passed_on => Err(NotYet::Retry("the leader is changing".to_owned())),
-            Leader::There(link) => return pass_on(&link, request).await,
-            Leader::Unknown => Err(NotYet::Retry("there is no leader".to_owned())),
+            Leader::Here { .. } => self.join_on_leader(&request).await,
+            _ if request.passed_on => Err(JoinError::Retry("the leader is changing".to_owned())),
+            Leader::There(link) => return forward_to_leader(&link, request).await,
+            Leader::Unknown => Err(JoinError::Retry("there is no leader".to_owned())),
         };
         let uuid = self.profile.identity().cluster_uuid.clone();
         match reply {
             Ok(node) => v1::JoinReply { cluster_uuid: uuid, node, ..v1::JoinReply::default() },
-            Err(NotYet::Retry(retry)) => v1::JoinReply { retry, ..v1::JoinReply::default() },
-            Err(NotYet::Refused(refused)) => v1::JoinReply { refused, ..v1::JoinReply::default() },
-            Err(NotYet::Removed(refused)) => {
+            Err(JoinError::Retry(retry)) => v1::JoinReply { retry, ..v1::JoinReply::default() },
+            Err(JoinError::Refused(refused)) => v1::JoinReply { refused, ..v1::JoinReply::default() },
+            Err(JoinError::Removed(refused)) => {
                 v1::JoinReply { refused, removed: true, ..v1::JoinReply::default() }
             }
-            Err(NotYet::Copied(refused)) => {
+            Err(JoinError::Copied(refused)) => {
                 v1::JoinReply { refused, copied: true, ..v1::JoinReply::default() }
             }
         }
     }
 
-    async fn lead_in(&self, request: &v1::JoinRequest) -> Result<NodeId, NotYet> {
+    async fn join_on_leader(&self, request: &v1::JoinRequest) -> Result<NodeId, JoinError> {
         if request.cluster_name != self.cluster_name() {
-            return Err(NotYet::Refused(format!("this is cluster `{}`", self.cluster_name())));
+            return Err(JoinError::Refused(format!("this is cluster `{}`", self.cluster_name())));
         }
         let membership = self.group.core.roles().membership();
-        let waiting = is_unknown(request, &membership).then(|| self.newcomers.add(request)).flatten();
+        let waiting = is_new_node(request, &membership).then(|| self.pending_joins.add(request)).flatten();
         let busy = match waiting {
-            Some(_) => self.claim_by(Instant::now() + TURN_TIMEOUT).await,
-            None => self.claim(),
+            Some(_) => self.lock_membership_until(Instant::now() + LOCK_TIMEOUT).await,
+            None => self.try_lock_membership(),
         };
-        let _busy = busy.ok_or_else(|| NotYet::Retry("another node is joining".to_owned()))?;
-        self.refuse_another_format(request)?;
+        let _busy = busy.ok_or_else(|| JoinError::Retry("another node is joining".to_owned()))?;
+        self.check_format(request)?;
         let membership = self.group.core.roles().membership();
         let known = membership.nodes.iter().find(|(_, node)| node.incarnation == request.incarnation);
         if let Some((id, known)) = known.filter(|(id, _)| !self.is_retired(**id)) {
             let record = record(request);
-            // An older build does not say which process asks.
+            // Older builds send no process id, without which a moved node cannot be distinguished from a
+            // clone.
             if request.process != 0 && *known != record {
                 self.relocate(*id, record, request.process).await?;
                 return Ok(*id);
             }
-            // It takes nothing of the log before it knows its id: another one's call may have added it, or a reply was lost.
+            // Promote only a node that already replicates the log, which it cannot do before it knows its id.
+            // It may not know the id yet if another node's request added it or a reply was lost.
             let follows = || self.group.core.progress().matched.get(id).is_some_and(|matched| *matched > 0);
             if request.role == "voter" && !membership.is_voter(*id) && follows() {
-                // It asks for as long as it takes: whom it replaces may live again by now.
-                self.refuse_a_living_name(request, &membership).await?;
-                self.promote(*id, &request.name, &membership).await.map_err(NotYet::Retry)?;
+                // Check the name again, because the member to be replaced may have restarted since the first
+                // request.
+                self.check_name_available(request, &membership).await?;
+                self.promote(*id, &request.name, &membership).await.map_err(JoinError::Retry)?;
             }
             return Ok(*id);
         }
-        self.refuse_the_removed(request)?;
-        self.refuse_a_living_name(request, &membership).await?;
-        self.remove_dead_learners(&request.name, &membership).await.map_err(NotYet::Retry)?;
-        let mut others = self.newcomers.gather(membership.nodes.len()).await;
+        self.check_not_removed(request)?;
+        self.check_name_available(request, &membership).await?;
+        self.remove_dead_learners(&request.name, &membership).await.map_err(JoinError::Retry)?;
+        let mut others = self.pending_joins.gather(membership.nodes.len()).await;
         others.retain(|other| {
-            let is_allowed = self.refuse_another_format(other).and(self.refuse_the_removed(other)).is_ok();
+            let is_allowed = self.check_format(other).and(self.check_not_removed(other)).is_ok();
             let is_another = other.name != request.name && other.incarnation != request.incarnation;
-            is_allowed && is_another && is_unknown(other, &membership)
+            is_allowed && is_another && is_new_node(other, &membership)
         });
         let requests: Vec<_> = std::iter::once(request).chain(&others).collect();
         let ids = self.admit(&requests, &membership).await?;
-        // A raise that a leader before this one began may have come ahead of the ids.
+        // Check the format again, because a previous leader's format upgrade may have committed just before
+        // the new ids.
         requests
             .iter()
-            .try_for_each(|request| self.refuse_another_format(request).map_err(NotYet::reason))
-            .map_err(NotYet::Retry)?;
+            .try_for_each(|request| self.check_format(request).map_err(JoinError::reason))
+            .map_err(JoinError::Retry)?;
         let nodes: BTreeMap<_, _> = ids.iter().copied().zip(requests.into_iter().map(record)).collect();
-        self.group.core.add_learners(nodes.clone()).await.map_err(NotYet::Retry)?;
+        self.group.core.add_learners(nodes.clone()).await.map_err(JoinError::Retry)?;
         for (id, NodeRecord { name, peer, .. }) in nodes {
             tracing::info!(node = id, name, peer, "node joined as a learner");
         }
         Ok(ids[0])
     }
 
-    /// Writes a member's new address into the membership. The caller holds [`Self::claim`].
+    /// Writes a member's new address into the membership. The caller holds [`Self::try_lock_membership`].
     ///
     /// Unless the move was confirmed (`membership::moves`), a voter is demoted first and requests its vote again, so that a process
     /// which may still run at the old address counts for nothing.
-    pub(crate) async fn relocate(&self, id: NodeId, to: NodeRecord, process: u64) -> Result<(), NotYet> {
+    pub(crate) async fn relocate(&self, id: NodeId, to: NodeRecord, process: u64) -> Result<(), JoinError> {
         let membership = self.group.core.roles().membership();
         let Some(known) = membership.nodes.get(&id) else { return Ok(()) };
         if known.peer != to.peer {
-            self.refuse_a_copy(id, known, &to.peer, process).await.map_err(NotYet::Copied)?;
+            self.check_not_cloned(id, known, &to.peer, process).await.map_err(JoinError::Copied)?;
             let [voters] = membership.voters.as_slice() else {
-                return Err(NotYet::Retry("the voters are changing".to_owned()));
+                return Err(JoinError::Retry("the voters are changing".to_owned()));
             };
             let is_confirmed = self.group.links.moved_to(id, &known.peer).as_ref() == Some(&to.peer);
             if id != self.group.id() && voters.contains(&id) && !is_confirmed {
                 if !membership.is_majority(&self.voters_responding_now(&membership, id).await) {
-                    return Err(NotYet::Retry("the other voters are no majority".to_owned()));
+                    return Err(JoinError::Retry("the other voters are no majority".to_owned()));
                 }
                 let others = voters.iter().copied().filter(|voter| *voter != id).collect();
                 self.within_timeout(self.group.core.demote_others(others)).await?;
@@ -242,9 +243,12 @@ impl Admission {
         join_all(calls).await.into_iter().flatten().chain([self.group.id()]).collect()
     }
 
-    async fn within_timeout(&self, change: impl Future<Output = Result<(), String>>) -> Result<(), NotYet> {
+    async fn within_timeout(
+        &self,
+        change: impl Future<Output = Result<(), String>>,
+    ) -> Result<(), JoinError> {
         let changed = tokio::time::timeout(self.timeout(), change).await;
-        changed.unwrap_or_else(|_| Err(NO_MAJORITY.to_owned())).map_err(NotYet::Retry)
+        changed.unwrap_or_else(|_| Err(NO_MAJORITY.to_owned())).map_err(JoinError::Retry)
     }
 
     fn timeout(&self) -> Duration {
@@ -252,7 +256,7 @@ impl Admission {
     }
 
     /// Refuses `process` at `address` as member `id` if another process of that member responds at the known address.
-    pub(crate) async fn refuse_a_copy(
+    pub(crate) async fn check_not_cloned(
         &self,
         id: NodeId,
         known: &NodeRecord,
@@ -277,26 +281,29 @@ impl Admission {
 
     /// Returns the process that responds at `address` with the data directory of `incarnation`.
     async fn process_at(&self, address: &str, incarnation: u64) -> Option<u64> {
-        let link = self.group.links.stranger(address);
+        let link = self.group.links.for_address(address);
         let message = v1::IdentifyRequest { cluster_name: self.cluster_name().to_owned() };
         let reply = link.probe(link.client().identify(link.request(message, None))).await.ok()?;
         (reply.incarnation == incarnation).then_some(reply.process)
     }
 
-    fn refuse_another_format(&self, request: &v1::JoinRequest) -> Result<(), NotYet> {
+    fn check_format(&self, request: &v1::JoinRequest) -> Result<(), JoinError> {
         let current = self.replica.read(|state| state.format());
-        let (format, oldest) =
-            (compatibility::said(request.format), compatibility::said(request.oldest_format));
+        let (format, oldest) = (
+            compatibility::reported_format(request.format),
+            compatibility::reported_format(request.oldest_format),
+        );
         compatibility::check(format, oldest, current)
-            .map_err(|problem| NotYet::Refused(format!("node `{}` cannot join: {problem}", request.name)))
+            .map_err(|problem| JoinError::Refused(format!("node `{}` cannot join: {problem}", request.name)))
     }
 
     fn is_retired(&self, id: NodeId) -> bool {
         self.replica.read(|state| state.members().is_retired(id))
     }
 
-    /// An id that was removed is not taken up again: its disk may hold what was since replaced.
-    fn refuse_the_removed(&self, request: &v1::JoinRequest) -> Result<(), NotYet> {
+    /// Refuses a node that was removed or replaced, because its disk may hold entries that have since been
+    /// overwritten.
+    fn check_not_removed(&self, request: &v1::JoinRequest) -> Result<(), JoinError> {
         let newer = |id: NodeId| {
             let membership = self.group.core.roles().membership();
             membership.nodes.iter().any(|(other, node)| node.name == request.name && *other > id)
@@ -306,11 +313,11 @@ impl Admission {
             Some((id, state.members().is_retired(id)))
         });
         match known {
-            Some((id, true)) => Err(NotYet::Removed(format!(
+            Some((id, true)) => Err(JoinError::Removed(format!(
                 "node {id} (`{}`) was removed from the cluster: move its data folder away, and it joins as a new node",
                 request.name
             ))),
-            Some((id, false)) if newer(id) => Err(NotYet::Refused(format!(
+            Some((id, false)) if newer(id) => Err(JoinError::Refused(format!(
                 "node {id} (`{}`) was replaced by a newer node of the same name: move its data folder away",
                 request.name
             ))),
@@ -318,22 +325,22 @@ impl Admission {
         }
     }
 
-    async fn refuse_a_living_name(
+    async fn check_name_available(
         &self,
         request: &v1::JoinRequest,
         membership: &Membership,
-    ) -> Result<(), NotYet> {
+    ) -> Result<(), JoinError> {
         let other = |node: &NodeRecord| node.name == request.name && node.incarnation != request.incarnation;
         for (id, node) in membership.nodes.iter().filter(|(_, node)| other(node)) {
             if self.process_at(&node.peer, node.incarnation).await.is_some() {
-                return Err(NotYet::Refused(format!(
+                return Err(JoinError::Refused(format!(
                     "node {id} at {} is also named `{}` and is running: give the new node another `node.name`",
                     node.peer, node.name
                 )));
             }
-            // It may just be restarting.
+            // The unresponsive member may only be restarting.
             if self.group.core.liveness().silence_of(*id) < self.replacement {
-                return Err(NotYet::Retry(format!(
+                return Err(JoinError::Retry(format!(
                     "node {id} at {} is also named `{}`: a new node takes its place once it has been silent for {} s",
                     node.peer,
                     node.name,
@@ -344,8 +351,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Takes out the learners with this name, which [`Self::refuse_a_living_name`] has found dead. A voter stays until its
-    /// successor can vote.
+    /// Removes the learners named `name`, which [`Self::check_name_available`] has found to be dead. A dead
+    /// voter stays until its replacement can vote.
     async fn remove_dead_learners(&self, name: &str, membership: &Membership) -> Result<(), String> {
         let dead =
             membership.nodes.iter().filter(|(id, node)| node.name == name && !membership.is_voter(**id));
@@ -355,21 +362,21 @@ impl Admission {
         }
         let retire = dead.iter().map(|node| Command::RetireNode { node: *node }).collect();
         self.proposer.propose_as_leader(retire, self.timeout()).await.map_err(|error| error.to_string())?;
-        tracing::info!(name, replaced = ?dead, "a new node takes the place of a learner");
+        tracing::info!(name, replaced = ?dead, "a new node replaces a learner with the same name");
         self.group.core.remove_learners(dead).await
     }
 
-    /// An id for each of them.
+    /// Commits a new node id for each request, and returns the ids in the same order.
     async fn admit(
         &self,
         requests: &[&v1::JoinRequest],
         membership: &Membership,
-    ) -> Result<Vec<NodeId>, NotYet> {
+    ) -> Result<Vec<NodeId>, JoinError> {
         let all_admitted = self.replica.read(|state| {
             membership.nodes.values().all(|node| state.members().by_incarnation(node.incarnation).is_some())
         });
         if !all_admitted {
-            return Err(NotYet::Retry("the cluster is being formed".to_owned()));
+            return Err(JoinError::Retry("the cluster is being formed".to_owned()));
         }
         let commands = requests.iter().map(|request| {
             Command::AdmitNode(NewNode {
@@ -381,12 +388,12 @@ impl Admission {
         let outcomes = self.proposer.propose_as_leader(commands.collect(), self.timeout()).await;
         let id = |outcome| match outcome {
             Outcome::Admitted { node } => Ok(node),
-            other => Err(NotYet::Retry(format!("no node id was assigned: {other:?}"))),
+            other => Err(JoinError::Retry(format!("no node id was assigned: {other:?}"))),
         };
-        outcomes.map_err(|error| NotYet::Retry(error.to_string()))?.into_iter().map(id).collect()
+        outcomes.map_err(|error| JoinError::Retry(error.to_string()))?.into_iter().map(id).collect()
     }
 
-    /// Makes a learner that has caught up a voter, in the place of the dead one of its name.
+    /// Promotes a learner that has caught up, and removes any dead member with the same name.
     pub(crate) async fn promote(
         &self,
         id: NodeId,
@@ -411,7 +418,8 @@ impl Admission {
         self.group.core.change_voters(wanted.clone()).await?;
         tracing::info!(node = id, name, ?replaced, "node promoted to voter");
         for replaced in replaced {
-            // Without this it is still refused, by its name.
+            // A failure is harmless, because the replaced node is also refused for having the name of a newer
+            // member.
             let retire = Command::RetireNode { node: *replaced };
             let _ = self.proposer.propose_as_leader(vec![retire], self.timeout()).await;
         }
@@ -427,8 +435,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Removes nodes from the group: the voters in one change, and then the learners in another. The caller holds [`Self::claim`].
-    pub(crate) async fn take_out(
+    /// Removes nodes from the group: the voters in one change, and then the learners in another. The caller holds [`Self::try_lock_membership`].
+    pub(crate) async fn remove_members(
         &self,
         nodes: BTreeSet<NodeId>,
         membership: &Membership,
@@ -454,12 +462,12 @@ impl Admission {
     }
 }
 
-/// Whether no member has its name or its data.
-fn is_unknown(request: &v1::JoinRequest, membership: &Membership) -> bool {
+/// Returns whether no member has the name or the data directory of the joining node.
+fn is_new_node(request: &v1::JoinRequest, membership: &Membership) -> bool {
     membership.nodes.values().all(|node| node.name != request.name && node.incarnation != request.incarnation)
 }
 
-/// Who asks, as all members are to know it.
+/// Builds the membership record of the joining node.
 fn record(request: &v1::JoinRequest) -> NodeRecord {
     NodeRecord {
         name: request.name.clone(),
@@ -469,9 +477,9 @@ fn record(request: &v1::JoinRequest) -> NodeRecord {
     }
 }
 
-async fn pass_on(leader: &Link, mut request: v1::JoinRequest) -> v1::JoinReply {
+async fn forward_to_leader(leader: &Link, mut request: v1::JoinRequest) -> v1::JoinReply {
     request.passed_on = true;
-    match leader.client().join(leader.request(request, Some(PASS_ON_TIMEOUT))).await {
+    match leader.client().join(leader.request(request, Some(FORWARD_TIMEOUT))).await {
         Ok(reply) => reply.into_inner(),
         Err(status) => {
             let retry = format!("the leader at {}: {}", leader.address(), status.message());

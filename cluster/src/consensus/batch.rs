@@ -1,16 +1,15 @@
-//! Group commit: many commands in one log entry, one barrier for all of them.
+//! Group commit: combines many commands into one log entry, so that they share one disk sync.
 //!
-//! Job: commands gather in a queue; while one batch is on its way, the next one fills. On the leader a
-//! batch becomes a log entry, on a follower one call to the leader (`forward`). Nobody waits for a timer: a
-//! lone command leaves at once.
+//! Commands queue up while the previous batch is in flight. The leader appends a batch to its log, and a
+//! follower forwards it to the leader in one call. There is no batching timer, so a single command is sent
+//! immediately.
 //!
-//! Invariants:
-//! - Entries reach the log in the order in which they were stamped, so the time since the last tick that an
-//!   entry carries agrees with the ticks before it.
-//! - A command gets `NotDone` only if it is certain that no log has it, and `Unknown` otherwise; only
-//!   what is certainly not done is tried again, within its deadline (a fail-over looks like a slow write).
-//! - What another node passed on is never passed on again.
-//! - Every response comes by its deadline: an isolated leader keeps entries for ever, its callers do not wait.
+//! - Entries reach the log in the order in which they were stamped, so that an entry's time since the last
+//!   tick is consistent with the ticks before it.
+//! - A command fails with `NotDone` only if it is certainly in no log, and with `Unknown` otherwise. Only the
+//!   first kind is retried, until its deadline, so a failover looks like a slow write.
+//! - A forwarded command is never forwarded again.
+//! - Every caller gets a reply by its deadline, even if a partitioned leader never commits the entry.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,11 +26,11 @@ use tokio::{
 use crate::{
     bugs, compatibility,
     consensus::{
-        forward::{self, Forwarded},
+        forward::{self, ForwardOutcome},
         group::{Group, Leader},
     },
     error::{NO_LEADER, ProposeError},
-    metrics::Durations,
+    metrics::DurationHistogram,
     raft::{Link, Replica, Roles, SubmitError},
     state::{
         Check, CheckChange, Command, Grant, Instance, NewCheck, Outcome, Registrar, Registration,
@@ -40,60 +39,64 @@ use crate::{
     storage::codec::{self, Batch},
 };
 
-/// Submissions that wait for the batcher; when it is full the caller is told `NotDone` at once.
-const QUEUE: usize = 8192;
+/// Capacity of the batcher's input queue. When the queue is full, proposals fail immediately with `NotDone`.
+const QUEUE_CAPACITY: usize = 8192;
 
-/// Submissions that the batcher itself holds while it cannot send them; then the queue fills.
+/// Maximum number of unsent submissions that the batcher buffers. Further submissions stay in its input
+/// queue.
 const PENDING_MAX: usize = 8192;
 
-/// Commands of one entry. What another node gathered is not split, so an entry may hold up to twice as many.
+/// Maximum number of commands that are combined into one log entry. A single larger submission is not split.
 pub(crate) const BATCH_COMMANDS_MAX: usize = 512;
 
-/// Bytes of one entry, unless a single command is larger: the leader's heartbeats wait behind it.
+/// Maximum size of one log entry, unless a single submission is larger. It limits how long an entry delays
+/// other messages.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Bytes of one command.
+/// Maximum size of one command in bytes.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 
-/// Batches on their way at once. An entry costs far more than a command (barriers on every node, one entry
-/// after the other), so few full entries are best: with 64 writers, one flight made 90 us of CPU a write on
-/// three nodes and 9.9k writes/s, three flights 136 us and 6.7k. It also keeps what waits `NotDone` and able to
-/// be tried again while a leader is failing.
-const FLIGHTS_MAX: usize = 1;
+/// Maximum number of batches in flight.
+///
+/// Each entry costs a disk sync on every node, so few full entries are fastest. With 64 writers on three
+/// nodes, a limit of 1 gave 9,900 writes/s at 90 µs of CPU per write, and a limit of 3 gave 6,700 at 136 µs.
+/// Commands that are still queued can also be retried safely when the leader fails.
+const IN_FLIGHT_MAX: usize = 1;
 
-/// How often what waits is looked through for deadlines.
+/// The interval at which pending submissions are checked for expired deadlines.
 const SWEEP_PERIOD: Duration = Duration::from_millis(20);
 
-/// What still waits this long before its deadline is told `NotDone` while that is certain.
+/// A submission that is still unsent this long before its deadline fails with `NotDone`, so that the caller
+/// does not time out with an unknown outcome.
 const GIVE_UP_BEFORE: Duration = Duration::from_millis(30);
 
-/// Between two attempts to reach a leader that cannot be reached.
+/// The pause before retrying a batch that the leader did not accept.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 const NOT_LEADER: &str = "this node is not the leader";
 const STOPPING: &str = "this node is stopping";
 
-/// The way into the batcher. Cheap to clone.
+/// A handle for submitting commands to the batcher. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Submission>,
-    pause: Arc<Pause>,
+    pause: Arc<PauseSignals>,
     replica: Arc<Replica>,
 }
 
-/// Between the batcher and whoever hands the leadership over.
-struct Pause {
+/// The signals with which a leadership transfer pauses the batcher.
+struct PauseSignals {
     wanted: watch::Sender<bool>,
-    /// Nothing that this node leads is on its way, and nothing will be.
-    quiet: watch::Sender<bool>,
+    /// True once the batcher is paused and has no batch in flight.
+    drained: watch::Sender<bool>,
 }
 
-/// While it lives, nothing new goes into this node's log by way of the batcher.
-pub(crate) struct Paused {
-    pause: Arc<Pause>,
+/// A guard that stops the batcher from appending to this node's log until it is dropped.
+pub(crate) struct PauseGuard {
+    pause: Arc<PauseSignals>,
 }
 
-/// Commands that get one reply.
+/// One caller's commands, which are committed in the same entry and share one reply.
 struct Submission {
     commands: Vec<Command>,
     bytes: usize,
@@ -107,44 +110,42 @@ type Reply = Result<Vec<Outcome>, ProposeError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// A caller on this node.
+    /// The submission comes from a local caller and may be forwarded to the leader.
     Here,
-    /// Another node passed it on, or it makes sense on the leader only.
+    /// The submission must not be forwarded, because it already was or is valid only on the leader.
     LeaderOnly,
 }
 
-/// The task that owns the queue. It ends when `stop` turns true or all [`Proposer`]s are gone.
+/// The task that batches queued commands. It ends when `stop` turns true or all [`Proposer`]s are dropped.
 pub(crate) struct Batcher {
     group: Group,
     roles: Roles,
     replica: Arc<Replica>,
-    commit: Arc<Durations>,
+    commit: Arc<DurationHistogram>,
     queue: mpsc::Receiver<Submission>,
-    pause: Arc<Pause>,
+    pause: Arc<PauseSignals>,
     pending: VecDeque<Submission>,
-    /// Each returns what has to be tried again.
+    /// One task for each batch in flight. A task returns the submissions that must be retried.
     flights: JoinSet<Vec<Submission>>,
     clock: TickClock,
     swept: Instant,
 }
 
-/// The leader's time since its last tick; a new term begins a new count.
+/// Measures the time since the leader's last `Tick` command. It restarts in each term.
 #[derive(Debug, Default)]
 struct TickClock {
     term: u64,
     ticked: Option<Instant>,
 }
 
-// === impl Proposer ===
-
 impl Proposer {
-    /// Has one command agreed on, wherever the leader is.
+    /// Commits one command, forwarding it to the leader if necessary.
     pub(crate) async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
         let mut outcomes = self.submit(vec![command], Origin::Here, timeout).await?;
         outcomes.pop().ok_or_else(|| unknown(timeout))
     }
 
-    /// Has commands agreed on if this node leads.
+    /// Commits `commands` if this node is the leader, and fails otherwise.
     pub(crate) async fn propose_as_leader(
         &self,
         commands: Vec<Command>,
@@ -153,22 +154,21 @@ impl Proposer {
         self.submit(commands, Origin::LeaderOnly, timeout).await
     }
 
-    /// Lets nothing more into the log of this node until the result is dropped: what comes meanwhile waits, and
-    /// goes to whoever leads then. One at a time.
-    pub(crate) fn pause(&self) -> Paused {
-        self.pause.quiet.send_replace(false);
+    /// Stops appending to this node's log until the guard is dropped. Local proposals wait meanwhile, and
+    /// then go to the current leader. Only one guard may exist at a time.
+    pub(crate) fn pause(&self) -> PauseGuard {
+        self.pause.drained.send_replace(false);
         self.pause.wanted.send_replace(true);
-        Paused { pause: self.pause.clone() }
+        PauseGuard { pause: self.pause.clone() }
     }
 
     async fn submit(&self, commands: Vec<Command>, origin: Origin, timeout: Duration) -> Reply {
         let format = self.replica.read(State::format);
-        if let Some(refused) =
-            commands.iter().find_map(|command| compatibility::allows(format, command).err())
+        if let Some(reason) = commands.iter().find_map(|command| compatibility::allows(format, command).err())
         {
-            return Err(not_done(refused));
+            return Err(not_done(reason));
         }
-        let bytes = commands.iter().map(weight).sum();
+        let bytes = commands.iter().map(estimated_size).sum();
         if bytes > COMMAND_BYTES_MAX {
             return Err(not_done(format!(
                 "a write of {bytes} bytes exceeds the maximum of {COMMAND_BYTES_MAX}"
@@ -187,23 +187,23 @@ impl Proposer {
         })?;
         match tokio::time::timeout_at(deadline, replied).await {
             Ok(Ok(reply)) => reply,
-            // The batcher is gone, or busy: it may have handed the command over.
+            // The batcher has stopped or did not reply in time, and it may already have sent the commands.
             Ok(Err(_)) | Err(_) => Err(unknown(now.elapsed())),
         }
     }
 }
 
-/// About how many bytes a command takes in the log.
-fn weight(command: &Command) -> usize {
-    const FIXED: usize = 64;
-    FIXED
+/// Estimates the size of a command in the log, in bytes.
+fn estimated_size(command: &Command) -> usize {
+    const OVERHEAD_BYTES: usize = 64;
+    OVERHEAD_BYTES
         + match command {
             Command::Tick { heartbeats, .. } => {
-                heartbeats.iter().map(|heartbeat| heartbeat_weight(&heartbeat.id)).sum()
+                heartbeats.iter().map(|heartbeat| heartbeat_size(&heartbeat.id)).sum()
             }
-            Command::Register(registration) => registration_weight(registration),
+            Command::Register(registration) => registration_size(registration),
             Command::RegisterLimited { registration, registrar } => {
-                registration_weight(registration) + registrar.name.len()
+                registration_size(registration) + registrar.name.len()
             }
             Command::Deregister { id } | Command::DeregisterEpoch { id, .. } => id.len(),
             Command::HoldBack { id, .. } | Command::Release { id, .. } => id.len(),
@@ -217,9 +217,9 @@ fn weight(command: &Command) -> usize {
             Command::AdmitNode(node) => node.name.len(),
             Command::ActivateDocument { .. } => 0,
             Command::RefuseDocument { reason, .. } => reason.len(),
-            Command::Once { key, command, .. } => key.len() + weight(command),
+            Command::Once { key, command, .. } => key.len() + estimated_size(command),
             Command::RetireNode { .. } | Command::RaiseFormat { .. } => 0,
-            Command::Lease(grants) => grants.iter().map(grant_weight).sum(),
+            Command::Lease(grants) => grants.iter().map(grant_size).sum(),
             Command::Seal(change) => match change {
                 Seal::Put { name, bytes, .. } => name.len() + bytes.len(),
                 Seal::Remove { name, .. } => name.len(),
@@ -229,33 +229,33 @@ fn weight(command: &Command) -> usize {
                 Seal::Request { public, .. } => public.len(),
                 Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
             },
-            Command::Check(change) => check_weight(change),
+            Command::Check(change) => check_change_size(change),
             Command::Restore { step, .. } => match step {
-                RestoreStep::Checks(all) => all.iter().map(|(id, checks)| checks_weight(id, checks)).sum(),
+                RestoreStep::Checks(all) => all.iter().map(|(id, checks)| checks_size(id, checks)).sum(),
                 RestoreStep::Sealed { values, .. } => {
                     values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
                 }
-                RestoreStep::Instances(instances) => instances.iter().map(instance_weight).sum(),
+                RestoreStep::Instances(instances) => instances.iter().map(instance_size).sum(),
                 RestoreStep::Document(version) => version.content.len() + version.by.len(),
                 RestoreStep::Begin { .. } | RestoreStep::Finish { .. } => 0,
             },
         }
 }
 
-fn registration_weight(registration: &Registration) -> usize {
+fn registration_size(registration: &Registration) -> usize {
     let Registration { id, name, address, metadata, tags, .. } = registration;
-    id.len() + name.len() + address.len() + labels_weight(metadata, tags)
+    id.len() + name.len() + address.len() + labels_size(metadata, tags)
 }
 
-/// What a check takes in the log beside its texts.
-const CHECK_FIXED: usize = 128;
+/// The estimated size of a health check in the log, without its strings.
+const CHECK_OVERHEAD_BYTES: usize = 128;
 
-fn check_weight(change: &CheckChange) -> usize {
-    let of_check = |check: &NewCheck| CHECK_FIXED + check.definition.text_bytes();
+fn check_change_size(change: &CheckChange) -> usize {
+    let of_check = |check: &NewCheck| CHECK_OVERHEAD_BYTES + check.definition.text_bytes();
     let of_registrar = |registrar: &Option<Registrar>| registrar.as_ref().map_or(0, |own| own.name.len());
     match change {
         CheckChange::Register { registration, registrar, checks, .. } => {
-            registration_weight(registration)
+            registration_size(registration)
                 + of_registrar(registrar)
                 + checks.iter().map(of_check).sum::<usize>()
         }
@@ -267,34 +267,34 @@ fn check_weight(change: &CheckChange) -> usize {
     }
 }
 
-/// About how many bytes the checks of an instance take in the log.
-pub(crate) fn checks_weight(id: &str, checks: &[Check]) -> usize {
+/// Estimates the size of an instance's health checks in the log, in bytes.
+pub(crate) fn checks_size(id: &str, checks: &[Check]) -> usize {
     id.len()
         + checks_bytes(checks)
-        + checks.iter().map(|check| CHECK_FIXED + check.output.len()).sum::<usize>()
+        + checks.iter().map(|check| CHECK_OVERHEAD_BYTES + check.output.len()).sum::<usize>()
 }
 
-/// About how many bytes an instance takes in the log.
-pub(crate) fn instance_weight(instance: &Instance) -> usize {
-    const FIXED: usize = 32;
+/// Estimates the size of an instance in the log, in bytes.
+pub(crate) fn instance_size(instance: &Instance) -> usize {
+    const OVERHEAD_BYTES: usize = 32;
     let Instance { id, name, address, metadata, tags, .. } = instance;
-    FIXED + id.len() + name.len() + address.len() + labels_weight(metadata, tags)
+    OVERHEAD_BYTES + id.len() + name.len() + address.len() + labels_size(metadata, tags)
 }
 
-fn labels_weight(metadata: &BTreeMap<String, String>, tags: &[String]) -> usize {
+fn labels_size(metadata: &BTreeMap<String, String>, tags: &[String]) -> usize {
     let metadata = metadata.iter().map(|(key, value)| key.len() + value.len() + 4);
     metadata.chain(tags.iter().map(|tag| tag.len() + 2)).sum()
 }
 
-/// About how many bytes a node's leases take in the log.
-fn grant_weight(grant: &Grant) -> usize {
-    const FIXED: usize = 16;
+/// Estimates the size of a node's lease grant in the log, in bytes.
+fn grant_size(grant: &Grant) -> usize {
+    const OVERHEAD_BYTES: usize = 16;
     let parts = grant.parts.iter().chain(&grant.held);
-    FIXED + parts.map(|(budget, _)| budget.len() + 5).sum::<usize>()
+    OVERHEAD_BYTES + parts.map(|(budget, _)| budget.len() + 5).sum::<usize>()
 }
 
-/// About how many bytes a heartbeat takes in a tick.
-pub(crate) fn heartbeat_weight(id: &str) -> usize {
+/// Estimates the size of one heartbeat in a `Tick` command, in bytes.
+pub(crate) fn heartbeat_size(id: &str) -> usize {
     id.len() + 16
 }
 
@@ -306,23 +306,19 @@ fn unknown(waited: Duration) -> ProposeError {
     ProposeError::Unknown { waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) }
 }
 
-// === impl Paused ===
-
-impl Paused {
-    /// Returns once all that had gone into the log has its reply.
-    pub(crate) async fn quiet(&self) {
-        // The batcher's end of it lives as long as this one's.
-        let _ = self.pause.quiet.subscribe().wait_for(|quiet| *quiet).await;
+impl PauseGuard {
+    /// Waits until every batch in flight has been answered.
+    pub(crate) async fn drained(&self) {
+        // The wait cannot fail, because `self` keeps the sender alive.
+        let _ = self.pause.drained.subscribe().wait_for(|drained| *drained).await;
     }
 }
 
-impl Drop for Paused {
+impl Drop for PauseGuard {
     fn drop(&mut self) {
         self.pause.wanted.send_replace(false);
     }
 }
-
-// === impl Submission ===
 
 impl Submission {
     fn is_tick(&self) -> bool {
@@ -330,17 +326,20 @@ impl Submission {
     }
 
     fn reply(self, reply: Reply) {
-        // The caller may have gone away.
+        // The caller may have stopped waiting for the reply.
         let _ = self.reply.send(reply);
     }
 }
 
-// === impl Batcher ===
-
 impl Batcher {
-    pub(crate) fn new(group: Group, replica: Arc<Replica>, commit: Arc<Durations>) -> (Proposer, Self) {
-        let (sender, queue) = mpsc::channel(QUEUE);
-        let pause = Arc::new(Pause { wanted: watch::Sender::new(false), quiet: watch::Sender::new(false) });
+    pub(crate) fn new(
+        group: Group,
+        replica: Arc<Replica>,
+        commit: Arc<DurationHistogram>,
+    ) -> (Proposer, Self) {
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
+        let pause =
+            Arc::new(PauseSignals { wanted: watch::Sender::new(false), drained: watch::Sender::new(false) });
         let batcher = Self {
             roles: group.core.roles(),
             group,
@@ -357,14 +356,14 @@ impl Batcher {
     }
 
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let mut core_runs = true;
+        let mut is_running = true;
         let mut pause = self.pause.wanted.subscribe();
         loop {
             let paused = *pause.borrow_and_update();
-            self.sweep(paused);
-            self.launch(paused).await;
-            let quiet = paused && self.flights.is_empty();
-            self.pause.quiet.send_if_modified(|known| std::mem::replace(known, quiet) != quiet);
+            self.expire_pending(paused);
+            self.send_batches(paused).await;
+            let drained = paused && self.flights.is_empty();
+            self.pause.drained.send_if_modified(|known| std::mem::replace(known, drained) != drained);
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return self.refuse_waiting(),
                 submission = self.queue.recv(), if self.pending.len() < PENDING_MAX => match submission {
@@ -376,20 +375,20 @@ impl Batcher {
                         }
                     }
                 },
-                Some(again) = self.flights.join_next() => {
-                    for submission in again.unwrap_or_default().into_iter().rev() {
+                Some(retries) = self.flights.join_next() => {
+                    for submission in retries.unwrap_or_default().into_iter().rev() {
                         self.pending.push_front(submission);
                     }
                 }
-                changed = self.roles.changed(), if core_runs => core_runs = changed,
-                // It never ends: this task holds its other end.
+                changed = self.roles.changed(), if is_running => is_running = changed,
+                // The channel cannot close, because this task holds its sender.
                 _ = pause.changed() => {}
                 () = tokio::time::sleep(SWEEP_PERIOD), if !self.pending.is_empty() => {}
             }
         }
     }
 
-    /// Nothing of what still waits was written, so that it may be tried at another node.
+    /// Fails all queued submissions with `NotDone`, so that their callers can safely retry on another node.
     fn refuse_waiting(&mut self) {
         self.queue.close();
         for submission in self.pending.drain(..).chain(std::iter::from_fn(|| self.queue.try_recv().ok())) {
@@ -397,7 +396,8 @@ impl Batcher {
         }
     }
 
-    /// A tick goes first: its batch is stamped with the time after it.
+    /// Queues a submission. A tick goes to the front, because the other commands of its batch are stamped
+    /// relative to it.
     fn accept(&mut self, submission: Submission) {
         match submission.is_tick() {
             true => self.pending.push_front(submission),
@@ -405,16 +405,16 @@ impl Batcher {
         }
     }
 
-    /// Tells those whose time is up that nothing was written, and those of other nodes when this one will lead no
-    /// longer: they keep it and know best where to go next.
-    fn sweep(&mut self, paused: bool) {
+    /// Fails pending submissions whose deadline is near. Also fails leader-only submissions if this node is
+    /// losing the leadership, so that the sending node retries them at the new leader.
+    fn expire_pending(&mut self, paused: bool) {
         let now = Instant::now();
         if !paused && now < self.swept + SWEEP_PERIOD {
             return;
         }
         self.swept = now;
         let leading = self.roles.leading().is_some();
-        let mut kept = VecDeque::with_capacity(self.pending.len());
+        let mut remaining = VecDeque::with_capacity(self.pending.len());
         for submission in self.pending.drain(..) {
             if submission.reply.is_closed() {
                 continue;
@@ -424,15 +424,15 @@ impl Batcher {
             } else if submission.give_up <= now {
                 submission.reply(Err(not_done(NO_LEADER.to_owned())));
             } else {
-                kept.push_back(submission);
+                remaining.push_back(submission);
             }
         }
-        self.pending = kept;
+        self.pending = remaining;
     }
 
-    /// Sends as many batches as may be on their way.
-    async fn launch(&mut self, paused: bool) {
-        while !self.pending.is_empty() && self.flights.len() < FLIGHTS_MAX {
+    /// Sends pending submissions in batches, up to the limit on batches in flight.
+    async fn send_batches(&mut self, paused: bool) {
+        while !self.pending.is_empty() && self.flights.len() < IN_FLIGHT_MAX {
             let leader = self.group.leader();
             let to_log = match leader {
                 Leader::Here { .. } => true,
@@ -442,8 +442,8 @@ impl Batcher {
             if to_log && paused {
                 return;
             }
-            let flight = self.take(to_log);
-            // Nobody may wait any more for what was pending.
+            let flight = self.next_batch(to_log);
+            // The batch is empty if all pending submissions were cancelled or refused.
             if flight.commands.is_empty() {
                 continue;
             }
@@ -455,13 +455,14 @@ impl Batcher {
         }
     }
 
-    /// The next batch: the commands, and who waits for how many of them.
-    fn take(&mut self, to_log: bool) -> Flight {
-        let mut flight = Flight { commands: Vec::new(), waiting: Vec::new() };
+    /// Builds the next batch from the pending submissions.
+    fn next_batch(&mut self, to_log: bool) -> InFlightBatch {
+        let mut flight = InFlightBatch { commands: Vec::new(), waiting: Vec::new() };
         let mut bytes = 0;
         while let Some(mut next) = self.pending.pop_front() {
             if next.reply.is_closed() {
-                // Whoever gave it up may have gone on: a tick that was given up must not follow the next one.
+                // Drop a cancelled submission, because an abandoned tick must not be committed after the tick
+                // that replaces it.
                 continue;
             }
             let fits = flight.commands.len() + next.commands.len() <= BATCH_COMMANDS_MAX
@@ -478,18 +479,19 @@ impl Batcher {
             bytes += next.bytes;
             let count = next.commands.len();
             flight.commands.append(&mut next.commands);
-            flight.waiting.push(Waiting { count, submission: next });
+            flight.waiting.push(Waiter { count, submission: next });
         }
         flight
     }
 
-    async fn send_to_log(&mut self, term: u64, mut flight: Flight) {
+    async fn send_to_log(&mut self, term: u64, mut flight: InFlightBatch) {
         let begun = Instant::now();
         let since_tick_ms = self.clock.stamp(term, &mut flight.commands, bugs::now());
         let current = self.replica.read(State::format);
         let commands = std::mem::take(&mut flight.commands).into_iter();
         let commands: Vec<_> = commands.map(|command| command.written_in(current)).collect();
-        // A raise is of the format that it raises to: who does not understand that one stops here.
+        // `RaiseFormat` is encoded in the new format, so that a build without that format stops at this
+        // entry.
         let format = commands.iter().map(Command::format).fold(current, u8::max);
         let batch = Batch { since_tick_ms, commands };
         let encoded = codec::encode_in(format, &batch);
@@ -501,10 +503,10 @@ impl Batcher {
             match tokio::time::timeout_at(latest, reply).await {
                 Ok(Ok(outcomes)) => {
                     commit.record(begun.elapsed());
-                    flight.done(outcomes);
+                    flight.reply_with_outcomes(outcomes);
                     Vec::new()
                 }
-                Ok(Err(SubmitError::NotLeader)) => flight.again(),
+                Ok(Err(SubmitError::NotLeader)) => flight.into_retries(),
                 Ok(Err(SubmitError::Unknown)) | Err(_) => {
                     flight.unknown(begun.elapsed());
                     Vec::new()
@@ -513,24 +515,24 @@ impl Batcher {
         });
     }
 
-    fn send_to_leader(&mut self, link: Box<Link>, flight: Flight) {
+    fn send_to_leader(&mut self, link: Box<Link>, flight: InFlightBatch) {
         let roles = self.roles.clone();
         self.flights.spawn(async move {
             let begun = Instant::now();
             match forward::to_leader(&link, roles, &flight.commands, flight.latest_deadline()).await {
-                Forwarded::Outcomes(outcomes) => {
-                    flight.done(outcomes);
+                ForwardOutcome::Outcomes(outcomes) => {
+                    flight.reply_with_outcomes(outcomes);
                     Vec::new()
                 }
-                Forwarded::NotDone => {
+                ForwardOutcome::NotDone => {
                     tokio::time::sleep(RETRY_PAUSE).await;
-                    flight.again()
+                    flight.into_retries()
                 }
-                Forwarded::Refused(reason) => {
-                    flight.refused(&reason);
+                ForwardOutcome::Refused(reason) => {
+                    flight.reject(&reason);
                     Vec::new()
                 }
-                Forwarded::Unknown => {
+                ForwardOutcome::Unknown => {
                     flight.unknown(begun.elapsed());
                     Vec::new()
                 }
@@ -539,65 +541,61 @@ impl Batcher {
     }
 }
 
-/// A batch on its way.
-struct Flight {
+/// A batch of commands in flight, and the callers that wait for their outcomes.
+struct InFlightBatch {
     commands: Vec<Command>,
-    waiting: Vec<Waiting>,
+    waiting: Vec<Waiter>,
 }
 
-/// Who waits for the next `count` commands of a flight.
-struct Waiting {
+/// A caller that waits for the outcomes of `count` consecutive commands of a batch.
+struct Waiter {
     count: usize,
-    /// Everything of the submission but its commands.
+    /// The original submission, whose commands were moved into the batch.
     submission: Submission,
 }
 
-// === impl Flight ===
-
-impl Flight {
+impl InFlightBatch {
     fn latest_deadline(&self) -> Instant {
         self.waiting.iter().map(|waiting| waiting.submission.deadline).max().unwrap_or_else(Instant::now)
     }
 
-    fn done(self, outcomes: Vec<Outcome>) {
+    fn reply_with_outcomes(self, outcomes: Vec<Outcome>) {
         let complete = outcomes.len() == self.commands.len();
         let mut outcomes = outcomes.into_iter();
-        for Waiting { count, submission } in self.waiting {
+        for Waiter { count, submission } in self.waiting {
             let own: Vec<_> = outcomes.by_ref().take(count).collect();
-            // A leader that replies for fewer commands than it was given: what became of these is unknown.
+            // If the leader returned the wrong number of outcomes, they cannot be matched to the commands.
             submission.reply(if complete { Ok(own) } else { Err(unknown(Duration::ZERO)) });
         }
     }
 
-    /// None of it was written: what may be tried again.
-    fn again(self) -> Vec<Submission> {
+    /// Splits a batch that was not written back into its submissions, so that they can be retried.
+    fn into_retries(self) -> Vec<Submission> {
         let mut commands = self.commands.into_iter();
-        let mut again = Vec::with_capacity(self.waiting.len());
-        for Waiting { count, mut submission } in self.waiting {
+        let mut retries = Vec::with_capacity(self.waiting.len());
+        for Waiter { count, mut submission } in self.waiting {
             submission.commands = commands.by_ref().take(count).collect();
-            again.push(submission);
+            retries.push(submission);
         }
-        again
+        retries
     }
 
     fn unknown(self, waited: Duration) {
-        for Waiting { submission, .. } in self.waiting {
+        for Waiter { submission, .. } in self.waiting {
             submission.reply(Err(unknown(waited)));
         }
     }
 
-    fn refused(self, reason: &str) {
-        for Waiting { submission, .. } in self.waiting {
+    fn reject(self, reason: &str) {
+        for Waiter { submission, .. } in self.waiting {
             submission.reply(Err(not_done(reason.to_owned())));
         }
     }
 }
 
-// === impl TickClock ===
-
 impl TickClock {
-    /// The time since the last tick, for a batch of `term`; a tick at its front is filled in and starts anew,
-    /// unless it was proposed without time.
+    /// Returns the milliseconds since the last tick of `term`. If the batch starts with a tick whose
+    /// `elapsed_ms` is not 0, stores the time in that tick instead, restarts the clock and returns 0.
     fn stamp(&mut self, term: u64, commands: &mut [Command], now: Instant) -> u64 {
         if self.term != term {
             *self = Self { term, ticked: None };
@@ -607,7 +605,7 @@ impl TickClock {
         match commands.first_mut() {
             Some(Command::Tick { elapsed_ms, .. }) if *elapsed_ms > 0 => {
                 *elapsed_ms = since_ms;
-                // Only whole milliseconds were told: the rest counts for the next tick.
+                // Advance by whole milliseconds only, so that the remainder counts towards the next tick.
                 self.ticked =
                     Some(self.ticked.map_or(now, |ticked| ticked + Duration::from_millis(since_ms)));
                 0
@@ -633,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_tick_of_a_term_carries_no_time() {
+    fn the_first_tick_of_a_term_has_no_elapsed_time() {
         let mut clock = TickClock::default();
         let start = Instant::now();
         let mut stamp = |term, now| {
@@ -648,21 +646,21 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_millisecond_are_not_lost() {
+    fn fractions_of_a_millisecond_carry_over_to_the_next_tick() {
         let mut clock = TickClock::default();
         let start = Instant::now();
         clock.stamp(1, &mut [tick()], start);
-        let mut told = 0;
+        let mut total_ms = 0;
         for step in 1..=10u32 {
             let mut commands = [tick()];
             clock.stamp(1, &mut commands, start + Duration::from_micros(1500) * step);
-            told += elapsed(&commands).expect("it is a tick");
+            total_ms += elapsed(&commands).expect("it is a tick");
         }
-        assert_eq!(told, 15);
+        assert_eq!(total_ms, 15);
     }
 
     #[test]
-    fn a_tick_without_time_leaves_it_to_the_next_one() {
+    fn a_heartbeat_only_tick_does_not_restart_the_clock() {
         let mut clock = TickClock::default();
         let start = Instant::now();
         clock.stamp(1, &mut [tick()], start);

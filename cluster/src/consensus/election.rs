@@ -31,11 +31,11 @@ use crate::{
     storage::codec::LogPosition,
 };
 
-/// After a refused pre-vote or a campaign, this node waits for a random time between these two.
+/// The bounds of the random pause after a refused pre-vote or a campaign.
 const RETRY_MIN: Duration = Duration::from_millis(40);
 const RETRY_MAX: Duration = Duration::from_millis(160);
 
-/// How long a transfer's target waits for its log to reach the leader's.
+/// How long the target of a leadership transfer waits for its log to catch up with the leader's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum number of times that the timeout of a campaign is doubled.
@@ -48,11 +48,12 @@ pub(crate) enum Suspension {
     UnconfirmedMove,
     /// The node's disk is from before the cluster grew, and the node has applied entries of its own since.
     Outdated,
-    /// The node has set its state aside, and its log is still shorter than what it may have acknowledged.
+    /// The node has discarded a diverged state, and its log is still shorter than what it may have
+    /// acknowledged.
     CatchingUp,
 }
 
-/// This node's part in elections.
+/// This node's election state, as a candidate and as a voter.
 pub(crate) struct Election {
     group: Group,
     replica: Arc<Replica>,
@@ -63,10 +64,11 @@ pub(crate) struct Election {
     leader_contact: Mutex<Instant>,
     /// This node does not campaign before this time, because it has supported another candidate.
     yields_until: Mutex<Instant>,
-    /// The voters whose support this node is waiting for, each with the time until which this node claims precedence.
+    /// The voters from which this node has requested a pre-vote. Until the stored time, this node refuses
+    /// such a voter's own pre-vote if that voter ranks lower, which avoids a split vote.
     precedence: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node is about to stop, so other voters campaign first.
-    reluctant: AtomicBool,
+    is_draining: AtomicBool,
     /// This node was removed, and never campaigns again.
     removed: AtomicBool,
     is_outdated: AtomicBool,
@@ -74,11 +76,9 @@ pub(crate) struct Election {
     votes_from: AtomicU64,
 }
 
-fn between(min: Duration, max: Duration) -> Duration {
+fn random_duration(min: Duration, max: Duration) -> Duration {
     if min < max { platform::random_range(min..max) } else { min }
 }
-
-// === impl Suspension ===
 
 impl fmt::Display for Suspension {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -89,8 +89,6 @@ impl fmt::Display for Suspension {
         })
     }
 }
-
-// === impl Election ===
 
 impl Election {
     pub(crate) fn new(
@@ -108,7 +106,7 @@ impl Election {
             leader_contact: Mutex::new(Instant::now()),
             yields_until: Mutex::new(Instant::now()),
             precedence: Mutex::default(),
-            reluctant: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
             removed: AtomicBool::new(false),
             is_outdated: AtomicBool::new(false),
             votes_from: AtomicU64::new(votes_from),
@@ -143,17 +141,17 @@ impl Election {
         self.votes_from.fetch_min(index, Ordering::AcqRel) > index
     }
 
-    /// From now on this node campaigns only if no other voter does.
+    /// Delays this node's future campaigns, so that it becomes the leader only if no other voter does.
     pub(crate) fn hold_back(&self) {
-        self.reluctant.store(true, Ordering::Release);
+        self.is_draining.store(true, Ordering::Release);
     }
 
     /// Returns whether other voters campaign first.
-    pub(crate) fn holds_back(&self) -> bool {
-        self.reluctant.load(Ordering::Acquire)
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
     }
 
-    /// From now on this node never campaigns.
+    /// Stops this node from campaigning, because it was removed from the cluster.
     pub(crate) fn leave(&self) {
         self.removed.store(true, Ordering::Release);
     }
@@ -164,11 +162,12 @@ impl Election {
     }
 
     /// Returns whether a leader was heard within the longest timeout before a campaign.
-    pub(crate) fn hears_leader(&self) -> bool {
+    pub(crate) fn has_leader_contact(&self) -> bool {
         self.overdue() <= self.timers.campaign_max
     }
 
-    /// Returns how long no leader was heard, beyond the pauses that this node has to expect.
+    /// Returns the time since the leader's last message, less the expected network delay and a learner's
+    /// longer heartbeat interval.
     pub(crate) fn overdue(&self) -> Duration {
         let is_voter = self.group.core.roles().membership().is_voter(self.group.id());
         self.silence().saturating_sub(if is_voter { Duration::ZERO } else { LEARNER_HEARTBEAT })
@@ -181,7 +180,8 @@ impl Election {
         self.leader_contact.lock().elapsed().saturating_sub(2 * round_trip)
     }
 
-    /// Returns whether this node is a working leader or hears one, so that no election is needed.
+    /// Returns whether this node is a leader with a quorum or has recent contact with a leader, so that no
+    /// election is needed.
     fn has_leader(&self) -> bool {
         let roles = self.group.core.roles();
         match roles.is_leader() {
@@ -192,7 +192,8 @@ impl Election {
 
     /// Delays this node's own campaign by `needed`, plus a random time so that two nodes that yield do not collide again.
     fn yield_for(&self, needed: Duration) {
-        let until = Instant::now() + needed + between(self.timers.campaign_min, self.timers.campaign_max) / 2;
+        let until =
+            Instant::now() + needed + random_duration(self.timers.campaign_min, self.timers.campaign_max) / 2;
         let mut yields_until = self.yields_until.lock();
         *yields_until = until.max(*yields_until);
     }
@@ -201,7 +202,7 @@ impl Election {
     pub(crate) fn pre_vote(&self, request: &v1::VoteRequest) -> v1::PreVoteReply {
         let refusal = self.pre_vote_refusal(request);
         if refusal.is_none() {
-            // The candidate saves its vote and then sends its request.
+            // Leave the candidate time to persist its vote and send its vote request.
             self.yield_for(2 * self.group.latency().round_trip() + self.group.latency().disk());
         }
         let fingerprint = self.replica.fingerprint();
@@ -259,7 +260,8 @@ impl Election {
         if let Some(suspension) = self.suspension() {
             return Err(suspension.to_string());
         }
-        // The library reports an append a moment after it has acknowledged it to the leader.
+        // Wait briefly, because openraft's metrics show an append only after it was acknowledged to the
+        // leader.
         if timeout(CATCH_UP_TIMEOUT, self.group.core.log_reaches(leaders_log)).await.is_err() {
             return Err("its log is shorter".to_owned());
         }
@@ -278,11 +280,11 @@ impl Election {
         }
     }
 
-    /// Campaigns whenever no leader is heard. Ends with the core, or when this node is removed.
+    /// Campaigns whenever the leader's heartbeats stop. Runs until Raft stops or this node is removed.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut roles = self.group.core.roles();
         let mut failed_campaigns = 0;
-        while roles.core_runs() {
+        while roles.is_running() {
             let (leads, membership) = (roles.is_leader(), roles.membership());
             let is_voter = membership.is_voter(self.group.id());
             self.group
@@ -292,14 +294,15 @@ impl Election {
                 failed_campaigns = 0;
                 roles.changed().await;
                 if leads {
-                    // The node that deposed this one gets the first chance.
+                    // Restart the election timer, so that the node which deposed this leader can campaign
+                    // first.
                     self.record_leader_contact();
                 }
                 continue;
             }
             // The timeout is sampled for every campaign, or the same two nodes would collide again and again.
-            let mut limit = between(self.timers.campaign_min, self.timers.campaign_max);
-            if self.holds_back() {
+            let mut limit = random_duration(self.timers.campaign_min, self.timers.campaign_max);
+            if self.is_draining() {
                 limit += self.timers.campaign_max;
             }
             if self.silence() < self.timers.campaign_min {
@@ -321,11 +324,12 @@ impl Election {
                 failed_campaigns = DOUBLINGS_MAX.min(failed_campaigns + 1);
             }
             self.precedence.lock().clear();
-            sleep(between(RETRY_MIN, RETRY_MAX)).await;
+            sleep(random_duration(RETRY_MIN, RETRY_MAX)).await;
         }
     }
 
-    /// Returns how long it takes until no leader was heard for `limit`, and this node no longer yields to a candidate.
+    /// Returns the time until this node may campaign: the leader must be unresponsive for `limit`, and any
+    /// delay in favour of another candidate must be over.
     fn time_until_due(&self, limit: Duration) -> Duration {
         let yields_for = self.yields_until.lock().saturating_duration_since(Instant::now());
         limit.saturating_sub(self.silence()).max(yields_for)
@@ -396,7 +400,7 @@ impl Election {
                 return Some(link.id());
             }
             self.precedence.lock().remove(&link.id());
-            sleep(between(RETRY_MIN, RETRY_MAX)).await;
+            sleep(random_duration(RETRY_MIN, RETRY_MAX)).await;
         }
         None
     }

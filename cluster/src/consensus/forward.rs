@@ -1,7 +1,7 @@
-//! A follower passes the requests of its callers to the leader: once, as one call for many commands.
+//! Forwards a batch of commands from a follower to the leader in one call.
 //!
-//! Invariant: `NotDone` is returned only if the leader said so or was never reached; a connection that breaks
-//! in the middle leaves the outcome unknown. Neighbours: `batch` makes the calls, `heartbeats` has its own.
+//! The result is `NotDone` only if the leader reported that, or if the request was never sent. If the
+//! connection breaks during the call, the outcome is unknown.
 
 use std::time::Duration;
 
@@ -17,29 +17,29 @@ use crate::{
     storage::codec,
 };
 
-/// What became of commands that were passed on.
+/// The result of forwarding commands to the leader.
 #[derive(Debug)]
-pub(crate) enum Forwarded {
-    /// One for each.
+pub(crate) enum ForwardOutcome {
+    /// The commands were applied, with one outcome for each command.
     Outcomes(Vec<Outcome>),
-    /// Certainly not written; another attempt may succeed.
+    /// The commands were not written, and a retry may succeed.
     NotDone,
-    /// Certainly not written, and another attempt will not help.
+    /// The commands were not written, and a retry will not help.
     Refused(String),
-    /// Perhaps written.
+    /// The commands may or may not have been written.
     Unknown,
 }
 
-/// After another node has been seen to lead, the old leader's response is waited for this long.
+/// How long to keep waiting for the old leader's response after a new leader is known.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
 
-/// Passes `commands` on and waits for the response until `deadline`, or until another leader stands.
+/// Forwards `commands`, and waits for the response until `deadline` or until the leader changes.
 pub(crate) async fn to_leader(
     link: &Link,
     roles: Roles,
     commands: &[Command],
     deadline: Instant,
-) -> Forwarded {
+) -> ForwardOutcome {
     let timeout = deadline.saturating_duration_since(Instant::now());
     let request = v1::ProposeRequest {
         commands: commands.iter().map(|command| codec::encode_in(command.format(), command)).collect(),
@@ -49,45 +49,45 @@ pub(crate) async fn to_leader(
     let mut client = link.client();
     tokio::select! {
         reply = client.propose(link.request(request, Some(timeout))) => match reply {
-            Ok(reply) => outcomes(&reply.into_inner()),
-            Err(status) => failure(&status),
+            Ok(reply) => decode_outcomes(&reply.into_inner()),
+            Err(status) => classify_failure(&status),
         },
         () = deposed(roles, link.id()) => match bugs::is("forwarded-twice") {
-            true => Forwarded::NotDone,
-            false => Forwarded::Unknown,
+            true => ForwardOutcome::NotDone,
+            false => ForwardOutcome::Unknown,
         },
         // The call's own timeout starts only when there is a connection.
-        () = tokio::time::sleep_until(deadline) => Forwarded::Unknown,
+        () = tokio::time::sleep_until(deadline) => ForwardOutcome::Unknown,
     }
 }
 
-fn outcomes(reply: &v1::ProposeReply) -> Forwarded {
-    let mut outcomes = Vec::with_capacity(reply.outcomes.len());
+fn decode_outcomes(reply: &v1::ProposeReply) -> ForwardOutcome {
+    let mut decoded = Vec::with_capacity(reply.outcomes.len());
     for bytes in &reply.outcomes {
         match codec::decode("an outcome", bytes) {
-            Ok(outcome) => outcomes.push(outcome),
-            // It was written; what it led to cannot be read here.
-            Err(_) => return Forwarded::Unknown,
+            Ok(outcome) => decoded.push(outcome),
+            // The commands were written, but this node cannot decode their outcomes.
+            Err(_) => return ForwardOutcome::Unknown,
         }
     }
-    Forwarded::Outcomes(outcomes)
+    ForwardOutcome::Outcomes(decoded)
 }
 
-/// What a call that failed with this did.
-pub(crate) fn failure(status: &Status) -> Forwarded {
+/// Classifies a failed call by whether the leader may have written the commands.
+pub(crate) fn classify_failure(status: &Status) -> ForwardOutcome {
     if never_sent(status) {
-        return Forwarded::NotDone;
+        return ForwardOutcome::NotDone;
     }
     match status.code() {
-        // The codes by which `peers` says that nothing was written.
+        // The peer service returns these codes only if nothing was written.
         Code::FailedPrecondition | Code::ResourceExhausted | Code::NotFound | Code::PermissionDenied => {
-            Forwarded::NotDone
+            ForwardOutcome::NotDone
         }
         Code::InvalidArgument | Code::Unauthenticated | Code::Unimplemented | Code::OutOfRange => {
-            Forwarded::Refused(format!("the leader refused: {}", status.message()))
+            ForwardOutcome::Refused(format!("the leader refused: {}", status.message()))
         }
-        _ if bugs::is("forwarded-twice") => Forwarded::NotDone,
-        _ => Forwarded::Unknown,
+        _ if bugs::is("forwarded-twice") => ForwardOutcome::NotDone,
+        _ => ForwardOutcome::Unknown,
     }
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn failure(status: &Status) -> Forwarded {
 pub(crate) async fn replaced(mut roles: Roles, leader: NodeId) {
     while roles.leader().is_none_or(|now| now == leader) {
         if !roles.changed().await {
-            // The core has stopped, so the caller's deadline ends the wait.
+            // Raft has stopped, so the caller's deadline ends the wait.
             std::future::pending::<()>().await;
         }
     }

@@ -1,7 +1,4 @@
-//! This node's place among the others.
-//!
-//! Job: [`Group`] is the consensus core with the ways to the peers, and knows where a thing is to be done that only the
-//! leader does. Neighbours: `raft` has both parts; whatever speaks to other nodes begins here.
+//! Combines the Raft core with the peer connections, and locates the leader.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +7,7 @@ use crate::{
     state::NodeId,
 };
 
-/// What it takes to speak to the other nodes. Cheap to clone.
+/// The local Raft core and the connections to the other members. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Group {
     pub(crate) core: Core,
@@ -19,15 +16,13 @@ pub(crate) struct Group {
 
 /// Where the leader is, as far as this node knows.
 pub(crate) enum Leader {
-    /// Here, in this term, and a majority hears it.
+    /// This node is the leader of `term`, and a majority has responded recently.
     Here { term: u64 },
-    /// At the other end.
+    /// Another node is the leader, and is reached through this link.
     There(Box<Link>),
-    /// There is none, or none that this node could speak to.
+    /// No usable leader is known.
     Unknown,
 }
-
-// === impl Group ===
 
 impl Group {
     pub(crate) fn id(&self) -> NodeId {
@@ -56,7 +51,7 @@ impl Group {
         others.filter(|id| self.core.liveness().silence_of(*id) < limit).chain([self.id()]).collect()
     }
 
-    /// The way to another member; none: it is none.
+    /// Returns the connection to member `id`, or `None` if there is no such member.
     pub(crate) fn member(&self, id: NodeId) -> Option<Link> {
         let membership = self.core.roles().membership();
         Some(self.links.member(id, membership.nodes.get(&id)?))

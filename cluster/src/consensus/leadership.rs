@@ -27,7 +27,8 @@ use crate::{
 /// A leader refuses writes when no majority has responded for this long, because another node may lead already.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first format whose learners take the leader's ticks as their heartbeats.
+/// The first data format in which learners get no Raft heartbeats, because the leader's periodic tick entries
+/// replace them.
 const TICKS_AS_HEARTBEATS_SINCE: u8 = 6;
 
 /// Keeps this node's leadership alive, or ends it. Idle unless this node leads.
@@ -44,17 +45,15 @@ async fn heartbeat(link: Link, vote: v1::Vote) -> (NodeId, Option<HeartbeatReply
     (link.id(), send_heartbeat(&link, vote).await.ok())
 }
 
-// === impl Leadership ===
-
 impl Leadership {
-    /// Ends with the core.
+    /// Sends heartbeats in every term that this node leads. Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut roles = self.group.core.roles();
         loop {
             if roles.is_leader() {
                 let term = roles.term();
                 self.lead(term, &mut roles).await;
-                // Until the library reports the end of the term, the expired deadline keeps writes out.
+                // Until openraft reports the end of the term, the expired deadline keeps writes out.
                 while roles.is_leader() && roles.term() == term {
                     roles.changed().await;
                 }
@@ -130,7 +129,7 @@ impl Leadership {
         if self.election.suspension() == Some(Suspension::Outdated) {
             return Some(Suspension::Outdated.to_string());
         }
-        // A voter can be elected in the middle of its own demotion. The library would step down on a timer, which is turned off.
+        // A voter can be elected in the middle of its own demotion. openraft would step down on a timer, which is turned off.
         if !membership.is_voter(self.group.id()) && *self.replica.applied().borrow() >= membership.index {
             return Some("it is no longer a voter".to_owned());
         }

@@ -1,4 +1,5 @@
-//! How nodes agree: who leads, and how commands and reads get there.
+//! Elections, admission of new members, and the paths by which writes and linearizable reads reach the
+//! leader.
 
 pub(super) mod admission;
 pub(super) mod batch;
@@ -6,5 +7,5 @@ pub(super) mod election;
 pub(super) mod forward;
 pub(super) mod group;
 pub(super) mod leadership;
-mod newcomers;
+mod pending_joins;
 pub(super) mod reads;

@@ -1,9 +1,10 @@
-//! Linearizable reads: which index a read has to wait for.
+//! Linearizable reads, using Raft's read index.
 //!
-//! Job: one round to a majority tells it for every reader that asked before the round began. On a follower
-//! the round is one call to the leader. Invariant: a reader is only served by a round that began after it
-//! asked. The reader then waits until that index is applied, and compares its history with the leader's, because a node with a
-//! restored disk may have applied other entries up to the same index.
+//! One round of messages to a majority yields the read index for all readers that were queued before the
+//! round began. Later readers must wait for the next round. On a follower, a round is one call to the leader.
+//!
+//! The reader waits until the index is applied and then compares its log hash with the leader's, because a
+//! node with a restored disk may have applied other entries up to the same index.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,31 +20,29 @@ use crate::{
     raft::{Replica, Roles},
 };
 
-/// Readers that wait for a round; when it is full the caller is told so at once.
-const QUEUE: usize = 8192;
+/// Maximum number of queued reads. Further reads fail immediately.
+const QUEUE_CAPACITY: usize = 8192;
 
-/// Timeout of one round. A round ends earlier if another node becomes the leader.
+/// Timeout for obtaining the read index. The wait ends earlier if another node becomes the leader.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two attempts, unless another leader stands earlier.
+/// The pause before retrying a failed read index request. A leader change ends the pause early.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The way to ask. Cheap to clone.
+/// A handle for linearizable reads. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Reader {
     queue: mpsc::Sender<oneshot::Sender<v1::ReadIndexReply>>,
     replica: Arc<Replica>,
 }
 
-/// The task that makes the rounds.
-pub(crate) struct Rounds {
+/// The task that obtains one read index for all queued readers.
+pub(crate) struct ReadBatcher {
     group: Group,
     roles: Roles,
     queue: mpsc::Receiver<oneshot::Sender<v1::ReadIndexReply>>,
     waiting: Vec<oneshot::Sender<v1::ReadIndexReply>>,
 }
-
-// === impl Reader ===
 
 impl Reader {
     /// Returns once this node's state holds every write that was acknowledged before the call. Dropping the future cancels it.
@@ -53,42 +52,44 @@ impl Reader {
             self.queue.try_send(reply).map_err(|_| "too many reads are waiting on this node".to_owned())?;
             let leader: v1::ReadIndexReply = replied.await.map_err(|_| "this node is stopping".to_owned())?;
             self.replica.reaches(leader.index).await;
-            match self.replica.held_at(leader.index) {
+            match self.replica.log_hash_at(leader.index) {
                 _ if leader.entries == 0 || bugs::is("index-only-read") => return Ok(()),
                 Some(own) if own.hash == leader.entries => return Ok(()),
                 Some(_) => return Err("this node's state differs from the leader's".to_owned()),
-                // A snapshot has skipped the index. The next round has a later one.
+                // An installed snapshot has skipped the read index, so its hash is unknown. Retry to get a
+                // later index.
                 None => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }
     }
 }
 
-/// Answers another node's round on the leader.
-pub(crate) async fn answer(group: &Group, replica: &Replica) -> Result<v1::ReadIndexReply, String> {
+/// Handles a follower's read index request on the leader.
+pub(crate) async fn handle_read_index(
+    group: &Group,
+    replica: &Replica,
+) -> Result<v1::ReadIndexReply, String> {
     let index = group.core.read_index().await?;
     replica.reaches(index).await;
-    let held = replica.held_at(index).ok_or("the leader has installed a snapshot")?;
+    let held = replica.log_hash_at(index).ok_or("the leader has installed a snapshot")?;
     Ok(v1::ReadIndexReply { index, entries: held.hash })
 }
 
-// === impl Rounds ===
-
-impl Rounds {
+impl ReadBatcher {
     pub(crate) fn new(group: Group, replica: Arc<Replica>) -> (Reader, Self) {
-        let (sender, queue) = mpsc::channel(QUEUE);
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         let rounds = Self { roles: group.core.roles(), group, queue, waiting: Vec::new() };
         (Reader { queue: sender, replica }, rounds)
     }
 
-    /// Ends when all readers are dropped.
+    /// Serves queued reads until all [`Reader`]s are dropped.
     pub(crate) async fn run(mut self) {
         while let Some(first) = self.queue.recv().await {
             self.waiting.push(first);
-            // Whoever was woken together with the first one is in the same round.
+            // Yield, so that readers which were woken at the same time share one read index request.
             tokio::task::yield_now().await;
             while !self.waiting.is_empty() {
-                while self.waiting.len() < QUEUE
+                while self.waiting.len() < QUEUE_CAPACITY
                     && let Ok(next) = self.queue.try_recv()
                 {
                     self.waiting.push(next);

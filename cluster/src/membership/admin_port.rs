@@ -1,7 +1,4 @@
-//! Recognises an admin port where a peer port was expected.
-//!
-//! The two are easily confused, 7070 and 7170 by default. Neighbour: `manage` asks when a node to add does not respond
-//! as a peer.
+//! Detects that an operator gave a node's admin port (7070 by default) instead of its peer port (7170).
 
 use std::{io, time::Duration};
 
@@ -15,7 +12,7 @@ use crate::{node::Node, platform};
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const RESPONSE_BYTES_MAX: u64 = 1024;
 
-/// If `address` is an admin port: says so, and which address to use.
+/// Returns an error message with the correct peer address if `address` is an admin port.
 pub(crate) async fn advice(node: &Node, address: &str) -> Option<String> {
     if !timeout(PROBE_TIMEOUT, is_admin_port(address)).await.is_ok_and(|found| found.unwrap_or(false)) {
         return None;
@@ -37,7 +34,7 @@ pub(crate) async fn advice(node: &Node, address: &str) -> Option<String> {
     })
 }
 
-/// Asks as a liveness probe does, without any credential.
+/// Detects an admin port by requesting `/livez`, which needs no credentials.
 async fn is_admin_port(address: &str) -> io::Result<bool> {
     let mut stream = platform::connect(address, PROBE_TIMEOUT).await?;
     stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;

@@ -1,47 +1,42 @@
-//! The first start: how a node gets its identity, and why there is never a second cluster.
+//! The first start of a node, in which it joins a cluster or bootstraps a new one.
 //!
-//! Job: [`NodeIdentity`] is who this node is, for the peers' server, from before it is anybody; [`first_start`] finds
-//! out who it is to be; [`complete_forming`] lets the founders begin. Neighbours: `admission` lets later nodes in,
-//! `storage::identity` keeps the response.
+//! [`first_start`] obtains the node's id and the cluster's UUID. [`complete_bootstrap`] writes the initial
+//! membership. The initial members are called *founders*.
 //!
-//! # How it goes
+//! # Protocol
 //!
-//! Every node asks every configured peer who it is (`Identify`).
+//! Every node sends `Identify` to every configured peer. If a peer is a member of a cluster, the node sends
+//! it `Join` and never bootstraps. Otherwise the node waits until all `expect` nodes respond, authenticate,
+//! and are *pristine*, which means that they have no vote and no log. The node with the lowest advertised
+//! address then acts as the coordinator:
 //!
-//! - A peer that is a member of a running cluster: this node joins it (`Join`), it never forms one.
-//! - All `expect` nodes respond, know the secret, and nothing was ever agreed with any of them (*pristine*: no
-//!   vote, no log): the one with the lowest advertised address, and no other, founds. It (1) makes the
-//!   cluster's uuid, and the ids 1..n in the order of the addresses, and keeps both on its disk with the list
-//!   of founders; (2) asks each other founder to keep the same (`Adopt`); (3) when every one of them has said
-//!   that it did, and only then, writes the first membership (`initialize`), which begins the first election.
+//! 1. It generates the cluster's UUID, assigns the ids 1 to n in address order, and persists both with the
+//!    list of founders.
+//! 2. It sends `Adopt` to every other founder, which persists the same data.
+//! 3. Only after all have confirmed, it writes the initial membership, which starts the first election.
 //!
-//! # Why there is one cluster
+//! # Why only one cluster can form
 //!
-//! Two clusters would need two first memberships. One is written only by a designated founder, after all other founders
-//! have kept its uuid. Nodes with the same list of peers designate the same one. If lists differ, the two designated
-//! nodes need an `Adopt` from at least one node in common; that node keeps one uuid at a time, checks that the list it
-//! is shown names it and is as long as it expects, and refuses every Raft call of another uuid. It takes another uuid
-//! only from the same founder after the loss of its disk (same address, another incarnation), which has forgotten the
-//! first one. Once it has voted or has a log it is not pristine and never adopts again.
+//! Two clusters would need two initial memberships, and a coordinator writes one only after all founders have
+//! persisted its UUID. Nodes with the same peer list choose the same coordinator. If the lists differ but
+//! overlap, both coordinators need `Adopt` to succeed on a common node. That node stores one UUID at a time,
+//! checks that the list of founders includes it and has the expected length, and refuses Raft calls with any
+//! other UUID. It accepts a new UUID only from a coordinator with the same address and a new incarnation,
+//! which has lost its disk and with it the old UUID. A node that is not pristine never accepts `Adopt`.
 //!
-//! # What a crash leaves
+//! # Crashes
 //!
-//! - Of the founder before (1): nothing, all are fresh.
-//! - Of the founder between (1) and (3): it starts with an identity, a list of founders and a pristine log, and
-//!   goes on at (2); `Adopt` with the same uuid succeeds again.
-//! - Of the founder between (1) and (3) with the loss of its disk: it comes back fresh; the others are adopted,
-//!   but pristine, so they count as fresh: it founds anew, and they adopt the new uuid. They may do so only
-//!   because nothing can have been agreed: a first membership needs the votes of a majority, and a vote would
-//!   have made them not pristine.
-//! - Of another founder before or after (2): the founder asks until it responds. If it lost its disk after
-//!   `Adopt` and before (3), its incarnation is another one: the founder asks who is there (`Identify`) and
-//!   replaces it in its list before it asks again, which is possible while nothing is initialised.
-//! - Of another founder with the loss of its disk after (3): it comes back fresh and finds members: it joins,
-//!   under a new id (`admission`).
-//! - Of the founder with the loss of its disk after a vote was given and before any log was sent: those who
-//!   voted are not pristine and have no log. The founder finds members and waits for a leader that cannot be;
-//!   it says so. Nothing was ever acknowledged: wiping the other founders' data folders begins anew. This is
-//!   the one case that a person has to solve, and it needs a disk lost in the first second of a cluster.
+//! - A crash of the coordinator before step 1 leaves nothing behind.
+//! - After a crash between steps 1 and 3, the coordinator resumes at step 2. `Adopt` is idempotent.
+//! - If the coordinator also loses its disk, it starts again at step 1, and the others adopt the new UUID.
+//!   This is safe because they are still pristine, so nothing can have been committed.
+//! - If another founder crashes, the coordinator retries until it responds. If that founder loses its disk
+//!   before step 3, `Identify` shows its new incarnation, and the coordinator updates the list.
+//! - A founder that loses its disk after step 3 finds members, and joins under a new id.
+//! - If the coordinator loses its disk after a vote but before it has replicated any entry, the others are
+//!   not pristine and have no log, so no leader can be elected. The coordinator logs that it is waiting. No
+//!   write was acknowledged, so the operator can wipe the other founders' data directories. This is the only
+//!   case that needs an operator, and it requires a disk loss in the cluster's first second.
 
 mod node_identity;
 
@@ -67,20 +62,20 @@ use crate::{
     storage::{Identity, codec::NodeRecord, new_uuid},
 };
 
-/// Between two rounds of questions to the peers.
+/// The pause between two rounds of bootstrap requests to the peers.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
 /// Timeout of `Adopt`, which includes a write to the peer's disk.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// `Join` includes agreement on a new id and a new membership.
+/// Timeout of `Join`, which includes committing a new node id and a membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a start that waits says for what.
+/// The interval at which a waiting node repeats the reason in its log.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
 
-/// Returns once this node has an id in a cluster: its own, one that adopted it, or one that it joined. Until then
-/// `waits_for` has what it waits for.
+/// Bootstraps or joins a cluster, and returns once this node has an id. Until then, `waits_for` publishes the
+/// reason for the wait.
 pub(crate) async fn first_start(
     node_identity: &NodeIdentity,
     waits_for: watch::Sender<String>,
@@ -95,37 +90,41 @@ pub(crate) async fn first_start(
             others.len()
         )));
     }
-    let mut progress = Progress::new(waits_for);
+    let mut progress = WaitReporter::new(waits_for);
     let mut changed = node_identity.changes.subscribe();
     loop {
         if node_identity.profile.identity().node != 0 {
             return Ok(());
         }
-        let invited_to = node_identity.invited_to();
-        let asked = others.iter().copied().chain(&invited_to);
+        let inviter_address = node_identity.inviter_address();
+        let asked = others.iter().copied().chain(&inviter_address);
         let replies = join_all(asked.map(|peer| identify(node_identity, peer))).await;
-        let mut seen = Seen::default();
+        let mut discovered = DiscoveredPeers::default();
         for reply in replies {
-            seen.sort_in(node_identity, reply)?;
+            discovered.add_reply(node_identity, reply)?;
         }
-        // Another one each round: who was removed, or is cut off, does not know whom to pass it on to.
-        if let Some(member) = seen.members.get(platform::random_range(0..seen.members.len().max(1))) {
+        // Pick a random member in each round, because a removed or partitioned member cannot forward the
+        // request to the leader.
+        if let Some(member) =
+            discovered.members.get(platform::random_range(0..discovered.members.len().max(1)))
+        {
             match join(node_identity, member).await? {
                 None => return Ok(()),
                 Some(reason) => {
-                    progress.tell_because(&format!("waiting to join through {member}: {reason}"), &reason);
+                    progress
+                        .report_with_reason(&format!("waiting to join through {member}: {reason}"), &reason);
                 }
             }
         } else if !configured.learner
-            && seen.missing.is_empty()
-            && seen.founders.len() + 1 == configured.expect
+            && discovered.missing.is_empty()
+            && discovered.founders.len() + 1 == configured.expect
         {
-            if found(node_identity, &seen)? {
+            if create_cluster_identity(node_identity, &discovered)? {
                 return Ok(());
             }
-            progress.tell("all founding nodes are up: the one with the lowest address forms the cluster");
+            progress.report("all founding nodes are up: the one with the lowest address forms the cluster");
         } else {
-            progress.tell(&seen.awaited(configured));
+            progress.report(&discovered.wait_reason(configured));
         }
         tokio::select! {
             () = tokio::time::sleep(ROUND_PAUSE) => {}
@@ -134,31 +133,30 @@ pub(crate) async fn first_start(
     }
 }
 
-/// Says what a start waits for, when that changes and now and then.
-struct Progress {
-    told: watch::Sender<String>,
-    /// When each reason was logged, within the last period. Members give different reasons, in turns.
+/// Publishes the reason why the first start is waiting, and logs it at a limited rate.
+struct WaitReporter {
+    published: watch::Sender<String>,
+    /// The time at which each recent reason was logged. Several are tracked, because different members return
+    /// different reasons.
     logged: BTreeMap<String, Instant>,
 }
 
-// === impl Progress ===
-
-impl Progress {
-    fn new(told: watch::Sender<String>) -> Self {
-        Self { told, logged: BTreeMap::new() }
+impl WaitReporter {
+    fn new(published: watch::Sender<String>) -> Self {
+        Self { published, logged: BTreeMap::new() }
     }
 
-    fn tell(&mut self, what: &str) {
-        self.tell_because(what, what);
+    fn report(&mut self, what: &str) {
+        self.report_with_reason(what, what);
     }
 
-    /// Logs `what` once a period for each `reason`, whatever else differs in it.
-    fn tell_because(&mut self, what: &str, reason: &str) {
+    /// Publishes the message `what`, and logs it at most once per period for each `reason`.
+    fn report_with_reason(&mut self, what: &str, reason: &str) {
         if self.is_due(reason, Instant::now()) {
             tracing::info!("{what}");
         }
-        if *self.told.borrow() != what {
-            self.told.send_replace(what.to_owned());
+        if *self.published.borrow() != what {
+            self.published.send_replace(what.to_owned());
         }
     }
 
@@ -172,21 +170,19 @@ impl Progress {
     }
 }
 
-/// The peers' replies in one round.
+/// The peers, classified by their replies to one round of `Identify` requests.
 #[derive(Default)]
-struct Seen {
+struct DiscoveredPeers {
     /// The addresses of peers that are part of a running cluster, or were.
     members: Vec<String>,
-    /// Those with whom nothing was agreed yet, by incarnation.
+    /// The voters that have no vote or log yet and can bootstrap the cluster, keyed by incarnation.
     founders: BTreeMap<u64, NodeRecord>,
-    /// Who did not respond, and why.
+    /// The addresses of the peers that did not respond, each with its error.
     missing: Vec<String>,
 }
 
-// === impl Seen ===
-
-impl Seen {
-    fn sort_in(
+impl DiscoveredPeers {
+    fn add_reply(
         &mut self,
         node_identity: &NodeIdentity,
         (address, response): (String, Result<v1::IdentifyReply, Status>),
@@ -226,7 +222,7 @@ impl Seen {
         Ok(())
     }
 
-    fn awaited(&self, configured: &NodeSettings) -> String {
+    fn wait_reason(&self, configured: &NodeSettings) -> String {
         if configured.expect == 0 {
             return format!(
                 "waiting to be added to the cluster: run `gogate cluster add {}` against any member",
@@ -242,7 +238,7 @@ impl Seen {
     }
 }
 
-/// The shortest true thing about a call that failed.
+/// Returns a short description of why a call failed.
 fn reason(status: &Status) -> String {
     match never_sent(status) {
         true => "cannot be reached".to_owned(),
@@ -254,14 +250,18 @@ pub(super) async fn identify(
     node_identity: &NodeIdentity,
     address: &str,
 ) -> (String, Result<v1::IdentifyReply, Status>) {
-    let link = node_identity.links.stranger(address);
+    let link = node_identity.links.for_address(address);
     let message = v1::IdentifyRequest { cluster_name: node_identity.profile.configured.cluster_name.clone() };
     (address.to_owned(), link.probe(link.client().identify(link.request(message, None))).await)
 }
 
-/// Step (1), if this node is the one to do it.
-fn found(node_identity: &NodeIdentity, seen: &Seen) -> Result<bool, StartError> {
-    let mut founders: Vec<NodeRecord> = seen.founders.values().cloned().collect();
+/// Generates and persists the cluster's UUID and the initial node ids, if this node has the lowest address.
+/// Returns whether it did.
+fn create_cluster_identity(
+    node_identity: &NodeIdentity,
+    discovered: &DiscoveredPeers,
+) -> Result<bool, StartError> {
+    let mut founders: Vec<NodeRecord> = discovered.founders.values().cloned().collect();
     founders.push(node_identity.profile.record());
     founders.sort_by(|left, right| left.peer.cmp(&right.peer));
     if let Some(pair) = founders.windows(2).find(|pair| pair[0].peer == pair[1].peer) {
@@ -275,7 +275,7 @@ fn found(node_identity: &NodeIdentity, seen: &Seen) -> Result<bool, StartError> 
     let uuid = new_uuid();
     tracing::info!(%uuid, nodes = founders.len(), "this node forms the cluster");
     node_identity
-        .keep(|identity| {
+        .update(|identity| {
             if identity.node.is_none() {
                 identity.node = Some(1);
                 identity.cluster_uuid = Some(uuid);
@@ -287,9 +287,9 @@ fn found(node_identity: &NodeIdentity, seen: &Seen) -> Result<bool, StartError> 
     Ok(true)
 }
 
-/// Asks a member to add this node: `None` once it has, otherwise why not yet.
+/// Sends a join request to a member. Returns `None` once this node has joined, or the reason to retry.
 async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<String>, StartError> {
-    match ask_to_join(node_identity, address).await {
+    match send_join_request(node_identity, address).await {
         Err(status) if status.code() == Code::Unauthenticated => {
             Err(node_identity.error(format!("{address}: {}", status.message())))
         }
@@ -297,8 +297,8 @@ async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<Stri
         Ok(reply) if !reply.refused.is_empty() => Err(node_identity.error(reply.refused)),
         Ok(reply) if reply.node == 0 => Ok(Some(reply.retry)),
         Ok(reply) => {
-            node_identity.keep(|identity| {
-                // It may have been adopted while it waited; what it has become then, it stays.
+            node_identity.update(|identity| {
+                // An `Adopt` request may have assigned an id during the call, and that id must not change.
                 if identity.node.is_none() {
                     tracing::info!(node = reply.node, uuid = %reply.cluster_uuid, "this node joins the cluster");
                     identity.node = Some(reply.node);
@@ -312,7 +312,7 @@ async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<Stri
     }
 }
 
-/// What a node says that wants to be a member, to vote, or to be known at another address.
+/// Builds the request with which this node joins, requests promotion, or reports a new address.
 pub(crate) fn join_request(node_identity: &NodeIdentity) -> v1::JoinRequest {
     let record = node_identity.profile.record();
     v1::JoinRequest {
@@ -329,25 +329,26 @@ pub(crate) fn join_request(node_identity: &NodeIdentity) -> v1::JoinRequest {
     }
 }
 
-/// One `Join`; it also has a learner that is to vote promoted, and a member that moved known where it is.
-pub(crate) async fn ask_to_join(
+/// Sends one `Join` request, which also serves to request promotion or to report a new address.
+pub(crate) async fn send_join_request(
     node_identity: &NodeIdentity,
     address: &str,
 ) -> Result<v1::JoinReply, Status> {
     let message = join_request(node_identity);
-    let link = node_identity.links.stranger(address);
+    let link = node_identity.links.for_address(address);
     let reply = link.client().join(link.request(message, Some(JOIN_TIMEOUT))).await?;
     Ok(reply.into_inner())
 }
 
-/// Steps (2) and (3), by the founder, whenever it starts before they are done. Ends when they are.
-pub(crate) async fn complete_forming(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
-    let mut progress = Progress::new(watch::Sender::default());
+/// On the bootstrap coordinator, distributes the cluster's identity to the other initial members and then
+/// writes the initial membership. It runs at every start, so that an interrupted bootstrap resumes.
+pub(crate) async fn complete_bootstrap(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
+    let mut progress = WaitReporter::new(watch::Sender::default());
     loop {
-        let Some(identity) = node_identity.kept() else { return };
-        let founds =
+        let Some(identity) = node_identity.stored() else { return };
+        let is_coordinator =
             identity.founders.first().is_some_and(|(_, first)| first.incarnation == identity.incarnation);
-        if !founds || !node.group.core.is_pristine().await {
+        if !is_coordinator || !node.group.core.is_pristine().await {
             return;
         }
         let others = &identity.founders[1..];
@@ -357,16 +358,16 @@ pub(crate) async fn complete_forming(node_identity: Arc<NodeIdentity>, node: Arc
             let nodes = identity.founders.iter().cloned().collect();
             match node.group.core.initialize(nodes).await {
                 Ok(()) => return,
-                Err(error) => progress.tell(&format!("the initial membership cannot be written: {error}")),
+                Err(error) => progress.report(&format!("the initial membership cannot be written: {error}")),
             }
         } else {
-            progress.tell(&format!("the cluster is not formed yet: {}", refusals.join("; ")));
+            progress.report(&format!("the cluster is not formed yet: {}", refusals.join("; ")));
         }
         tokio::time::sleep(ROUND_PAUSE).await;
     }
 }
 
-/// Has one founder keep the identity of the cluster; why it did not.
+/// Sends the cluster's identity to one initial member. Returns the reason if that member did not persist it.
 async fn adopt(
     node_identity: &NodeIdentity,
     identity: &Identity,
@@ -386,7 +387,7 @@ async fn adopt(
         cluster_uuid: identity.cluster_uuid.clone().unwrap_or_default(),
         founders: identity.founders.iter().map(node_identity::message).collect(),
     };
-    let link = node_identity.links.stranger(&record.peer);
+    let link = node_identity.links.for_address(&record.peer);
     match link.client().adopt(link.request(request, Some(ADOPT_TIMEOUT))).await {
         Ok(reply) => {
             let reply = reply.into_inner();
@@ -396,9 +397,9 @@ async fn adopt(
     }
 }
 
-/// A founder that lost its disk before anything was agreed is the same founder with another incarnation.
+/// Records the new incarnation of an initial member that lost its disk during bootstrap.
 fn replace_founder(node_identity: &NodeIdentity, id: NodeId, reply: &v1::IdentifyReply) {
-    let kept = node_identity.keep(|identity| {
+    let saved = node_identity.update(|identity| {
         for (founder, record) in &mut identity.founders {
             if *founder == id && record.peer == reply.peer && record.name == reply.name {
                 record.incarnation = reply.incarnation;
@@ -406,7 +407,7 @@ fn replace_founder(node_identity: &NodeIdentity, id: NodeId, reply: &v1::Identif
         }
         Ok(())
     });
-    if let Err(problem) = kept.map_err(|problem: String| problem) {
+    if let Err(problem) = saved.map_err(|problem: String| problem) {
         tracing::warn!(problem, "the list of founding nodes cannot be saved");
     }
 }
@@ -416,8 +417,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_to_wait_that_take_turns_are_each_logged_once_a_period() {
-        let mut progress = Progress::new(watch::Sender::default());
+    fn alternating_wait_reasons_are_each_logged_once_per_period() {
+        let mut progress = WaitReporter::new(watch::Sender::default());
         let start = Instant::now();
         let reasons = ["no leader is known", "cannot be reached"];
         let logged: Vec<u32> = (0..150_u32)

@@ -1,8 +1,7 @@
-//! A node's own way into the group, to a vote, and out.
+//! Background tasks with which a node maintains its own membership.
 //!
-//! Job: [`seek_vote`] has a node that joined ask until it votes; [`check_membership`] has one that nobody speaks to ask
-//! whether it was removed, and one that moved say where it is. Neighbours: `admission` replies on the leader, `bootstrap`
-//! asks before there is a node, `manage` is what operators ask for, `moves` confirms a move without a leader.
+//! [`request_promotion`] requests promotion until the node is a voter. [`check_membership`] detects that the node was
+//! removed, and reports a changed address to the leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,23 +15,23 @@ use crate::{
     state::NodeId,
 };
 
-/// Between two questions of a node that wants to vote.
-const SEEK_PAUSE: Duration = Duration::from_millis(200);
+/// The pause between two requests for promotion to voter.
+const PROMOTION_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Between two questions of a node that the others know elsewhere.
-const MOVED_PAUSE: Duration = Duration::from_millis(500);
+/// The pause between two requests to update this node's address in the membership.
+const ADDRESS_UPDATE_PAUSE: Duration = Duration::from_millis(500);
 
-/// A node that has heard no leader for so long asks whether it is still a member.
-const CERTAINTY_PERIOD: Duration = Duration::from_secs(2);
+/// After this long without a message from a leader, a node checks with a peer whether it is still a member.
+const REMOVAL_CHECK_PERIOD: Duration = Duration::from_secs(2);
 
-/// Finds out whether this node was removed: from its own state while it is still spoken to, else by asking. Has the others
-/// know its addresses. Ends when it was removed, or with the core.
+/// Detects this node's removal, from the local state or, without leader contact, by querying a peer. Also
+/// reports changed addresses to the leader. Runs until the node is removed or Raft stops.
 pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let mut applied = node.replica.applied();
-    let mut asked = Instant::now();
+    let mut requested_at = Instant::now();
     loop {
         if node.replica.read(|state| state.members().is_retired(node.id)) {
-            node.note_removed();
+            node.mark_removed();
             return;
         }
         let roles = node.group.core.roles();
@@ -41,53 +40,55 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
             membership.nodes.get(&node.id).is_some_and(|known| *known != node_identity.profile.record());
         if has_moved && membership.is_voter(node.id) && !node.profile.wants_vote() {
             // The leader demotes a voter that moves, and a promoted learner would not request its vote again.
-            let kept = node_identity.keep(|identity| {
+            let saved = node_identity.update(|identity| {
                 identity.moved_as_voter = true;
                 Ok::<_, String>(())
             });
-            if let Err(error) = kept {
+            if let Err(error) = saved {
                 tracing::warn!(%error, "cannot save this node's role; it will need `gogate cluster promote`");
             }
         }
-        let silent = node.election.overdue() >= CERTAINTY_PERIOD && !roles.is_leader();
-        let is_due =
-            (has_moved && asked.elapsed() >= MOVED_PAUSE) || (silent && asked.elapsed() >= CERTAINTY_PERIOD);
+        let silent = node.election.overdue() >= REMOVAL_CHECK_PERIOD && !roles.is_leader();
+        let is_due = (has_moved && requested_at.elapsed() >= ADDRESS_UPDATE_PAUSE)
+            || (silent && requested_at.elapsed() >= REMOVAL_CHECK_PERIOD);
         let reply = if !is_due {
             None
         } else if roles.leading().is_some() {
             Some(node.admission.join(bootstrap::join_request(&node_identity)).await)
-        } else if let Some(address) = whom_to_ask(&node_identity, None, &membership, node.id) {
-            bootstrap::ask_to_join(&node_identity, &address).await.ok()
+        } else if let Some(address) = choose_join_address(&node_identity, None, &membership, node.id) {
+            bootstrap::send_join_request(&node_identity, &address).await.ok()
         } else {
             None
         };
         if is_due {
-            asked = Instant::now();
+            requested_at = Instant::now();
         }
         if reply.as_ref().is_some_and(|reply| reply.removed) {
-            node.note_removed();
+            node.mark_removed();
             return;
         }
         if !has_moved {
-            node.note_copied(None);
+            node.set_clone_reason(None);
         } else if let Some(reply) = reply.filter(|reply| reply.retry.is_empty()) {
-            // Only a leader's decision counts: a copy must not get ready while there is none.
-            node.note_copied(Some(reply.refused).filter(|_| reply.copied));
+            // Update the clone status only on a final reply, so that a cloned node does not become ready
+            // while there is no leader.
+            node.set_clone_reason(Some(reply.refused).filter(|_| reply.copied));
         }
-        if !roles.core_runs() {
+        if !roles.is_running() {
             return;
         }
-        // Every entry may be the one; a look at the state costs next to nothing.
-        let pause = if has_moved { MOVED_PAUSE } else { CERTAINTY_PERIOD };
+        // Wake on every applied entry, because any entry may remove this node and the check is cheap.
+        let pause = if has_moved { ADDRESS_UPDATE_PAUSE } else { REMOVAL_CHECK_PERIOD };
         let _ = tokio::time::timeout(pause, applied.changed()).await;
     }
 }
 
-/// Has a node that is to vote ask for it until it does. Ends with the core.
-pub(crate) async fn seek_vote(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
-    let Some(identity) = node_identity.kept() else { return };
+/// Requests promotion whenever this node should be a voter but is not. Runs until the node is removed or Raft
+/// stops.
+pub(crate) async fn request_promotion(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
+    let Some(identity) = node_identity.stored() else { return };
     let mut roles = node.group.core.roles();
-    let mut told = String::new();
+    let mut logged = String::new();
     loop {
         let membership = roles.membership();
         let forming = !identity.founders.is_empty() && membership.nodes.is_empty();
@@ -100,23 +101,24 @@ pub(crate) async fn seek_vote(node_identity: Arc<NodeIdentity>, node: Arc<Node>)
         if *node.removed.borrow() {
             return;
         }
-        if let Some(address) = whom_to_ask(&node_identity, roles.leader(), &membership, node.id) {
-            let news = match bootstrap::ask_to_join(&node_identity, &address).await {
+        if let Some(address) = choose_join_address(&node_identity, roles.leader(), &membership, node.id) {
+            let reason = match bootstrap::send_join_request(&node_identity, &address).await {
                 Ok(reply) if !reply.refused.is_empty() => reply.refused,
                 Ok(reply) => reply.retry,
                 Err(status) => format!("{address}: {}", status.message()),
             };
-            if !news.is_empty() && news != told {
-                tracing::info!("this node is not a voter yet: {news}");
-                told = news;
+            if !reason.is_empty() && reason != logged {
+                tracing::info!("this node is not a voter yet: {reason}");
+                logged = reason;
             }
         }
-        tokio::time::sleep(SEEK_PAUSE).await;
+        tokio::time::sleep(PROMOTION_RETRY_PAUSE).await;
     }
 }
 
-/// The leader, or any other member, or a configured peer.
-fn whom_to_ask(
+/// Chooses the address for a join request: the leader if it is known, otherwise a random member or configured
+/// peer.
+fn choose_join_address(
     node_identity: &NodeIdentity,
     leader: Option<NodeId>,
     membership: &Membership,
@@ -126,7 +128,7 @@ fn whom_to_ask(
     let others: Vec<_> =
         membership.nodes.iter().filter(|(id, _)| **id != own).map(|(_, node)| node).collect();
     let member = leader.or_else(|| others.get(platform::random_range(0..others.len().max(1))).copied());
-    // Those that are known may all have moved.
-    let configured = node_identity.some_peer().filter(|_| leader.is_none() && platform::random());
-    configured.or_else(|| member.map(|member| member.peer.clone())).or_else(|| node_identity.some_peer())
+    // Sometimes try a configured peer, because all addresses in the membership may be outdated.
+    let configured = node_identity.random_peer().filter(|_| leader.is_none() && platform::random());
+    configured.or_else(|| member.map(|member| member.peer.clone())).or_else(|| node_identity.random_peer())
 }

@@ -1,20 +1,22 @@
-//! What an operator asks of the group: add a node, promote it to voter, remove it, transfer the leadership.
+//! Operator commands that add, promote or remove a member, or transfer the leadership.
 //!
-//! Job: [`carry_out`] brings a [`Change`] to the leader from any node, once for each leader; the leader does it
-//! here. Invariants: one change at a time; none leaves the group without a majority of voters that respond; a
-//! node that leads is never taken out, it hands over first. A removal is a command first (`RetireNode`), so
-//! that it is final, that the removed node hears of it, and that the next leader finishes what this one began.
-//! Neighbours: `admission` adds whoever asks by itself, `batch` holds still during a hand-over, `election`
-//! campaigns for it.
+//! [`execute`] runs on any node and forwards a [`Change`] to the leader. Only one change runs at a time,
+//! and no change may leave the cluster without a majority of responsive voters. A leader transfers its
+//! leadership before it is removed. A removal is first committed as `RetireNode`, so that it is final, the
+//! removed node learns of it, and the next leader can complete it.
 //!
-//! # Handing over
+//! # Leadership transfer
 //!
-//! Raft's own way (thesis, 3.10). The leader (1) waits for the other's log to be nearly as long as its own; (2)
-//! lets nothing new into its log, and waits until what is on its way is answered, so that no response is lost;
-//! (3) waits until the other's log is as long as its own; (4) asks it to campaign at once (`Campaign`). Those it
-//! asks for votes make way, the old leader among them (`peers`). What callers ask for meanwhile waits
-//! and goes to the new leader. When nothing comes of it the old one leads on, or there is an election as after
-//! a failure; nothing is lost either way.
+//! The transfer follows section 3.10 of the Raft thesis. The leader:
+//!
+//! 1. waits until the target has nearly caught up;
+//! 2. pauses new proposals and waits for those in flight, so that no response is lost;
+//! 3. waits until the target's log matches its own;
+//! 4. sends `Campaign`, which makes the target start an election immediately.
+//!
+//! The voters, including the old leader, grant that vote although they have a leader. Paused proposals then
+//! go to the new leader. If the transfer fails, the old leader continues or a normal election follows, and no
+//! write is lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +29,7 @@ use tokio::{sync::Notify, time::Instant};
 use tonic::Code;
 
 use crate::{
-    consensus::{admission::NotYet, group::Leader},
+    consensus::{admission::JoinError, group::Leader},
     error::{ManageError, NO_LEADER, ProposeError},
     membership::admin_port,
     node::{Node, live_members::wait_for_live, status},
@@ -37,54 +39,54 @@ use crate::{
     storage::{Identity, codec::NodeRecord},
 };
 
-/// Something to be done by the leader.
+/// A membership or leadership change, which the leader executes.
 #[derive(Debug, Clone)]
 pub(crate) enum Change {
-    /// Another node is to lead; none: whichever is best.
+    /// Transfers the leadership to the given voter, or with `None` to the best candidate.
     Transfer(Option<NodeId>),
-    /// Lets the node in that waits at `address`.
+    /// Adds the node that is waiting at `address`.
     Add { address: String, learner: bool },
-    /// A node that follows is to vote.
+    /// Promotes a learner to voter.
     Promote(NodeId),
-    /// Takes a node out for good.
+    /// Removes a member permanently.
     Remove(NodeId),
 }
 
-/// What one node made of a change.
-enum Tried {
+/// The result of one attempt to execute a [`Change`].
+enum AttemptOutcome {
     Done(NodeId),
     Failed(ManageError),
-    /// Nothing was changed, and another node leads or will.
-    Elsewhere(String),
+    /// Nothing was changed, and the request should be retried at the current or next leader.
+    NotLeader(String),
 }
 
-/// A member has this long to say how it is.
+/// Timeout for a member's status reply.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How far behind a voter may be when nothing new is let into the log for its sake.
+/// Maximum lag, in entries, of a leadership transfer's target at the time when proposals are paused.
 const TRANSFER_LAG_MAX: u64 = 2_000;
 
-/// How long nothing new may be let into the log.
+/// How long a leadership transfer may pause proposals while its target catches up.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// For the call by which the leadership goes over; the campaign has its own, shorter bound.
+/// Timeout of the `Campaign` call in a leadership transfer. The election itself has a shorter timeout.
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Between two attempts, or two looks at something that others do.
-const AGAIN_PAUSE: Duration = Duration::from_millis(20);
+/// The pause between retries, and between polls of another node's progress.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a living node is given to hear of its own removal.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// How long the leader waits for a running node to apply its own removal.
+const REMOVAL_NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout of a transfer away from a leader that the voters cannot call, and the pause before the next attempt.
 const UNREACHABLE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-const MOVED: &str = "this node is not the leader";
+const NOT_LEADER: &str = "this node is not the leader";
 
-// === Any node ===
+// === Forwarding to the leader ===
 
-/// Has the leader make a change, and returns the node that it was about.
-pub(crate) async fn carry_out(node: &Node, change: Change, timeout: Duration) -> Result<NodeId, ManageError> {
+/// Executes `change` on the leader, and returns the id of the affected node.
+pub(crate) async fn execute(node: &Node, change: Change, timeout: Duration) -> Result<NodeId, ManageError> {
     let deadline = Instant::now() + timeout;
     let mut roles = node.group.core.roles();
     let mut last = NO_LEADER.to_owned();
@@ -94,25 +96,25 @@ pub(crate) async fn carry_out(node: &Node, change: Change, timeout: Duration) ->
         _ => false,
     };
     loop {
-        let tried = match node.group.leader() {
-            Leader::Here { .. } => lead(node, &change, deadline).await,
-            Leader::There(link) => pass_on(&link, &change, deadline).await,
-            Leader::Unknown => Tried::Elsewhere(last.clone()),
+        let outcome = match node.group.leader() {
+            Leader::Here { .. } => execute_on_leader(node, &change, deadline).await,
+            Leader::There(link) => forward_to_leader(&link, &change, deadline).await,
+            Leader::Unknown => AttemptOutcome::NotLeader(last.clone()),
         };
-        match tried {
-            Tried::Done(id) => {
+        match outcome {
+            AttemptOutcome::Done(id) => {
                 let left = deadline.saturating_duration_since(Instant::now());
-                // Done it is, seen here or not.
-                let _ = tokio::time::timeout(left, seen(node, &change, id)).await;
+                // The change has succeeded even if this node does not see it before the deadline.
+                let _ = tokio::time::timeout(left, wait_until_visible(node, &change, id)).await;
                 return Ok(id);
             }
-            Tried::Failed(error) => return Err(error),
-            Tried::Elsewhere(reason) => last = reason,
+            AttemptOutcome::Failed(error) => return Err(error),
+            AttemptOutcome::NotLeader(reason) => last = reason,
         }
-        if Instant::now() + AGAIN_PAUSE >= deadline {
+        if Instant::now() + RETRY_PAUSE >= deadline {
             return Err(if confirmed_move { ManageError::Unknown(last) } else { ManageError::NotDone(last) });
         }
-        let pause = tokio::time::timeout(AGAIN_PAUSE, roles.changed());
+        let pause = tokio::time::timeout(RETRY_PAUSE, roles.changed());
         if pause.await == Ok(false) {
             return Err(ManageError::NotDone("this node is stopping".to_owned()));
         }
@@ -121,7 +123,7 @@ pub(crate) async fn carry_out(node: &Node, change: Change, timeout: Duration) ->
 
 /// Passes the operator's confirmation to the node at `address`, if it is a voter that has moved there. Returns whether it is.
 async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
-    let (link, cluster_name) = (node.group.links.stranger(address), &node.profile.configured.cluster_name);
+    let (link, cluster_name) = (node.group.links.for_address(address), &node.profile.configured.cluster_name);
     let message = v1::IdentifyRequest { cluster_name: cluster_name.clone() };
     let membership = node.group.core.roles().membership();
     let mut client = link.client();
@@ -135,7 +137,7 @@ async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
     };
     let Some(known) = membership.nodes.get(&reply.node).filter(is_moved_voter) else { return Ok(false) };
     node.admission
-        .refuse_a_copy(reply.node, known, &reply.peer, reply.process)
+        .check_not_cloned(reply.node, known, &reply.peer, reply.process)
         .await
         .map_err(ManageError::Refused)?;
     let message = v1::InviteRequest {
@@ -146,29 +148,29 @@ async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
     Ok(link.probe(link.client().invite(link.request(message, None))).await.is_ok())
 }
 
-/// Returns once this node knows of the change as well: who asks it next finds what it was told.
-async fn seen(node: &Node, change: &Change, id: NodeId) {
+/// Waits until the change is visible on this node, so that the caller's next status query reflects it.
+async fn wait_until_visible(node: &Node, change: &Change, id: NodeId) {
     let mut roles = node.group.core.roles();
     if matches!(change, Change::Promote(_)) {
-        // The sender lives as long as `node`.
+        // The wait cannot fail, because the replica holds the sender.
         let _ = node.replica.applied().wait_for(|_| !node.replica.is_learner(id)).await;
     }
     loop {
         let membership = roles.membership();
-        let seen = match change {
+        let is_visible = match change {
             Change::Transfer(_) => roles.leader() == Some(id),
             Change::Add { .. } => membership.nodes.contains_key(&id),
             Change::Promote(_) => membership.is_voter(id),
-            // A node that is out hears of nothing any more.
+            // A node cannot wait for its own removal, because it no longer receives entries.
             Change::Remove(_) => id == node.id || !membership.nodes.contains_key(&id),
         };
-        if seen || !roles.changed().await {
+        if is_visible || !roles.changed().await {
             return;
         }
     }
 }
 
-async fn pass_on(link: &Link, change: &Change, deadline: Instant) -> Tried {
+async fn forward_to_leader(link: &Link, change: &Change, deadline: Instant) -> AttemptOutcome {
     let timeout = deadline.saturating_duration_since(Instant::now());
     let message = v1::ManageRequest {
         change: Some(match change.clone() {
@@ -183,20 +185,23 @@ async fn pass_on(link: &Link, change: &Change, deadline: Instant) -> Tried {
     };
     let at = link.address().to_owned();
     match link.client().manage(link.request(message, Some(timeout))).await {
-        Ok(reply) => Tried::from(reply.into_inner()),
+        Ok(reply) => AttemptOutcome::from(reply.into_inner()),
         Err(status) if never_sent(&status) => {
-            Tried::Elsewhere(format!("the leader, node {}, cannot be reached at {at}", link.id()))
+            AttemptOutcome::NotLeader(format!("the leader, node {}, cannot be reached at {at}", link.id()))
         }
         Err(status) => match status.code() {
             Code::Unauthenticated | Code::PermissionDenied | Code::NotFound | Code::Unimplemented => {
-                Tried::Failed(ManageError::NotDone(format!("the leader at {at}: {}", status.message())))
+                AttemptOutcome::Failed(ManageError::NotDone(format!(
+                    "the leader at {at}: {}",
+                    status.message()
+                )))
             }
-            _ => Tried::Failed(ManageError::Unknown(format!("the leader at {at} did not respond"))),
+            _ => AttemptOutcome::Failed(ManageError::Unknown(format!("the leader at {at} did not respond"))),
         },
     }
 }
 
-/// Responds to a node that passed a change on.
+/// Handles a change that another node has forwarded.
 pub(crate) async fn respond(node: &Node, request: v1::ManageRequest) -> v1::ManageReply {
     let change = match request.change {
         Some(manage_request::Change::Transfer(to)) => Change::Transfer((to > 0).then_some(to)),
@@ -212,26 +217,27 @@ pub(crate) async fn respond(node: &Node, request: v1::ManageRequest) -> v1::Mana
         }
     };
     let timeout = Duration::from_millis(request.timeout_ms).min(TIMEOUT_MAX);
-    lead(node, &change, Instant::now() + timeout).await.into()
+    execute_on_leader(node, &change, Instant::now() + timeout).await.into()
 }
 
-/// The longest that another node may ask to wait.
+/// Maximum timeout that a forwarded request may specify.
 const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
-// === The leader ===
+// === Execution on the leader ===
 
-async fn lead(node: &Node, change: &Change, deadline: Instant) -> Tried {
+async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> AttemptOutcome {
     if node.group.core.roles().leading().is_none() {
-        return Tried::Elsewhere(MOVED.to_owned());
+        return AttemptOutcome::NotLeader(NOT_LEADER.to_owned());
     }
     let done = match change {
         Change::Transfer(to) => transfer(node, *to, deadline).await,
         Change::Add { address, learner } => add(node, address, *learner, deadline).await,
         Change::Promote(id) => promote(node, *id, deadline).await,
         Change::Remove(id) if *id == node.id => {
-            // Whoever leads then takes this node out.
+            // The leader cannot remove itself, so it transfers the leadership and the request is retried at
+            // the new leader.
             match transfer(node, None, deadline).await {
-                Ok(leader) => return Tried::Elsewhere(format!("node {leader} is the leader now")),
+                Ok(leader) => return AttemptOutcome::NotLeader(format!("node {leader} is the leader now")),
                 Err(ManageError::Refused(_)) => Err(ManageError::Refused(format!(
                     "node {id} is the last voter, and a cluster needs at least one"
                 ))),
@@ -241,12 +247,13 @@ async fn lead(node: &Node, change: &Change, deadline: Instant) -> Tried {
         Change::Remove(id) => remove(node, *id, deadline).await,
     };
     match done {
-        Ok(id) => Tried::Done(id),
-        // Deposed before it changed anything: the next leader can do it.
+        Ok(id) => AttemptOutcome::Done(id),
+        // This node lost the leadership before it changed anything, so the request can be retried at the next
+        // leader.
         Err(ManageError::NotDone(why)) if node.group.core.roles().leading().is_none() => {
-            Tried::Elsewhere(why)
+            AttemptOutcome::NotLeader(why)
         }
-        Err(error) => Tried::Failed(error),
+        Err(error) => AttemptOutcome::Failed(error),
     }
 }
 
@@ -260,32 +267,33 @@ fn member<'a>(node: &Node, membership: &'a Membership, id: NodeId) -> Result<&'a
     })
 }
 
-fn busy() -> ManageError {
+fn change_in_progress() -> ManageError {
     ManageError::Refused("another membership change is in progress: try again when it is done".to_owned())
 }
 
-/// The voters, unless they are just changing.
-fn settled(membership: &Membership) -> Result<&BTreeSet<NodeId>, ManageError> {
+/// Returns the voters, or an error while a change of voters is in progress.
+fn stable_voters(membership: &Membership) -> Result<&BTreeSet<NodeId>, ManageError> {
     match membership.voters.as_slice() {
         [voters] => Ok(voters),
-        _ => Err(busy()),
+        _ => Err(change_in_progress()),
     }
 }
 
-/// What those of `nodes` say that respond.
-pub(crate) async fn ask(
+/// Queries the status of `nodes`, and returns the replies that arrive in time.
+pub(crate) async fn query_statuses(
     node: &Node,
     membership: &Membership,
     nodes: impl IntoIterator<Item = NodeId>,
 ) -> BTreeMap<NodeId, v1::StatusReply> {
     let timeout = status::with_connection_setup(node, STATUS_TIMEOUT);
     let status_of = async |id, record: &NodeRecord| match id == node.id {
-        true => Some(node.status_reply(status::BRIEF)),
-        false => {
-            tokio::time::timeout(timeout, status::ask(&node.group.links.member(id, record), status::BRIEF))
-                .await
-                .ok()?
-        }
+        true => Some(node.status_reply(status::WITHOUT_BUDGETS)),
+        false => tokio::time::timeout(
+            timeout,
+            status::query_status(&node.group.links.member(id, record), status::WITHOUT_BUDGETS),
+        )
+        .await
+        .ok()?,
     };
     let calls: Vec<_> =
         nodes.into_iter().filter_map(|id| Some((id, status_of(id, membership.nodes.get(&id)?)))).collect();
@@ -293,13 +301,13 @@ pub(crate) async fn ask(
     replies.into_iter().filter_map(|(id, reply)| Some((id, reply?))).collect()
 }
 
-fn names(membership: &Membership, nodes: impl IntoIterator<Item = NodeId>) -> String {
+fn describe_nodes(membership: &Membership, nodes: impl IntoIterator<Item = NodeId>) -> String {
     let name = |id| membership.nodes.get(&id).map_or_else(String::new, |node| format!(" (`{}`)", node.name));
     let all: Vec<_> = nodes.into_iter().map(|id| format!("node {id}{}", name(id))).collect();
     all.join(", ")
 }
 
-// === Handing over ===
+// === Leadership transfer ===
 
 /// Transfers the leadership whenever a majority reports that its calls to this leader fail, for example behind a firewall.
 /// Those voters hear the leader, so they start no election, but they cannot forward any write.
@@ -325,23 +333,25 @@ async fn transfer(node: &Node, to: Option<NodeId>, deadline: Instant) -> Result<
             return Err(ManageError::Refused(format!("node {to} is a learner: promote it first")));
         }
     }
-    let Some(_one_at_a_time) = node.admission.claim_by(deadline).await else { return Err(busy()) };
+    let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
+        return Err(change_in_progress());
+    };
     let membership = node.group.core.roles().membership();
-    let others = settled(&membership)?.iter().copied().filter(|id| *id != node.id);
+    let others = stable_voters(&membership)?.iter().copied().filter(|id| *id != node.id);
     let others: Vec<_> = others.filter(|id| to.is_none_or(|to| to == *id)).collect();
     if others.is_empty() {
         return Err(ManageError::Refused("there is no other voter to become the leader".to_owned()));
     }
-    let replies = ask(node, &membership, others.iter().copied()).await;
+    let replies = query_statuses(node, &membership, others.iter().copied()).await;
     let matched = node.group.core.progress().matched;
     let mut candidates: Vec<_> = replies
         .iter()
         .map(|(id, status)| (status.draining, std::cmp::Reverse(matched.get(id).copied()), *id))
         .collect();
     candidates.sort_unstable();
-    let mut why = format!("no response from {}", names(&membership, others));
+    let mut why = format!("no response from {}", describe_nodes(&membership, others));
     for (_, _, id) in candidates {
-        match hand_over(node, &membership, id, deadline).await {
+        match transfer_to(node, &membership, id, deadline).await {
             Ok(()) => return Ok(id),
             Err(problem) => why = problem,
         }
@@ -352,24 +362,27 @@ async fn transfer(node: &Node, to: Option<NodeId>, deadline: Instant) -> Result<
     Err(ManageError::NotDone(why))
 }
 
-/// Steps (1) to (4) of the module's documentation.
-async fn hand_over(
+/// Transfers the leadership to `to`: waits for it to catch up, pauses proposals, and makes it start an
+/// election.
+async fn transfer_to(
     node: &Node,
     membership: &Membership,
     to: NodeId,
     deadline: Instant,
 ) -> Result<(), String> {
-    let Some(record) = membership.nodes.get(&to) else { return Err(format!("node {to} is gone")) };
+    let Some(record) = membership.nodes.get(&to) else {
+        return Err(format!("node {to} is no longer a member"));
+    };
     loop {
         let progress = node.group.core.progress();
         let lag = progress.last_log.saturating_sub(progress.matched.get(&to).copied().unwrap_or(0));
         if lag <= TRANSFER_LAG_MAX {
             break;
         }
-        if Instant::now() + AGAIN_PAUSE >= deadline {
+        if Instant::now() + RETRY_PAUSE >= deadline {
             return Err(format!("node {to} is {lag} entries behind"));
         }
-        tokio::time::sleep(AGAIN_PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
     let mut roles = node.group.core.roles();
     let term = roles.term();
@@ -377,13 +390,13 @@ async fn hand_over(
     let latency = node.group.latency();
     let (pause_max, campaign_timeout) = (latency.extend(PAUSE_MAX), latency.extend(CAMPAIGN_TIMEOUT));
     let paused = node.proposer.pause();
-    let still = async {
-        paused.quiet().await;
-        node.group.core.matched(to).await
+    let caught_up = async {
+        paused.drained().await;
+        node.group.core.wait_until_caught_up(to).await
     };
-    match tokio::time::timeout(pause_max, still).await {
+    match tokio::time::timeout(pause_max, caught_up).await {
         Ok(true) => {}
-        Ok(false) => return Err(MOVED.to_owned()),
+        Ok(false) => return Err(NOT_LEADER.to_owned()),
         Err(_) => return Err(format!("node {to} did not catch up in {} ms", pause_max.as_millis())),
     }
     let last_log = node.group.core.last_log();
@@ -401,9 +414,10 @@ async fn hand_over(
         while roles.leader() != Some(to) && roles.changed().await {}
         roles.leader() == Some(to)
     };
-    // It says that it leads, or it may: this node hears of it with the first entries.
-    let patience = if refused.is_empty() { campaign_timeout } else { Duration::ZERO };
-    if tokio::time::timeout(patience, taken_over).await == Ok(true) {
+    // If the target reports that it won, wait for its first append, from which this node learns of the new
+    // leader.
+    let wait = if refused.is_empty() { campaign_timeout } else { Duration::ZERO };
+    if tokio::time::timeout(wait, taken_over).await == Ok(true) {
         let took_ms = begun.elapsed().as_millis();
         tracing::info!(to, took_ms, "leadership transferred");
         return Ok(());
@@ -411,12 +425,12 @@ async fn hand_over(
     Err(format!("node {to} did not become the leader: {refused}"))
 }
 
-// === Members ===
+// === Membership changes ===
 
 async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Result<NodeId, ManageError> {
     let refused = |problem: String| Err(ManageError::Refused(format!("the node at {address} {problem}")));
     let identity = node.profile.identity();
-    let link = node.group.links.stranger(address);
+    let link = node.group.links.for_address(address);
     let message = v1::IdentifyRequest { cluster_name: node.profile.configured.cluster_name.clone() };
     let reply = match link.probe(link.client().identify(link.request(message, None))).await {
         Ok(reply) => reply,
@@ -459,10 +473,12 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
             incarnation: reply.incarnation,
         };
         if reply.process != 0 && node.group.core.roles().membership().nodes.get(&id) != Some(&record) {
-            let Some(_one_at_a_time) = node.admission.claim_by(deadline).await else { return Err(busy()) };
+            let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
+                return Err(change_in_progress());
+            };
             let moved = node.admission.relocate(id, record, reply.process).await;
             moved.map_err(|why| match why {
-                NotYet::Retry(reason) => ManageError::NotDone(reason),
+                JoinError::Retry(reason) => ManageError::NotDone(reason),
                 why => ManageError::Refused(why.reason()),
             })?;
         }
@@ -518,13 +534,13 @@ async fn promote(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, M
                 record.name
             )));
         }
-        if !ask(node, &membership, [id]).await.contains_key(&id) {
+        if !query_statuses(node, &membership, [id]).await.contains_key(&id) {
             return Err(ManageError::Refused(format!(
                 "{} does not respond: only a running node can become a voter",
-                names(&membership, [id])
+                describe_nodes(&membership, [id])
             )));
         }
-        let problem = match node.admission.claim() {
+        let problem = match node.admission.try_lock_membership() {
             None => "another membership change is in progress".to_owned(),
             Some(_one_at_a_time) => {
                 let left = deadline.saturating_duration_since(Instant::now());
@@ -541,27 +557,29 @@ async fn promote(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, M
         if node.group.core.roles().leading().is_none() {
             return Err(ManageError::Unknown("this node is no longer the leader".to_owned()));
         }
-        if Instant::now() + AGAIN_PAUSE >= deadline {
+        if Instant::now() + RETRY_PAUSE >= deadline {
             return Err(ManageError::NotDone(format!("node {id} is not a voter yet: {problem}")));
         }
-        tokio::time::sleep(AGAIN_PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 async fn remove(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
-    let Some(_one_at_a_time) = node.admission.claim_by(deadline).await else { return Err(busy()) };
+    let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
+        return Err(change_in_progress());
+    };
     let membership = node.group.core.roles().membership();
     member(node, &membership, id)?;
-    let voters = settled(&membership)?;
+    let voters = stable_voters(&membership)?;
     if voters.contains(&id) {
         let mut alive: BTreeSet<_> =
-            ask(node, &membership, voters.iter().copied()).await.into_keys().collect();
+            query_statuses(node, &membership, voters.iter().copied()).await.into_keys().collect();
         if alive.len() * 2 <= voters.len() {
             return Err(ManageError::Refused(format!(
                 "a majority of the voters must agree to a removal, and only {} of {} respond: start {} first",
                 alive.len(),
                 voters.len(),
-                names(&membership, voters.difference(&alive).copied())
+                describe_nodes(&membership, voters.difference(&alive).copied())
             )));
         }
         alive.remove(&id);
@@ -571,12 +589,13 @@ async fn remove(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, Ma
                 "without node {id}, {} voters remain and only {} of them respond, which is no majority: start {} first, or remove it",
                 left.len(),
                 alive.len(),
-                names(&membership, left.difference(&alive).copied())
+                describe_nodes(&membership, left.difference(&alive).copied())
             )));
         }
     }
     let mut commands = vec![Command::RetireNode { node: id }];
-    // A founder's id may not be noted yet, which happens within the first second of a cluster.
+    // In a cluster's first second, an initial member's id may not be in the replicated state yet, so record
+    // it first.
     if let Some(record) =
         membership.nodes.get(&id).filter(|_| !node.replica.read(|state| state.members().knows(id)))
     {
@@ -592,48 +611,47 @@ async fn remove(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, Ma
         Err(ProposeError::NotDone { reason }) => return Err(ManageError::NotDone(reason)),
         Err(error) => return Err(ManageError::Unknown(error.to_string())),
     }
-    // From here on it is decided, and the next leader would finish it.
-    farewell(node, &membership, id, deadline).await;
+    // The removal is now committed. If this leader fails, the next leader completes it.
+    wait_until_removal_applied(node, &membership, id, deadline).await;
     loop {
         let membership = node.group.core.roles().membership();
         if !membership.nodes.contains_key(&id) {
             tracing::info!(node = id, "node removed");
             return Ok(id);
         }
-        let change = node.admission.take_out(BTreeSet::from([id]), &membership);
+        let change = node.admission.remove_members(BTreeSet::from([id]), &membership);
         let problem = match tokio::time::timeout(left(), change).await {
             Ok(Ok(())) => continue,
             Ok(Err(problem)) => problem,
             Err(_) => "no majority agreed in time".to_owned(),
         };
-        if Instant::now() + AGAIN_PAUSE >= deadline {
+        if Instant::now() + RETRY_PAUSE >= deadline {
             return Err(ManageError::Unknown(format!(
                 "the removal of node {id} is decided but not complete: {problem}"
             )));
         }
-        tokio::time::sleep(AGAIN_PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
-/// Gives a living node the time to hear from the log itself that it is removed: afterwards it hears nothing.
-async fn farewell(node: &Node, membership: &Membership, id: NodeId, deadline: Instant) {
-    let told = *node.replica.applied().borrow();
-    let until = deadline.min(Instant::now() + FAREWELL);
+/// Waits briefly for a running node to apply its own removal, because it receives no entries once it has left
+/// the membership.
+async fn wait_until_removal_applied(node: &Node, membership: &Membership, id: NodeId, deadline: Instant) {
+    let removal_index = *node.replica.applied().borrow();
+    let until = deadline.min(Instant::now() + REMOVAL_NOTICE_TIMEOUT);
     while Instant::now() < until {
-        match ask(node, membership, [id]).await.get(&id) {
-            Some(status) if status.applied < told => tokio::time::sleep(AGAIN_PAUSE).await,
+        match query_statuses(node, membership, [id]).await.get(&id) {
+            Some(status) if status.applied < removal_index => tokio::time::sleep(RETRY_PAUSE).await,
             _ => return,
         }
     }
 }
 
-// === impl Tried ===
-
-impl From<v1::ManageReply> for Tried {
+impl From<v1::ManageReply> for AttemptOutcome {
     fn from(reply: v1::ManageReply) -> Self {
         let v1::ManageReply { node, unknown, refused, not_done, elsewhere, unclear } = reply;
         if !elsewhere.is_empty() {
-            return Self::Elsewhere(elsewhere);
+            return Self::NotLeader(elsewhere);
         }
         let failures = [
             ManageError::UnknownNode(unknown),
@@ -648,16 +666,16 @@ impl From<v1::ManageReply> for Tried {
     }
 }
 
-impl From<Tried> for v1::ManageReply {
-    fn from(tried: Tried) -> Self {
+impl From<AttemptOutcome> for v1::ManageReply {
+    fn from(outcome: AttemptOutcome) -> Self {
         let reply = Self::default();
-        match tried {
-            Tried::Done(node) => Self { node, ..reply },
-            Tried::Elsewhere(elsewhere) => Self { elsewhere, ..reply },
-            Tried::Failed(ManageError::UnknownNode(unknown)) => Self { unknown, ..reply },
-            Tried::Failed(ManageError::Refused(refused)) => Self { refused, ..reply },
-            Tried::Failed(ManageError::NotDone(not_done)) => Self { not_done, ..reply },
-            Tried::Failed(ManageError::Unknown(unclear)) => Self { unclear, ..reply },
+        match outcome {
+            AttemptOutcome::Done(node) => Self { node, ..reply },
+            AttemptOutcome::NotLeader(elsewhere) => Self { elsewhere, ..reply },
+            AttemptOutcome::Failed(ManageError::UnknownNode(unknown)) => Self { unknown, ..reply },
+            AttemptOutcome::Failed(ManageError::Refused(refused)) => Self { refused, ..reply },
+            AttemptOutcome::Failed(ManageError::NotDone(not_done)) => Self { not_done, ..reply },
+            AttemptOutcome::Failed(ManageError::Unknown(unclear)) => Self { unclear, ..reply },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Who is part of the cluster: the first start, joining, leaving, and the format that all understand.
+//! Cluster membership: bootstrap, joining, removal, address changes and upgrades of the data format.
 
 pub(super) mod admin_port;
 pub(super) mod bootstrap;

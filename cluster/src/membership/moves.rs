@@ -22,28 +22,29 @@ use crate::{
     storage::{ConfirmedMove, codec::NodeRecord},
 };
 
-/// The pause between two attempts.
+/// The pause between two attempts to have this node's new address confirmed.
 const PERIOD: Duration = Duration::from_millis(500);
 
 /// Timeout of a confirmation, which includes the voter's call to the old address and a write to its disk.
 const CONFIRM_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_mul(3);
 
-/// The operator is told to decide after this many failed attempts.
+/// After this many failed attempts, a warning advises the operator to confirm the new address manually.
 const ATTEMPTS_BEFORE_ADVICE: u32 = 6;
 
-/// For each incarnation, the processes that respond and their addresses.
+/// Maps each data directory (incarnation) to the ids and addresses of the responding processes that use it.
 type Processes = BTreeMap<u64, BTreeMap<u64, String>>;
 
-/// Seeks confirmation whenever this voter is at a new address and hears no leader. Ends with the core.
+/// Requests confirmation whenever this voter is at a new address and has no leader. Runs until the node is
+/// removed or Raft stops.
 pub(crate) async fn run(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let roles = node.group.core.roles();
     let mut attempts = 0;
-    while roles.core_runs() && !*node.removed.borrow() {
+    while roles.is_running() && !*node.removed.borrow() {
         let membership = roles.membership();
         let has_moved =
             membership.is_voter(node.id) && node.election.suspension() == Some(Suspension::UnconfirmedMove);
         let mut result = forget_completed(&node_identity, &node, &membership);
-        if has_moved && !node.election.hears_leader() {
+        if has_moved && !node.election.has_leader_contact() {
             result = result.and(seek_confirmation(&node_identity, &node, &membership).await);
             attempts += 1;
         }
@@ -57,7 +58,7 @@ pub(crate) async fn run(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     }
 }
 
-/// Forgets the confirmed moves that the applied membership contains.
+/// Deletes the stored address changes that the applied membership already contains.
 fn forget_completed(
     node_identity: &NodeIdentity,
     node: &Node,
@@ -66,7 +67,7 @@ fn forget_completed(
     if membership.nodes.is_empty() || *node.replica.applied().borrow() < membership.index {
         return Ok(());
     }
-    node_identity.keep(|identity| {
+    node_identity.update(|identity| {
         identity
             .moves
             .retain(|id, moved| membership.nodes.get(id).is_some_and(|record| record.peer == moved.from));
@@ -84,7 +85,7 @@ async fn seek_confirmation(
     let mut copies = processes.get(&profile.identity().incarnation).into_iter().flatten();
     if let Some((_, address)) = copies.find(|(process, _)| **process != profile.process) {
         let reason = format!("another node with a copy of its data runs at {address}: stop one of them");
-        node.note_copied(Some(reason.clone()));
+        node.set_clone_reason(Some(reason.clone()));
         return Err(reason);
     }
     let voters = locate_voters(membership, &processes, node.id);
@@ -96,7 +97,7 @@ async fn seek_confirmation(
         for (link, reply) in voters.iter().zip(replies) {
             let Some(reply) = reply else { continue };
             if reply.copied {
-                node.note_copied(Some(reply.refused.clone()));
+                node.set_clone_reason(Some(reply.refused.clone()));
             }
             if !reply.refused.is_empty() {
                 return Err(reply.refused);
@@ -109,7 +110,7 @@ async fn seek_confirmation(
         }
     }
     store(node_identity, membership, node.id, &profile.configured.advertise)?;
-    node.note_copied(None);
+    node.set_clone_reason(None);
     tracing::info!(by_operator, "this node's new address is confirmed");
     Ok(())
 }
@@ -136,25 +137,25 @@ pub(crate) async fn respond(
     let Some(known) = membership.nodes.get(&id).filter(|known| known.incarnation == incarnation) else {
         return refuse(format!("node `{name}` does not know node {id} as a member"));
     };
-    if let Err(refused) = node.admission.refuse_a_copy(id, known, &address, process).await {
+    if let Err(refused) = node.admission.check_not_cloned(id, known, &address, process).await {
         return v1::ConfirmMoveReply { refused, copied: true };
     }
     let is_confirmed = node.group.links.moved_to(id, &known.peer).as_ref() == Some(&address);
-    if !is_confirmed && status::living_leader(node, roles.leader()).is_some() {
+    if !is_confirmed && status::responsive_leader(node, roles.leader()).is_some() {
         return refuse(format!("node `{name}` has a leader, which decides on the move"));
     }
     let stored = if commit { store(node_identity, &membership, id, &address) } else { Ok(()) };
     stored.map_or_else(refuse, |()| v1::ConfirmMoveReply::default())
 }
 
-/// Stores a member's new address on this node's disk, so that the promise survives a restart.
+/// Persists a member's new address, so that this node still refuses the old address after a restart.
 fn store(
     node_identity: &NodeIdentity,
     membership: &Membership,
     id: NodeId,
     address: &str,
 ) -> Result<(), String> {
-    node_identity.keep(|identity| {
+    node_identity.update(|identity| {
         identity.moves.remove(&id);
         if let Some(known) = membership.nodes.get(&id).filter(|known| known.peer != address) {
             identity.moves.insert(id, ConfirmedMove { from: known.peer.clone(), to: address.to_owned() });
@@ -168,7 +169,7 @@ async fn find_processes(node_identity: &NodeIdentity, node: &Node, membership: &
     let voters = membership.nodes.iter().filter(|(id, _)| membership.is_voter(**id));
     let known = voters
         .flat_map(|(id, record)| [Some(record.peer.clone()), node.group.links.moved_to(*id, &record.peer)]);
-    let configured = node.profile.configured.peers.iter().cloned().chain(node_identity.invited_to());
+    let configured = node.profile.configured.peers.iter().cloned().chain(node_identity.inviter_address());
     let addresses: BTreeSet<String> = known.flatten().chain(configured).collect();
     let mut processes = Processes::new();
     for (address, reply) in join_all(addresses.iter().map(|address| identify(node_identity, address))).await {

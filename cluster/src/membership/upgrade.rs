@@ -1,63 +1,60 @@
-//! The cluster's format: raised when every member understands a newer one.
+//! Upgrades the cluster's data format once every member supports a newer one.
 //!
-//! Job: [`Upgrade`] asks, on the leader, which format each member understands, voters and learners alike, and proposes
-//! to raise the cluster's to the newest that all of them do (`Command::RaiseFormat`). Until then `compatibility` keeps
-//! out of the log what is new.
+//! On the leader, [`Upgrade`] queries all voters and learners and proposes `Command::RaiseFormat` with the
+//! newest format that all support. Until then, `compatibility` keeps new commands out of the log.
 //!
-//! Invariants:
-//! - The format never falls. A member that does not respond keeps it where it is.
-//! - No member meets what it does not understand. The raise is itself of the new format; it is proposed, and a
-//!   node added, under one lock (`Admission::claim`), and who joins is checked once more after its id was agreed on:
-//!   then every raise that is ahead of it in the log is in the state.
-//! - If one does all the same (a build that was taken back too late), it stops before it writes anything of it
-//!   (`storage::formats`).
+//! - The format never decreases, and an unresponsive member blocks the upgrade.
+//! - No member receives a format that it does not support. Upgrades and joins take the same lock
+//!   (`Admission::try_lock_membership`), and a joining node is checked again after its id is committed, when all earlier
+//!   upgrades are applied.
+//! - `RaiseFormat` is itself encoded in the new format. A node that was downgraded too late stops before it
+//!   writes that entry (`storage::formats`).
 //!
-//! Until the raise every node can be taken back to its old build; after it none. So an operator may have the members hold the
-//! format (`NodeIdentity::hold_format`) until the new build has proved itself. Neighbours: `state::format` has
-//! the list, `storage::codec` writes it before everything.
+//! Nodes can be rolled back to their old build only until the format is raised. An operator can therefore
+//! hold the format (`NodeIdentity::hold_format`) while testing a new build.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
-    compatibility::said,
-    membership::manage::ask,
+    compatibility::reported_format,
+    membership::manage::query_statuses,
     node::Node,
     state::{Command, NodeId, Outcome, State},
 };
 
-/// Between two questions to the members, while there is a newer format than the cluster's.
+/// The interval at which the members are polled while this build supports a newer format than the cluster
+/// uses.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The first format of a build that proves to know the secret before it is told anything.
-const PROVEN: u8 = 5;
+/// The first data format whose builds support the shared-secret handshake.
+const HANDSHAKE_SINCE_FORMAT: u8 = 5;
 
-/// How long a raise may take.
+/// Timeout for committing a format upgrade.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Raises the cluster's format while this node leads; idle on every other one.
+/// The task that upgrades the cluster's data format. It proposes an upgrade only while this node is the
+/// leader.
 pub(crate) struct Upgrade {
     node: Arc<Node>,
-    /// What keeps the format where it is, as it was said last.
-    told: String,
+    /// The last logged reason why the format cannot be upgraded.
+    logged_reason: String,
 }
-
-// === impl Upgrade ===
 
 impl Upgrade {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node, told: String::new() }
+        Self { node, logged_reason: String::new() }
     }
 
-    /// Ends with the core.
+    /// Runs until Raft stops.
     pub(crate) async fn run(mut self) {
         let mut roles = self.node.group.core.roles();
         loop {
-            self.allow_unproven();
+            self.update_legacy_peers();
             let is_newest = self.node.replica.read(State::format) >= self.node.format();
             if roles.leading().is_some() && !is_newest {
                 self.raise().await;
             }
-            // On the leader a new member or a new build shows by its responses only.
+            // Poll, because no event notifies the leader that a member has restarted with a new build.
             let again = tokio::time::sleep(PERIOD);
             tokio::select! {
                 runs = roles.changed() => if !runs { return },
@@ -66,27 +63,29 @@ impl Upgrade {
         }
     }
 
-    /// Members may be of a build that cannot prove to know the secret while the cluster writes what that one reads.
-    fn allow_unproven(&self) {
+    /// Allows members to skip the shared-secret handshake while the cluster's format still admits builds that
+    /// lack it.
+    fn update_legacy_peers(&self) {
         let members = match self.node.replica.read(State::format) {
-            ..PROVEN => self.node.group.core.roles().membership().nodes.clone(),
-            PROVEN.. => BTreeMap::new(),
+            ..HANDSHAKE_SINCE_FORMAT => self.node.group.core.roles().membership().nodes.clone(),
+            HANDSHAKE_SINCE_FORMAT.. => BTreeMap::new(),
         };
-        self.node.group.links.set_unproven(members.into_values().map(|record| record.peer).collect());
+        self.node.group.links.set_legacy_peers(members.into_values().map(|record| record.peer).collect());
     }
 
     async fn raise(&mut self) {
-        // Asked once without the lock, which a member that is away would keep from others for as long as it is.
-        if let Err(reason) = self.common().await {
-            if reason != self.told {
+        // Check without the membership lock first, because waiting for an unreachable member would keep
+        // blocking other changes.
+        if let Err(reason) = self.newest_common_format().await {
+            if reason != self.logged_reason {
                 tracing::info!("{reason}");
-                self.told = reason;
+                self.logged_reason = reason;
             }
             return;
         }
-        // Somebody who joins just now is asked next time.
-        let Some(_nobody_joins) = self.node.admission.claim() else { return };
-        let Ok(format) = self.common().await else { return };
+        // If a membership change is in progress, retry in the next period.
+        let Some(_membership_lock) = self.node.admission.try_lock_membership() else { return };
+        let Ok(format) = self.newest_common_format().await else { return };
         let command = vec![Command::RaiseFormat { to: format }];
         let raised = self
             .node
@@ -101,10 +100,11 @@ impl Upgrade {
         }
     }
 
-    /// The newest format that all members understand, if the cluster does not write it yet; else why not.
-    async fn common(&self) -> Result<u8, String> {
+    /// Returns the newest format that all members support, or the reason why the cluster must keep its
+    /// current format.
+    async fn newest_common_format(&self) -> Result<u8, String> {
         let membership = self.node.group.core.roles().membership();
-        let replies = ask(&self.node, &membership, membership.nodes.keys().copied()).await;
+        let replies = query_statuses(&self.node, &membership, membership.nodes.keys().copied()).await;
         let current = self.node.replica.read(State::format);
         if let Some((id, reply)) = replies.iter().find(|(_, reply)| reply.holds_format) {
             return Err(format!(
@@ -112,23 +112,23 @@ impl Upgrade {
                 reply.name
             ));
         }
-        let understands = |id: &NodeId| replies.get(id).map(|reply| said(reply.format));
+        let understands = |id: &NodeId| replies.get(id).map(|reply| reported_format(reply.format));
         let newest = membership.nodes.keys().map(understands).min().flatten().unwrap_or(current);
         if newest > current {
             return Ok(newest.min(self.node.format()));
         }
-        let slow = membership.nodes.iter().filter_map(|(id, record)| match understands(id) {
+        let blockers = membership.nodes.iter().filter_map(|(id, record)| match understands(id) {
             None => Some(format!("node {id} (`{}`) does not respond", record.name)),
             Some(format) if format <= current => {
                 Some(format!("node {id} (`{}`) understands formats up to {format}", record.name))
             }
             Some(_) => None,
         });
-        let slow: Vec<_> = slow.collect();
+        let blockers: Vec<_> = blockers.collect();
         Err(format!(
             "the cluster keeps format {current} and does not use {} yet: {}",
             self.node.format(),
-            slow.join(", ")
+            blockers.join(", ")
         ))
     }
 }

@@ -1,12 +1,11 @@
-//! A document takes effect everywhere or nowhere (P7): on the leader, from staged to activated or refused.
+//! Two-phase activation of a gateway document, so that it takes effect on all nodes or on none.
 //!
-//! Job: [`Activation`] asks every member whether it can run the staged document, and proposes what follows: all that
-//! live are ready, it is activated; one cannot, it is refused in that one's words. [`dry_run`] asks the same of a
-//! document that nobody proposed.
+//! On the leader, [`Activation`] queries whether each member can run the staged document. It activates the
+//! document if all responsive members are ready, and otherwise refuses it with the failing member's reason.
+//! [`dry_run`] makes the same check without staging a document.
 //!
-//! Invariants: only nodes that respond are waited for, and none for longer than [`READY_TIMEOUT`]; nothing is kept but
-//! what is staged in the state, so a new leader begins anew; a leader that was deposed proposes in vain.
-//! Neighbours: `state::config` stages, `readiness` is a node's own response.
+//! Unresponsive members are skipped, and no member is awaited for longer than [`READY_TIMEOUT`]. Replies are
+//! not stored, so a new leader repeats the queries. A deposed leader's decision cannot commit.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,37 +22,36 @@ use crate::{
     storage::codec::NodeRecord,
 };
 
-/// How long a node that responds may take to know whether it can run a document.
+/// How long a responsive node may take to determine whether it can run a document.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How often a node that does not know yet says so: whoever is silent for longer is not alive.
-const QUESTION_WAIT: Duration = Duration::from_millis(500);
+/// How long a node holds a readiness request before it replies that it has no result yet.
+const LONG_POLL_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a node may take to say anything before it counts as dead, and is not waited for.
-const ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout of one readiness request. A node that exceeds it counts as down, and activation proceeds without
+/// it.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Between two tries to propose what was decided.
+/// The pause before retrying an activation or refusal that was not committed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a proposal may take.
+/// Timeout for committing an activation or refusal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Characters of a refusal's reason.
+/// Maximum length of the reason for refusing a document, in characters.
 const REASON_MAX: usize = 4096;
 
-/// The leader's side; idle on every other node.
+/// The task that activates or refuses staged documents. It is idle unless this node is the leader.
 pub(crate) struct Activation {
     node: Arc<Node>,
 }
-
-// === impl Activation ===
 
 impl Activation {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self { node }
     }
 
-    /// Decides on every document that is staged while this node leads. Ends by being dropped.
+    /// Activates or refuses each staged document while this node is the leader. Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut roles = self.node.group.core.roles();
         let mut applied = self.node.replica.applied();
@@ -71,7 +69,7 @@ impl Activation {
     }
 
     async fn decide(&self, version: u64) {
-        let command = match self.ask_all(version).await {
+        let command = match self.check_all_members(version).await {
             Ok(()) => Command::ActivateDocument { version },
             Err(reason) => {
                 let reason: String = reason.chars().take(REASON_MAX).collect();
@@ -82,15 +80,17 @@ impl Activation {
         let timeout = self.node.group.latency().extend(PROPOSE_TIMEOUT);
         match self.node.proposer.propose_as_leader(vec![command], timeout).await.as_deref() {
             Ok([Outcome::Documented { .. }]) => {}
-            // Whoever leads now decides; here the state may only be behind.
+            // The leader may have changed, or this replica may be behind. Pause before checking the staged
+            // document again.
             _ => tokio::time::sleep(RETRY_PAUSE).await,
         }
     }
 
-    /// Whether all that live can run `version`; else who cannot, and why.
-    async fn ask_all(&self, version: u64) -> Result<(), String> {
+    /// Checks that all responsive members can run `version`. The error names a member that cannot, and its
+    /// reason.
+    async fn check_all_members(&self, version: u64) -> Result<(), String> {
         let members = self.node.group.core.roles().membership();
-        let calls = members.nodes.iter().map(|(id, record)| (*id, self.ask(*id, record, version)));
+        let calls = members.nodes.iter().map(|(id, record)| (*id, self.poll_member(*id, record, version)));
         for (name, reply) in
             wait_for_live(&self.node.group, calls, |(_, reply)| reply.is_err()).await.into_values()
         {
@@ -99,8 +99,9 @@ impl Activation {
         Ok(())
     }
 
-    /// Asks one member until it knows. One that does not respond is not alive, which is as good as ready.
-    async fn ask<'a>(
+    /// Polls one member until it reports whether it can run `version`. An unresponsive member counts as
+    /// ready.
+    async fn poll_member<'a>(
         &self,
         id: NodeId,
         record: &'a NodeRecord,
@@ -109,9 +110,9 @@ impl Activation {
         let deadline = Instant::now() + READY_TIMEOUT;
         while Instant::now() < deadline {
             let reply = if id == self.node.id {
-                self.node.readiness.of(version, QUESTION_WAIT).await
+                self.node.readiness.wait_for_verdict(version, LONG_POLL_WAIT).await
             } else {
-                match self.ask_once(id, record, version).await {
+                match self.request_readiness(id, record, version).await {
                     Ok(reply) => reply,
                     Err(problem) => {
                         tracing::info!(node = id, name = record.name, %problem, "node does not respond: the document is activated without it");
@@ -128,17 +129,17 @@ impl Activation {
         (&record.name, Err(reason))
     }
 
-    async fn ask_once(
+    async fn request_readiness(
         &self,
         id: NodeId,
         record: &NodeRecord,
         version: u64,
     ) -> Result<Option<Result<(), String>>, String> {
         let link = self.node.group.links.member(id, record);
-        let wait_ms = u64::try_from(QUESTION_WAIT.as_millis()).unwrap_or(u64::MAX);
+        let wait_ms = u64::try_from(LONG_POLL_WAIT.as_millis()).unwrap_or(u64::MAX);
         let message = v1::ReadinessRequest { version, wait_ms };
         let mut client = link.client();
-        let timeout = ALIVE_TIMEOUT + 2 * self.node.group.latency().round_trip();
+        let timeout = RESPONSE_TIMEOUT + 2 * self.node.group.latency().round_trip();
         let call = client.readiness(link.request(message, Some(timeout)));
         match tokio::time::timeout(timeout, call).await {
             Err(_) => Err("no response in time".to_owned()),
@@ -148,14 +149,14 @@ impl Activation {
     }
 }
 
-/// Whether each member could run a document that nobody proposed. `None`: it did not say so in `timeout`, or is of a build
-/// that cannot be asked.
+/// Checks whether each member could run a document, without staging it. The result is `None` for a member
+/// that does not respond within `timeout` or does not support dry runs.
 pub(crate) async fn dry_run(
     node: &Node,
     content: &Arc<str>,
     timeout: Duration,
 ) -> Vec<(Member, Option<Result<(), String>>)> {
-    status::ask_members(node, timeout, node.readiness.dry_run(content.clone()), |link| async move {
+    status::query_members(node, timeout, node.readiness.dry_run(content.clone()), |link| async move {
         let message = v1::DryRunRequest { content: content.to_string() };
         let link = link.for_message(content.len());
         let reply = link.client().dry_run(link.request(message, None)).await;
@@ -164,10 +165,10 @@ pub(crate) async fn dry_run(
     .await
 }
 
-/// What a node tells a peer that asked.
-pub(crate) fn reply(said: Option<Result<(), String>>) -> v1::ReadinessReply {
-    let ready = matches!(said, Some(Ok(())));
-    v1::ReadinessReply { ready, refused: said.and_then(Result::err).unwrap_or_default() }
+/// Converts this node's readiness result into the reply for a peer.
+pub(crate) fn reply(result: Option<Result<(), String>>) -> v1::ReadinessReply {
+    let ready = matches!(result, Some(Ok(())));
+    v1::ReadinessReply { ready, refused: result.and_then(Result::err).unwrap_or_default() }
 }
 
 fn readiness(reply: v1::ReadinessReply) -> Option<Result<(), String>> {
@@ -178,9 +179,9 @@ fn readiness(reply: v1::ReadinessReply) -> Option<Result<(), String>> {
     }
 }
 
-/// The longest that a question may be kept waiting on behalf of a peer.
-pub(crate) fn wait(wait_ms: u64) -> Duration {
-    Duration::from_millis(wait_ms).min(QUESTION_WAIT)
+/// Returns how long to hold a peer's readiness request, which is the requested time up to a limit.
+pub(crate) fn long_poll_duration(wait_ms: u64) -> Duration {
+    Duration::from_millis(wait_ms).min(LONG_POLL_WAIT)
 }
 
 fn staged(state: &State) -> Option<u64> {

@@ -1,11 +1,11 @@
-//! Backups: what a cluster agreed on, as one checked file, and the way back into another cluster.
+//! The backup file format, and restoring a backup through the log.
 //!
-//! Job: [`Backup`] is the file; [`restore`] carries it through the log in parts (`state::restore`). A backup holds the
-//! instances, the document's versions and the secrets, encrypted. It does not hold the members: who is part of a cluster, and under which
-//! ids, is that cluster's own. Invariants: what is read from a file was checked whole; a restore takes place at one
-//! index or not at all. Neighbours: `control::admin::backup` is the way in and out.
+//! A [`Backup`] holds the instances, the document versions and the encrypted secrets. It omits the members,
+//! so that it can be restored into another cluster. [`restore`] commits it in chunks, and it takes effect
+//! atomically with the last chunk.
 //!
-//! File: magic, version, length of the body; the body; crc32c over all.
+//! A file consists of a magic number, a version, the body length, the body, and a CRC-32C of all these. The
+//! checksum is verified before the body is decoded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    consensus::batch::{checks_weight, instance_weight},
+    consensus::batch::{checks_size, instance_size},
     error::{ManageError, ProposeError},
     node::Node,
     platform,
@@ -25,51 +25,50 @@ use crate::{
 
 const MAGIC: &[u8; 8] = b"gogatebk";
 const VERSION: u8 = 1;
-/// Only of a backup that has secrets, which follow all else: older builds read the others.
+/// The file version of a backup with secrets at its end. Other backups keep version 1, so that older builds
+/// can read them.
 const VERSION_SEALED: u8 = 2;
-/// Only of a backup that has checks, which follow the secrets, if there are any.
+/// The file version of a backup with health checks, which are stored after the optional secrets.
 const VERSION_CHECKS: u8 = 3;
 const HEADER_BYTES: usize = 8 + 1 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
-/// Bytes of one part: well within what reaches a follower in a heartbeat.
-const PART_BYTES: usize = 512 << 10;
+/// The size of one restore chunk, small enough to replicate within a heartbeat interval.
+const CHUNK_BYTES: usize = 512 << 10;
 
-/// Secrets of one part, which have up to 64 KiB each.
-const PART_SECRETS: usize = 8;
+/// Maximum number of secrets in one restore chunk. Each secret has up to 64 KiB.
+const SECRETS_PER_CHUNK: usize = 8;
 
-/// One attempt of one part.
-const PART_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of one attempt to commit a restore chunk.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two attempts of one part.
-const AGAIN_PAUSE: Duration = Duration::from_millis(50);
+/// The pause before retrying a restore chunk.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a cluster agreed on.
+/// A backup of the cluster's instances, documents and secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     /// The cluster's name.
     pub cluster: String,
     /// The cluster's uuid.
     pub cluster_uuid: String,
-    /// The node that made it.
+    /// The name of the node that made the backup.
     pub node: String,
-    /// Its wall clock, milliseconds since 1970: shown, never computed with.
+    /// The creation time in milliseconds since the Unix epoch. It is for display only.
     pub made_at_ms: u64,
-    /// The index that it stands at: all changes up to it are in it, and none after.
+    /// The index of the last change that the backup contains.
     pub index: u64,
     /// The instances, ordered by id.
     pub instances: Vec<Arc<Instance>>,
-    /// The document's versions that were kept, oldest first.
+    /// The retained versions of the gateway document, oldest first.
     pub versions: Vec<Arc<Version>>,
-    /// The secrets, if there are any. To be restored, they must be encrypted with the key of that cluster.
+    /// The encrypted secrets, if any. Before a restore, they must be encrypted with the target cluster's key.
     #[serde(skip)]
     pub sealed: Option<SealedBackup>,
-    /// The checks of the instances that have any, by their ids.
+    /// The health checks, by instance id.
     #[serde(skip)]
     pub checks: Vec<(Arc<str>, Checks)>,
 }
-
-// === impl Backup ===
 
 impl Backup {
     /// Returns a backup of `state`. `made_at_ms` is the caller's wall clock.
@@ -88,7 +87,7 @@ impl Backup {
         }
     }
 
-    /// As a file has it.
+    /// Serializes the backup into the file format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (version, body) = match &self.sealed {
@@ -108,7 +107,7 @@ impl Backup {
         bytes.freeze()
     }
 
-    /// What a file holds, or why it cannot be used.
+    /// Validates and parses a backup file.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         if !bytes.starts_with(MAGIC) {
             return Err("it is not a gogate backup".to_owned());
@@ -143,7 +142,7 @@ impl Backup {
         decoded.map_err(|error| error.to_string())
     }
 
-    /// Its parts, in order.
+    /// Splits the backup into the steps that a restore commits in order.
     fn steps(self, force: bool) -> Vec<RestoreStep> {
         let (instances, versions) = (self.instances.len() as u64, self.versions.len() as u64);
         let index = self.index;
@@ -151,9 +150,9 @@ impl Backup {
         let mut part = Vec::new();
         let mut bytes = 0;
         for instance in self.instances {
-            bytes += instance_weight(&instance);
+            bytes += instance_size(&instance);
             part.push(Arc::unwrap_or_clone(instance));
-            if bytes >= PART_BYTES {
+            if bytes >= CHUNK_BYTES {
                 steps.push(RestoreStep::Instances(std::mem::take(&mut part)));
                 bytes = 0;
             }
@@ -164,15 +163,15 @@ impl Backup {
         let (mut part, mut bytes) = (Vec::new(), 0);
         let mut checks = self.checks.into_iter().peekable();
         while let Some((id, own)) = checks.next() {
-            bytes += checks_weight(&id, &own);
+            bytes += checks_size(&id, &own);
             part.push((id, own));
-            if bytes >= PART_BYTES || checks.peek().is_none() {
+            if bytes >= CHUNK_BYTES || checks.peek().is_none() {
                 steps.push(RestoreStep::Checks(std::mem::take(&mut part)));
                 bytes = 0;
             }
         }
         for version in self.versions {
-            for content in pieces(&version.content) {
+            for content in split_text(&version.content) {
                 steps.push(RestoreStep::Document(Version {
                     content: content.into(),
                     ..Version::clone(&version)
@@ -180,7 +179,7 @@ impl Backup {
             }
         }
         if let Some(SealedBackup { key, values, .. }) = self.sealed {
-            let parts = values.chunks(PART_SECRETS);
+            let parts = values.chunks(SECRETS_PER_CHUNK);
             steps.extend(parts.map(|values| RestoreStep::Sealed { key, values: values.to_vec() }));
         }
         steps.push(RestoreStep::Finish { instances, versions, index });
@@ -188,22 +187,23 @@ impl Backup {
     }
 }
 
-/// A text in pieces of at most about [`PART_BYTES`]; one even if it is empty.
-fn pieces(mut text: &str) -> Vec<&str> {
-    let mut pieces = Vec::new();
-    while text.len() > PART_BYTES {
-        // A character has at most four bytes.
-        let end = (PART_BYTES - 3..=PART_BYTES).rev().find(|end| text.is_char_boundary(*end));
-        let (piece, rest) = text.split_at(end.unwrap_or(text.len()));
-        pieces.push(piece);
+/// Splits `text` at character boundaries into chunks of at most [`CHUNK_BYTES`]. An empty text yields one
+/// empty chunk.
+fn split_text(mut text: &str) -> Vec<&str> {
+    let mut chunks = Vec::new();
+    while text.len() > CHUNK_BYTES {
+        // A UTF-8 character has at most four bytes, so one of these offsets is a boundary.
+        let end = (CHUNK_BYTES - 3..=CHUNK_BYTES).rev().find(|end| text.is_char_boundary(*end));
+        let (chunk, rest) = text.split_at(end.unwrap_or(text.len()));
+        chunks.push(chunk);
         text = rest;
     }
-    pieces.push(text);
-    pieces
+    chunks.push(text);
+    chunks
 }
 
-/// Puts a backup in the place of what the cluster has; returns the index of that change. `force`: also when the
-/// cluster has instances or a document. Until the last part nothing can be seen of it.
+/// Atomically replaces the cluster's data with `backup`, and returns the index of that change. A cluster with
+/// instances or a document is overwritten only if `force` is set.
 pub(crate) async fn restore(
     node: &Node,
     backup: Backup,
@@ -211,11 +211,11 @@ pub(crate) async fn restore(
     timeout: Duration,
 ) -> Result<u64, ManageError> {
     let propose = |command, timeout| node.proposer.propose(command, timeout);
-    carry(backup.steps(force), Instant::now() + timeout, propose).await
+    commit_steps(backup.steps(force), Instant::now() + timeout, propose).await
 }
 
-/// Has each of the steps agreed on, the next one once the one before is.
-async fn carry<P: Future<Output = Result<Outcome, ProposeError>>>(
+/// Commits the restore steps one after another, retrying each until `deadline`.
+async fn commit_steps<P: Future<Output = Result<Outcome, ProposeError>>>(
     steps: Vec<RestoreStep>,
     deadline: Instant,
     propose: impl Fn(Command, Duration) -> P,
@@ -224,11 +224,12 @@ async fn carry<P: Future<Output = Result<Outcome, ProposeError>>>(
     let last = steps.len() as u64 - 1;
     for (part, step) in (0..).zip(steps) {
         let command = Command::Restore { restore, part, step };
-        // Whether the backup may be in its place though nobody said so: no later try can take that back.
+        // Set once an attempt at the final step has an unknown outcome. The restore may then have happened,
+        // even if later attempts fail.
         let mut may_be_done = false;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match propose(command.clone(), left.min(PART_TIMEOUT)).await {
+            match propose(command.clone(), left.min(CHUNK_TIMEOUT)).await {
                 Ok(Outcome::Gathered) => break,
                 Ok(Outcome::Restored { index }) => return Ok(index),
                 Ok(Outcome::Refused(refusal @ Refusal::NotEmpty { .. })) => {
@@ -242,7 +243,7 @@ async fn carry<P: Future<Output = Result<Outcome, ProposeError>>>(
                 }
                 Err(error) => may_be_done |= part == last && matches!(error, ProposeError::Unknown { .. }),
             }
-            if left <= AGAIN_PAUSE {
+            if left <= RETRY_PAUSE {
                 let late = format!("no response to part {part} of {last} in time");
                 return Err(if may_be_done {
                     ManageError::Unknown(late)
@@ -250,8 +251,8 @@ async fn carry<P: Future<Output = Result<Outcome, ProposeError>>>(
                     ManageError::NotDone(late)
                 });
             }
-            // A part that is repeated changes nothing.
-            tokio::time::sleep(AGAIN_PAUSE).await;
+            // Retrying is safe, because restore steps are idempotent.
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
     Err(ManageError::Unknown("the leader did not confirm the last part".to_owned()))
@@ -280,23 +281,23 @@ mod tests {
             made_at_ms: 1,
             index: 9,
             instances: Vec::new(),
-            versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(PART_BYTES))],
+            versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(CHUNK_BYTES))],
             sealed: None,
             checks: Vec::new(),
         }
     }
 
     #[test]
-    fn any_flipped_bit_or_cut_is_found() {
+    fn decoding_detects_bit_flips_and_truncation() {
         let mut small = backup();
         small.versions.pop();
-        let sound = small.encode();
-        assert_eq!(Backup::decode(&sound), Ok(small));
-        for at in 0..sound.len() {
-            let mut damaged = sound.to_vec();
+        let intact = small.encode();
+        assert_eq!(Backup::decode(&intact), Ok(small));
+        for at in 0..intact.len() {
+            let mut damaged = intact.to_vec();
             damaged[at] ^= 0x10;
             assert!(Backup::decode(&damaged).is_err(), "flipped at {at}");
-            assert!(Backup::decode(&sound[..at]).is_err(), "cut at {at}");
+            assert!(Backup::decode(&intact[..at]).is_err(), "cut at {at}");
         }
     }
 
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_text_goes_in_pieces_of_whole_characters() {
+    fn a_large_document_is_split_at_character_boundaries() {
         let steps = backup().steps(false);
         let contents: Vec<_> = steps
             .iter()
@@ -319,12 +320,12 @@ mod tests {
                 _ => None,
             })
             .collect();
-        assert!(contents.len() > 1 && contents.iter().all(|content| content.len() <= PART_BYTES));
+        assert!(contents.len() > 1 && contents.iter().all(|content| content.len() <= CHUNK_BYTES));
         assert_eq!(contents.concat(), *backup().versions[1].content);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_restore_whose_last_part_was_once_not_answered_may_have_been_done() {
+    async fn a_restore_has_an_unknown_outcome_if_its_last_step_ever_timed_out() {
         let last = backup().steps(false).len() as u64 - 1;
         for (unanswered, may_be_done) in [(0, false), (last, true)] {
             let tries = Cell::new(0);
@@ -340,8 +341,8 @@ mod tests {
                     false => Ok(Outcome::Gathered),
                 }
             };
-            let deadline = Instant::now() + 2 * PART_TIMEOUT;
-            let restored = carry(backup().steps(false), deadline, propose).await;
+            let deadline = Instant::now() + 2 * CHUNK_TIMEOUT;
+            let restored = commit_steps(backup().steps(false), deadline, propose).await;
             assert_eq!(matches!(restored, Err(ManageError::Unknown(_))), may_be_done, "{restored:?}");
         }
     }

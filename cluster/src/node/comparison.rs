@@ -57,21 +57,20 @@ enum Verdict {
     Undecided(u64),
 }
 
-/// Compares this node with the others until it has diverged.
+/// The task that periodically compares this node's history with the voters'. It ends when it finds that this
+/// node has diverged.
 pub(crate) struct Comparison<F> {
     node: Arc<Node>,
     /// Stores the log index from which this node may vote.
-    keep_votes_from: F,
+    save_votes_from: F,
     round: usize,
     failures: u32,
     undecided: u32,
 }
 
-// === impl Comparison ===
-
 impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
-    pub(crate) fn new(node: Arc<Node>, keep_votes_from: F) -> Self {
-        Self { node, keep_votes_from, round: 0, failures: 0, undecided: 0 }
+    pub(crate) fn new(node: Arc<Node>, save_votes_from: F) -> Self {
+        Self { node, save_votes_from, round: 0, failures: 0, undecided: 0 }
     }
 
     pub(crate) async fn run(mut self) {
@@ -108,7 +107,7 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
         let grown = grown.filter(|grown| has_grown(&node, grown));
         let electorate = grown.clone().unwrap_or_else(|| roles.membership());
         let voters: Vec<_> = electorate.other_voters(node.id).collect();
-        let leader = roles.leader().filter(|leader| *leader != node.id && node.election.hears_leader());
+        let leader = roles.leader().filter(|leader| *leader != node.id && node.election.has_leader_contact());
         self.round += 1;
         let (id, record) = match leader.and_then(|leader| electorate.nodes.get_key_value(&leader)) {
             Some((id, record)) => (*id, record),
@@ -124,7 +123,7 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
         // The node that has applied less determines the index at which both can be compared.
         let index = reply.index.max(reply.lineage_index);
         let index = if index == 0 { applied } else { index };
-        let own = describe(&node, index);
+        let own = describe_history(&node, index);
         let differs = HASHES.iter().any(|hash| differ(hash(&own), hash(&reply)));
         let is_ahead = reply.follows.is_some() && reply.last_log < applied;
         if !differs && !is_ahead && (refused.is_none() || refused != reply.follows) {
@@ -154,13 +153,14 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
         self.node.unreachable_leader.store(unreachable.unwrap_or(0), Ordering::Release);
     }
 
-    /// The leader has every entry that counts of those that this node acknowledged before it set its state aside. The old log
-    /// may have been longer by days of entries.
+    /// Lowers the log index that this node must reach before it votes to the end of the leader's log. This is
+    /// safe because the leader has every committed entry that this node acknowledged before it discarded its
+    /// state. The discarded log may have been longer by days of entries.
     fn lower_votes_from(&self, leaders_log: u64) {
         if self.node.election.lower_votes_from(leaders_log)
-            && let Err(error) = (self.keep_votes_from)(leaders_log)
+            && let Err(error) = (self.save_votes_from)(leaders_log)
         {
-            tracing::warn!(%error, "after a restart this node will not vote until it hears a leader");
+            tracing::warn!(%error, "cannot save the voting threshold; after a restart this node will not vote until a leader contacts it");
         }
     }
 
@@ -176,7 +176,7 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
     }
 }
 
-/// Answers another node's comparison.
+/// Handles a peer's `Compare` request.
 pub(crate) fn respond(node: &Node, request: v1::CompareRequest) -> v1::CompareReply {
     let record = |voter: v1::Founder| {
         (
@@ -194,7 +194,7 @@ pub(crate) fn respond(node: &Node, request: v1::CompareRequest) -> v1::CompareRe
     if has_grown(node, &reported) {
         *node.grown_cluster.lock() = Some(Arc::new(reported));
     }
-    describe(node, request.index)
+    describe_history(node, request.index)
 }
 
 /// Returns whether `reported` is a later stage of this node's cluster: it has all voters that this node knows, more voters, and
@@ -210,8 +210,8 @@ fn has_grown(node: &Node, reported: &Membership) -> bool {
 }
 
 /// Describes this node's history up to `index`.
-fn describe(node: &Node, index: u64) -> v1::CompareReply {
-    let hashes = [node.replica.held_at(index), node.replica.lineage_at(index), node.replica.checkpoint()];
+fn describe_history(node: &Node, index: u64) -> v1::CompareReply {
+    let hashes = [node.replica.log_hash_at(index), node.replica.lineage_at(index), node.replica.checkpoint()];
     let [entries, lineage, state] = hashes.map(|held| held.unwrap_or(HashAt { index: 0, hash: 0 }));
     v1::CompareReply {
         index: entries.index,
@@ -242,7 +242,7 @@ fn differ(one: HashAt, other: HashAt) -> bool {
     one.hash != 0 && other.hash != 0 && one.index == other.index && one.hash != other.hash
 }
 
-/// Returns how far `nodes` have come, and at least `index`.
+/// Builds the [`Divergence`] at `index`, with the highest log index that any of `nodes` has reported.
 fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &Replies) -> Divergence {
     let reached = nodes.iter().filter_map(|id| replies.get(id)).map(|reply| reply.last_log.max(reply.index));
     Divergence { index, majority_index: reached.max().unwrap_or(index) }
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_counts_only_with_a_majority_that_follows_it_now() {
+    fn a_contradicting_leader_causes_divergence_only_if_a_majority_follows_it() {
         let vote = v1::Vote { term: 9, node: 2, committed: true };
         let reply = |follows, last_log| v1::CompareReply { follows, last_log, ..v1::CompareReply::default() };
         let diverges = |third, refused, applied| {
@@ -327,7 +327,7 @@ mod tests {
         assert!(!diverges(reply(None, 20), Some(vote), 50), "the leader is alone");
         assert!(
             !diverges(reply(Some(v1::Vote { term: 8, ..vote }), 20), Some(vote), 50),
-            "it was followed once"
+            "the third voter follows an earlier term"
         );
     }
 }

@@ -1,8 +1,7 @@
-//! The heartbeats that a node has for the log.
+//! Buffers for instance heartbeats that are not in the log yet.
 //!
-//! Job: a leader keeps those of all nodes for its next tick ([`Inbox`]); every node keeps what it told leaders, in case
-//! one dies before that tick ([`UnloggedHeartbeats`]). Neighbours: `heartbeats` fills both and says what they promise,
-//! `leader` makes the ticks.
+//! The leader collects heartbeats for its next tick in the [`Inbox`]. Every node retains the heartbeats that
+//! it has sent in [`UnloggedHeartbeats`], in case the leader fails before that tick.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,63 +16,67 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{consensus::batch::heartbeat_weight, platform, raft::Roles, state::Heartbeat};
+use crate::{consensus::batch::heartbeat_size, platform, raft::Roles, state::Heartbeat};
 
-/// Instances whose heartbeat waits for the next tick; beyond, whoever passes more on is told to come again.
+/// Maximum number of instances whose heartbeat waits for the next tick. Further heartbeats are refused and
+/// must be retried.
 const INBOX_MAX: usize = 500_000;
 
-/// From one round for heartbeats to the next: what comes meanwhile shares the next one, however many nodes it comes from.
+/// Minimum interval between two leadership confirmations for heartbeats. All heartbeats that arrive in
+/// between share one confirmation.
 const ROUND_PERIOD: Duration = Duration::from_millis(20);
 
-/// Heartbeats that are remembered for the next leader; of more, the oldest are forgotten.
-const TOLD_MAX: usize = 500_000;
+/// Maximum number of heartbeats that are retained for resending. At the limit, the oldest are dropped.
+const RETAINED_MAX: usize = 500_000;
 
-/// Heartbeats that a new leader is told at once.
-const AGAIN_MAX: usize = 10_000;
+/// Maximum number of heartbeats that are resent to a new leader in one call.
+const RESEND_BATCH_MAX: usize = 10_000;
 
 /// The heartbeats that wait for the leader's next tick.
 pub(crate) struct Inbox {
-    /// By chance: a leader that starts again, even in the same term, has another one.
+    /// A random id, by which peers detect that the leader has restarted and lost its inbox, even within one
+    /// term.
     pub(crate) id: u64,
     roles: Roles,
-    waiting: Mutex<Waiting>,
-    /// The last tick that was begun here and is applied, and with it all before.
+    waiting: Mutex<PendingHeartbeats>,
+    /// The sequence number of this node's latest applied tick.
     pub(crate) ticked: watch::Sender<u64>,
-    /// When the last round for heartbeats began or will begin.
+    /// The start time of the latest leadership confirmation for heartbeats, which may be in the future.
     round: Mutex<Instant>,
-    /// The voter that remembered heartbeats last.
-    pub(crate) keeper: AtomicU64,
+    /// The id of the voter that last stored a copy of this node's heartbeats.
+    pub(crate) last_copy_holder: AtomicU64,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingHeartbeats {
     heartbeats: BTreeMap<Arc<str>, LastHeartbeat>,
-    /// How many ticks were begun.
+    /// The number of ticks that this node has begun.
     begun: u64,
 }
 
-/// When a life was heard from.
+/// The latest heartbeat of one registration (`epoch`) of an instance.
 struct LastHeartbeat {
     epoch: u64,
-    heard: Instant,
+    received_at: Instant,
 }
 
-/// The heartbeats of one tick, or of a part of it.
+/// The heartbeats that go into one `Tick` command.
 #[derive(Default)]
-pub(crate) struct Part(BTreeMap<Arc<str>, LastHeartbeat>);
+pub(crate) struct HeartbeatBatch(BTreeMap<Arc<str>, LastHeartbeat>);
 
-/// What leaders were told lately and have not put into the log.
+/// Heartbeats that were sent to a leader and are not known to be committed yet.
 #[derive(Debug, Default)]
 pub(crate) struct UnloggedHeartbeats {
-    lately: Mutex<Lately>,
-    /// Something lies in another inbox than the present leader's.
+    retained: Mutex<RetainedHeartbeats>,
+    /// Notified when heartbeats are recorded for another inbox than the current leader's, so they may need
+    /// resending.
     pub(crate) other_inbox: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Lately {
+struct RetainedHeartbeats {
     heartbeats: VecDeque<UnloggedHeartbeat>,
-    /// Of the leader that was last asked for it.
+    /// The last known id of the leader's inbox.
     inbox: u64,
 }
 
@@ -83,31 +86,27 @@ pub(crate) struct UnloggedHeartbeat {
     ticks: u64,
     id: Arc<str>,
     epoch: u64,
-    heard: Instant,
+    received_at: Instant,
 }
 
-fn aged(id: &Arc<str>, epoch: u64, heard: Instant, now: Instant) -> Heartbeat {
-    // Rounded down: an age that is too large would end the life early.
-    let age_ms = u64::try_from(now.saturating_duration_since(heard).as_millis()).unwrap_or(u64::MAX);
+fn heartbeat_with_age(id: &Arc<str>, epoch: u64, received_at: Instant, now: Instant) -> Heartbeat {
+    // Round down, because an overstated age would expire the instance early.
+    let age_ms = u64::try_from(now.saturating_duration_since(received_at).as_millis()).unwrap_or(u64::MAX);
     Heartbeat { id: id.clone(), epoch, age_ms }
 }
 
-/// When a heartbeat was heard that is so old `now`.
-fn heard(heartbeat: &Heartbeat, now: Instant) -> Instant {
-    // A clock that began less than that ago: as old as can be told.
+/// Returns the time at which a heartbeat was received, computed from its age at `now`.
+fn received_at(heartbeat: &Heartbeat, now: Instant) -> Instant {
+    // Fall back to `now` if the age reaches back beyond the range of the monotonic clock.
     now.checked_sub(Duration::from_millis(heartbeat.age_ms)).unwrap_or(now)
 }
 
-// === impl UnloggedHeartbeat ===
-
 impl UnloggedHeartbeat {
-    /// As old as it is `now`.
-    pub(crate) fn again(&self, now: Instant) -> Heartbeat {
-        aged(&self.id, self.epoch, self.heard, now)
+    /// Returns the heartbeat for resending, with its age at `now`.
+    pub(crate) fn to_heartbeat(&self, now: Instant) -> Heartbeat {
+        heartbeat_with_age(&self.id, self.epoch, self.received_at, now)
     }
 }
-
-// === impl Inbox ===
 
 impl Inbox {
     pub(crate) fn new(roles: Roles) -> Self {
@@ -117,11 +116,12 @@ impl Inbox {
             waiting: Mutex::default(),
             ticked: watch::Sender::new(0),
             round: Mutex::new(Instant::now()),
-            keeper: AtomicU64::new(0),
+            last_copy_holder: AtomicU64::new(0),
         }
     }
 
-    /// Takes in heartbeats as old as they say. Of one instance the newest counts. Returns how many ticks were begun.
+    /// Buffers heartbeats, keeping only the newest of each instance. Returns the number of ticks begun so
+    /// far.
     pub(crate) fn put(&self, heartbeats: &[Heartbeat], now: Instant) -> Result<u64, String> {
         if self.roles.leading().is_none() {
             return Err("this node is not the leader".to_owned());
@@ -131,47 +131,49 @@ impl Inbox {
             return Err("too many heartbeats are waiting".to_owned());
         }
         for heartbeat in heartbeats {
-            let newest = LastHeartbeat { epoch: heartbeat.epoch, heard: heard(heartbeat, now) };
+            let newest = LastHeartbeat { epoch: heartbeat.epoch, received_at: received_at(heartbeat, now) };
             keep_newest(&mut waiting.heartbeats, heartbeat.id.clone(), newest);
         }
         Ok(waiting.begun)
     }
 
-    /// Begins a tick: whatever is taken in from now on may come too late for it. Returns its number.
+    /// Begins a tick and returns its sequence number. Heartbeats that arrive from now on may miss this tick.
     pub(crate) fn begin_tick(&self) -> u64 {
         let mut waiting = self.waiting.lock();
         waiting.begun += 1;
         waiting.begun
     }
 
-    /// Takes out all, or as many as fit into `bytes_max`, at least one; also whether that is all.
-    pub(crate) fn take(&self, bytes_max: usize) -> (Part, bool) {
+    /// Removes as many heartbeats as fit into `bytes_max`, but at least one. Also returns whether the inbox
+    /// is now empty.
+    pub(crate) fn take(&self, bytes_max: usize) -> (HeartbeatBatch, bool) {
         let mut waiting = self.waiting.lock();
         let rest = split_off_rest(&mut waiting.heartbeats, bytes_max);
         let is_all = rest.is_empty();
-        (Part(mem::replace(&mut waiting.heartbeats, rest)), is_all)
+        (HeartbeatBatch(mem::replace(&mut waiting.heartbeats, rest)), is_all)
     }
 
-    /// A part was not agreed on: its heartbeats wait for the next tick, unless newer ones came.
-    pub(crate) fn put_back(&self, part: Part) {
+    /// Returns the heartbeats of a failed proposal to the inbox, unless newer ones have arrived.
+    pub(crate) fn put_back(&self, batch: HeartbeatBatch) {
         let mut waiting = self.waiting.lock();
-        for (id, heartbeat) in part.0 {
+        for (id, heartbeat) in batch.0 {
             keep_newest(&mut waiting.heartbeats, id, heartbeat);
         }
     }
 
-    /// All parts of this tick are applied, so all ticks before are, too, or never will be.
-    pub(crate) fn note_ticked(&self, number: u64) {
+    /// Records that tick `number` is fully applied. Every earlier tick is then applied too, or never will be.
+    pub(crate) fn mark_tick_applied(&self, number: u64) {
         self.ticked.send_replace(number);
     }
 
-    /// Returns once this tick, or a later one, is applied.
+    /// Waits until tick `number` or a later tick is applied.
     pub(crate) async fn ticked(&self, number: u64) {
-        // The other end is this inbox's own.
+        // The wait cannot fail, because `self` holds the sender.
         let _ = self.ticked.subscribe().wait_for(|ticked| *ticked >= number).await;
     }
 
-    /// When the next round for heartbeats begins: at once, unless there was one just now.
+    /// Schedules the next leadership confirmation and returns its start time, which is now unless one began
+    /// within [`ROUND_PERIOD`].
     pub(crate) fn next_round(&self) -> Instant {
         let mut round = self.round.lock();
         let now = Instant::now();
@@ -182,14 +184,14 @@ impl Inbox {
     }
 }
 
-/// Leaves in `heartbeats` what fits one tick of `bytes_max`, at least one, and returns the others.
+/// Splits off and returns the heartbeats that do not fit into `bytes_max`. At least one heartbeat remains.
 fn split_off_rest(
     heartbeats: &mut BTreeMap<Arc<str>, LastHeartbeat>,
     bytes_max: usize,
 ) -> BTreeMap<Arc<str>, LastHeartbeat> {
     let mut bytes = 0;
     let first_too_many = heartbeats.keys().enumerate().find(|(at, id)| {
-        bytes += heartbeat_weight(id);
+        bytes += heartbeat_size(id);
         *at > 0 && bytes > bytes_max
     });
     match first_too_many.map(|(_, id)| id.clone()) {
@@ -199,69 +201,77 @@ fn split_off_rest(
 }
 
 fn keep_newest(heartbeats: &mut BTreeMap<Arc<str>, LastHeartbeat>, id: Arc<str>, heartbeat: LastHeartbeat) {
-    let newest =
-        heartbeats.get(&id).is_none_or(|kept| (kept.epoch, kept.heard) < (heartbeat.epoch, heartbeat.heard));
+    let newest = heartbeats
+        .get(&id)
+        .is_none_or(|kept| (kept.epoch, kept.received_at) < (heartbeat.epoch, heartbeat.received_at));
     if newest {
         heartbeats.insert(id, heartbeat);
     }
 }
 
-// === impl Part ===
-
-impl Part {
-    /// The heartbeats, as old as they are now.
+impl HeartbeatBatch {
+    /// Returns the heartbeats with their current ages.
     pub(crate) fn heartbeats(&self) -> Vec<Heartbeat> {
         let now = Instant::now();
-        self.0.iter().map(|(id, heartbeat)| aged(id, heartbeat.epoch, heartbeat.heard, now)).collect()
+        self.0
+            .iter()
+            .map(|(id, heartbeat)| heartbeat_with_age(id, heartbeat.epoch, heartbeat.received_at, now))
+            .collect()
     }
 }
 
-// === impl UnloggedHeartbeats ===
-
 impl UnloggedHeartbeats {
-    /// Remembers what an inbox took when so many ticks had been begun there, and forgets what it took before the
-    /// last but one of the `ticked`, which are applied. What lies in a lost inbox stays until it is told again.
-    pub(crate) fn note(&self, inbox: u64, ticks: u64, ticked: u64, heartbeats: Vec<Heartbeat>, now: Instant) {
-        let mut lately = self.lately.lock();
-        if inbox != lately.inbox {
+    /// Retains heartbeats that `inbox` accepted after it had begun `ticks` ticks, and drops those that its
+    /// `ticked` applied ticks have committed. Heartbeats of a previous leader's inbox stay until they are
+    /// resent.
+    pub(crate) fn record(
+        &self,
+        inbox: u64,
+        ticks: u64,
+        ticked: u64,
+        heartbeats: Vec<Heartbeat>,
+        now: Instant,
+    ) {
+        let mut retained = self.retained.lock();
+        if inbox != retained.inbox {
             self.other_inbox.notify_one();
         }
-        lately.heartbeats.extend(heartbeats.into_iter().map(|heartbeat| {
-            let heard = heard(&heartbeat, now);
-            UnloggedHeartbeat { inbox, ticks, id: heartbeat.id, epoch: heartbeat.epoch, heard }
+        retained.heartbeats.extend(heartbeats.into_iter().map(|heartbeat| {
+            let received_at = received_at(&heartbeat, now);
+            UnloggedHeartbeat { inbox, ticks, id: heartbeat.id, epoch: heartbeat.epoch, received_at }
         }));
-        while let Some(oldest) = lately.heartbeats.front() {
+        while let Some(oldest) = retained.heartbeats.front() {
             let is_in_log = oldest.inbox == inbox && oldest.ticks < ticked;
-            if lately.heartbeats.len() <= TOLD_MAX && !is_in_log {
+            if retained.heartbeats.len() <= RETAINED_MAX && !is_in_log {
                 break;
             }
-            lately.heartbeats.pop_front();
+            retained.heartbeats.pop_front();
         }
     }
 
-    pub(crate) fn note_inbox(&self, inbox: u64) {
-        self.lately.lock().inbox = inbox;
+    pub(crate) fn set_leader_inbox(&self, inbox: u64) {
+        self.retained.lock().inbox = inbox;
     }
 
-    /// Takes out the oldest that other inboxes than `inbox` took.
+    /// Removes and returns the oldest heartbeats that were sent to any inbox other than `inbox`.
     pub(crate) fn take_lost(&self, inbox: u64) -> Vec<UnloggedHeartbeat> {
-        let mut lately = self.lately.lock();
-        let (mut lost, mut kept) = (Vec::new(), VecDeque::with_capacity(lately.heartbeats.len()));
-        for heartbeat in lately.heartbeats.drain(..) {
-            if heartbeat.inbox != inbox && lost.len() < AGAIN_MAX {
+        let mut retained = self.retained.lock();
+        let (mut lost, mut kept) = (Vec::new(), VecDeque::with_capacity(retained.heartbeats.len()));
+        for heartbeat in retained.heartbeats.drain(..) {
+            if heartbeat.inbox != inbox && lost.len() < RESEND_BATCH_MAX {
                 lost.push(heartbeat);
             } else {
                 kept.push_back(heartbeat);
             }
         }
-        lately.heartbeats = kept;
+        retained.heartbeats = kept;
         lost
     }
 
     pub(crate) fn put_back(&self, lost: Vec<UnloggedHeartbeat>) {
-        let mut lately = self.lately.lock();
+        let mut retained = self.retained.lock();
         for heartbeat in lost.into_iter().rev() {
-            lately.heartbeats.push_front(heartbeat);
+            retained.heartbeats.push_front(heartbeat);
         }
     }
 }
@@ -270,9 +280,9 @@ impl UnloggedHeartbeats {
 mod tests {
     use super::*;
 
-    fn note(unlogged: &UnloggedHeartbeats, inbox: u64, ticks: u64, ids: &[&str], now: Instant) {
+    fn record(unlogged: &UnloggedHeartbeats, inbox: u64, ticks: u64, ids: &[&str], now: Instant) {
         let heartbeat = |id: &&str| Heartbeat { id: (*id).into(), epoch: 1, age_ms: 10 };
-        unlogged.note(inbox, ticks, ticks, ids.iter().map(heartbeat).collect(), now);
+        unlogged.record(inbox, ticks, ticks, ids.iter().map(heartbeat).collect(), now);
     }
 
     fn ids(heartbeats: &[UnloggedHeartbeat]) -> Vec<&str> {
@@ -280,39 +290,39 @@ mod tests {
     }
 
     #[test]
-    fn what_a_lost_inbox_took_is_told_again_with_its_age() {
+    fn heartbeats_sent_to_a_previous_leader_are_resent_with_their_current_age() {
         let unlogged = UnloggedHeartbeats::default();
         let start = Instant::now();
-        note(&unlogged, 7, 0, &["a"], start);
-        note(&unlogged, 8, 0, &["b"], start);
-        // However long the election took, and however many ticks there were since.
-        note(&unlogged, 8, 50, &["c"], start);
+        record(&unlogged, 7, 0, &["a"], start);
+        record(&unlogged, 8, 0, &["b"], start);
+        // Ticks of the new leader must not drop the heartbeats that were sent to the old leader.
+        record(&unlogged, 8, 50, &["c"], start);
         let lost = unlogged.take_lost(8);
         assert_eq!(ids(&lost), ["a"]);
-        let again = lost[0].again(start + Duration::from_millis(2500));
-        assert_eq!(again.age_ms, 2510);
+        let resent = lost[0].to_heartbeat(start + Duration::from_millis(2500));
+        assert_eq!(resent.age_ms, 2510);
         assert!(unlogged.take_lost(8).is_empty());
         unlogged.put_back(lost);
-        assert_eq!(ids(&unlogged.take_lost(8)), ["a"], "it was not told yet");
+        assert_eq!(ids(&unlogged.take_lost(8)), ["a"], "the heartbeat was not resent yet");
     }
 
     #[test]
     fn a_heartbeat_is_forgotten_once_the_tick_after_it_is_applied() {
         let unlogged = UnloggedHeartbeats::default();
         let now = Instant::now();
-        note(&unlogged, 7, 3, &["a"], now);
-        note(&unlogged, 7, 3, &["b"], now);
-        assert_eq!(unlogged.lately.lock().heartbeats.len(), 2, "the fourth tick carries them");
-        note(&unlogged, 7, 4, &["c"], now);
+        record(&unlogged, 7, 3, &["a"], now);
+        record(&unlogged, 7, 3, &["b"], now);
+        assert_eq!(unlogged.retained.lock().heartbeats.len(), 2, "the fourth tick carries them");
+        record(&unlogged, 7, 4, &["c"], now);
         assert_eq!(ids(&unlogged.take_lost(0)), ["c"]);
     }
 
     #[tokio::test]
-    async fn what_was_noted_of_another_inbox_than_the_present_one_is_news() {
+    async fn a_late_acknowledgement_from_a_previous_leader_triggers_a_resend() {
         let unlogged = UnloggedHeartbeats::default();
-        unlogged.note_inbox(8);
-        // Its response came late: the next leader was told of all else already.
-        note(&unlogged, 7, 0, &["a"], Instant::now());
+        unlogged.set_leader_inbox(8);
+        // The old leader's response arrives late, after the other heartbeats were already resent.
+        record(&unlogged, 7, 0, &["a"], Instant::now());
         unlogged.other_inbox.notified().await;
     }
 }

@@ -1,10 +1,9 @@
-//! What only the leader does: it ticks the log clock and tidies the membership.
+//! The leader's periodic work: advancing the replicated clock and maintaining the membership.
 //!
-//! Job: about once a second propose a tick with the heartbeats that arrived at any node since and the leases of budgets
-//! that nodes requested; see that every founder is admitted, that a change of voters which a dead leader began is
-//! finished, and that temporary nodes which are gone are no members any more. Invariants: all of it is proposed, nothing is done; a node that was deposed meanwhile proposes in vain.
-//! Neighbours: `inbox` has the heartbeats, `batch` fills in the time, `state::clock` says why a late tick is harmless
-//! and an early one cannot be.
+//! About once a second, the leader proposes a tick with the buffered heartbeats and the requested budget
+//! leases. It also records the ids of the initial members, completes membership changes that a previous
+//! leader began, and removes unresponsive temporary nodes. Everything goes through the log, so a deposed
+//! leader changes nothing. `state::clock` explains why a late tick is harmless.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -20,38 +19,36 @@ use crate::{
     storage::Identity,
 };
 
-/// How often a leader that no majority hears looks whether one does again.
-const SILENCE_PERIOD: Duration = Duration::from_millis(50);
+/// The interval at which a leader without a quorum checks whether it has regained one.
+const QUORUM_POLL_PERIOD: Duration = Duration::from_millis(50);
 
-/// A tick that is not agreed on by then is given up; the next one carries its time and its heartbeats.
+/// Timeout for committing a tick. After a timeout, the next tick carries the elapsed time and the heartbeats.
 const TICK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Heartbeats of one tick: well within a command.
+/// Maximum size of the heartbeats in one `Tick` command, well below the size limit of a command.
 const TICK_BYTES_MAX: usize = 768 << 10;
 
-/// Instances that expired at one tick and have a line in the log each; of more it has the number.
-const EXPIRED_TOLD_MAX: usize = 20;
+/// Maximum number of expired instances that are logged individually per tick. The rest are logged as a count.
+const EXPIRY_LOG_LINES_MAX: usize = 20;
 
-/// The changes since the first tick of a term.
+/// A term, and a subscription to the state changes since that term's first tick.
 type TermChanges = Option<(u64, Receiver<Arc<[Change]>>)>;
 
-/// The leader's duties; idle on every other node.
-pub(crate) struct Duties {
+/// The task that commits ticks and maintains the membership. It is idle unless this node is the leader.
+pub(crate) struct LeaderDuties {
     group: Group,
     replica: Arc<Replica>,
     proposer: Proposer,
     inbox: Arc<Inbox>,
     asks: Arc<Asks>,
     admission: Arc<Admission>,
-    /// The services that were reported to expire over several ticks.
+    /// The services for which a gradual mass expiry is in progress and has been logged.
     spread: Mutex<BTreeSet<Arc<str>>>,
-    /// How long a temporary node may be silent.
+    /// How long a temporary node may be unresponsive before it is removed.
     silence_max: Duration,
 }
 
-// === impl Duties ===
-
-impl Duties {
+impl LeaderDuties {
     pub(crate) fn new(
         group: Group,
         replica: Arc<Replica>,
@@ -68,31 +65,33 @@ impl Duties {
         self.group.latency().extend(TICK_TIMEOUT)
     }
 
-    /// Ends with the core.
+    /// Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut roles = self.group.core.roles();
         let mut changes = None;
         loop {
             if let Some(term) = roles.leading() {
                 tracing::info!(term, "this node is the leader");
-                // What is left in the inbox then stays: it may lead again, and an old heartbeat does no harm.
+                // The inbox is not cleared afterwards, because this node may lead again and an old heartbeat
+                // is harmless.
                 self.lead(term, &mut roles, &mut changes).await;
             }
             if !roles.is_leader() {
-                // They are kept for as long as somebody may ask for them.
+                // Drop the subscription, because the channel retains changes as long as a receiver has not
+                // read them.
                 changes = None;
             }
             if roles.leading().is_none() {
                 tokio::select! {
                     changed = roles.changed() => if !changed { return },
-                    // A majority that hears this node again is no change of roles.
-                    () = tokio::time::sleep(SILENCE_PERIOD), if roles.is_leader() => {}
+                    // Poll, because `Roles::changed` does not signal a regained quorum.
+                    () = tokio::time::sleep(QUORUM_POLL_PERIOD), if roles.is_leader() => {}
                 }
             }
         }
     }
 
-    /// Returns when another term began.
+    /// Does the leader's periodic work until `term` ends or the quorum is lost.
     async fn lead(&self, term: u64, roles: &mut Roles, changes: &mut TermChanges) {
         let mut is_first = true;
         let mut ticks = tokio::time::interval(TICK_PERIOD);
@@ -106,30 +105,30 @@ impl Duties {
                             ticks.reset_after(TICK_PERIOD + 4 * self.group.latency().round_trip());
                         }
                         self.report_expired(term, changes);
-                        self.retire_silent(roles).await;
+                        self.retire_unresponsive(roles).await;
                     }
-                    self.admit_founders(roles).await;
-                    self.finish_change(roles).await;
+                    self.admit_initial_members(roles).await;
+                    self.finish_voter_change(roles).await;
                     self.finish_removals(roles).await;
                 }
-                () = self.asks.news() => self.lease().await,
+                () = self.asks.news() => self.grant_leases().await,
                 true = roles.changed() => {}
             }
         }
     }
 
-    /// Leases that somebody lacks now, between two ticks.
-    async fn lease(&self) {
+    /// Grants urgent budget leases without waiting for the next tick.
+    async fn grant_leases(&self) {
         let grants = self.asks.grants(&self.replica, false);
         if !grants.is_empty() {
-            // In vain, or unknown: whoever asked asks again.
+            // Ignore a failure or a timeout, because a node that gets no lease repeats its request.
             let _ = self.proposer.propose_as_leader(vec![Command::Lease(grants)], self.timeout()).await;
         }
     }
 
-    /// All heartbeats, in as many ticks as they need. Only the last one carries time: an earlier one would let those
-    /// expire whose heartbeats are in a later one. Heartbeats that come meanwhile are in the last one, too. Whether
-    /// they were agreed on.
+    /// Commits all buffered heartbeats in as many `Tick` commands as needed, and returns whether that
+    /// succeeded. Only the last command advances the clock, because otherwise instances whose heartbeats are
+    /// in a later command could expire.
     async fn tick(&self) -> bool {
         let number = self.inbox.begin_tick();
         loop {
@@ -141,7 +140,8 @@ impl Duties {
                 commands.push(Command::Lease(grants));
             }
             if let Err(error) = self.proposer.propose_as_leader(commands, self.timeout()).await {
-                // Whoever leads next is told of its heartbeats by those who remember them.
+                // A deposed leader need not warn, because the nodes with copies resend the heartbeats to the
+                // next leader.
                 if self.group.core.roles().leading().is_some() {
                     tracing::warn!(%error, "heartbeats could not be committed: retrying");
                 }
@@ -149,15 +149,15 @@ impl Duties {
                 return false;
             }
             if is_last {
-                self.inbox.note_ticked(number);
-                self.report_spread();
+                self.inbox.mark_tick_applied(number);
+                self.report_mass_expiry();
                 return true;
             }
         }
     }
 
-    /// Says who expired since the last tick. The first one of a term carries no time: what was applied until then is
-    /// the past, which a leader before this one has told.
+    /// Logs the instances that expired since the last tick. The first call in a term only subscribes, because
+    /// the previous leader has logged earlier expiries and the first tick does not advance the clock.
     fn report_expired(&self, term: u64, changes: &mut TermChanges) {
         let Some((_, changes)) = changes.as_mut().filter(|(of, _)| *of == term) else {
             *changes = Some((term, self.replica.changes()));
@@ -173,32 +173,34 @@ impl Duties {
             for change in &*applied {
                 let ChangeKind::Expired(instance) = &change.kind else { continue };
                 count += 1;
-                if count <= EXPIRED_TOLD_MAX {
+                if count <= EXPIRY_LOG_LINES_MAX {
                     let (id, service, address) = (&*instance.id, &*instance.name, &*instance.address);
                     tracing::info!(id, service, address, "an instance expired: no heartbeat came in time");
                 }
             }
         }
-        if count > EXPIRED_TOLD_MAX {
-            tracing::info!(more = count - EXPIRED_TOLD_MAX, "further instances expired");
+        if count > EXPIRY_LOG_LINES_MAX {
+            tracing::info!(more = count - EXPIRY_LOG_LINES_MAX, "further instances expired");
         }
     }
 
-    /// Says when most of a service begins and ends to expire.
-    fn report_spread(&self) {
+    /// Logs the start and the end of a mass expiry, in which most instances of a service have missed their
+    /// heartbeats.
+    fn report_mass_expiry(&self) {
         let now: BTreeSet<Arc<str>> = self.replica.read(|state| state.registry().spread().cloned().collect());
-        let mut told = self.spread.lock();
-        for service in now.difference(&told) {
+        let mut logged = self.spread.lock();
+        for service in now.difference(&logged) {
             tracing::warn!(%service, "more than half of a service's instances missed their heartbeats: they expire over {SPREAD_TICKS} s, except those that send one meanwhile");
         }
-        for service in told.difference(&now) {
+        for service in logged.difference(&now) {
             tracing::info!(%service, "no more instances of the service are due to expire");
         }
-        *told = now;
+        *logged = now;
     }
 
-    /// The first members were not admitted by anybody: their ids are noted as used now.
-    async fn admit_founders(&self, roles: &Roles) {
+    /// Records the initial members' ids as used in the replicated state, because those members never went
+    /// through a join.
+    async fn admit_initial_members(&self, roles: &Roles) {
         let missing: Vec<_> = self.replica.read(|state| {
             let admitted = |incarnation| state.members().by_incarnation(incarnation).is_some();
             let membership = roles.membership();
@@ -217,44 +219,47 @@ impl Duties {
                 Command::AdmitNode(NewNode { name: node.name, incarnation: node.incarnation, id: Some(id) })
             })
             .collect();
-        // Tried again at the next tick.
+        // A failed proposal is retried at the next tick.
         let _ = self.proposer.propose_as_leader(commands, self.timeout()).await;
     }
 
-    /// Removes temporary nodes that have taken nothing of the log for too long.
-    async fn retire_silent(&self, roles: &Roles) {
+    /// Removes temporary nodes that have been unresponsive for too long.
+    async fn retire_unresponsive(&self, roles: &Roles) {
         let membership = roles.membership();
         for (id, node) in &membership.nodes {
             let is_temporary = Identity::is_temporary(node.incarnation) && !membership.is_voter(*id);
             if is_temporary && self.group.core.liveness().silence_of(*id) >= self.silence_max {
-                tracing::info!(node = id, silent_for = ?self.silence_max, "a temporary node is gone: it is removed");
-                // Tried again at the next tick.
+                tracing::info!(node = id, silent_for = ?self.silence_max, "removing an unresponsive temporary node");
+                // A failed proposal is retried at the next tick.
                 let retire = vec![Command::RetireNode { node: *id }];
                 let _ = self.proposer.propose_as_leader(retire, self.timeout()).await;
             }
         }
     }
 
-    /// A removal is decided before it is carried out: a leader may have died in between.
+    /// Removes retired nodes from the Raft membership. A previous leader may have failed between committing a
+    /// removal and completing it.
     async fn finish_removals(&self, roles: &Roles) {
         let membership = roles.membership();
         let retired: BTreeSet<_> = self.replica.read(|state| state.members().retired().collect());
         let left: BTreeSet<_> = membership.nodes.keys().copied().filter(|id| retired.contains(id)).collect();
-        // Itself it cannot take out: an operator's removal hands over first.
+        // The leader cannot remove itself. An operator's removal transfers the leadership first.
         if !left.is_empty()
             && !left.contains(&self.group.core.id())
-            && let Some(_one_at_a_time) = self.admission.claim()
+            && let Some(_one_at_a_time) = self.admission.try_lock_membership()
         {
-            let _ = tokio::time::timeout(self.timeout(), self.admission.take_out(left, &membership)).await;
+            let _ =
+                tokio::time::timeout(self.timeout(), self.admission.remove_members(left, &membership)).await;
         }
     }
 
-    /// A leader that died between the two steps of a change of voters left two sets of them.
-    async fn finish_change(&self, roles: &Roles) {
+    /// Completes a joint-consensus change of voters that a failed leader left unfinished.
+    async fn finish_voter_change(&self, roles: &Roles) {
         let membership = roles.membership();
-        // A change that still holds the claim completes itself, and may want to keep the former voters as learners.
+        // Leave a change alone while it holds the membership lock, because it completes itself and may keep
+        // former voters as learners.
         if let [_, wanted] = membership.voters.as_slice()
-            && let Some(_one_at_a_time) = self.admission.claim()
+            && let Some(_one_at_a_time) = self.admission.try_lock_membership()
         {
             // Without a majority the change would never end, and would block the ticks.
             let _ = tokio::time::timeout(self.timeout(), self.group.core.change_voters(wanted.clone())).await;

@@ -1,13 +1,13 @@
-//! Leases of cluster-wide budgets, from a node's question to what it may spend.
+//! A node's side of the leases that divide cluster-wide rate limits (budgets).
 //!
-//! Job: [`Leases`] is a node's own end: it tells the leader what the node has use for, and reads from the node's own
-//! replica what it has; [`Questions`] is the part of it that needs no network. A question has no response of its own: the
-//! reply is in the log, or there is none. Neighbours: `asks` has the leader's end, `state::budget` grants.
+//! [`Leases`] sends the node's demand to the leader, and reads the granted shares from the local replica. A
+//! request has no direct response, because grants arrive through the log. [`Questions`] is the bookkeeping,
+//! which needs no network.
 //!
-//! Invariants:
-//! - A lease is counted from before its question left, so it ends here before it ends in the state.
-//! - Whoever asks has put into force what it was told last ([`Questions::held`]): its question says so, and the state
-//!   gives the difference to others then.
+//! - A node measures a lease from before it sent the request, so the lease expires on the node before it
+//!   expires in the replicated state.
+//! - A node must enforce its latest grant ([`Questions::held`]) before it sends another request. That request
+//!   acknowledges the grant, and any released share can then go to other nodes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,76 +27,76 @@ use crate::{
     state::{ANY_BUDGET, ANY_BUDGET_SINCE, LEASE, NodeId, State, floor, places},
 };
 
-/// Questions whose response may yet come; a lease is over before there are more.
-const ASKED_MAX: usize = 256;
+/// Maximum number of outstanding lease requests that are tracked. A lease for an older request would already
+/// have expired.
+const TRACKED_REQUESTS_MAX: usize = 256;
 
-/// How long a question may take to the leader. The next one follows soon.
-const ASK_TIMEOUT: Duration = Duration::from_millis(150);
+/// Timeout for sending a lease request. It is short, because the next request follows soon.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// What a node may spend of every budget.
+/// A node's current shares of all cluster-wide budgets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// Of the budgets that it has by name, and of any other.
+    /// The node's share of each named budget. `any` is its share of every other budget.
     parts: BTreeMap<Arc<str>, u32>,
     any: u32,
-    /// Whether a question has to name idle budgets, too: the cluster's format has no lease of all of them at once.
+    /// Whether lease requests must also list idle budgets, because the cluster's format has no wildcard
+    /// lease.
     pub needs_all_names: bool,
-    /// When the parts end; none: they have, or there were none yet.
+    /// The time at which the lease expires, or `None` if this process has no lease.
     pub until: Option<Instant>,
-    /// The part that is the node's own whatever happens.
+    /// The share of each budget that the node may use even without a lease.
     pub floor: u32,
-    /// How many floors there may be.
+    /// The number of nodes for which a guaranteed share (`floor`) is reserved.
     pub places: u32,
 }
 
-/// This node's leases.
+/// A handle for requesting and reading this node's budget leases.
 pub struct Leases {
     node: watch::Receiver<Arc<Node>>,
-    questions: Questions,
+    tracker: Questions,
     /// No lease is requested before this time.
     requests_from: Instant,
 }
 
-/// What a node has asked, and what it may spend by what came of it.
+/// Tracks a node's lease requests, and matches them with the grants in the replicated state.
 #[derive(Debug, Clone)]
 pub struct Questions {
     node: NodeId,
-    /// How many grants it has seen.
+    /// The number of grants that this node has seen.
     turn: u64,
-    takes_any: bool,
-    /// The number of the last question.
+    supports_wildcard: bool,
+    /// The sequence number of the latest request.
     last: u64,
-    /// Its questions, and when it asked them.
-    asked: VecDeque<(u64, Instant)>,
+    /// The sequence numbers and send times of the recent requests.
+    sent: VecDeque<(u64, Instant)>,
 }
 
-// === impl Lease ===
-
 impl Lease {
-    /// Its part of [`WHOLE`](crate::state::WHOLE), beside the floor.
+    /// Returns the leased share of `budget` as a fraction of [`WHOLE`](crate::state::WHOLE), not including
+    /// the guaranteed `floor`.
     #[must_use]
     pub fn part(&self, budget: &str) -> u32 {
         self.parts.get(budget).copied().unwrap_or(self.any)
     }
 }
 
-// === impl Leases ===
-
 impl Leases {
     pub(crate) fn new(node: watch::Receiver<Arc<Node>>) -> Self {
         let id = node.borrow().id;
-        let questions = Questions::new(id, u64::from(platform::random::<u32>()) << 16);
-        Self { node, questions, requests_from: now() }
+        let tracker = Questions::new(id, u64::from(platform::random::<u32>()) << 16);
+        Self { node, tracker, requests_from: now() }
     }
 
-    /// What this node may spend now. The caller puts it into force before it asks again.
+    /// Returns this node's current lease. The caller must enforce it before sending the next request.
     pub fn held(&mut self) -> Lease {
         let node = self.node.borrow().clone();
-        node.replica.read(|state| self.questions.held(state))
+        node.replica.read(|state| self.tracker.held(state))
     }
 
-    /// Tells the leader of what this node has use for, by budget as parts of the whole, and what it holds beyond its
-    /// leases. Takes no longer than a moment; what comes of it shows in the state.
+    /// Sends a lease request to the leader, with a short timeout. `wanted` is this node's demand for each
+    /// budget, and `held` is the share that it still occupies beyond its lease. The grant arrives through the
+    /// replicated state.
     pub async fn ask(&mut self, wanted: BTreeMap<Arc<str>, u32>, held: BTreeMap<Arc<str>, u32>, weight: u32) {
         let node = self.node.borrow().clone();
         // A node at a new address may be a clone. Its request would declare the original's lease ended, so it waits for that end.
@@ -106,7 +106,7 @@ impl Leases {
         if now() < self.requests_from {
             return;
         }
-        let ask = Ask { held, ..self.questions.ask(wanted, weight, now()) };
+        let ask = Ask { held, ..self.tracker.ask(wanted, weight, now()) };
         let link = match node.group.leader() {
             Leader::Here { .. } => return node.asks.put(node.id, ask),
             Leader::There(link) => link,
@@ -116,24 +116,25 @@ impl Leases {
         let (wanted, held) = (messages(wanted), messages(held));
         let request = v1::LeaseRequest { node: node.id, turn, number, weight, wanted, held };
         let mut client = link.client();
-        let timeout = ASK_TIMEOUT + node.group.latency().round_trip_to(link.id());
+        let timeout = REQUEST_TIMEOUT + node.group.latency().round_trip_to(link.id());
         let call = client.lease(link.request(request, Some(timeout)));
         if let Ok(Err(status)) = tokio::time::timeout(timeout, call).await {
             tracing::debug!(leader = link.id(), %status, "the leader did not receive this node's request for leases");
         }
     }
 
-    /// Returns once the state has other leases for this node than [`Self::held`] said. Cancelled by dropping it.
+    /// Waits until the state has a newer grant than the last call of [`Self::held`] returned. Dropping the
+    /// future cancels the wait.
     pub async fn changed(&self) {
         let mut next = self.node.clone();
         let node = next.borrow_and_update().clone();
         let mut applied = node.replica.applied();
         let turn = || node.replica.read(|state| state.budgets().turn(node.id));
         tokio::select! {
-            waited = applied.wait_for(|_| turn() != self.questions.turn) => if waited.is_ok() { return },
+            waited = applied.wait_for(|_| turn() != self.tracker.turn) => if waited.is_ok() { return },
             Ok(()) = next.changed() => return,
         }
-        // The node is stopping: nothing changes any more.
+        // The node is stopping, so no further grant will arrive.
         std::future::pending::<()>().await;
     }
 }
@@ -147,27 +148,27 @@ fn messages(parts: BTreeMap<Arc<str>, u32>) -> Vec<v1::Want> {
     parts.into_iter().map(|(budget, part)| v1::Want { budget: budget.to_string(), part }).collect()
 }
 
-// === impl Questions ===
-
 impl Questions {
-    /// `first`: by chance, so that a process does not take for its own what the one before had asked for.
+    /// Creates the tracker for `node`. The initial sequence number `first` should be random, so that a
+    /// restarted process does not mistake its predecessor's grant for its own.
     #[must_use]
     pub fn new(node: NodeId, first: u64) -> Self {
-        Self { node, turn: 0, takes_any: false, last: first, asked: VecDeque::new() }
+        Self { node, turn: 0, supports_wildcard: false, last: first, sent: VecDeque::new() }
     }
 
-    /// What the node may spend by its replica of the state. It puts that into force before it asks again.
+    /// Returns the node's current lease according to `state`. The caller must enforce it before creating the
+    /// next request.
     pub fn held(&mut self, state: &State) -> Lease {
         let (mut holding, spenders) = (state.budgets().holding(self.node), state.spenders(self.node));
-        (self.turn, self.takes_any) = (holding.turn, state.format() >= ANY_BUDGET_SINCE);
-        // What the process before this one asked is not among them.
-        let answered = self.asked.iter().position(|(number, _)| *number == holding.ask);
-        let until = answered.map(|place| {
-            self.asked.drain(..place);
-            let from = if bugs::is("lease-from-answer") { now() } else { self.asked[0].1 };
+        (self.turn, self.supports_wildcard) = (holding.turn, state.format() >= ANY_BUDGET_SINCE);
+        // A grant from before a restart matches no tracked request, and so yields no lease.
+        let answered = self.sent.iter().position(|(number, _)| *number == holding.ask);
+        let until = answered.map(|index| {
+            self.sent.drain(..index);
+            let from = if bugs::is("lease-from-answer") { now() } else { self.sent[0].1 };
             from + LEASE
         });
-        let (any, needs_all_names) = (holding.parts.remove(ANY_BUDGET).unwrap_or(0), !self.takes_any);
+        let (any, needs_all_names) = (holding.parts.remove(ANY_BUDGET).unwrap_or(0), !self.supports_wildcard);
         Lease {
             parts: holding.parts,
             any,
@@ -178,16 +179,16 @@ impl Questions {
         }
     }
 
-    /// The next question.
+    /// Creates the next lease request, and records `now` as its send time.
     pub fn ask(&mut self, mut wanted: BTreeMap<Arc<str>, u32>, weight: u32, now: Instant) -> Ask {
-        if self.takes_any {
+        if self.supports_wildcard {
             wanted.insert(ANY_BUDGET.into(), 0);
         }
         self.last += 1;
-        if self.asked.len() >= ASKED_MAX {
-            self.asked.pop_front();
+        if self.sent.len() >= TRACKED_REQUESTS_MAX {
+            self.sent.pop_front();
         }
-        self.asked.push_back((self.last, now));
+        self.sent.push_back((self.last, now));
         Ask { turn: self.turn, number: self.last, weight, wanted, ..Ask::default() }
     }
 }

@@ -1,7 +1,7 @@
-//! The wait for "every live node", which all calls to the whole cluster share.
+//! Waits for the replies of all live members to a cluster-wide call.
 //!
-//! A machine that has lost power sends no reset, so a call to it ends only by its timeout. The leader knows which members have
-//! stopped responding, and no caller waits for those.
+//! A machine that has lost power sends no TCP reset, so a call to it ends only by its timeout. The leader
+//! knows which members have stopped responding, and no caller waits for those.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,8 @@ use crate::{
 /// A member that has not responded to the leader for this long is not waited for. A learner responds once a second.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 
-/// The leader is first consulted after this time, so that the usual wait costs no further call.
+/// The delay before the leader is first queried for unresponsive members. Usually all replies arrive earlier,
+/// which saves that query.
 const FIRST_CHECK: Duration = Duration::from_millis(20);
 
 /// The interval at which the leader is consulted while members are outstanding.

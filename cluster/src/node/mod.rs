@@ -1,6 +1,4 @@
-//! A node that is part of a cluster: what it is made of, once it has an identity.
-//!
-//! Neighbours: `parts` makes it and starts its tasks, `handle` is the callers' side of it, `peers` the peers'.
+//! [`Node`], the components of a running cluster member, and the tasks that work on them.
 
 pub(super) mod activation;
 pub(super) mod backup;
@@ -31,18 +29,18 @@ use tokio::sync::watch;
 use crate::{
     budgets::{asks::Asks, owners::Owners},
     consensus::{admission::Admission, batch::Proposer, election::Election, group::Group, reads::Reader},
-    metrics::Durations,
+    metrics::DurationHistogram,
     node::{
         inbox::{Inbox, UnloggedHeartbeats},
         readiness::Readiness,
     },
     profile::Profile,
-    raft::{CommittedKeeper, Membership, Replica},
+    raft::{CommitIndexWriter, Membership, Replica},
     state::NodeId,
     storage::Formats,
 };
 
-/// The parts of a running node.
+/// The components of a running node, shared by its tasks, the public handle and the peer service.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) profile: Arc<Profile>,
@@ -57,23 +55,23 @@ pub(crate) struct Node {
     pub(crate) asks: Arc<Asks>,
     pub(crate) owners: Arc<Owners>,
     pub(crate) admission: Arc<Admission>,
-    pub(crate) commit: Arc<Durations>,
-    pub(crate) fsync: Arc<Durations>,
-    pub(crate) report: Arc<Mutex<Report>>,
-    /// Set once, by the proxy's side.
+    pub(crate) commit: Arc<DurationHistogram>,
+    pub(crate) fsync: Arc<DurationHistogram>,
+    pub(crate) report: Arc<Mutex<ConfigReport>>,
+    /// The callback that reports the status of a certificate.
     pub(crate) certificates: Arc<OnceLock<ReportCertificate>>,
-    /// As `certificates`.
-    pub(crate) observe: Arc<OnceLock<Observe>>,
-    /// As `certificates`.
+    /// The callback that renders diagnostic views.
+    pub(crate) observe: Arc<OnceLock<ObserveCallback>>,
+    /// The callback that reports budget usage.
     pub(crate) budgets: Arc<OnceLock<ReportBudgets>>,
     pub(crate) readiness: Arc<Readiness>,
-    pub(crate) committed: CommittedKeeper,
+    pub(crate) committed: CommitIndexWriter,
     pub(crate) formats: Arc<Formats>,
-    /// Whether this node is no member any more.
+    /// Whether this node was removed from the cluster.
     pub(crate) removed: watch::Sender<bool>,
-    /// Why this node is taken for a copy of a member that runs elsewhere; none: it is not.
+    /// Holds the reason while this node is considered a clone of a member that runs elsewhere.
     pub(crate) copied: watch::Sender<Option<String>>,
-    pub(crate) differences: Arc<Differences>,
+    pub(crate) differences: Arc<DivergenceStats>,
     /// Set once a majority has confirmed another history than this node's.
     pub(crate) diverged: watch::Sender<Option<Divergence>>,
     /// The voters that a peer reported, if they include all voters that this node knows and more.
@@ -94,33 +92,31 @@ pub(crate) struct Divergence {
     pub(crate) majority_index: u64,
 }
 
-/// How this node's state differed from the majority's since the start.
+/// The number of divergences from other replicas since the process started, and a description of the latest.
 #[derive(Debug, Default)]
-pub(crate) struct Differences {
+pub(crate) struct DivergenceStats {
     count: AtomicU64,
     last: Mutex<String>,
 }
 
-/// Returns the state of the certificate of this name on this node.
+/// A callback that returns the status of this node's certificate for a name.
 pub(crate) type ReportCertificate = Box<dyn Fn(&str) -> v1::CertificateReport + Send + Sync>;
 
-/// Returns what this node has and spends of each cluster-wide budget.
+/// A callback that returns this node's share and usage of each cluster-wide budget.
 pub(crate) type ReportBudgets = Box<dyn Fn() -> Vec<v1::BudgetReport> + Send + Sync>;
 
-/// Returns what this node sees, as JSON; empty: it has no such view.
-pub(crate) type Observe = Box<dyn Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync>;
+/// A callback that renders a named diagnostic view as JSON, or returns no bytes for an unknown view.
+pub(crate) type ObserveCallback = Box<dyn Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
-/// What this node says that it runs.
+/// The configuration version and errors that this node reports in its status.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Report {
+pub(crate) struct ConfigReport {
     pub(crate) config_version: u64,
     pub(crate) config_error: String,
     pub(crate) file_error: String,
 }
 
-// === impl Differences ===
-
-impl Differences {
+impl DivergenceStats {
     pub(crate) fn count(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
@@ -129,8 +125,8 @@ impl Differences {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Notes what became of the state that differed.
-    pub(crate) fn note(&self, what: String) {
+    /// Stores the description of the latest divergence for the status report.
+    pub(crate) fn set_last(&self, what: String) {
         *self.last.lock() = what;
     }
 
@@ -139,10 +135,8 @@ impl Differences {
     }
 }
 
-// === impl Node ===
-
 impl Node {
-    /// What this node says of itself when it is asked.
+    /// Builds this node's reply to a status request.
     pub(crate) fn status_reply(&self, request: v1::StatusRequest) -> v1::StatusReply {
         let budgets = self.budgets.get().filter(|_| !request.without_budgets);
         let report = self.report.lock().clone();
@@ -155,7 +149,7 @@ impl Node {
             state: self.group.core.progress().role.to_owned(),
             config_error: report.config_error,
             file_error: report.file_error,
-            draining: self.election.holds_back(),
+            draining: self.election.is_draining(),
             format: self.format().into(),
             budgets: budgets.map_or_else(Vec::new, |report| report()),
             difference: self.differences.last(),
@@ -164,14 +158,14 @@ impl Node {
         }
     }
 
-    /// The state of the certificates of these names on this node, in their order.
+    /// Returns the status of this node's certificates for `names`, in that order.
     pub(crate) fn certificates(&self, names: &[String]) -> Vec<v1::CertificateReport> {
         self.certificates
             .get()
             .map_or_else(Vec::new, |report| names.iter().map(|name| report(name)).collect())
     }
 
-    /// What this node sees, as JSON.
+    /// Renders the diagnostic view `view` as JSON. The result is empty if the view is unknown.
     pub(crate) async fn observe(&self, view: &str) -> Bytes {
         match self.observe.get() {
             Some(observe) => observe(view.to_owned()).await,
@@ -179,25 +173,26 @@ impl Node {
         }
     }
 
-    /// The newest format that this node understands.
+    /// Returns the newest data format that this node supports.
     pub(crate) fn format(&self) -> u8 {
         self.formats.understood()
     }
 
-    /// This node runs with a copy of a member's data, or does so no more.
-    pub(crate) fn note_copied(&self, copied: Option<String>) {
+    /// Sets or clears the reason why this node is considered a clone of a running member.
+    pub(crate) fn set_clone_reason(&self, copied: Option<String>) {
         if let Some(reason) = copied.as_ref().filter(|_| self.copied.borrow().is_none()) {
             tracing::error!(%reason, "this node takes no part in the cluster");
         }
         self.copied.send_if_modified(|noted| {
-            let is_news = *noted != copied;
+            let has_changed = *noted != copied;
             *noted = copied;
-            is_news
+            has_changed
         });
     }
 
-    /// This node is no member any more: it goes on showing what it last knew, and takes part in nothing.
-    pub(crate) fn note_removed(&self) {
+    /// Marks this node as removed from the cluster. It stops campaigning and keeps serving its last known
+    /// state.
+    pub(crate) fn mark_removed(&self) {
         self.election.leave();
         if !self.removed.send_replace(true) {
             tracing::error!(

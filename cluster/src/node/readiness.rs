@@ -1,67 +1,65 @@
-//! Whether this node can run a document, as whoever compiles says.
-//!
-//! Neighbours: `activation` has every node asked, `peers` passes the question on, the control plane replies.
+//! Connects the leader's readiness queries with the control plane, which compiles a document to find out
+//! whether this node can run it.
 
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Dry runs that wait at a node; further ones wait at who asks for them.
+/// Capacity of the dry-run queue. Further callers wait until there is space.
 const DRY_RUNS_MAX: usize = 1;
 
-/// The question whether this node could run a document that nobody proposed.
+/// A request to check whether this node could run a document, without staging it.
 #[derive(Debug)]
 pub struct DryRun {
-    /// The document.
+    /// The text of the gateway document.
     pub content: Arc<str>,
-    /// Where the response goes; an error says why not.
+    /// Receives the result. An error explains why the document cannot run.
     pub reply: oneshot::Sender<Result<(), String>>,
 }
 
-/// Whether this node can run a staged document: the last that it said.
+/// This node's latest verdict on a staged document, and its queue of dry runs.
 #[derive(Debug)]
 pub(crate) struct Readiness {
-    said: watch::Sender<Said>,
-    /// To whoever compiles; none: nobody does yet.
+    verdict: watch::Sender<ReadinessVerdict>,
+    /// Sends dry runs to the control plane. It is `None` until the control plane has subscribed.
     dry_runs: Mutex<Option<mpsc::Sender<DryRun>>>,
 }
 
-/// Of which version, and why not.
+/// The result of checking whether this node can run one document version.
 #[derive(Debug, Clone, Default)]
-struct Said {
+struct ReadinessVerdict {
     version: u64,
     result: Option<Result<(), String>>,
 }
 
-// === impl Readiness ===
-
 impl Readiness {
     pub(crate) fn new() -> Self {
-        Self { said: watch::Sender::new(Said::default()), dry_runs: Mutex::default() }
+        Self { verdict: watch::Sender::new(ReadinessVerdict::default()), dry_runs: Mutex::default() }
     }
 
-    /// Says that this node can run `version`, or why not.
-    pub(crate) fn say(&self, version: u64, result: Result<(), String>) {
-        self.said.send_replace(Said { version, result: Some(result) });
+    /// Records whether this node can run the document `version`.
+    pub(crate) fn set_verdict(&self, version: u64, result: Result<(), String>) {
+        self.verdict.send_replace(ReadinessVerdict { version, result: Some(result) });
     }
 
-    /// What this node says of `version`, as soon as it does; none: not within `wait`.
-    pub(crate) async fn of(&self, version: u64, wait: Duration) -> Option<Result<(), String>> {
-        let mut said = self.said.subscribe();
-        let of_it = said.wait_for(|said| said.version == version && said.result.is_some());
-        let said = tokio::time::timeout(wait, of_it).await.ok()?.ok()?;
-        said.result.clone()
+    /// Waits for this node's verdict on the document `version`. Returns `None` if there is none within
+    /// `wait`.
+    pub(crate) async fn wait_for_verdict(&self, version: u64, wait: Duration) -> Option<Result<(), String>> {
+        let mut verdict = self.verdict.subscribe();
+        let matching = verdict.wait_for(|verdict| verdict.version == version && verdict.result.is_some());
+        let verdict = tokio::time::timeout(wait, matching).await.ok()?.ok()?;
+        verdict.result.clone()
     }
 
-    /// The dry runs that this node is asked for from now on. One holder at a time.
+    /// Returns the receiver of future dry-run requests. Each call replaces the previous receiver.
     pub(crate) fn dry_runs(&self) -> mpsc::Receiver<DryRun> {
         let (sender, dry_runs) = mpsc::channel(DRY_RUNS_MAX);
         *self.dry_runs.lock() = Some(sender);
         dry_runs
     }
 
-    /// Whether this node could run a document; none: it cannot say.
+    /// Checks whether this node could run a document. Returns `None` if the control plane does not answer.
     pub(crate) async fn dry_run(&self, content: Arc<str>) -> Option<Result<(), String>> {
         let sender = self.dry_runs.lock().clone()?;
         let (reply, replied) = oneshot::channel();

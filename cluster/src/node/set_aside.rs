@@ -1,4 +1,5 @@
-//! Saves what a node is about to lose as a backup file in its data directory (docs/design/consensus.md).
+//! Saves state that a node is about to discard as a backup file in its data directory
+//! (docs/design/consensus.md).
 
 use std::{io, time::UNIX_EPOCH};
 
@@ -18,10 +19,10 @@ pub(crate) fn backup_file(node: &Node, state: &State) -> Bytes {
     Backup::of(&node.profile, state, u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX)).encode()
 }
 
-/// Saves the state of the whole log, before a leader replaces writes at its end.
+/// Saves a backup of the state including uncommitted writes, before a leader overwrites those writes.
 ///
-/// Normally no client was told that these writes succeeded. If a node voted with a restored disk, one was, and this node
-/// cannot distinguish the two cases.
+/// Normally the writes were never acknowledged. They may have been if some node voted with a restored disk,
+/// and this node cannot distinguish the two cases.
 pub(crate) async fn save_uncommitted(node: &Node) -> Result<(), Status> {
     let _one_at_a_time = node.saving.lock().await;
     let saved = async {
@@ -36,7 +37,7 @@ pub(crate) async fn save_uncommitted(node: &Node) -> Result<(), Status> {
     })?;
     let file = file.display();
     tracing::warn!(%file, "the leader replaces uncommitted writes; they were acknowledged only if a disk was restored");
-    node.differences.note(format!(
+    node.differences.set_last(format!(
         "had uncommitted writes, which were acknowledged only if a disk was restored: kept in {file}"
     ));
     Ok(())

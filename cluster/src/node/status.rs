@@ -1,4 +1,4 @@
-//! Where a node and its cluster stand, for people and for `/metrics`.
+//! Status reports of this node, and queries that collect reports from all members.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -15,98 +15,100 @@ use crate::{
     state::{NodeId, State},
 };
 
-/// Asks a node for all but its budgets, of which it may have thousands.
-pub(crate) const BRIEF: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
+/// A status request that omits the budgets, of which a node may have thousands.
+pub(crate) const WITHOUT_BUDGETS: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
 
 /// The leader commits a tick every second. A node that applies nothing for this long reports that it cannot write.
 const COMMIT_STALL: Duration = Duration::from_secs(5);
 
-/// Where a node stands, for people and for `/metrics`.
+/// One node's view of the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Status {
     /// The cluster's uuid.
     pub cluster_uuid: String,
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
-    /// Who leads; none while this node hears no leader, who may be dead.
+    /// The current leader, or `None` if this node has no recent contact with a leader.
     pub leader: Option<NodeId>,
     /// The current term.
     pub term: u64,
-    /// The log index that the state has reached.
+    /// The index of the last applied log entry.
     pub applied: u64,
-    /// The format in which the cluster writes.
+    /// The data format version that the cluster uses.
     pub format: u8,
     /// The members as of the last membership entry.
     pub members: Vec<Member>,
 }
 
-/// One member.
+/// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The member's node id, which is never reused.
     pub id: NodeId,
-    /// Its name.
+    /// The member's configured node name.
     pub name: String,
-    /// `host:port` of its gRPC service.
+    /// The `host:port` of the member's peer gRPC service.
     pub peer: String,
-    /// `host:port` of its admin API.
+    /// The `host:port` of the member's admin API.
     pub admin: String,
-    /// Whether it votes; of one that is being promoted, not before that is committed.
+    /// Whether the member is a voter. During a promotion, this is false until the promotion is committed.
     pub voter: bool,
-    /// Entries behind the leader; known on the leader only.
+    /// The number of entries by which the member lags behind the leader. Only the leader knows it.
     pub lag: Option<u64>,
 }
 
-/// What a member says of itself when asked.
+/// The status that a member reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
-    /// Its build.
+    /// The member's build version.
     pub build: String,
-    /// The version of the document that it runs; 0: none.
+    /// The version of the gateway document that the member runs, or 0 if it runs none.
     pub config_version: u64,
-    /// Why it does not run the current one, if it cannot; empty otherwise.
+    /// The error that prevents the member from running the current document, or an empty string.
     pub config_error: String,
-    /// Why its own gateway file is refused; empty: it is not, or it has none.
+    /// The error in the member's local gateway file, or an empty string.
     pub file_error: String,
-    /// The log index that its state has reached.
+    /// The index of the last log entry that the member has applied.
     pub applied: u64,
-    /// `leader`, `follower`, `candidate`, `learner`.
+    /// The member's Raft role: `leader`, `follower`, `candidate`, `learner` or `stopped`.
     pub state: String,
-    /// Whether it is to stop soon.
+    /// Whether the member is draining before a shutdown.
     pub draining: bool,
-    /// The newest format that it understands.
+    /// The newest data format that the member supports.
     pub format: u8,
-    /// What it has and spends of each cluster-wide budget, by name; empty unless that was requested.
+    /// The member's share and usage of each cluster-wide budget, sorted by name. Empty unless budgets were
+    /// requested.
     pub budgets: Vec<BudgetReport>,
-    /// How its state differed from the majority's, and where it is kept; empty: it did not since its start.
+    /// Describes the member's latest divergence from the majority, with the path of the backup file. Empty if
+    /// there was none since the member started.
     pub difference: String,
 }
 
-/// What a member has and spends of one cluster-wide budget.
+/// A member's share and usage of one cluster-wide budget.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BudgetReport {
-    /// Its name, and the route's behind an `@` where each has its own.
+    /// The budget's name. A per-route budget has `@` and the route's name appended.
     pub name: String,
-    /// What the member may spend, of [`WHOLE`](crate::state::WHOLE).
+    /// The member's share, as a fraction of [`WHOLE`](crate::state::WHOLE).
     pub part: u32,
-    /// What it has use for.
+    /// The member's demand, as a fraction of [`WHOLE`](crate::state::WHOLE).
     pub wanted: u32,
-    /// Requests that it admitted.
+    /// The number of requests that the member admitted.
     pub admitted: u64,
-    /// Requests that it refused.
+    /// The number of requests that the member refused.
     pub refused: u64,
-    /// For how long it has had no lease; none: it has one.
+    /// How long the member has been without a lease, in milliseconds, or `None` if it has a lease.
     pub floor_ms: Option<u64>,
 }
 
-/// Where this node stands.
-pub(crate) fn of(node: &Node, cluster_uuid: &str) -> Status {
+/// Returns this node's view of the cluster.
+pub(crate) fn local_status(node: &Node, cluster_uuid: &str) -> Status {
     let progress = node.group.core.progress();
     let roles = node.group.core.roles();
     let membership = roles.membership();
     let leads = roles.leading().is_some();
-    // Of the same look as the term: nobody is shown to lead in another's.
-    let leader = living_leader(node, progress.leader);
+    // Take the leader and the term from the same metrics snapshot, so that they belong together.
+    let leader = responsive_leader(node, progress.leader);
     let members = membership
         .nodes
         .iter()
@@ -134,18 +136,18 @@ pub(crate) fn of(node: &Node, cluster_uuid: &str) -> Status {
     }
 }
 
-/// `leader`, if this node hears it; or is it, and a majority hears this node.
-pub(crate) fn living_leader(node: &Node, leader: Option<NodeId>) -> Option<NodeId> {
+/// Returns `leader` if this node has recent contact with it, or if this node is that leader and has a quorum.
+pub(crate) fn responsive_leader(node: &Node, leader: Option<NodeId>) -> Option<NodeId> {
     let roles = node.group.core.roles();
     leader.filter(|leader| {
-        roles.core_runs()
-            && if *leader == node.id { roles.leading().is_some() } else { node.election.hears_leader() }
+        roles.is_running()
+            && if *leader == node.id { roles.leading().is_some() } else { node.election.has_leader_contact() }
     })
 }
 
 /// Returns why a write at this node cannot succeed now, if there is a reason.
 pub(crate) fn write_problem(node: &Node) -> Option<String> {
-    let Some(leader) = living_leader(node, node.group.core.roles().leader()) else {
+    let Some(leader) = responsive_leader(node, node.group.core.roles().leader()) else {
         return Some("this node has no leader".to_owned());
     };
     if node.unreachable_leader.load(Ordering::Acquire) == leader {
@@ -183,35 +185,37 @@ pub(crate) fn metrics(node: &Node) -> ClusterMetrics {
     }
 }
 
-/// What every member says of itself; `None` for those that do not respond in `timeout`.
-pub(crate) async fn of_members(
+/// Queries every member's status. The report is `None` for a member that does not respond within `timeout`.
+pub(crate) async fn member_reports(
     node: &Node,
     request: v1::StatusRequest,
     timeout: Duration,
 ) -> Vec<(Member, Option<MemberReport>)> {
-    let here = async { Some(report(node.status_reply(request))) };
-    ask_members(node, timeout, here, |link| async move { ask(&link, request).await.map(report) }).await
+    let local = async { Some(report(node.status_reply(request))) };
+    query_members(node, timeout, local, |link| async move { query_status(&link, request).await.map(report) })
+        .await
 }
 
-/// Has every member write a snapshot; `None` for those that did not do it in `timeout`.
+/// Makes every member write a snapshot, and returns its index, or `None` for a member that did not finish
+/// within `timeout`.
 pub(crate) async fn snapshot_members(node: &Node, timeout: Duration) -> Vec<(Member, Option<u64>)> {
-    let here = async { node.group.core.snapshot().await.ok() };
-    ask_members(node, timeout, here, |link| async move {
+    let local = async { node.group.core.snapshot().await.ok() };
+    query_members(node, timeout, local, |link| async move {
         let request = link.request(v1::TakeSnapshotRequest {}, None);
         Some(link.client().take_snapshot(request).await.ok()?.into_inner().index)
     })
     .await
 }
 
-/// The state of the certificates of these names on every member, in their order; `None` for those that do not respond in
-/// `timeout`, or are of a build that cannot be asked.
+/// Queries every member for the status of the certificates for `names`, in that order. The result is `None`
+/// for a member that does not respond within `timeout` or does not support the call.
 pub(crate) async fn certificates_of_members(
     node: &Node,
     names: &[String],
     timeout: Duration,
 ) -> Vec<(Member, Option<Vec<v1::CertificateReport>>)> {
-    let here = async { Some(node.certificates(names)) };
-    ask_members(node, timeout, here, |link| async move {
+    let local = async { Some(node.certificates(names)) };
+    query_members(node, timeout, local, |link| async move {
         let message = v1::CertificatesRequest { names: names.to_vec() };
         let reply = link.client().certificates(link.request(message, None)).await;
         Some(reply.ok()?.into_inner().certificates)
@@ -219,14 +223,15 @@ pub(crate) async fn certificates_of_members(
     .await
 }
 
-/// What every member sees, as JSON; `None` for those that do not respond in `timeout`, or have no such view.
+/// Queries every member for the JSON of the diagnostic view `view`. The result is `None` for a member that
+/// does not respond within `timeout` or does not support the view.
 pub(crate) async fn observations_of_members(
     node: &Node,
     view: &str,
     timeout: Duration,
 ) -> Vec<(Member, Option<Bytes>)> {
-    let here = async { Some(node.observe(view).await).filter(|json| !json.is_empty()) };
-    ask_members(node, timeout, here, |link| async move {
+    let local = async { Some(node.observe(view).await).filter(|json| !json.is_empty()) };
+    query_members(node, timeout, local, |link| async move {
         let message = v1::ObserveRequest { view: view.to_owned() };
         let reply = link.client().observe(link.request(message, None)).await;
         Some(reply.ok()?.into_inner().json).filter(|json| !json.is_empty())
@@ -234,21 +239,21 @@ pub(crate) async fn observations_of_members(
     .await
 }
 
-/// Queries all members at once, this node by `here` and each other one by `there`. The result is `None` for a member that does
+/// Queries all members at once, this node by `local` and each other one by `remote`. The result is `None` for a member that does
 /// not respond within `timeout`, or that the leader knows to be unresponsive.
-pub(crate) async fn ask_members<T, F: Future<Output = Option<T>>>(
+pub(crate) async fn query_members<T, F: Future<Output = Option<T>>>(
     node: &Node,
     timeout: Duration,
-    here: impl Future<Output = Option<T>>,
-    there: impl Fn(Link) -> F,
+    local: impl Future<Output = Option<T>>,
+    remote: impl Fn(Link) -> F,
 ) -> Vec<(Member, Option<T>)> {
-    let members = of(node, "").members;
+    let members = local_status(node, "").members;
     let others = members.iter().filter(|member| member.id != node.id);
     let others =
-        others.filter_map(|member| Some((member.id, Either::Right(there(node.group.member(member.id)?)))));
+        others.filter_map(|member| Some((member.id, Either::Right(remote(node.group.member(member.id)?)))));
     let timeout = with_connection_setup(node, timeout);
     let calls: Vec<_> = others
-        .chain([(node.id, Either::Left(here))])
+        .chain([(node.id, Either::Left(local))])
         .map(|(id, call)| (id, tokio::time::timeout(timeout, call)))
         .collect();
     let mut results = wait_for_live(&node.group, calls, |_| false).await;
@@ -266,7 +271,7 @@ pub(crate) fn with_connection_setup(node: &Node, timeout: Duration) -> Duration 
 }
 
 /// Requests another node's status. The caller sets the timeout.
-pub(crate) async fn ask(link: &Link, request: v1::StatusRequest) -> Option<v1::StatusReply> {
+pub(crate) async fn query_status(link: &Link, request: v1::StatusRequest) -> Option<v1::StatusReply> {
     Some(link.client().status(link.request(request, None)).await.ok()?.into_inner())
 }
 
@@ -284,14 +289,14 @@ fn report(reply: v1::StatusReply) -> MemberReport {
         difference,
         ..
     } = reply;
-    let format = compatibility::said(format);
+    let format = compatibility::reported_format(format);
     let budgets = budgets.into_iter().map(|budget| {
         let v1::BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;
         BudgetReport { name, part, wanted, admitted, refused, floor_ms }
     });
     let mut budgets: Vec<_> = budgets.collect();
     budgets.sort_by(|a, b| a.name.cmp(&b.name));
-    // The one in force comes before a staged one of its name.
+    // If an active and a staged budget have the same name, keep the active budget, which is listed first.
     budgets.dedup_by(|a, b| a.name == b.name);
     MemberReport {
         build,

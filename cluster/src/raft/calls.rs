@@ -1,7 +1,7 @@
 //! The receiving side of Raft's calls: appends, heartbeats, snapshots and votes.
 //!
-//! A leader's message reaches the library only after it was compared with this node's history, because a restored disk breaks
-//! the assumptions on which the library removes entries (docs/design/consensus.md).
+//! A leader's message reaches openraft only after it was compared with this node's history, because a restored disk breaks
+//! the assumptions on which openraft removes entries (docs/design/consensus.md).
 
 use gogate_proto::v1::{self, append_reply::Result as Reply};
 use openraft::{
@@ -11,7 +11,7 @@ use openraft::{
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 use tonic::Status;
 
-use super::{Core, convert, log_store::Fit, trail::HashAt, types::TypeConfig};
+use super::{Core, convert, log_store::LogMatch, recent_hashes::HashAt, types::TypeConfig};
 use crate::{
     bugs,
     state::{Command, Lineage, NodeId, Seal},
@@ -62,21 +62,19 @@ fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
     codec::decode(what, bytes).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-// === impl Core ===
-
 impl Core {
     /// Returns whether this node has not seen a higher vote than `vote`.
     pub(crate) fn is_current(&self, vote: Option<&v1::Vote>) -> bool {
         vote.zip(self.log.saved_vote()).is_some_and(|(vote, saved)| convert::message_vote(vote) >= saved)
     }
 
-    /// Returns whether this node has saved a higher vote than `vote`, so that the library rejects that leader's messages. The
-    /// result is an error while this node is stopping, because the library would still accept them.
+    /// Returns whether this node has saved a higher vote than `vote`, so that openraft rejects that leader's messages. The
+    /// result is an error while this node is stopping, because openraft would still accept them.
     fn is_deposed(&self, vote: &Vote<NodeId>) -> Result<bool, Status> {
         Ok(*vote < self.log.saved_vote().ok_or_else(|| stopped("its log is closed"))?)
     }
 
-    /// Answers a leader's heartbeat without involving the library, which may be waiting for the disk.
+    /// Answers a leader's heartbeat without involving openraft, which may be waiting for the disk.
     pub(crate) fn answer_heartbeat(&self, vote: Option<&v1::Vote>) -> Result<v1::AppendReply, Status> {
         let (vote, saved) =
             (vote_of(vote)?, self.log.saved_vote().ok_or_else(|| stopped("its log is closed"))?);
@@ -100,23 +98,23 @@ impl Core {
             leader_commit: message.commit.as_ref().map(convert::message_log_id),
         };
         let guard = self.checked_messages.clone().read_owned().await;
-        let fit = self.log.fit(&request).await.map_err(stopped)?;
-        // The library rejects a deposed leader before it looks at the log.
+        let log_match = self.log.compare_append(&request).await.map_err(stopped)?;
+        // openraft rejects a deposed leader before it looks at the log.
         if self.is_deposed(&request.vote)? {
             return Ok(CheckedAppend { request: Some(request), replaces_writes: false, guard });
         }
-        let replaces_writes = match fit {
-            Fit::Continues => false,
-            Fit::Mismatch | Fit::Replaces(_) if bugs::is("probe-truncates") => false,
-            // The library would truncate the log here, before anything shows that the leader shares its committed part.
-            Fit::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
-            Fit::Replaces(from) => self.has_writes_from(from).await?,
-            Fit::Contradicts(index) => return Err(self.refuse_leader(&request.vote, index)),
+        let replaces_writes = match log_match {
+            LogMatch::Continues => false,
+            LogMatch::Mismatch | LogMatch::Replaces(_) if bugs::is("probe-truncates") => false,
+            // openraft would truncate the log here, before anything shows that the leader shares its committed part.
+            LogMatch::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
+            LogMatch::Replaces(from) => self.has_writes_from(from).await?,
+            LogMatch::Contradicts(index) => return Err(self.refuse_leader(&request.vote, index)),
         };
         Ok(CheckedAppend { request: Some(request), replaces_writes, guard })
     }
 
-    /// Appends a leader's entries. `permit` is held until the library has handled them, even if the leader gives up.
+    /// Appends a leader's entries. `permit` is held until openraft has handled them, even if the leader gives up.
     pub(crate) async fn append(
         &self,
         checked: CheckedAppend,
@@ -131,7 +129,9 @@ impl Core {
         Ok(self.append_reply(match response.await.map_err(stopped)?.map_err(stopped)? {
             AppendEntriesResponse::Success => Reply::Success(true),
             AppendEntriesResponse::PartialSuccess(Some(id)) => Reply::Partial(convert::log_id_message(id)),
-            AppendEntriesResponse::PartialSuccess(None) => return Err(Status::internal("nothing matched")),
+            AppendEntriesResponse::PartialSuccess(None) => {
+                return Err(Status::internal("no entry of the append was accepted"));
+            }
             AppendEntriesResponse::Conflict => Reply::Conflict(true),
             AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(convert::vote_message(&vote)),
         }))
@@ -220,7 +220,7 @@ impl Core {
 
     /// Removes the entries that have a lower index than `snapshot`, the last entry of a leader's snapshot, but a higher term.
     ///
-    /// A deposed leader left them, and they cannot be part of the committed history. The library assumes that there are none, and
+    /// A deposed leader left them, and they cannot be part of the committed history. openraft assumes that there are none, and
     /// the log would afterwards end before its own beginning.
     async fn remove_entries_above(&self, snapshot: LogId<NodeId>, vote: Vote<NodeId>) -> Result<(), Status> {
         let committed = self.log.committed();
@@ -232,13 +232,13 @@ impl Core {
         let entries =
             self.log.entries(committed.map_or(0, |id| id.index + 1)..u64::MAX).await.map_err(stopped)?;
         let Some(first) = entries.iter().find(|entry| entry.log_id > snapshot) else { return Ok(()) };
-        // The library truncates the log at the preceding entry of an append, if it has another entry there.
+        // openraft truncates the log at the preceding entry of an append, if it has another entry there.
         let prev_log_id = Some(LogId::new(snapshot.leader_id, first.log_id.index));
         let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
         self.raft.append_entries(request).await.map(drop).map_err(stopped)
     }
 
-    /// Handles a candidate's request for a vote. While this node has a leader, the library refuses the request unless
+    /// Handles a candidate's request for a vote. While this node has a leader, openraft refuses the request unless
     /// `leaves_leader` is set.
     pub(crate) async fn vote(
         &self,
@@ -251,7 +251,7 @@ impl Core {
         };
         let is_candidate = !request.vote.committed && request.vote.leader_id.node_id != self.id;
         if leaves_leader && is_candidate && request.last_log_id >= self.log.last() {
-            self.adopt(request.vote).await;
+            self.adopt_vote(request.vote).await;
         }
         let response = self.raft.vote(request).await.map_err(stopped)?;
         Ok(v1::VoteReply {
@@ -265,19 +265,19 @@ impl Core {
     pub(crate) async fn step_down(&self, term: u64) {
         // Votes are ordered by term and then by node id, so this is the lowest vote above this node's own. It cannot depose any
         // other leader.
-        self.adopt(Vote::new(term, self.id + 1)).await;
+        self.adopt_vote(Vote::new(term, self.id + 1)).await;
     }
 
-    /// Makes the library save an uncommitted `vote` if that is higher than its own, which ends its lease or its leadership.
+    /// Makes openraft save an uncommitted `vote` if that is higher than its own, which ends its lease or its leadership.
     ///
-    /// The library has no call for this, but it saves the vote of every append. This append refers to an index that no log
+    /// openraft has no call for this, but it saves the vote of every append. This append refers to an index that no log
     /// reaches, so it has no other effect. Saving a vote does not grant it: a candidate counts only the reply to its request.
-    async fn adopt(&self, vote: Vote<NodeId>) {
+    async fn adopt_vote(&self, vote: Vote<NodeId>) {
         const UNREACHABLE_INDEX: u64 = u64::MAX >> 1;
         let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
         let prev_log_id = Some(LogId::new(leader, UNREACHABLE_INDEX));
         let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
-        // An error means that the library has stopped, which `Core::stopped` reports.
+        // An error means that openraft has stopped, which `Core::stopped` reports.
         let _ = self.raft.append_entries(request).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The library's types ↔ the codec's records.
+//! Conversions between openraft's types, the stored records and the gRPC messages.
 
 use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, SnapshotMeta, StorageError, StorageIOError,
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// An error as the library wants it.
+/// The error type of openraft's storage traits.
 pub(super) type Failure = StorageError<NodeId>;
 
 pub(super) fn position(id: LogId<NodeId>) -> LogPosition {
@@ -79,7 +79,7 @@ pub(super) fn stored_membership(
     StoredMembership::new(at.map(log_id), membership(record))
 }
 
-/// What identifies a snapshot, as it travels.
+/// The serialized metadata of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SnapshotRecord {
     pub(super) last: Option<LogPosition>,
@@ -113,7 +113,7 @@ pub(super) fn cannot_write(error: &(impl std::error::Error + 'static)) -> Failur
     StorageIOError::write(openraft::AnyError::new(error)).into()
 }
 
-// === On the wire ===
+// === gRPC messages ===
 
 pub(super) fn vote_message(vote: &Vote<NodeId>) -> v1::Vote {
     v1::Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }

@@ -37,8 +37,6 @@ struct Measurements {
 #[derive(Debug, Default)]
 struct Samples(Option<[Duration; 3]>);
 
-// === impl Samples ===
-
 impl Samples {
     fn record(&mut self, sample: Duration) {
         self.0 = Some(self.0.map_or([sample; 3], |[_, older, newer]| [older, newer, sample]));
@@ -50,8 +48,6 @@ impl Samples {
         samples[1]
     }
 }
-
-// === impl Latency ===
 
 impl Latency {
     /// Records a call to `peer`. A short partition delays all calls that are in flight, and must count as one outlier.

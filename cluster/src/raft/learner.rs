@@ -1,6 +1,6 @@
 //! Reduces the messages to a learner, because a leader may have hundreds of learners.
 //!
-//! The library makes two calls for each entry: one with the entry and one with its commit. No write waits for a learner, so the
+//! openraft makes two calls for each entry: one with the entry and one with its commit. No write waits for a learner, so the
 //! entry is held back until it is committed and both travel in one call. The leader's ticks are a learner's only heartbeats.
 
 use std::time::Duration;
@@ -32,8 +32,6 @@ fn extent(request: &AppendEntriesRequest<TypeConfig>) -> (Position, Position) {
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     (last, request.leader_commit.min(last))
 }
-
-// === impl LearnerFeed ===
 
 impl LearnerFeed {
     /// Waits briefly for the entries to commit and adds their commit to `request`. Returns false if the learner already has

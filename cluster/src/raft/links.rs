@@ -23,8 +23,8 @@ use tonic::{
 
 use super::{
     latency::Latency,
-    stream::{Connector, Proof, Way},
-    unproven::UnprovenMembers,
+    legacy_peers::LegacyPeers,
+    stream::{AuthMethod, Connector, PeerChannel},
     wire::{
         KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER,
         META_FROM, META_INCARNATION, META_SECRET, META_TARGET, WINDOW_BYTES,
@@ -61,12 +61,12 @@ struct Shared {
     from: Option<AsciiMetadataValue>,
     tls: Option<Arc<PeerTls>>,
     is_learner: AtomicBool,
-    /// Empty until this node is part of a cluster.
+    /// The cluster's UUID, or `None` until this node has joined.
     cluster: RwLock<Option<AsciiMetadataValue>>,
     channels: Mutex<BTreeMap<String, Channel>>,
-    /// Confirmed moves that the membership does not contain yet.
+    /// Confirmed address changes that the membership does not contain yet.
     moves: RwLock<BTreeMap<NodeId, ConfirmedMove>>,
-    unproven: Arc<UnprovenMembers>,
+    legacy_peers: Arc<LegacyPeers>,
     latency: Arc<Latency>,
     /// The refusals that were logged, so that each is logged once.
     refusals: Arc<Mutex<BTreeSet<String>>>,
@@ -90,10 +90,8 @@ struct Target {
     incarnation: AsciiMetadataValue,
 }
 
-// === impl Links ===
-
 impl Links {
-    /// `advertise` is the address at which peers reach this node.
+    /// Creates an empty connection pool. `advertise` is the address at which peers reach this node.
     pub(crate) fn new(secret: Option<Arc<PeerSecret>>, tls: Option<Arc<PeerTls>>, advertise: &str) -> Self {
         let shared = Shared {
             secret,
@@ -103,7 +101,7 @@ impl Links {
             cluster: RwLock::default(),
             channels: Mutex::default(),
             moves: RwLock::default(),
-            unproven: Arc::default(),
+            legacy_peers: Arc::default(),
             latency: Arc::default(),
             refusals: Arc::default(),
         };
@@ -115,23 +113,26 @@ impl Links {
         &self.shared.latency
     }
 
-    /// From now on calls name this cluster.
+    /// Sets the cluster UUID that is sent with calls to members.
     pub(crate) fn set_cluster(&self, uuid: &str) {
         let value = AsciiMetadataValue::try_from(uuid).ok();
         *self.shared.cluster.write() = value;
     }
 
-    /// From now on these addresses are called even if nobody there proves to know the secret.
-    pub(crate) fn set_unproven(&self, members: BTreeSet<String>) {
-        self.shared.unproven.set(members);
+    /// Sets the addresses of the members that may run release 0.1.0, and may therefore skip the shared-secret
+    /// handshake.
+    pub(crate) fn set_legacy_peers(&self, members: BTreeSet<String>) {
+        self.shared.legacy_peers.set(members);
     }
 
-    /// A member was heard from that knows the secret and cannot prove it: an older release runs there.
-    pub(crate) fn note_unproven(&self) {
-        self.shared.unproven.forget_proven();
+    /// Records that a member has authenticated without the handshake, which means that release 0.1.0 is still
+    /// in use.
+    pub(crate) fn record_legacy_call(&self) {
+        self.shared.legacy_peers.forget_handshakes();
     }
 
-    /// Says whether this node is a learner, which pings less often. A change takes new connections.
+    /// Sets whether this node is a learner, which sends fewer keep-alive pings. A change drops the pooled
+    /// connections.
     pub(crate) fn set_learner(&self, is_learner: bool) {
         if self.shared.is_learner.swap(is_learner, Ordering::AcqRel) != is_learner {
             self.close();
@@ -150,7 +151,7 @@ impl Links {
         self.link(self.moved_to(id, &node.peer).as_ref().unwrap_or(&node.peer), Some(target))
     }
 
-    /// Replaces the confirmed moves.
+    /// Replaces the members' confirmed address changes.
     pub(crate) fn set_moves(&self, moves: BTreeMap<NodeId, ConfirmedMove>) {
         *self.shared.moves.write() = moves;
     }
@@ -162,7 +163,7 @@ impl Links {
     }
 
     /// Returns the connection to any node that listens at `address`.
-    pub(crate) fn stranger(&self, address: &str) -> Link {
+    pub(crate) fn for_address(&self, address: &str) -> Link {
         self.link(address, None)
     }
 
@@ -197,19 +198,17 @@ impl fmt::Debug for Links {
     }
 }
 
-// === impl Shared ===
-
 impl Shared {
     fn connect_lazily(&self, address: &str, endpoint: Endpoint) -> Channel {
-        let (proof, endpoint) = match (&self.tls, &self.secret) {
-            (Some(tls), _) => (Proof::Tls(tls.clone()), endpoint.connect_timeout(HANDSHAKE_TIMEOUT)),
+        let (auth, endpoint) = match (&self.tls, &self.secret) {
+            (Some(tls), _) => (AuthMethod::Tls(tls.clone()), endpoint.connect_timeout(HANDSHAKE_TIMEOUT)),
             (None, Some(secret)) => (
-                Proof::Secret(secret.clone(), self.unproven.clone()),
+                AuthMethod::Secret(secret.clone(), self.legacy_peers.clone()),
                 endpoint.connect_timeout(HANDSHAKE_TIMEOUT),
             ),
-            (None, None) => (Proof::None, endpoint),
+            (None, None) => (AuthMethod::None, endpoint),
         };
-        endpoint.connect_with_connector_lazy(Connector::new(address, proof, &self.refusals))
+        endpoint.connect_with_connector_lazy(Connector::new(address, auth, &self.refusals))
     }
 }
 
@@ -220,10 +219,8 @@ fn endpoint(address: &str) -> Endpoint {
     endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES)
 }
 
-// === impl Link ===
-
 impl Link {
-    /// The member that is meant; 0: whoever listens there.
+    /// Returns the id of the target member, or 0 if the link is to an address only.
     pub(crate) fn id(&self) -> NodeId {
         self.target.as_ref().map_or(0, |target| target.id)
     }
@@ -232,14 +229,15 @@ impl Link {
         &self.address
     }
 
-    pub(crate) fn client(&self) -> PeerClient<Way> {
-        PeerClient::new(Way(self.channel.clone()))
+    pub(crate) fn client(&self) -> PeerClient<PeerChannel> {
+        PeerClient::new(PeerChannel(self.channel.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Logs once what no repetition will mend: a peer that refuses this node.
-    pub(crate) fn note(&self, status: &Status) {
+    /// Logs that the peer refuses this node, once per distinct error, because retries will not fix it. Other
+    /// errors are ignored.
+    pub(crate) fn log_refusal(&self, status: &Status) {
         if !matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::NotFound) {
             return;
         }
@@ -250,7 +248,8 @@ impl Link {
         }
     }
 
-    /// `message` with all that every call carries.
+    /// Wraps `message` in a request with the timeout, the secret, and the metadata that identifies sender and
+    /// target.
     pub(crate) fn request<T>(&self, message: T, timeout: Option<Duration>) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(timeout) = timeout {
@@ -258,7 +257,7 @@ impl Link {
         }
         let metadata = request.metadata_mut();
         if let Some(secret) = &self.shared.secret {
-            metadata.insert(META_SECRET, secret.shown());
+            metadata.insert(META_SECRET, secret.primary());
         }
         if let Some(from) = &self.shared.from {
             metadata.insert(META_FROM, from.clone());
@@ -294,7 +293,7 @@ impl Link {
         let started = Instant::now();
         let reply = tokio::time::timeout(PROBE_TIMEOUT, call).await;
         let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
-        let reply = reply.inspect_err(|status| self.note(status))?;
+        let reply = reply.inspect_err(|status| self.log_refusal(status))?;
         if let Some(target) = &self.target {
             self.shared.latency.record_round_trip(target.id, started, Instant::now());
         }
@@ -302,13 +301,14 @@ impl Link {
     }
 }
 
-/// Whether the call failed before there was a connection, or on one that its other end had closed in good order.
+/// Returns whether the peer certainly did not process the call, because connecting failed or the connection
+/// was closed gracefully before the call.
 pub(crate) fn never_sent(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
         if error.is::<tonic::ConnectError>()
             || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
-            || error.downcast_ref().is_some_and(came_too_late)
+            || error.downcast_ref().is_some_and(is_graceful_goaway)
         {
             return true;
         }
@@ -317,7 +317,8 @@ pub(crate) fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// Calls that the other end still takes do not fail by its farewell, only those that it has not seen (RFC 9113, 6.8).
-fn came_too_late(error: &h2::Error) -> bool {
+/// Returns whether `error` is a graceful GOAWAY from the peer, which fails only streams that the peer has not
+/// processed (RFC 9113, section 6.8).
+fn is_graceful_goaway(error: &h2::Error) -> bool {
     error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
 }

@@ -32,8 +32,6 @@ struct LastResponse {
     silence: Duration,
 }
 
-// === impl Liveness ===
-
 impl Liveness {
     /// Forgets all members, when this node stops leading.
     pub(crate) fn clear(&self) {
@@ -89,8 +87,6 @@ impl Liveness {
         self.record.lock().quorum_deadline.is_none_or(|deadline| Instant::now() < deadline)
     }
 }
-
-// === impl LastResponse ===
 
 impl LastResponse {
     fn now() -> Self {

@@ -1,37 +1,39 @@
-//! The log as the library wants it, over a [`LogStore`].
+//! Implements openraft's log storage on a [`LogStore`].
 //!
-//! Job: one thread writes, in the order of the calls; everything queued when it wakes shares one barrier
-//! (group commit). Invariants, each of which loses data when broken:
+//! One thread writes in the order of the calls, and all writes that are queued when it wakes share one sync
+//! (group commit). Breaking any of these rules loses data:
 //!
-//! - An append is reported as flushed only after the barrier that covers it, and callbacks run in log order;
-//!   but for a leader's own batches of commands, see below.
-//! - A vote is on the disk before anything that follows it is handed to the store, so no entry of a term
-//!   survives that the node could deny having voted for.
-//! - What is not written yet is always in the tail, so a reader never misses an entry between `append` and
-//!   the disk: the tail only sheds entries that the store has taken.
-//! - What is committed is never removed from the end, whatever a leader has in its place.
-//! - Entries are removed from the beginning only once a snapshot that holds them is on the disk: when one is
-//!   installed, the library asks for both at once, and a crash in between would leave a log without a beginning.
-//! - A format that the node does not understand stops it before anything of it is written, and one that is new to
-//!   the disk is noted there first (`storage::formats`).
-//! - After the first error nothing more is written: every later call fails, and the core stops (`participation` opens
-//!   all of it anew).
+//! - An append is reported as flushed only after its sync, and callbacks run in log order. The leader's own
+//!   command batches are an exception, which is described below.
+//! - A vote is synced before any later write reaches the store, so that no entry of a term survives a crash
+//!   without the vote for that term.
+//! - The in-memory tail evicts only entries that the store has accepted, so readers never miss an entry.
+//! - Committed entries are never truncated, whatever a leader sends.
+//! - Entries are purged only after a snapshot that contains them is on disk. openraft requests the
+//!   installation and the purge concurrently, and a crash in between would leave a gap.
+//! - An unsupported format stops the node before the entry is written, and a new format is recorded on disk
+//!   before its first entry (`storage::formats`).
+//! - After the first error, every later write fails and Raft stops. `participation` then reopens the store.
 //!
-//! # A leader replicates while its own disk writes
+//! # The leader replicates while it writes
 //!
-//! The library replicates an entry once the leader's append is reported as flushed: two disks, one after the
-//! other. So what this node proposes as the leader of its term is reported at once, and counts for a majority
-//! before it is on this disk (Ongaro's thesis, 10.2.1, lets the leader's write run beside the others', and counts
-//! it when it is done). What makes up for it is that nobody learns of such a commit before [`Durable`] says that
-//! the entry is on this disk as well: the state machine applies it only then (so does every response and every
-//! read, which wait for what is applied), and `network` holds a message back that tells a follower of it. So a
-//! crash takes only what nobody was told of, and while this node lives it is a member whose log holds the entry:
-//! it votes for none that lacks it, and a vote it gives is on the disk after the entry. What else the library does
-//! on a commit is to go on with a change of the members, whose second step must not be proposed before the first
-//! is safe: those entries, and the first one of a term, are reported when they are on the disk, as ever.
+//! openraft replicates an entry only after the leader has flushed it, which puts two syncs in sequence. To
+//! run them in parallel (section 10.2.1 of the Raft thesis), the leader reports its own command batches as
+//! flushed immediately. An entry can therefore count towards a majority before it is on the leader's disk.
 //!
-//! Which index is committed is kept without a barrier of its own: it is a hint that lets a restarted node
-//! show its last known state (P1), and one that is too old only makes it show less until a leader is heard.
+//! This is safe because the commit stays invisible until [`DurableIndex`] reaches the entry. The state machine
+//! waits before it applies the entry, which also delays responses and reads, and `network` waits before it
+//! sends the commit index to a follower. A crash thus loses only commits that were never observed. While the
+//! leader runs, its log contains the entry, so it votes for no candidate that lacks the entry, and any vote
+//! is synced after the entry.
+//!
+//! Membership entries and the first entry of a term are reported only after their sync, because openraft
+//! proposes the second step of a membership change as soon as the first is committed.
+//!
+//! # The commit index
+//!
+//! The commit index is stored without a sync of its own. It is only a hint that lets a restarted node serve
+//! its last known state. With an outdated hint, the node serves an older state until a leader contacts it.
 
 mod tail;
 #[cfg(test)]
@@ -53,7 +55,7 @@ use openraft::{
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub(super) use self::view::{Fit, LogView};
+pub(super) use self::view::{LogMatch, LogView};
 use self::{
     tail::{Shared, Tail},
     writer::{Done, Write, Writer, purge},
@@ -64,62 +66,59 @@ use super::{
     types::TypeConfig,
 };
 use crate::{
-    metrics::Durations,
+    metrics::DurationHistogram,
     platform::{self, ThreadEnd},
     state::NodeId,
     storage::{Formats, LogStore, StorageError, codec},
 };
 
-/// Writes that wait for the writer. One batch of commands is on its way at a time, so this is hardly ever reached;
-/// when it is, the core waits.
+/// Capacity of the writer thread's queue. It rarely fills, because only one batch is in flight. When it does,
+/// openraft waits.
 const WRITER_QUEUE: usize = 256;
 
-/// One AppendEntries carries at most this, or one entry.
+/// Maximum size of the entries in one `AppendEntries` call, unless a single entry is larger.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The log, its votes and its hints. Clones share everything: the library reads through them.
+/// The Raft log with the saved vote and the commit index. Clones share the same log, and serve as openraft's
+/// log readers.
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     shared: Arc<Shared>,
     writer: mpsc::Sender<Write>,
     /// The last index that is in a snapshot on the disk.
     covered: watch::Receiver<Option<u64>>,
-    durable: Durable,
-    taken: watch::Receiver<u64>,
+    durable: DurableIndex,
+    appended_bytes: watch::Receiver<u64>,
 }
 
-/// How far the log is on this node's disk. Clones look at the same log.
+/// Watches the index up to which the log is synced to this node's disk.
 #[derive(Clone)]
-pub(crate) struct Durable {
-    /// The index after the last entry that is on the disk; none: the disk has failed.
+pub(crate) struct DurableIndex {
+    /// The index after the last synced entry, or `None` if the disk has failed.
     end: watch::Receiver<Option<u64>>,
 }
 
-/// Has it kept how far the log is committed, without keeping the log open.
+/// A handle for persisting the commit index. It does not keep the log open.
 #[derive(Clone)]
-pub(crate) struct CommittedKeeper {
+pub(crate) struct CommitIndexWriter {
     writer: mpsc::WeakSender<Write>,
 }
 
-// === impl CommittedKeeper ===
-
-impl CommittedKeeper {
-    /// Returns once a restart finds the log committed at least as far as it was applied before the call; or the
-    /// disk has failed, which the core notices by itself.
-    pub(crate) async fn keep(&self) {
+impl CommitIndexWriter {
+    /// Syncs the commit index to disk, so that a restart recovers every entry that was applied before the
+    /// call. A disk error is ignored here, because it stops Raft anyway.
+    pub(crate) async fn persist(&self) {
         let Some(writer) = self.writer.upgrade() else { return };
-        let (done, kept) = oneshot::channel();
-        if writer.send(Write::KeepCommitted { done }).await.is_ok() {
+        let (done, persisted) = oneshot::channel();
+        if writer.send(Write::SyncCommitIndex { done }).await.is_ok() {
             drop(writer);
-            let _ = kept.await;
+            let _ = persisted.await;
         }
     }
 }
 
-// === impl Durable ===
-
-impl Durable {
-    /// Of a log of which everything is on the disk.
+impl DurableIndex {
+    /// Returns a watcher that treats every index as synced.
     pub(crate) fn all() -> Self {
         Self { end: watch::channel(Some(u64::MAX)).1 }
     }
@@ -129,20 +128,18 @@ impl Durable {
         let end = self.end.wait_for(|end| end.is_none_or(|end| end > index)).await;
         match end.map(|end| *end) {
             Ok(Some(_)) => Ok(()),
-            Ok(None) | Err(_) => Err(gone()),
+            Ok(None) | Err(_) => Err(writer_stopped()),
         }
     }
 }
 
-// === impl RaftLog ===
-
 impl RaftLog {
-    /// Reads what the store holds and starts the writer, whose thread ends when the last clone is dropped.
-    /// `covered` is the last index that is in a snapshot on the disk; it ends when there will be no other.
+    /// Loads the log and starts the writer thread, which exits when the last clone is dropped. `covered`
+    /// watches the last index of the newest snapshot on disk, and closes when the state machine stops.
     pub(crate) fn open(
         store: Arc<dyn LogStore>,
         formats: Arc<Formats>,
-        fsync: Arc<Durations>,
+        fsync: Arc<DurationHistogram>,
         latency: Arc<Latency>,
         covered: watch::Receiver<Option<u64>>,
     ) -> Result<(Self, ThreadEnd), StorageError> {
@@ -157,39 +154,40 @@ impl RaftLog {
                     ),
                 });
             }
-            // A crash may have come between noting a purge and carrying it out.
+            // Complete a purge that was recorded but then interrupted by a crash.
             if store.indexes().start <= purged.index {
                 purge(store.as_ref(), purged.index, tail.last == Some(purged))?;
             }
         }
         let (durable, durable_end) = watch::channel(Some(tail.next()));
-        let (taken, taken_bytes) = watch::channel(0);
+        let (appended_bytes, appended_receiver) = watch::channel(0);
         let saved_vote = watch::Sender::new(Some(tail.vote.unwrap_or_default()));
         let shared =
             Arc::new(Shared { store, tail: Mutex::new(tail), saved_vote, failure: watch::Sender::new(None) });
         let (writer, writes) = mpsc::channel(WRITER_QUEUE);
-        let own = Writer::new(shared.clone(), formats, fsync, latency, durable, taken);
+        let own = Writer::new(shared.clone(), formats, fsync, latency, durable, appended_bytes);
         let thread = platform::spawn_thread("raft-log", own.run(writes))
             .map_err(|source| StorageError::Io { path: "the log's writer thread".into(), source })?;
-        let durable = Durable { end: durable_end };
-        Ok((Self { shared, writer, covered, durable, taken: taken_bytes }, thread))
+        let durable = DurableIndex { end: durable_end };
+        Ok((Self { shared, writer, covered, durable, appended_bytes: appended_receiver }, thread))
     }
 
-    pub(crate) fn durable(&self) -> Durable {
+    pub(crate) fn durable(&self) -> DurableIndex {
         self.durable.clone()
     }
 
-    /// Bytes of entries that the store has taken since the start; told of once a MiB.
-    pub(crate) fn taken(&self) -> watch::Receiver<u64> {
-        self.taken.clone()
+    /// Watches the number of bytes appended since the log was opened. Receivers are notified once per MiB.
+    pub(crate) fn appended_bytes(&self) -> watch::Receiver<u64> {
+        self.appended_bytes.clone()
     }
 
-    pub(crate) fn committed_keeper(&self) -> CommittedKeeper {
-        CommittedKeeper { writer: self.writer.downgrade() }
+    pub(crate) fn commit_index_writer(&self) -> CommitIndexWriter {
+        CommitIndexWriter { writer: self.writer.downgrade() }
     }
 
-    /// What is applied is committed, whatever was noted of it. Called before the library starts.
-    pub(super) fn note_applied(&self, applied: Option<LogId<NodeId>>) {
+    /// Raises the commit index to `applied`, because the stored hint may be older than the snapshot. Must be
+    /// called before openraft starts.
+    pub(super) fn raise_committed(&self, applied: Option<LogId<NodeId>>) {
         let mut tail = self.shared.tail();
         tail.committed = tail.committed.max(applied);
     }
@@ -198,10 +196,11 @@ impl RaftLog {
         LogView::new(&self.shared)
     }
 
-    /// A node that led when it ended starts as a follower, like any (Raft paper, 5.2): it has voted in that term
-    /// and no more. The library would let it lead on at once, with the first entry of the term for the one that
-    /// a linearizable read has to wait for, and the hint of what is committed is older than what was
-    /// acknowledged: such a read misses the newest writes. Only in memory: the next vote is for a higher term.
+    /// Makes a former leader restart as a follower (section 5.2 of the Raft paper).
+    ///
+    /// openraft would resume the leadership in the same term. Linearizable reads could then miss acknowledged
+    /// writes, because the stored commit index may be outdated. The change is made only in memory, because
+    /// the next saved vote has a higher term anyway.
     pub(crate) fn step_down(&self, id: NodeId) {
         let mut tail = self.shared.tail();
         if let Some(vote) = tail.vote.as_mut().filter(|vote| vote.leader_id.node_id == id) {
@@ -210,7 +209,7 @@ impl RaftLog {
     }
 
     async fn write(&self, write: Write) -> Result<(), Failure> {
-        self.writer.send(write).await.map_err(|_| convert::cannot_write(&gone()))
+        self.writer.send(write).await.map_err(|_| convert::cannot_write(&writer_stopped()))
     }
 
     async fn write_and_wait(&self, write: impl FnOnce(Done) -> Write) -> Result<(), Failure> {
@@ -219,7 +218,7 @@ impl RaftLog {
         match written.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(convert::cannot_write(&error)),
-            Err(_) => Err(convert::cannot_write(&gone())),
+            Err(_) => Err(convert::cannot_write(&writer_stopped())),
         }
     }
 }
@@ -308,7 +307,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                     }
                     EntryPayload::Blank | EntryPayload::Membership(_) => None,
                 };
-                // What came over the network or concerns the members has none.
+                // Only this node's own command batches are reported as flushed early. Replicated and
+                // membership entries wait for the sync.
                 early &= proposed.is_some();
                 if let Some(appended) = proposed {
                     appended.store(true, Ordering::Release);
@@ -334,11 +334,13 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     async fn truncate(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
         let from = log_id.index;
         if let Some(committed) = self.shared.tail().committed.filter(|committed| from <= committed.index) {
-            let problem =
-                format!("entry {from} is committed, as all are up to {}: it stays", committed.index);
+            let problem = format!(
+                "cannot truncate the log: entry {from} is committed (commit index {})",
+                committed.index
+            );
             return Err(convert::cannot_write(&io::Error::other(problem)));
         }
-        // Read first: the new last entry may lie on the disk only.
+        // Read the new last entry before taking the lock, because it may have to be loaded from disk.
         let before = match from.checked_sub(1) {
             Some(last) => self.shared.read(last..from, usize::MAX).await?.pop().map(|entry| entry.log_id),
             None => None,
@@ -352,7 +354,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     }
 
     async fn purge(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
-        // The core waits here, and its state machine, which writes the snapshot, does not wait for the core.
+        // Waiting for the snapshot cannot deadlock, because the state machine writes it without waiting for
+        // the Raft core.
         let mut covered = self.covered.clone();
         let on_disk = covered.wait_for(|covered| *covered >= Some(log_id.index)).await.is_ok();
         if !on_disk {
@@ -364,6 +367,6 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     }
 }
 
-fn gone() -> io::Error {
+fn writer_stopped() -> io::Error {
     io::Error::other("the log's writer has ended")
 }

@@ -1,29 +1,30 @@
-//! Raft, by the `openraft` library: the only folder that names it.
+//! The adapter for `openraft`. No other module uses that library.
 //!
-//! Job: [`Core`] is what the rest of the crate sees of consensus. `log_store` and `state_machine` carry out
-//! what the library decides, `network` and `calls` are its two ends of the wire, `convert` turns its types
-//! into the codec's and back. Nothing here retries a write.
+//! [`Core`] is the interface for the rest of the crate. `log_store` and `state_machine` implement openraft's
+//! storage, `network` sends its calls, `calls` receives them, and `convert` translates its types. Nothing
+//! here retries a write.
 //!
-//! The library's timers are off, because they are fixed and tie the timeout of every call to the heartbeat interval.
-//! `consensus::election` and `consensus::leadership` take their place, with timeouts that follow the measured latency.
+//! openraft's timers are off, because they are fixed and tie the timeout of every call to the heartbeat
+//! interval. `consensus::election` and `consensus::leadership` replace them, with timeouts that follow the
+//! measured latency.
 
 mod calls;
 mod convert;
+mod handshake;
 mod latency;
 mod learner;
+mod legacy_peers;
 mod links;
 mod liveness;
 mod log_store;
 mod network;
-mod proof;
+mod recent_hashes;
 mod recovery;
 mod state_machine;
 pub(crate) mod stream;
 #[cfg(test)]
 mod suite;
-mod trail;
 mod types;
-mod unproven;
 pub(crate) mod wire;
 
 use std::{
@@ -53,10 +54,10 @@ pub(crate) use self::{
     learner::LEARNER_HEARTBEAT,
     links::{Link, Links, PROBE_TIMEOUT, never_sent},
     liveness::Liveness,
-    log_store::{CommittedKeeper, RaftLog},
+    log_store::{CommitIndexWriter, RaftLog},
     network::{HeartbeatReply, send_heartbeat},
+    recent_hashes::HashAt,
     state_machine::{Replica, StateMachine},
-    trail::HashAt,
 };
 use self::{
     log_store::LogView,
@@ -70,16 +71,16 @@ use crate::{
     storage::codec::{self, Batch, LogPosition, NodeRecord},
 };
 
-/// Why a batch has no outcomes.
+/// The error of submitting a batch to the Raft log.
 #[derive(Debug)]
 pub(crate) enum SubmitError {
     /// This node does not lead, and the batch never reached its log.
     NotLeader,
-    /// The batch was in the log when this node lost the lead or stopped: nobody can tell here.
+    /// The batch may be in the log, but this node lost the leadership or stopped before it was applied.
     Unknown,
 }
 
-/// The library's core task and the way to ask it.
+/// A handle to the running openraft instance.
 #[derive(Clone)]
 pub(crate) struct Core {
     id: NodeId,
@@ -93,28 +94,29 @@ pub(crate) struct Core {
     transfer_term: Arc<AtomicU64>,
     /// The term of the saved vote when the log was opened.
     term_at_start: u64,
-    /// Read-locked from the check of a leader's entries or snapshot until the library has handled the message. See [`Core::elect`].
+    /// Read-locked from the check of a leader's entries or snapshot until openraft has handled the message. See [`Core::elect`].
     checked_messages: Arc<RwLock<()>>,
-    known: Arc<KnownMembership>,
+    membership_cache: Arc<MembershipCache>,
 }
 
-/// The library's last membership, and ours that was made of it: with hundreds of members, a copy for each look costs.
-type KnownMembership = Mutex<(Arc<StoredMembership<NodeId, NodeRecord>>, Arc<Membership>)>;
+/// Caches the conversion of openraft's latest membership, because copying hundreds of members on every access
+/// is expensive.
+type MembershipCache = Mutex<(Arc<StoredMembership<NodeId, NodeRecord>>, Arc<Membership>)>;
 
-/// Who leads and who takes part, as this node knows it; changes can be awaited.
+/// Watches this node's view of the leader, the term and the membership.
 #[derive(Clone)]
 pub(crate) struct Roles {
     id: NodeId,
     metrics: watch::Receiver<RaftServerMetrics<NodeId, NodeRecord>>,
     liveness: Arc<Liveness>,
     refused_leader: watch::Receiver<Option<v1::Vote>>,
-    known: Arc<KnownMembership>,
+    membership_cache: Arc<MembershipCache>,
 }
 
-/// Who takes part.
+/// The voters and learners of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Membership {
-    /// The voters; two sets while they change.
+    /// The set of voters, or the old and the new set during a joint-consensus change.
     pub(crate) voters: Vec<BTreeSet<NodeId>>,
     /// All nodes, learners included.
     pub(crate) nodes: BTreeMap<NodeId, NodeRecord>,
@@ -122,40 +124,40 @@ pub(crate) struct Membership {
     pub(crate) index: u64,
 }
 
-/// How far things are, for status and metrics.
+/// A snapshot of Raft's replication progress, for status reports and metrics.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Progress {
     pub(crate) term: u64,
-    /// Who leads in this term, as far as this node knows; it may be dead.
+    /// The last known leader of this term, which may be down.
     pub(crate) leader: Option<NodeId>,
     pub(crate) role: &'static str,
     pub(crate) last_log: u64,
-    /// On the leader: how far each node's log matches.
+    /// The index up to which each node's log matches the leader's. Empty unless this node is the leader.
     pub(crate) matched: BTreeMap<NodeId, u64>,
 }
 
-/// Log entries kept behind a snapshot: a node that was away for less is caught up without one.
+/// The default number of entries between snapshots. The log retains as many, so that a node which lags less
+/// catches up without a snapshot.
 const SNAPSHOT_ENTRIES_DEFAULT: u64 = 50_000;
 
-/// The same in bytes, for an entry may have a million of them.
+/// The default number of log bytes between snapshots. A limit on entries is not enough, because one entry may
+/// have a MiB.
 const SNAPSHOT_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// Entries of one AppendEntries; `log_store` bounds their bytes.
+/// Maximum number of entries in one `AppendEntries` call. `log_store` limits their total size.
 const APPEND_ENTRIES_MAX: u64 = 256;
 
-/// A snapshot travels in pieces of this size.
+/// The size of the chunks in which a snapshot is sent.
 const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
-/// The library's timeout for any call. A chunk of a snapshot arrives within it at 70 kbit/s.
+/// openraft's timeout for any call. A chunk of a snapshot arrives within it at 70 kbit/s.
 const CALL_TIMEOUT_MS: u64 = 120_000;
 
 /// The longest time for which another leader's messages wait while the only voter elects itself. See [`Core::elect`].
 const SOLE_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-// === impl Core ===
-
 impl Core {
-    /// Starts the core task; the state machine is first brought to the last index that was known committed.
+    /// Starts openraft, which first applies the log up to the last known commit index.
     pub(crate) async fn start(
         id: NodeId,
         cluster: &str,
@@ -166,9 +168,9 @@ impl Core {
     ) -> Result<Self, String> {
         let config = config(cluster, timers).validate().map_err(|error| error.to_string())?;
         log.step_down(id);
-        log.note_applied(machine.applied());
+        log.raise_committed(machine.applied());
         let view = log.view();
-        machine.follow(log.durable());
+        machine.set_durable_index(log.durable());
         let replica = machine.replica();
         let (liveness, transfer_term) = (Arc::<Liveness>::default(), Arc::<AtomicU64>::default());
         let network = Network::new(NetworkContext {
@@ -183,7 +185,7 @@ impl Core {
         let raft = openraft::Raft::new(id, Arc::new(config), network, log, machine)
             .await
             .map_err(|error| error.to_string())?;
-        // The library reports its membership and vote before it handles its first request. Until then they appear empty.
+        // openraft reports its membership and vote before it handles its first request. Until then they appear empty.
         raft.with_raft_state(|_| ()).await.map_err(|error| error.to_string())?;
         Ok(Self {
             id,
@@ -195,11 +197,12 @@ impl Core {
             transfer_term,
             term_at_start,
             checked_messages: Arc::default(),
-            known: Arc::default(),
+            membership_cache: Arc::default(),
         })
     }
 
-    /// Hands a batch over. Calls are taken in their order; the response comes when the entry is applied.
+    /// Submits a batch to the log. Batches are appended in call order, and the returned future completes when
+    /// the entry is applied.
     pub(crate) async fn submit(
         &self,
         batch: Bytes,
@@ -213,14 +216,14 @@ impl Core {
                 false => SubmitError::NotLeader,
             };
             match reply {
-                // The core is gone: it never took the message.
+                // Raft had already stopped, so the batch was not appended.
                 Err(_) => Err(SubmitError::NotLeader),
                 Ok(reply) => match reply.await {
                     Ok(Ok(response)) => Ok(response.data.0),
                     Ok(Err(
                         ClientWriteError::ForwardToLeader(_) | ClientWriteError::ChangeMembershipError(_),
                     )) => Err(failed()),
-                    // The core stopped with the entry in its hands.
+                    // Raft stopped after it received the batch, which may have been appended.
                     Err(_) => Err(SubmitError::Unknown),
                 },
             }
@@ -247,17 +250,17 @@ impl Core {
             metrics: self.raft.server_metrics(),
             liveness: self.liveness.clone(),
             refused_leader: self.refused_leader(),
-            known: self.known.clone(),
+            membership_cache: self.membership_cache.clone(),
         }
     }
 
-    /// The index that a read begun now must see applied; confirmed with a majority.
+    /// Confirms the leadership with a majority, and returns the index that a linearizable read must wait for.
     pub(crate) async fn read_index(&self) -> Result<u64, String> {
         let (index, _) = self.raft.get_read_log_id().await.map_err(|error| error.to_string())?;
         Ok(index.map_or(0, |id| id.index))
     }
 
-    /// Where this node's log ends.
+    /// Returns the position of this node's last log entry.
     pub(crate) fn last_log(&self) -> Option<LogPosition> {
         self.log.last().map(convert::position)
     }
@@ -293,27 +296,28 @@ impl Core {
         platform::spawn_blocking(replay).await?.map_err(io::Error::other)
     }
 
-    /// Stops the library, and returns the final [`Self::state_of_whole_log`] and the index of the last entry.
+    /// Stops openraft, and returns the final [`Self::state_of_whole_log`] and the index of the last entry.
     pub(crate) async fn shutdown_with_state(&self) -> io::Result<(State, u64)> {
         let _log = self.log.keep_open();
         self.shutdown().await;
         Ok((self.state_of_whole_log().await?, self.last_log().map_or(0, |last| last.index)))
     }
 
-    /// Returns once this node's log reaches `position`; the core's end ends the wait too.
+    /// Waits until this node's log reaches `position` or Raft stops.
     pub(crate) async fn log_reaches(&self, position: Option<LogPosition>) {
         let _ =
             self.raft.data_metrics().wait_for(|data| data.last_log.map(convert::position) >= position).await;
     }
 
-    /// Whether nothing can have been agreed with this node: it has neither voted nor a log.
+    /// Returns whether this node has neither a vote nor a log, so that it cannot have contributed to any
+    /// commit.
     pub(crate) async fn is_pristine(&self) -> bool {
         self.raft.is_initialized().await.is_ok_and(|initialized| !initialized)
     }
 
-    /// Makes the library send an append to every member, so that it learns of a higher vote from the responses.
+    /// Makes openraft send an append to every member, so that it learns of a higher vote from the responses.
     pub(crate) async fn contact_members(&self) {
-        // An error means that the core has stopped, which `stopped` reports.
+        // An error means that Raft has stopped, which `stopped` reports.
         let _ = self.raft.trigger().heartbeat().await;
     }
 
@@ -328,14 +332,15 @@ impl Core {
     /// that entry would invalidate the check of another leader's message. Such checks therefore wait until the entry is applied.
     pub(crate) async fn elect(&self) {
         let is_alone = || self.roles().membership().is_majority(&[self.id].into());
-        // An error means that the core has stopped, which `stopped` reports.
+        // An error means that Raft has stopped, which `stopped` reports.
         let campaign = async || _ = self.raft.trigger().elect().await;
         if !is_alone() {
             return campaign().await;
         }
         let vote = self.log.saved_vote();
         let _exclusive = self.checked_messages.write().await;
-        // The message that was in progress may have brought a leader.
+        // Skip the election if the vote changed while waiting for the lock, because a leader may have
+        // contacted this node.
         if self.log.saved_vote() == vote {
             let (last, mut metrics) = (self.log.last(), self.raft.data_metrics());
             campaign().await;
@@ -356,31 +361,32 @@ impl Core {
         }
     }
 
-    /// Adds nodes that follow without a vote; returns once that is committed.
+    /// Adds `nodes` as learners, and returns once the change is committed.
     pub(crate) async fn add_learners(&self, nodes: BTreeMap<NodeId, NodeRecord>) -> Result<(), String> {
         let change = ChangeMembers::AddNodes(nodes);
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Makes `voters` the voters; whoever was one and is not named leaves altogether.
+    /// Replaces the set of voters. Former voters are removed from the cluster.
     pub(crate) async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), String> {
         let change = ChangeMembers::ReplaceAllVoters(voters);
         self.raft.change_membership(change, false).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Makes `voters` the voters; whoever was one and is not named stays without a vote.
+    /// Replaces the set of voters. Former voters become learners.
     pub(crate) async fn demote_others(&self, voters: BTreeSet<NodeId>) -> Result<(), String> {
         let change = ChangeMembers::ReplaceAllVoters(voters);
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Has all members know `id` as `node`. A voter's address must not change but by agreement of the others.
+    /// Replaces the membership record of node `id`. A voter's address may change only after the other voters
+    /// have confirmed the move.
     pub(crate) async fn set_node(&self, id: NodeId, node: NodeRecord) -> Result<(), String> {
         let change = ChangeMembers::SetNodes([(id, node)].into());
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Takes nodes without a vote out of the group.
+    /// Removes learners from the cluster.
     pub(crate) async fn remove_learners(&self, nodes: BTreeSet<NodeId>) -> Result<(), String> {
         let change = ChangeMembers::RemoveNodes(nodes);
         self.raft.change_membership(change, false).await.map(drop).map_err(|error| error.to_string())
@@ -403,8 +409,9 @@ impl Core {
         }
     }
 
-    /// On a leader: returns once the log of `id` is as long as its own; false: it does not lead, or not that node.
-    pub(crate) async fn matched(&self, id: NodeId) -> bool {
+    /// Waits until the log of node `id` matches this leader's. Returns false if this node is not the leader
+    /// or does not replicate to `id`.
+    pub(crate) async fn wait_until_caught_up(&self, id: NodeId) -> bool {
         let mut metrics = self.raft.metrics();
         loop {
             {
@@ -422,11 +429,12 @@ impl Core {
         }
     }
 
-    /// Has the state written to the disk as it is now, and what the log need not keep any more removed; returns the
-    /// last index that is in it.
+    /// Writes a snapshot of the current state, which lets openraft compact the log. Returns the applied index
+    /// that the snapshot covers.
     pub(crate) async fn snapshot(&self) -> Result<u64, String> {
-        /// A trigger is passed over while a snapshot is being written: then it is pulled again.
-        const AGAIN_PERIOD: Duration = Duration::from_millis(100);
+        /// The interval at which the trigger is repeated, because openraft ignores it while another snapshot
+        /// is being written.
+        const RETRY_PERIOD: Duration = Duration::from_millis(100);
         let mut metrics = self.raft.metrics();
         let wanted = metrics.borrow().last_applied.map(|id| id.index);
         let index = |id: Option<openraft::LogId<NodeId>>| id.map(|id| id.index);
@@ -436,19 +444,19 @@ impl Core {
             }
             self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
             let written = metrics.wait_for(|metrics| index(metrics.snapshot) >= wanted);
-            if let Ok(Err(_)) = tokio::time::timeout(AGAIN_PERIOD, written).await {
+            if let Ok(Err(_)) = tokio::time::timeout(RETRY_PERIOD, written).await {
                 return Err("this node is stopping".to_owned());
             }
         }
     }
 
-    /// Has a snapshot written whenever the log has `taken` so many bytes more, and removes what the one before it
-    /// holds: the library counts entries only. Ends with the core.
-    pub(crate) async fn bound_log(self, mut taken: watch::Receiver<u64>, step: Option<u64>) {
+    /// Limits the log's size in bytes, because openraft counts only entries. After every `step` appended
+    /// bytes, it writes a snapshot and purges the log up to the previous snapshot. Runs until Raft stops.
+    pub(crate) async fn limit_log_size(self, mut appended_bytes: watch::Receiver<u64>, step: Option<u64>) {
         let step = step.unwrap_or(SNAPSHOT_BYTES_DEFAULT);
         let (mut next, mut before) = (step, None);
-        while taken.wait_for(|taken| *taken >= next).await.is_ok() {
-            next = *taken.borrow() + step;
+        while appended_bytes.wait_for(|appended_bytes| *appended_bytes >= next).await.is_ok() {
+            next = *appended_bytes.borrow() + step;
             let Ok(index) = self.snapshot().await else { return };
             if let Some(upto) = before.replace(index)
                 && self.raft.trigger().purge_log(upto).await.is_err()
@@ -458,10 +466,11 @@ impl Core {
         }
     }
 
-    /// Resolves with the reason when the core task has ended, or its log has failed. The library is not notified if a leader's
+    /// Resolves with the reason when the core task has ended, or its log has failed. openraft is not notified if a leader's
     /// own append fails, because that append was reported before it was written.
     pub(crate) async fn stopped(&self) -> String {
-        // These change seldom, the others with every entry; both end with the core.
+        // Both metrics channels close when Raft stops. Watch the server metrics, because they change much
+        // less often.
         let mut roles = self.raft.server_metrics();
         tokio::select! {
             biased;
@@ -469,14 +478,14 @@ impl Core {
             () = async { while roles.changed().await.is_ok() {} } => {}
         }
         match &self.raft.metrics().borrow().running_state {
-            Ok(()) => "the consensus core is gone".to_owned(),
+            Ok(()) => "the consensus core has stopped".to_owned(),
             Err(fatal) => fatal.to_string(),
         }
     }
 
     pub(crate) async fn shutdown(&self) {
         self.log.mark_stopped();
-        // The join error says that the core panicked: it is stopped all the same.
+        // An error means that the Raft task has panicked, in which case it has stopped too.
         let _ = self.raft.shutdown().await;
     }
 }
@@ -519,8 +528,6 @@ impl fmt::Debug for Core {
     }
 }
 
-// === impl Roles ===
-
 impl Roles {
     /// Returns the last known leader, which may be dead. Returns `None` for a leader whose history contradicts this node's, and
     /// for this node while it has no quorum.
@@ -531,7 +538,7 @@ impl Roles {
         };
         let is_usable = match leader == self.id {
             true => self.leading().is_some(),
-            false => self.core_runs() && *self.refused_leader.borrow() != Some(vote),
+            false => self.is_running() && *self.refused_leader.borrow() != Some(vote),
         };
         is_usable.then_some(leader)
     }
@@ -541,14 +548,15 @@ impl Roles {
         (self.is_leader() && self.liveness.has_quorum()).then(|| self.term())
     }
 
-    /// Whether this node leads by its own account, heard by a majority or not.
+    /// Returns whether this node considers itself the leader, even if it has lost its quorum.
     pub(crate) fn is_leader(&self) -> bool {
         let metrics = self.metrics.borrow();
-        metrics.current_leader == Some(self.id) && metrics.state == ServerState::Leader && self.core_runs()
+        metrics.current_leader == Some(self.id) && metrics.state == ServerState::Leader && self.is_running()
     }
 
-    /// What the core last told would stand for ever once it has ended.
-    pub(crate) fn core_runs(&self) -> bool {
+    /// Returns whether Raft is still running. After it stops, its metrics keep their last values and must not
+    /// be trusted.
+    pub(crate) fn is_running(&self) -> bool {
         self.metrics.has_changed().is_ok()
     }
 
@@ -558,23 +566,22 @@ impl Roles {
 
     pub(crate) fn membership(&self) -> Arc<Membership> {
         let stored = self.metrics.borrow().membership_config.clone();
-        let mut known = self.known.lock();
-        if !Arc::ptr_eq(&known.0, &stored) {
+        let mut membership_cache = self.membership_cache.lock();
+        if !Arc::ptr_eq(&membership_cache.0, &stored) {
             let voters = stored.membership().get_joint_config().clone();
             let nodes = stored.nodes().map(|(id, node)| (*id, node.clone())).collect();
             let index = stored.log_id().map_or(0, |id| id.index);
-            *known = (stored, Arc::new(Membership { voters, nodes, index }));
+            *membership_cache = (stored, Arc::new(Membership { voters, nodes, index }));
         }
-        known.1.clone()
+        membership_cache.1.clone()
     }
 
-    /// Waits for something to change, but for a majority's silence; false: the core has ended.
+    /// Waits for a change of the role, vote, leader or membership. A lost quorum is not signalled. Returns
+    /// false if Raft has stopped.
     pub(crate) async fn changed(&mut self) -> bool {
         self.metrics.changed().await.is_ok()
     }
 }
-
-// === impl Membership ===
 
 impl Membership {
     pub(crate) fn is_voter(&self, id: NodeId) -> bool {
@@ -588,7 +595,8 @@ impl Membership {
         voters.into_iter().filter_map(|voter| Some((voter, self.nodes.get(&voter)?)))
     }
 
-    /// Whether `nodes` are a majority of the voters; of both sets while they change.
+    /// Returns whether `nodes` are a majority of the voters. During joint consensus, they must be a majority
+    /// of both sets.
     pub(crate) fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
         !self.voters.is_empty()
             && self.voters.iter().all(|voters| voters.intersection(nodes).count() * 2 > voters.len())
@@ -606,8 +614,8 @@ mod tests {
         assert!(membership.is_majority(&set(&[1, 3])));
         assert!(!membership.is_majority(&set(&[1, 4])));
         membership.voters.push(set(&[1, 3, 4]));
-        assert!(!membership.is_majority(&set(&[1, 2])), "not of the second");
+        assert!(!membership.is_majority(&set(&[1, 2])), "no majority of the second set");
         assert!(membership.is_majority(&set(&[1, 3])));
-        assert!(!Membership::default().is_majority(&set(&[1])), "of nobody there is no majority");
+        assert!(!Membership::default().is_majority(&set(&[1])), "an empty membership has no majority");
     }
 }

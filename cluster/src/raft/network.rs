@@ -1,6 +1,6 @@
-//! The library's calls to other nodes: appends, snapshots and votes.
+//! openraft's calls to other nodes: appends, snapshots and votes.
 //!
-//! The library's own timeouts are set so high that they do not cut a call short on a slow link. A call ends when its connection
+//! openraft's own timeouts are set so high that they do not cut a call short on a slow link. A call ends when its connection
 //! fails, or when this node no longer holds the vote that the call was made for.
 
 use std::{
@@ -31,7 +31,7 @@ use super::{
     learner::LearnerFeed,
     links::{Link, Links, never_sent},
     liveness::Liveness,
-    log_store::{Durable, LogView},
+    log_store::{DurableIndex, LogView},
     state_machine::Replica,
     types::TypeConfig,
 };
@@ -50,7 +50,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// For a learner the pause doubles up to this maximum, because hundreds of learners may be down at once.
 const LEARNER_PAUSE_MAX: Duration = Duration::from_millis(800);
 
-/// The maximum pause for a temporary node.
+/// The maximum pause between retries of a call to a temporary node.
 const TEMPORARY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Entries above this size travel on a dedicated connection. They would delay a heartbeat by 260 ms at 1 Mbit/s.
@@ -74,10 +74,10 @@ const TRANSFER_CHECK_FAILURES_MAX: u32 = 3;
 /// Maximum number of read confirmations in flight to one voter. A read does not wait for a silent voter, so they would pile up.
 const CONFIRMATIONS_MAX: usize = 128;
 
-/// The parts of this node that the calls to all peers use.
+/// The state that the Raft clients for all peers share.
 pub(super) struct NetworkContext {
     pub(super) links: Links,
-    pub(super) durable: Durable,
+    pub(super) durable: DurableIndex,
     pub(super) log: LogView,
     pub(super) replica: Arc<Replica>,
     pub(super) liveness: Arc<Liveness>,
@@ -85,14 +85,14 @@ pub(super) struct NetworkContext {
     pub(super) transfer_term: Arc<AtomicU64>,
 }
 
-/// Creates the library's clients.
+/// Creates openraft's client for each peer.
 pub(super) struct Network {
     context: Arc<NetworkContext>,
     learner_transfers: Arc<Semaphore>,
     confirmations: BTreeMap<NodeId, Arc<Semaphore>>,
 }
 
-/// The library's client for one peer. It serves one replication stream, one vote request or one read.
+/// openraft's client for one peer. It serves one replication stream, one vote request or one read.
 pub(super) struct PeerNetwork {
     context: Arc<NetworkContext>,
     link: Link,
@@ -130,8 +130,6 @@ pub(crate) async fn send_heartbeat(link: &Link, vote: v1::Vote) -> Result<Heartb
     })
 }
 
-// === impl Network ===
-
 impl Network {
     pub(super) fn new(context: NetworkContext) -> Self {
         Self {
@@ -164,8 +162,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         }
     }
 }
-
-// === impl PeerNetwork ===
 
 impl PeerNetwork {
     fn is_learner(&self) -> bool {
@@ -262,7 +258,7 @@ impl PeerNetwork {
                     failures = 0;
                     self.context.liveness.record_response(self.link.id());
                 }
-                // The response to the large message reports the higher vote to the library.
+                // The response to the large message reports the higher vote to openraft.
                 Ok(HeartbeatReply::Superseded) => {}
                 Err(status) if failures + 1 == TRANSFER_CHECK_FAILURES_MAX => return status,
                 Err(_) => failures += 1,
@@ -270,9 +266,9 @@ impl PeerNetwork {
         }
     }
 
-    /// Every failure is reported as unreachable, because the library repeats a call at once after any other error.
+    /// Every failure is reported as unreachable, because openraft repeats a call at once after any other error.
     fn rpc_error<E: std::error::Error>(&self, status: &Status) -> RpcError<E> {
-        self.link.note(status);
+        self.link.log_refusal(status);
         RPCError::Unreachable(Unreachable::new(status))
     }
 }
@@ -286,9 +282,11 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         let superseded = self.context.log.superseded(rpc.vote);
         if bugs::is("fixed-call-timeout") {
             let timeout = tokio::time::sleep(Duration::from_millis(75));
-            return unless(timeout, self.append(rpc)).await.map_err(|status| self.rpc_error(&status));
+            return unless_superseded(timeout, self.append(rpc))
+                .await
+                .map_err(|status| self.rpc_error(&status));
         }
-        unless(superseded, self.append(rpc)).await.map_err(|status| self.rpc_error(&status))
+        unless_superseded(superseded, self.append(rpc)).await.map_err(|status| self.rpc_error(&status))
     }
 
     async fn install_snapshot(
@@ -310,8 +308,10 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         };
         let call =
             |link: Link| async move { link.client().install_snapshot(link.request(message, None)).await };
-        let reply = unless(self.context.log.superseded(rpc.vote), self.transfer(&rpc.vote, call)).await;
-        let vote = reply.and_then(|reply| required(reply.vote)).map_err(|status| self.rpc_error(&status))?;
+        let reply =
+            unless_superseded(self.context.log.superseded(rpc.vote), self.transfer(&rpc.vote, call)).await;
+        let vote =
+            reply.and_then(|reply| required_vote(reply.vote)).map_err(|status| self.rpc_error(&status))?;
         if rpc.done {
             self.dedicated = None;
         }
@@ -331,16 +331,18 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         };
         let call = async {
             let send = async || self.link.client().vote(self.link.request(message, None)).await;
-            // An idle channel may report the failure of an earlier attempt to connect, and the library does not repeat the call.
+            // An idle channel may report the failure of an earlier attempt to connect, and openraft does not repeat the call.
             let reply = match send().await {
                 Err(status) if never_sent(&status) => send().await,
                 reply => reply,
             };
             let reply = reply?.into_inner();
             let last_log = reply.last_log.as_ref().map(convert::message_log_id);
-            Ok(VoteResponse::new(convert::message_vote(&required(reply.vote)?), last_log, reply.granted))
+            Ok(VoteResponse::new(convert::message_vote(&required_vote(reply.vote)?), last_log, reply.granted))
         };
-        unless(self.context.log.superseded(rpc.vote), call).await.map_err(|status| self.rpc_error(&status))
+        unless_superseded(self.context.log.superseded(rpc.vote), call)
+            .await
+            .map_err(|status| self.rpc_error(&status))
     }
 
     fn backoff(&self) -> Backoff {
@@ -354,7 +356,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
 }
 
 /// Runs `call`, and abandons it when `superseded` completes.
-async fn unless<T>(
+async fn unless_superseded<T>(
     superseded: impl Future<Output = ()>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -371,14 +373,14 @@ async fn unless<T>(
 /// has passed the checks in `calls`.
 ///
 /// A vote of a later term can name this node although it has not campaigned in that term: `Core::step_down` saves such a vote,
-/// and a restored disk has forgotten its campaigns. The library would keep leading with that vote, so the next higher vote is
+/// and a restored disk has forgotten its campaigns. openraft would keep leading with that vote, so the next higher vote is
 /// returned instead.
 fn reported_vote(message: &v1::Vote, own: &Vote<NodeId>) -> Vote<NodeId> {
     let names_this_node = message.node == own.leader_id.node_id && message.term > own.leader_id.term;
     Vote::new(message.term, message.node + u64::from(names_this_node))
 }
 
-fn required(vote: Option<v1::Vote>) -> Result<v1::Vote, Status> {
+fn required_vote(vote: Option<v1::Vote>) -> Result<v1::Vote, Status> {
     vote.ok_or_else(|| Status::internal("a peer's response has no vote"))
 }
 

@@ -1,19 +1,16 @@
-//! A new group out of one surviving disk, when the majority of the old one is gone for good.
+//! Disaster recovery: creates a new cluster from one surviving disk after the majority is lost permanently.
 //!
-//! Job: [`recover`] turns the data folder of a node that is stopped into that of the only voter of a new group: it
-//! applies all that the disk holds, says so in a snapshot whose membership is this node alone, and gives the cluster
-//! another uuid. Invariants: nobody of the old group is ever spoken to again (each call names the uuid), and none of
-//! their ids is given again; a crash in the middle leaves a folder that is recovered by the same call, and no node that
-//! two groups believe to be theirs. Neighbours: `storage` has the parts of the folder, `admission` lets new nodes in
-//! afterwards.
+//! [`recover`] applies the whole log of a stopped node, and makes that node the only voter of a cluster with
+//! a new UUID. Every peer call carries the UUID, so the old members can never communicate with the new
+//! cluster. Their ids are not reused.
 //!
-//! What may be lost: what the disk does not hold. An acknowledged write is on a majority's disks, so this one may
-//! lack the newest of them. What it holds beyond that was proposed and perhaps never acknowledged: it is kept,
-//! because it may have been.
+//! The newest acknowledged writes may be lost, because they need not have reached this disk. Entries that are
+//! not known to be committed are retained, because they may have been acknowledged.
 //!
-//! The order: (1) the new uuid, so that from here on nobody of the old group replies to this node; (2) the snapshot;
-//! (3) the log, which it covers, is emptied. After (1) alone the node knows the old members and reaches none of
-//! them: it leads nothing until the call is repeated.
+//! Recovery first saves the new UUID, then writes a snapshot with the new membership, and finally empties the
+//! log. A crash in between therefore cannot leave the node in two clusters, and repeating the call completes
+//! the recovery. With only the UUID saved, the node reaches none of its old members and cannot become a
+//! leader.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -30,37 +27,37 @@ use crate::{
     },
 };
 
-/// Entries that are read at once.
-const STEP: u64 = 256;
+/// The number of log entries that are read in one batch.
+const READ_BATCH_ENTRIES: u64 = 256;
 
-/// What the ids of the snapshots begin with that are made here.
-const RECOVERED: &str = "recovered-";
+/// The id prefix of the snapshots that recovery writes.
+const RECOVERY_SNAPSHOT_PREFIX: &str = "recovered-";
 
-/// What the disk of a survivor holds.
+/// A summary of the data directory from which a cluster can be recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survivor {
     /// The cluster's name.
     pub cluster: String,
-    /// Its uuid, as it is on the disk now.
+    /// The cluster UUID that is currently stored in the data directory.
     pub cluster_uuid: String,
     /// This node's name.
     pub name: String,
-    /// This node's id, which it keeps.
+    /// This node's id, which recovery does not change.
     pub node: NodeId,
-    /// The last entry of its log.
+    /// The index of the last log entry.
     pub last_log: u64,
-    /// How far it knows the log to be agreed on; what follows may have been acknowledged or not.
+    /// The last index that is known to be committed. Later entries may or may not have been acknowledged.
     pub committed: u64,
-    /// The registered instances.
+    /// The number of registered instances.
     pub instances: usize,
-    /// The document's current version; 0: none.
+    /// The current version of the gateway document, or 0 if there is none.
     pub version: u64,
-    /// The other members, which are to be gone for good.
+    /// The ids and names of the other members, which recovery removes permanently.
     pub others: BTreeMap<NodeId, String>,
 }
 
-/// All that the disk says.
-struct Found {
+/// A data directory with the state that results from replaying its whole log.
+struct ReplayedDataDir {
     dir: DataDir,
     node: NodeId,
     last: LogPosition,
@@ -69,12 +66,13 @@ struct Found {
     membership: MembershipRecord,
 }
 
-/// What the folder of a stopped node holds; changes nothing.
+/// Summarizes the data directory of a stopped node without changing its data.
 pub fn survivor(data_dir: &Path) -> Result<Survivor, StartError> {
-    Ok(Found::read(data_dir)?.survivor())
+    Ok(ReplayedDataDir::read(data_dir)?.survivor())
 }
 
-/// Refuses a folder that does not hold this node: nobody may take over from a node and begin with nothing.
+/// Checks that `data_dir` holds the data of the named node, so that a process which takes over from that node
+/// does not start empty.
 pub fn check_owner(data_dir: &Path, cluster_name: &str, name: &str) -> Result<(), StartError> {
     let identity = Identity::load(data_dir)?.ok_or_else(|| {
         let problem =
@@ -84,15 +82,15 @@ pub fn check_owner(data_dir: &Path, cluster_name: &str, name: &str) -> Result<()
     Ok(identity.check(data_dir, cluster_name, name)?)
 }
 
-/// The name of the node whose folder this is, if it is anybody's.
+/// Returns the name of the node that owns `data_dir`, or `None` if the directory has no identity.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Returns an error if the identity file cannot be read.
 pub fn owner_of(data_dir: &Path) -> Result<Option<String>, StartError> {
     Ok(Identity::load(data_dir)?.map(|identity| identity.name))
 }
 
-/// Whether the node of this folder, which is stopped or was never started, has other members in its cluster.
+/// Returns whether the cluster that is stored in `data_dir` has other members. The node must not be running.
 pub fn has_other_members(data_dir: &Path) -> Result<bool, StartError> {
     let Some(identity) = Identity::load(data_dir)? else { return Ok(false) };
     let Identity { node: Some(node), founders, cluster_name, name, learner, .. } = &identity else {
@@ -113,26 +111,28 @@ pub fn has_other_members(data_dir: &Path) -> Result<bool, StartError> {
         }
         Ok(())
     })?;
-    // Before the first membership came, the identity says who forms the cluster, or that this node joined one.
+    // If no membership is stored yet, the node is alone only if it is the sole initial member. A node that
+    // joined has an empty list.
     Ok(membership.map_or(founders.len() != 1, |members| members.nodes.keys().any(|id| id != node)))
 }
 
-/// Makes the node of this folder the only voter of a new group. Returns what it took over.
+/// Makes the node in `data_dir` the only voter of a new cluster, and returns a summary of the recovered data.
 pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
-    let mut found = Found::read(data_dir)?;
-    let mut identity = found.dir.identity.clone();
+    let mut replayed = ReplayedDataDir::read(data_dir)?;
+    let mut identity = replayed.dir.identity.clone();
     identity.cluster_uuid = Some(new_uuid());
     identity.founders = Vec::new();
     identity.learner = false;
     identity.votes_from = 0;
     identity.moves.clear();
-    found.dir.save_identity(identity)?;
-    let survivor = found.survivor();
-    found.retire_others();
-    // The others may have gone further than this disk.
-    found.state.leave_old_numbers();
+    replayed.dir.save_identity(identity)?;
+    let survivor = replayed.survivor();
+    replayed.retire_others();
+    // Skip ahead in the state's counters, because the lost members may have issued higher numbers than this
+    // disk has seen.
+    replayed.state.leave_old_numbers();
 
-    let Found { dir, node, last, state, membership, .. } = found;
+    let ReplayedDataDir { dir, node, last, state, membership, .. } = replayed;
     let own = membership.nodes.get(&node).cloned().unwrap_or_else(|| NodeRecord {
         name: dir.identity.name.clone(),
         incarnation: dir.identity.incarnation,
@@ -142,7 +142,7 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
         last: Some(last),
         membership_at: Some(last),
         membership: MembershipRecord { voters: vec![[node].into()], nodes: [(node, own)].into() },
-        id: format!("{RECOVERED}{}", last.index),
+        id: format!("{RECOVERY_SNAPSHOT_PREFIX}{}", last.index),
     };
     let snapshot = Snapshot {
         index: last.index,
@@ -159,9 +159,7 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     Ok(survivor)
 }
 
-// === impl Found ===
-
-impl Found {
+impl ReplayedDataDir {
     fn read(data_dir: &Path) -> Result<Self, StartError> {
         let refused = |problem: String| StartError::DataDir { path: data_dir.to_owned(), problem };
         let dir = DataDir::open_existing(data_dir)?;
@@ -173,15 +171,15 @@ impl Found {
         let mut state = State::default();
         let mut membership = MembershipRecord::default();
         let mut last = None;
-        let mut cut_short = false;
+        let mut was_interrupted = false;
         if let Some(snapshot) = dir.snapshots.newest()? {
             let record: convert::SnapshotRecord = decode("a snapshot's description", &snapshot.meta)?;
-            state = codec::decode_state(&snapshot.state).map_err(|error| unread(&error))?;
-            cut_short = record.id.starts_with(RECOVERED);
+            state = codec::decode_state(&snapshot.state).map_err(|error| decode_error(&error))?;
+            was_interrupted = record.id.starts_with(RECOVERY_SNAPSHOT_PREFIX);
             (last, membership) = (record.last, record.membership);
         }
         let indexes = dir.log.indexes();
-        cut_short &= !indexes.is_empty() && last.is_some_and(|last| indexes.start <= last.index);
+        was_interrupted &= !indexes.is_empty() && last.is_some_and(|last| indexes.start <= last.index);
         read_log(&dir, |EntryRecord { position, payload }| {
             if last.is_some_and(|last: LogPosition| position.index <= last.index) {
                 return Ok(());
@@ -207,7 +205,7 @@ impl Found {
                 "node {node} was removed from its cluster: the cluster cannot be recovered from it"
             )));
         }
-        if !cut_short && membership.nodes.keys().eq([&node]) && membership.voters == [[node].into()] {
+        if !was_interrupted && membership.nodes.keys().eq([&node]) && membership.voters == [[node].into()] {
             return Err(refused(format!(
                 "node {node} is the only member of its cluster: start it, there is nothing to recover"
             )));
@@ -235,7 +233,8 @@ impl Found {
         }
     }
 
-    /// The ids of the others are never given again, those of founders that nobody had noted yet included.
+    /// Retires the ids of all other members so that they are never reused, including initial members that the
+    /// state has not recorded yet.
     fn retire_others(&mut self) {
         for (id, record) in &self.membership.nodes {
             let admit = NewNode { name: record.name.clone(), incarnation: record.incarnation, id: Some(*id) };
@@ -248,30 +247,30 @@ impl Found {
     }
 }
 
-/// Hands over the entries of a log, in order.
+/// Calls `visit` for each log entry, in order.
 fn read_log(
     dir: &DataDir,
-    mut take: impl FnMut(EntryRecord) -> Result<(), StartError>,
+    mut visit: impl FnMut(EntryRecord) -> Result<(), StartError>,
 ) -> Result<(), StartError> {
     let indexes = dir.log.indexes();
     let mut from = indexes.start;
     while from < indexes.end {
-        let records = dir.log.read(from..indexes.end.min(from + STEP))?;
+        let records = dir.log.read(from..indexes.end.min(from + READ_BATCH_ENTRIES))?;
         if records.is_empty() {
             break;
         }
         from += records.len() as u64;
         for bytes in records {
-            take(decode("an entry", &bytes)?)?;
+            visit(decode("an entry", &bytes)?)?;
         }
     }
     Ok(())
 }
 
 fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, StartError> {
-    codec::decode(what, bytes).map_err(|error| unread(&error))
+    codec::decode(what, bytes).map_err(|error| decode_error(&error))
 }
 
-fn unread(error: &CodecError) -> StartError {
+fn decode_error(error: &CodecError) -> StartError {
     StorageError::of("the node's data folder", error).into()
 }

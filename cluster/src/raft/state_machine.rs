@@ -1,8 +1,8 @@
-//! Carries committed entries into the replicated [`State`], and the state into snapshots and back.
+//! Implements openraft's state machine: applies committed entries to the [`State`], and builds and installs
+//! snapshots.
 //!
-//! Invariants: entries are applied once, in the order of the log, by one task, and when they are on this node's disk;
-//! what cannot be decoded stops the core, it is never skipped; readers see all of an apply call or nothing of it.
-//! Neighbours: `handle` reads the [`Replica`], `storage::snapshot` keeps the files.
+//! One task applies each entry once, in log order, and only after the entry is on this node's disk. An entry
+//! that cannot be decoded stops Raft and is never skipped. Each call of `apply` is atomic for readers.
 
 use std::{
     collections::BTreeSet,
@@ -25,8 +25,8 @@ use tokio::{
 
 use super::{
     convert::{self, Failure},
-    log_store::Durable,
-    trail::{CHECKPOINT_ENTRIES, HashAt, Trail},
+    log_store::DurableIndex,
+    recent_hashes::{CHECKPOINT_ENTRIES, HashAt, RecentHashes},
     types::{Outcomes, TypeConfig},
 };
 use crate::{
@@ -38,10 +38,11 @@ use crate::{
     },
 };
 
-/// Changes of this many entries wait for a subscriber; one that falls further behind is told to start over.
+/// Maximum number of entries whose changes are buffered for a subscriber. A subscriber that lags further
+/// receives a reset.
 const CHANGES_QUEUE: usize = 4096;
 
-/// The state as this node holds it, for readers.
+/// This node's copy of the replicated state, shared with readers.
 #[derive(Debug)]
 pub(crate) struct Replica {
     state: RwLock<State>,
@@ -49,32 +50,33 @@ pub(crate) struct Replica {
     /// The time at which the last entry was applied.
     applied_at: Mutex<Instant>,
     changes: broadcast::Sender<Arc<[Change]>>,
-    /// Tells of changes of the secrets, of the format that they need, and of the members, who hold their key.
+    /// Signals a change of the encrypted secrets, or of the data format or the members, on which their
+    /// encryption key depends.
     sealed: watch::Sender<()>,
-    trail: Mutex<Trail>,
-    /// As of the last change of members that was applied.
+    recent_hashes: Mutex<RecentHashes>,
+    /// The learners according to the last applied membership.
     learners: Mutex<BTreeSet<NodeId>>,
 }
 
-/// An entry to be applied.
-struct Committed {
+/// A decoded, committed entry that is ready to be applied.
+struct CommittedEntry {
     position: LogPosition,
-    /// Of the whole entry, as the log has it.
+    /// The hash of the whole entry as the log stores it.
     digest: [u8; 32],
-    /// None: it has no commands.
+    /// The entry's commands, or `None` for a blank or membership entry.
     batch: Option<Batch>,
 }
 
-/// The library's side of a [`Replica`].
+/// The openraft state machine, which writes to a [`Replica`].
 pub(crate) struct StateMachine {
     replica: Arc<Replica>,
     applied: Option<LogId<NodeId>>,
     membership: StoredMembership<NodeId, NodeRecord>,
     store: Arc<SnapshotStore>,
-    log: Durable,
+    log: DurableIndex,
 }
 
-/// The snapshot files, and what the newest one is.
+/// The snapshot files, and the metadata of the newest snapshot.
 struct SnapshotStore {
     snapshots: Arc<Snapshots>,
     formats: Arc<Formats>,
@@ -83,7 +85,7 @@ struct SnapshotStore {
     covered: watch::Sender<Option<u64>>,
 }
 
-/// The state at one index, to be written. It was copied: what is applied meanwhile does not show in it.
+/// Builds a snapshot from a copy of the state, so that entries can be applied while it is written.
 pub(crate) struct Builder {
     state: Frozen,
     applied: Option<LogId<NodeId>>,
@@ -92,8 +94,6 @@ pub(crate) struct Builder {
 }
 
 type Meta = SnapshotMeta<NodeId, NodeRecord>;
-
-// === impl Replica ===
 
 impl Replica {
     pub(crate) fn new() -> Self {
@@ -105,24 +105,23 @@ impl Replica {
             applied_at: Mutex::new(Instant::now()),
             changes,
             sealed: watch::Sender::new(()),
-            trail: Mutex::default(),
+            recent_hashes: Mutex::default(),
             learners: Mutex::default(),
         }
     }
 
-    pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        // A panic in another reader leaves the state as it was.
-        look(&self.state.read())
+    pub(crate) fn read<R>(&self, inspect: impl FnOnce(&State) -> R) -> R {
+        inspect(&self.state.read())
     }
 
-    /// The log index that the state has reached; changes after the state.
+    /// Watches the index of the last applied entry. The index is updated after the state.
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
     /// Returns once the state has reached `index`.
     pub(crate) async fn reaches(&self, index: u64) {
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because `self` holds the sender.
         let _ = self.applied().wait_for(|applied| *applied >= index).await;
     }
 
@@ -144,12 +143,14 @@ impl Replica {
         self.sealed.subscribe()
     }
 
-    /// What this replica held at `index`, or at the last entry if that is before it; none: it is not known any more.
-    pub(crate) fn held_at(&self, index: u64) -> Option<HashAt> {
-        self.trail.lock().at(index)
+    /// Returns the rolling log hash at `index`, or at the last applied entry if that is earlier. Returns
+    /// `None` if the hash is no longer retained.
+    pub(crate) fn log_hash_at(&self, index: u64) -> Option<HashAt> {
+        self.recent_hashes.lock().at(index)
     }
 
-    /// Like [`Self::held_at`], but it reaches far back, and misses a difference that began after the last mark.
+    /// Returns the hash checkpoint for `index`. Checkpoints reach further back than [`Self::log_hash_at`], but
+    /// miss a divergence that began after the last checkpoint.
     pub(crate) fn lineage_at(&self, index: u64) -> Option<HashAt> {
         let index = index.min(*self.applied.borrow());
         self.read(|state| state.lineage().at(index)).map(|hash| HashAt { index, hash })
@@ -158,7 +159,7 @@ impl Replica {
     /// Returns the fingerprint of all applied entries, or `None` if there are none.
     pub(crate) fn fingerprint(&self) -> Option<v1::Fingerprint> {
         let applied = *self.applied.borrow();
-        let HashAt { index, hash } = self.held_at(applied)?;
+        let HashAt { index, hash } = self.log_hash_at(applied)?;
         let lineage = self.lineage_at(index).map_or(0, |held| held.hash);
         Some(v1::Fingerprint { index, entries: hash, lineage })
     }
@@ -167,7 +168,7 @@ impl Replica {
     /// find that out.
     pub(crate) fn contradicts(&self, other: Option<v1::Fingerprint>) -> bool {
         let Some(other) = other.filter(|other| other.index <= *self.applied.borrow()) else { return false };
-        match self.held_at(other.index) {
+        match self.log_hash_at(other.index) {
             Some(own) => own.index == other.index && own.hash != other.entries,
             None => {
                 other.lineage != 0
@@ -178,23 +179,25 @@ impl Replica {
 
     /// Returns a copy of the state, and the index of the first entry that it does not contain.
     pub(super) fn freeze(&self) -> (Frozen, u64) {
-        // The trail changes only under the state's write lock, so both are of the same moment.
-        self.read(|state| (state.freeze(), self.held_at(u64::MAX).map_or(0, |last| last.index + 1)))
+        // The recent hashes change only under the state's write lock, so the index is consistent with the
+        // copy.
+        self.read(|state| (state.freeze(), self.log_hash_at(u64::MAX).map_or(0, |last| last.index + 1)))
     }
 
-    /// The whole state as it was at the last checkpoint.
+    /// Returns the latest periodic hash of the whole state.
     pub(crate) fn checkpoint(&self) -> Option<HashAt> {
-        self.trail.lock().checkpoint
+        self.recent_hashes.lock().checkpoint
     }
 
-    /// Whether the promotion of this member is yet to be committed, or to begin: until then the cluster cannot lose another voter
-    /// for it.
+    /// Returns whether member `id` is a learner. It counts as one until its promotion is fully applied,
+    /// because it adds no fault tolerance before that.
     pub(crate) fn is_learner(&self, id: NodeId) -> bool {
         self.learners.lock().contains(&id)
     }
 
-    /// Also returns the state as it was at a checkpoint, if one was among the entries.
-    fn apply(&self, entries: Vec<Committed>) -> (Vec<Outcomes>, Option<(u64, Frozen)>) {
+    /// Applies `entries` and returns their outcomes. If one of them is at a checkpoint index, also returns a
+    /// copy of the state at that index.
+    fn apply(&self, entries: Vec<CommittedEntry>) -> (Vec<Outcomes>, Option<(u64, Frozen)>) {
         let mut published = Vec::new();
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut checkpoint = None;
@@ -202,8 +205,8 @@ impl Replica {
         let have_secrets_changed = {
             let mut state = self.state.write();
             let before = secrets(&state);
-            let mut trail = self.trail.lock();
-            for Committed { position, digest, batch } in entries {
+            let mut recent_hashes = self.recent_hashes.lock();
+            for CommittedEntry { position, digest, batch } in entries {
                 let LogPosition { term, node, index } = position;
                 let mut changes = Vec::new();
                 let Batch { since_tick_ms, commands } = batch.unwrap_or_default();
@@ -214,7 +217,7 @@ impl Replica {
                     published.push(changes);
                 }
                 state.link((term, node), index, &digest);
-                trail.push(history_hash(&state, position));
+                recent_hashes.push(history_hash(&state, position));
                 if state.chain().is_some() && index.is_multiple_of(CHECKPOINT_ENTRIES) {
                     checkpoint = Some((index, state.freeze()));
                 }
@@ -225,27 +228,28 @@ impl Replica {
             self.sealed.send_replace(());
         }
         for changes in published {
-            // Nobody may be listening.
+            // Sending fails only if there are no subscribers.
             let _ = self.changes.send(changes.into());
         }
         (outcomes, checkpoint)
     }
 
-    fn note_checkpoint(&self, index: u64, state: &Frozen) {
+    fn record_checkpoint(&self, index: u64, state: &Frozen) {
         let hash = state::first_bytes(&state::digest(&codec::encode_state(state)));
-        self.trail.lock().checkpoint = Some(HashAt { index, hash });
+        self.recent_hashes.lock().checkpoint = Some(HashAt { index, hash });
     }
 
-    /// Puts in its place what a snapshot holds up to the entry `applied`.
+    /// Replaces the state with that of a snapshot whose last entry is `applied`, and sends a reset to
+    /// subscribers.
     fn replace(&self, state: State, applied: Option<LogPosition>) {
-        let mut trail = Trail::default();
+        let mut recent_hashes = RecentHashes::default();
         if let Some(applied) = applied {
-            trail.push(history_hash(&state, applied));
+            recent_hashes.push(history_hash(&state, applied));
         }
         let index = state.index();
         {
             let mut current = self.state.write();
-            *self.trail.lock() = trail;
+            *self.recent_hashes.lock() = recent_hashes;
             *current = state;
         }
         self.sealed.send_replace(());
@@ -259,10 +263,8 @@ fn history_hash(state: &State, position: LogPosition) -> HashAt {
     HashAt { index: position.index, hash }
 }
 
-// === impl StateMachine ===
-
 impl StateMachine {
-    /// Brings `replica` to the newest snapshot.
+    /// Creates the state machine, and loads the newest snapshot into `replica`.
     pub(crate) fn open(
         replica: Arc<Replica>,
         snapshots: Arc<Snapshots>,
@@ -271,7 +273,7 @@ impl StateMachine {
         let (covered, _) = watch::channel(snapshots.newest_index());
         let store = Arc::new(SnapshotStore { snapshots, formats, newest: Mutex::new(None), covered });
         let membership = StoredMembership::default();
-        let mut machine = Self { replica, applied: None, membership, store, log: Durable::all() };
+        let mut machine = Self { replica, applied: None, membership, store, log: DurableIndex::all() };
         if let Some(snapshot) = machine.store.snapshots.newest()? {
             let meta = machine.restore(&snapshot)?;
             *machine.store.newest.lock() = Some(meta);
@@ -279,8 +281,8 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Up to which index the log may be removed, because a snapshot on the disk holds it. Ends with the state
-    /// machine, which the library drops when it fails.
+    /// Watches the last index of the newest snapshot on disk, up to which the log may be purged. The channel
+    /// closes when openraft drops the state machine.
     pub(crate) fn covered(&self) -> watch::Receiver<Option<u64>> {
         self.store.covered.subscribe()
     }
@@ -289,18 +291,18 @@ impl StateMachine {
         self.replica.clone()
     }
 
-    /// The last entry that is in the state.
+    /// Returns the id of the last applied entry.
     pub(super) fn applied(&self) -> Option<LogId<NodeId>> {
         self.applied
     }
 
     /// From now on entries are applied only when they are durable in the log.
-    pub(crate) fn follow(&mut self, log: Durable) {
+    pub(crate) fn set_durable_index(&mut self, log: DurableIndex) {
         self.log = log;
     }
 
     fn set_membership(&mut self, membership: StoredMembership<NodeId, NodeRecord>) {
-        // While the voters change, the first set has those from before.
+        // During joint consensus, the first set holds the old voters.
         let voters = membership.membership().get_joint_config().first();
         let ids = membership.nodes().map(|(id, _)| *id);
         let learners = ids.filter(|id| voters.is_none_or(|voters| !voters.contains(id))).collect();
@@ -309,9 +311,10 @@ impl StateMachine {
     }
 
     fn restore(&mut self, snapshot: &storage::Snapshot) -> Result<Meta, StorageError> {
-        let unread = |error| StorageError::of(format!("the snapshot of index {}", snapshot.index), &error);
-        let record = codec::decode("a snapshot's description", &snapshot.meta).map_err(unread)?;
-        let state = codec::decode_state(&snapshot.state).map_err(unread)?;
+        let decode_error =
+            |error| StorageError::of(format!("the snapshot of index {}", snapshot.index), &error);
+        let record = codec::decode("a snapshot's description", &snapshot.meta).map_err(decode_error)?;
+        let state = codec::decode_state(&snapshot.state).map_err(decode_error)?;
         let meta = convert::snapshot_meta(record);
         self.replica.replace(state, meta.last_log_id.map(convert::position));
         self.applied = meta.last_log_id;
@@ -353,18 +356,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     None
                 }
             };
-            committed.push(Committed { position: convert::position(entry.log_id), digest, batch });
+            committed.push(CommittedEntry { position: convert::position(entry.log_id), digest, batch });
             self.applied = Some(entry.log_id);
         }
         if let Some(last) = self.applied {
-            // A leader's own disk may be the last to have what a majority has agreed on.
+            // The leader replicates while it writes, so a committed entry may not be on its own disk yet.
             self.log.reaches(last.index).await.map_err(|error| convert::cannot_write(&error))?;
         }
         let (outcomes, checkpoint) = self.replica.apply(committed);
         if let Some((index, state)) = checkpoint {
             let replica = self.replica.clone();
-            // Ends by itself; whoever compares meanwhile does so with the one before.
-            drop(platform::spawn_blocking(move || replica.note_checkpoint(index, &state)));
+            // Hash the state in the background. Until that finishes, comparisons use the previous checkpoint.
+            drop(platform::spawn_blocking(move || replica.record_checkpoint(index, &state)));
         }
         self.replica.set_applied(self.applied.map_or(0, |id| id.index));
         Ok(outcomes)
@@ -415,7 +418,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Runs what waits for the disk off the tasks' threads.
+/// Runs blocking disk I/O outside the async worker threads.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -425,8 +428,6 @@ async fn blocking<T: Send + 'static>(
         .map_err(|error| convert::cannot_write(&error))
 }
 
-// === impl SnapshotStore ===
-
 impl SnapshotStore {
     fn current(&self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
         let newest = self.newest.lock();
@@ -435,19 +436,17 @@ impl SnapshotStore {
         Ok(Some(Snapshot { meta, snapshot: Box::new(file) }))
     }
 
-    fn keep(&self, meta: Meta, snapshot: &storage::Snapshot) -> Result<(), StorageError> {
+    fn save(&self, meta: Meta, snapshot: &storage::Snapshot) -> Result<(), StorageError> {
         let mut newest = self.newest.lock();
         self.snapshots.write(snapshot)?;
         self.covered.send_replace(self.snapshots.newest_index());
-        // A newer one may have been installed meanwhile; then that one stays.
+        // Do not overwrite the metadata of a newer snapshot that was installed meanwhile.
         if newest.as_ref().is_none_or(|newest| newest.last_log_id <= meta.last_log_id) {
             *newest = Some(meta);
         }
         Ok(())
     }
 }
-
-// === impl Builder ===
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Failure> {
@@ -464,12 +463,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 meta: codec::encode(&convert::snapshot_record(&meta)),
                 state: codec::encode_state(&state),
             };
-            store.keep(meta, &snapshot)?;
+            store.save(meta, &snapshot)?;
             store.current()
         })
         .await?;
         built.ok_or_else(|| {
-            convert::cannot_read(&io::Error::other("the snapshot that was just written is gone"))
+            convert::cannot_read(&io::Error::other("the snapshot that was just written is missing"))
         })
     }
 }

@@ -1,10 +1,9 @@
-//! Connections between peers, with TLS or without.
+//! Accepts and opens peer connections, with or without TLS.
 //!
-//! Job: [`accept`] takes them, [`Connector`] makes them. Invariants: where there is TLS nothing is spoken without it,
-//! and where there is only a secret nothing to those who do not know it ([`proof`]); strangers, which have not made a
-//! call yet that a peer may make, are bounded in number and time, so that whoever reaches the port can take neither the
-//! descriptors that requests need nor the place of a peer. Neighbours: `peers` says who is authenticated, and speaks gRPC over
-//! them, as `links` does.
+//! If TLS is configured, every connection uses it. With only a shared secret, the client first authenticates
+//! the server by the [`handshake`] module's protocol. An accepted connection is unauthenticated until its first
+//! valid call. Such connections are limited in number and lifetime, so that they can neither exhaust the
+//! proxy's file descriptors nor lock out real peers.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -42,8 +41,8 @@ use tonic::{
 };
 
 use super::{
-    proof::{self, Unproven},
-    unproven::UnprovenMembers,
+    handshake::{self, HandshakeError},
+    legacy_peers::LegacyPeers,
 };
 use crate::{
     platform::{self, Listener, Socket},
@@ -55,80 +54,84 @@ use crate::{
 /// Timeout for the TCP handshake with a peer, which may be on another continent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the other end may take to prove that it knows the secret.
-const PROVEN_WITHIN: Duration = Duration::from_millis(1500);
+/// Timeout for the client's side of the shared-secret handshake.
+const SECRET_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long one may stay a stranger, with its TLS handshake. Peers connect when they have a call to make.
-const STRANGER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a connection may stay unauthenticated, including its TLS handshake. Real peers make a call right
+/// after connecting.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Bytes that are read of one: what a peer's first call takes, with its head, and little to work through.
-const STRANGER_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of bytes that are read from an unauthenticated connection. It suffices for the headers of a
+/// peer's first call.
+const UNAUTHENTICATED_BYTES_MAX: usize = 64 << 10;
 
-/// How long it may stay at the least: for a handshake and a call over a long way.
-const STRANGER_GRACE: Duration = Duration::from_millis(250);
+/// Minimum lifetime of an unauthenticated connection before it can be evicted, so that a distant peer has
+/// time to authenticate.
+const EVICTION_GRACE: Duration = Duration::from_millis(250);
 
-/// How long to wait when no connection can be accepted, most often for want of descriptors.
+/// The pause after `accept` fails, which usually means that the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Kinds of failed handshakes that are logged.
-const KINDS_MAX: usize = 64;
+/// Maximum number of distinct handshake errors that are logged.
+const LOGGED_ERRORS_MAX: usize = 64;
 
-/// A connection with a peer, or with a stranger who made it.
+/// A peer connection, which limits time and bytes until the other side has authenticated.
 pub(crate) struct Stream {
     transport: Transport,
-    shown: Shown,
-    owner: Owner,
-    /// Bytes that were read while it was a stranger's.
-    taken: usize,
+    auth: ConnectionAuth,
+    auth_state: AuthState,
+    /// The number of bytes that were read before authentication.
+    unauthenticated_bytes: usize,
 }
 
-enum Owner {
-    /// It was not authenticated yet, and can be until then.
-    Stranger(End),
-    /// It was a stranger for too long.
-    Gone,
-    Peer,
+enum AuthState {
+    /// The client has not authenticated yet. The future completes when the connection times out or is
+    /// evicted.
+    Unauthenticated(ExpiryFuture),
+    /// The connection timed out or was evicted before the client authenticated.
+    Expired,
+    Authenticated,
 }
 
-type End = Pin<Box<dyn Future<Output = ()> + Send>>;
+type ExpiryFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 enum Transport {
     Plain(Box<dyn Socket>),
     Tls(Box<TlsStream<Box<dyn Socket>>>),
 }
 
-/// The strangers that are connected, the longest first.
+/// The unauthenticated connections, oldest first, each with its accept time and eviction signal.
 #[derive(Default)]
-struct Strangers(VecDeque<(Instant, watch::Sender<()>)>);
+struct UnauthenticatedConnections(VecDeque<(Instant, watch::Sender<()>)>);
 
-/// What is known of who made it.
+/// The credentials and authentication status of an accepted connection.
 #[derive(Clone, Default)]
-pub(crate) struct Shown {
+pub(crate) struct ConnectionAuth {
     certificate: Option<Arc<CertificateDer<'static>>>,
-    /// The address that it was found to be for.
-    found: Arc<Mutex<Option<String>>>,
-    let_in: Arc<LetIn>,
-    /// Whether it proved itself before it said anything.
-    pub(crate) proved: bool,
+    /// The last address for which the certificate was verified, cached to avoid a verification per call.
+    verified_address: Arc<Mutex<Option<String>>>,
+    signal: Arc<AuthSignal>,
+    /// Whether the client completed a TLS or shared-secret handshake, or needed none.
+    pub(crate) handshake_done: bool,
 }
 
 #[derive(Default)]
-struct LetIn {
-    is_let_in: AtomicBool,
-    /// Whoever has read as much as it may until then.
+struct AuthSignal {
+    is_authenticated: AtomicBool,
+    /// Wakes a reader that has reached the byte limit for unauthenticated connections.
     reader: AtomicWaker,
 }
 
-/// Takes connections for ever and hands them on once they are ready.
+/// Accepts connections forever, and sends each to `ready` after its handshake.
 pub(crate) async fn accept(
     listener: Box<dyn Listener>,
-    strangers_max: usize,
+    unauthenticated_max: usize,
     tls: Option<Arc<PeerTls>>,
     profile: Arc<Profile>,
     ready: mpsc::Sender<Stream>,
 ) -> Infallible {
-    let mut strangers = Strangers::default();
-    let told = Arc::new(Mutex::new(BTreeSet::new()));
+    let mut unauthenticated = UnauthenticatedConnections::default();
+    let logged_errors = Arc::new(Mutex::new(BTreeSet::new()));
     let mut handshakes = JoinSet::new();
     loop {
         let (stream, peer) = match listener.accept().await {
@@ -139,20 +142,21 @@ pub(crate) async fn accept(
                 continue;
             }
         };
-        let (ready, told, profile) = (ready.clone(), told.clone(), profile.clone());
+        let (ready, logged_errors, profile) = (ready.clone(), logged_errors.clone(), profile.clone());
         let config = tls.as_ref().map(|tls| tls.server());
-        let mut end = strangers.add(strangers_max).await;
+        let mut expiry = unauthenticated.add(unauthenticated_max).await;
         handshakes.spawn(async move {
-            let begun = async {
+            let established = async {
                 match config {
                     None => {
                         let mut stream = stream;
                         let configured = &profile.configured;
                         let secret = configured.secret.as_deref();
-                        let proved = proof::respond(&mut *stream, secret, &configured.advertise).await?;
-                        // Without a secret there is nothing to prove.
-                        let proved = proved || secret.is_none();
-                        Ok((Transport::Plain(stream), proved))
+                        let handshake_done =
+                            handshake::respond(&mut *stream, secret, &configured.advertise).await?;
+                        // No handshake is expected if no secret is configured.
+                        let handshake_done = handshake_done || secret.is_none();
+                        Ok((Transport::Plain(stream), handshake_done))
                     }
                     Some(config) => {
                         let stream = TlsAcceptor::from(config).accept(stream).await?;
@@ -160,114 +164,112 @@ pub(crate) async fn accept(
                     }
                 }
             };
-            let begun: io::Result<(Transport, bool)> = tokio::select! {
-                begun = begun => begun,
-                () = &mut end => return,
+            let established: io::Result<(Transport, bool)> = tokio::select! {
+                established = established => established,
+                () = &mut expiry => return,
             };
-            match begun {
-                Ok((transport, proved)) => {
+            match established {
+                Ok((transport, handshake_done)) => {
                     // An error means that the server has ended.
-                    let _ = ready.send(Stream::new(transport, proved, end)).await;
+                    let _ = ready.send(Stream::new(transport, handshake_done, expiry)).await;
                 }
-                Err(error) => tell_once(&told, &format!("refused a peer at {}", peer.ip()), &error),
+                Err(error) => log_once(&logged_errors, &format!("refused a peer at {}", peer.ip()), &error),
             }
         });
         while handshakes.try_join_next().is_some() {}
     }
 }
 
-/// Of one peer each kind of error is told once; some have the time in them.
-fn tell_once(told: &Mutex<BTreeSet<String>>, what: &str, error: &io::Error) {
+/// Logs each kind of error once per peer. Digits are ignored in the comparison, because some errors contain a
+/// timestamp.
+fn log_once(logged_errors: &Mutex<BTreeSet<String>>, what: &str, error: &io::Error) {
     let error = error.to_string();
     let kind = format!("{what}: {}", error.replace(|letter: char| letter.is_ascii_digit(), ""));
-    let mut told = told.lock();
-    if told.len() < KINDS_MAX && told.insert(kind) {
+    let mut logged_errors = logged_errors.lock();
+    if logged_errors.len() < LOGGED_ERRORS_MAX && logged_errors.insert(kind) {
         tracing::warn!("{what}: {error}");
     }
 }
 
-// === impl Strangers ===
-
-impl Strangers {
-    /// Counts one more, and returns its end. If there are `max`, the longest there makes room.
-    async fn add(&mut self, max: usize) -> End {
+impl UnauthenticatedConnections {
+    /// Registers a connection, and returns a future that completes when it times out or is evicted. At the
+    /// limit `max`, the oldest connection is evicted first.
+    async fn add(&mut self, max: usize) -> ExpiryFuture {
         if self.0.len() >= max {
-            self.0.retain(|(_, stays)| !stays.is_closed());
+            self.0.retain(|(_, evict)| !evict.is_closed());
         }
         if self.0.len() >= max
-            && let Some((since, stays)) = self.0.pop_front()
+            && let Some((since, evict)) = self.0.pop_front()
         {
-            sleep_until(since + STRANGER_GRACE).await;
-            stays.send_replace(());
-            // Its descriptor is free only once its task has run; else a flood would have twice its share.
-            let _ = timeout(STRANGER_GRACE, stays.closed()).await;
+            sleep_until(since + EVICTION_GRACE).await;
+            evict.send_replace(());
+            // Wait until the evicted connection's task has closed it. Otherwise a flood could hold twice as
+            // many file descriptors as allowed.
+            let _ = timeout(EVICTION_GRACE, evict.closed()).await;
         }
-        let (stays, mut replaced) = watch::channel(());
-        self.0.push_back((Instant::now(), stays));
+        let (evict, mut replaced) = watch::channel(());
+        self.0.push_back((Instant::now(), evict));
         Box::pin(async move {
-            // Either way it is time.
-            let _ = timeout(STRANGER_TIMEOUT, replaced.changed()).await;
+            // Both the timeout and an eviction end the connection.
+            let _ = timeout(AUTHENTICATION_TIMEOUT, replaced.changed()).await;
         })
     }
 }
 
-// === impl Shown ===
-
-impl Shown {
-    /// Its owner made a call that a peer may make.
-    pub(crate) fn let_in(&self) {
-        self.let_in.is_let_in.store(true, Ordering::Release);
-        self.let_in.reader.wake();
+impl ConnectionAuth {
+    /// Marks the connection as authenticated, which lifts its time and byte limits.
+    pub(crate) fn mark_authenticated(&self) {
+        self.signal.is_authenticated.store(true, Ordering::Release);
+        self.signal.reader.wake();
     }
 
-    /// Whether the certificate is for the host of `address`, by which its owner says to be reached.
-    pub(crate) fn is_for(&self, address: &str) -> Result<(), String> {
-        let mut found = self.found.lock();
-        if found.as_deref() == Some(address) {
+    /// Verifies that the client's certificate is valid for the host of `address`, the client's advertised
+    /// address.
+    pub(crate) fn verify_address(&self, address: &str) -> Result<(), String> {
+        let mut verified_address = self.verified_address.lock();
+        if verified_address.as_deref() == Some(address) {
             return Ok(());
         }
         let certificate = self.certificate.as_ref().ok_or("there is no certificate")?;
         certificate_is_for(certificate, address)?;
-        *found = Some(address.to_owned());
+        *verified_address = Some(address.to_owned());
         Ok(())
     }
 }
 
-// === impl Stream ===
-
 impl Stream {
-    fn new(transport: Transport, proved: bool, end: End) -> Self {
+    fn new(transport: Transport, handshake_done: bool, expiry: ExpiryFuture) -> Self {
         let certificate = match &transport {
             Transport::Plain(_) => None,
             Transport::Tls(stream) => stream.get_ref().1.peer_certificates().and_then(<[_]>::first),
         };
         let certificate = certificate.map(|certificate| Arc::new(certificate.clone().into_owned()));
-        let shown = Shown { certificate, proved, ..Shown::default() };
-        Self { transport, shown, owner: Owner::Stranger(end), taken: 0 }
+        let auth = ConnectionAuth { certificate, handshake_done, ..ConnectionAuth::default() };
+        Self { transport, auth, auth_state: AuthState::Unauthenticated(expiry), unauthenticated_bytes: 0 }
     }
 
-    /// The transport, unless its owner has been a stranger for too long. Asked both ways: one that takes no responses
-    /// is not read from either.
+    /// Returns the transport, or an error if the client did not authenticate in time. Writes check this too,
+    /// because the server stops reading from a client that does not read its responses.
     fn transport(&mut self, context: &mut Context<'_>) -> io::Result<&mut Transport> {
-        if let Owner::Stranger(end) = &mut self.owner {
-            if self.shown.let_in.is_let_in.load(Ordering::Acquire) {
-                self.owner = Owner::Peer;
-            } else if end.as_mut().poll(context).is_ready() {
-                self.owner = Owner::Gone;
+        if let AuthState::Unauthenticated(expiry) = &mut self.auth_state {
+            if self.auth.signal.is_authenticated.load(Ordering::Acquire) {
+                self.auth_state = AuthState::Authenticated;
+            } else if expiry.as_mut().poll(context).is_ready() {
+                self.auth_state = AuthState::Expired;
             }
         }
-        match self.owner {
-            Owner::Gone => Err(io::ErrorKind::TimedOut.into()),
-            Owner::Stranger(_) | Owner::Peer => Ok(&mut self.transport),
+        match self.auth_state {
+            AuthState::Expired => Err(io::ErrorKind::TimedOut.into()),
+            AuthState::Unauthenticated(_) | AuthState::Authenticated => Ok(&mut self.transport),
         }
     }
 }
 
 impl Connected for Stream {
-    type ConnectInfo = Shown;
+    type ConnectInfo = ConnectionAuth;
 
-    fn connect_info(&self) -> Shown {
-        self.shown.clone()
+    fn connect_info(&self) -> ConnectionAuth {
+        self.auth.clone()
     }
 }
 
@@ -278,12 +280,12 @@ impl AsyncRead for Stream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.taken >= STRANGER_BYTES_MAX {
-            this.shown.let_in.reader.register(context.waker());
+        if this.unauthenticated_bytes >= UNAUTHENTICATED_BYTES_MAX {
+            this.auth.signal.reader.register(context.waker());
         }
         this.transport(context)?;
-        let is_strangers = !matches!(this.owner, Owner::Peer);
-        if is_strangers && this.taken >= STRANGER_BYTES_MAX {
+        let is_unauthenticated = !matches!(this.auth_state, AuthState::Authenticated);
+        if is_unauthenticated && this.unauthenticated_bytes >= UNAUTHENTICATED_BYTES_MAX {
             return Poll::Pending;
         }
         let before = buffer.filled().len();
@@ -291,8 +293,8 @@ impl AsyncRead for Stream {
             Transport::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
             Transport::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
         };
-        if is_strangers {
-            this.taken += buffer.filled().len() - before;
+        if is_unauthenticated {
+            this.unauthenticated_bytes += buffer.filled().len() - before;
         }
         read
     }
@@ -339,66 +341,83 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// By what both ends of a connection know that it leads where it should.
+/// The method by which the two sides of a peer connection authenticate each other.
 #[derive(Clone)]
-pub(super) enum Proof {
+pub(super) enum AuthMethod {
     /// The node has neither certificates nor a secret, so every peer is trusted.
     None,
     Tls(Arc<PeerTls>),
-    /// Who cannot prove it may be a member of an older release.
-    Secret(Arc<PeerSecret>, Arc<UnprovenMembers>),
+    /// The shared-secret handshake, which only members that may run release 0.1.0 can skip.
+    Secret(Arc<PeerSecret>, Arc<LegacyPeers>),
 }
 
-/// Makes connections to one address whose other end proves itself.
+/// Opens connections to one peer address, and authenticates the server.
 #[derive(Clone)]
 pub(super) struct Connector {
     address: String,
-    proof: Proof,
-    /// What failed before. Weak, for whoever has it has the channels too that use this.
-    told: Weak<Mutex<BTreeSet<String>>>,
+    method: AuthMethod,
+    /// The errors that were already logged. The reference is weak, because its owner also owns the channels
+    /// that hold this connector.
+    logged_errors: Weak<Mutex<BTreeSet<String>>>,
 }
 
-/// A channel on which a call fails as one that was refused if the other end did not prove itself.
+/// A gRPC channel that reports a failed shared-secret handshake as `PERMISSION_DENIED`.
 #[derive(Clone)]
-pub(crate) struct Way(pub(super) Channel);
+pub(crate) struct PeerChannel(pub(super) Channel);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-// === impl Connector ===
-
 impl Connector {
-    pub(super) fn new(address: &str, proof: Proof, told: &Arc<Mutex<BTreeSet<String>>>) -> Self {
-        Self { address: address.to_owned(), proof, told: Arc::downgrade(told) }
+    pub(super) fn new(
+        address: &str,
+        method: AuthMethod,
+        logged_errors: &Arc<Mutex<BTreeSet<String>>>,
+    ) -> Self {
+        Self { address: address.to_owned(), method, logged_errors: Arc::downgrade(logged_errors) }
     }
 
     async fn connect(self) -> Result<TokioIo<Stream>, BoxError> {
-        let Self { address, proof, told } = self;
+        let Self { address, method, logged_errors } = self;
         let mut stream = platform::connect(&address, CONNECT_TIMEOUT).await?;
-        let transport = match proof {
-            Proof::None => Transport::Plain(stream),
-            Proof::Secret(secret, unproven) => {
-                let proved = timeout(PROVEN_WITHIN, proof::call(&mut *stream, &secret, &address)).await;
-                match proved.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into())) {
-                    Ok(()) => unproven.note_proven(&address),
-                    Err(error) if error.is::<Unproven>() || !unproven.allows(&address) => return Err(error),
+        let transport = match method {
+            AuthMethod::None => Transport::Plain(stream),
+            AuthMethod::Secret(secret, legacy_peers) => {
+                let handshake_done =
+                    timeout(SECRET_HANDSHAKE_TIMEOUT, handshake::initiate(&mut *stream, &secret, &address))
+                        .await;
+                match handshake_done.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+                {
+                    Ok(()) => legacy_peers.record_handshake(&address),
+                    Err(error) if error.is::<HandshakeError>() || !legacy_peers.allows(&address) => {
+                        return Err(error);
+                    }
                     Err(_) => stream = platform::connect(&address, CONNECT_TIMEOUT).await?,
                 }
                 Transport::Plain(stream)
             }
-            Proof::Tls(tls) => {
+            AuthMethod::Tls(tls) => {
                 let name = host_name(&address)?;
                 match TlsConnector::from(tls.client()).connect(name, stream).await {
                     Ok(stream) => Transport::Tls(Box::new(stream.into())),
                     Err(error) => {
-                        if let Some(told) = told.upgrade() {
-                            tell_once(&told, &format!("cannot connect to the peer at {address}"), &error);
+                        if let Some(logged_errors) = logged_errors.upgrade() {
+                            log_once(
+                                &logged_errors,
+                                &format!("cannot connect to the peer at {address}"),
+                                &error,
+                            );
                         }
                         return Err(error.into());
                     }
                 }
             }
         };
-        Ok(TokioIo::new(Stream { transport, shown: Shown::default(), owner: Owner::Peer, taken: 0 }))
+        Ok(TokioIo::new(Stream {
+            transport,
+            auth: ConnectionAuth::default(),
+            auth_state: AuthState::Authenticated,
+            unauthenticated_bytes: 0,
+        }))
     }
 }
 
@@ -416,27 +435,25 @@ impl Service<Uri> for Connector {
     }
 }
 
-// === impl Way ===
-
-impl Service<Request<Body>> for Way {
+impl Service<Request<Body>> for PeerChannel {
     type Response = Response<Body>;
     type Error = BoxError;
     type Future = MapErr<<Channel as Service<Request<Body>>>::Future, fn(transport::Error) -> BoxError>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        self.0.poll_ready(context).map_err(refused)
+        self.0.poll_ready(context).map_err(map_handshake_error)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        self.0.call(request).map_err(refused)
+        self.0.call(request).map_err(map_handshake_error)
     }
 }
 
-fn refused(error: transport::Error) -> BoxError {
+fn map_handshake_error(error: transport::Error) -> BoxError {
     let mut source: Option<&(dyn Error + 'static)> = Some(&error);
     while let Some(error) = source {
-        if let Some(unproven) = error.downcast_ref::<Unproven>() {
-            return Status::permission_denied(unproven.to_string()).into();
+        if let Some(failure) = error.downcast_ref::<HandshakeError>() {
+            return Status::permission_denied(failure.to_string()).into();
         }
         source = error.source();
     }
@@ -448,16 +465,17 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stranger_has_left_before_another_one_takes_its_place() {
-        let (mut strangers, connected) = (Strangers::default(), Arc::new(()));
+    async fn an_evicted_connection_closes_before_the_next_is_admitted() {
+        let (mut unauthenticated, connected) = (UnauthenticatedConnections::default(), Arc::new(()));
         for number in 0..20 {
             if number == 4 {
-                // Nobody has to be waited for any more.
-                sleep(2 * STRANGER_GRACE).await;
+                // Let the grace period of the first connections pass, so that they can be evicted
+                // immediately.
+                sleep(2 * EVICTION_GRACE).await;
             }
-            let (end, connection) = (strangers.add(4).await, Arc::clone(&connected));
+            let (expiry, connection) = (unauthenticated.add(4).await, Arc::clone(&connected));
             tokio::spawn(async move {
-                end.await;
+                expiry.await;
                 drop(connection);
             });
             assert!(Arc::strong_count(&connected) <= 1 + 4, "{number}");

@@ -1,4 +1,4 @@
-//! The library's own suite for storages, over both logs.
+//! Runs openraft's storage test suite against the in-memory log and the sled log.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
     storage::{Formats, LogStore, MemoryLog, SledLog, Snapshots, codec},
 };
 
-/// Makes each test a store of its own; what it returns first keeps the folder there.
+/// Builds a new store for each test, in a temporary directory that lives as long as the returned guard.
 struct Builder {
     sled: bool,
 }
@@ -31,7 +31,8 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for Buil
         };
         let snapshots = Snapshots::open(&folder.path().join("snapshots"));
         let snapshots = Arc::new(snapshots.map_err(|error| convert::cannot_write(&error))?);
-        // The suite purges what no snapshot holds.
+        // Pretend that a snapshot covers every index, because the suite purges entries without taking a
+        // snapshot.
         let (_, covered) = watch::channel(Some(u64::MAX));
         let formats = Formats::open(folder.path(), codec::FORMAT);
         let formats = Arc::new(formats.map_err(|error| convert::cannot_read(&error))?);
@@ -44,11 +45,11 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for Buil
 }
 
 #[test]
-fn the_memory_log_passes_the_librarys_suite() {
+fn the_memory_log_passes_the_openraft_storage_suite() {
     Suite::test_all(Builder { sled: false }).unwrap();
 }
 
 #[test]
-fn the_sled_log_passes_the_librarys_suite() {
+fn the_sled_log_passes_the_openraft_storage_suite() {
     Suite::test_all(Builder { sled: true }).unwrap();
 }

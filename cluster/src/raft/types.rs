@@ -1,4 +1,4 @@
-//! What the library is asked to carry, and what comes back.
+//! The application types with which openraft is instantiated.
 
 use std::sync::{Arc, atomic::AtomicBool};
 
@@ -10,7 +10,7 @@ use crate::{
 };
 
 openraft::declare_raft_types!(
-    /// What the library is asked to carry.
+    /// The type parameters of openraft.
     pub(crate) TypeConfig:
         D = Proposal,
         R = Outcomes,
@@ -19,14 +19,14 @@ openraft::declare_raft_types!(
         SnapshotData = Box<dyn OpenFile>,
 );
 
-/// An encoded batch on its way into the log.
+/// The payload of a log entry: an encoded batch of commands.
 #[derive(Debug, Clone)]
 pub(crate) struct Proposal {
     pub(crate) batch: Bytes,
-    /// Set when the log store is handed the entry: until then it is certain that nothing was written.
+    /// Set when the log store receives the entry. Until then, the batch has certainly not been written.
     pub(super) appended: Option<Arc<AtomicBool>>,
 }
 
-/// What became of the commands of one entry, in order.
+/// The outcomes of one entry's commands, in order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outcomes(pub(crate) Vec<Outcome>);

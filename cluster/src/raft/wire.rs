@@ -1,4 +1,4 @@
-//! What both ends of a connection between nodes go by.
+//! Metadata keys and HTTP/2 settings that the peer client and the peer server share.
 
 use std::time::Duration;
 
@@ -9,15 +9,16 @@ pub(crate) const META_INCARNATION: &str = "gogate-incarnation";
 /// The caller's advertised address. With TLS, the caller's certificate must be valid for it.
 pub(crate) const META_FROM: &str = "gogate-from";
 
-/// The largest message: a full batch of the largest commands with its frame.
+/// Maximum size of a gRPC message, enough for the largest batch of commands with its framing.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// For how long a voter lets a connection that it made be quiet until it pings.
+/// The interval between HTTP/2 keep-alive pings on a voter's outgoing connections.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The same for learners, and for connections that were accepted: the leader may have hundreds.
+/// The keep-alive interval for learners and for accepted connections. It is long, because the leader may have
+/// hundreds of connections.
 pub(crate) const LONG_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(12);
-/// A connection without a response to its ping for this long is given up.
+/// A connection is closed if a keep-alive ping is not answered within this time.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bytes that may be under way on one connection.
+/// The HTTP/2 flow-control window of a peer connection and of each stream.
 pub(crate) const WINDOW_BYTES: u32 = 8 << 20;

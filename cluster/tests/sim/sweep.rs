@@ -15,7 +15,7 @@ use crate::{
 
 /// Paths that few runs reach, each with the text by which it appears in a timeline.
 const RARE_PATHS: [(&str, &str); 10] = [
-    ("a state set aside", "held another state than the majority"),
+    ("a state set aside", "replica diverged from the majority"),
     ("uncommitted writes saved", "the leader replaces uncommitted writes"),
     ("a snapshot installed", "snapshot installed"),
     ("a truncation", "the log is truncated"),

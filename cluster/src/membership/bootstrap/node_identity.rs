@@ -1,8 +1,7 @@
-//! Who this node is, for its peers: what it is asked before it is anybody, and what it keeps of the responses.
+//! This node's persistent identity, and the handlers of the peer calls that work before it is a member.
 //!
-//! Invariants: an identity is on the disk before anybody hears of it; once something can have been agreed with this
-//! node it stays who it is. Neighbours: `bootstrap` says what the calls are for, `peers` serves them from
-//! here, `storage` keeps the identity.
+//! An identity is written to disk before any peer sees it. Once the node has a vote or a log, no peer can
+//! change its identity.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,18 +28,16 @@ const OPERATOR_CONFIRMATION_TTL: Duration = Duration::from_secs(60);
 pub(crate) struct NodeIdentity {
     pub(crate) profile: Arc<Profile>,
     pub(crate) links: Links,
-    /// None once the node has stopped.
+    /// The open data directory, or `None` once the node has stopped.
     dir: Mutex<Option<DataDir>>,
     node: RwLock<Option<Arc<Node>>>,
-    /// Where the last invitation says that a member is.
-    invited_to: Mutex<Option<String>>,
+    /// The address of the member that last invited this node to join.
+    inviter_address: Mutex<Option<String>>,
     /// The time at which the operator last confirmed that this node has moved.
     move_confirmed_at: Mutex<Option<Instant>>,
     /// Counts changes of the identity.
     pub(super) changes: watch::Sender<u64>,
 }
-
-// === impl NodeIdentity ===
 
 impl NodeIdentity {
     pub(crate) fn new(configured: NodeSettings, links: Links, dir: DataDir) -> Self {
@@ -55,13 +52,13 @@ impl NodeIdentity {
             links,
             dir: Mutex::new(Some(dir)),
             node: RwLock::default(),
-            invited_to: Mutex::default(),
+            inviter_address: Mutex::default(),
             move_confirmed_at: Mutex::default(),
             changes,
         }
     }
 
-    /// The node, once it runs and until it stops.
+    /// Returns the running node, or `None` before it has started and after it has stopped.
     pub(crate) fn node(&self) -> Option<Arc<Node>> {
         self.node.read().clone()
     }
@@ -70,26 +67,28 @@ impl NodeIdentity {
         *self.node.write() = Some(node);
     }
 
-    /// Lets nobody in any more, and gives the data folder back.
+    /// Stops serving peer calls, and returns the data directory.
     pub(crate) fn close(&self) -> Option<DataDir> {
-        // The folder first: without a node, what lay in it at the start is what `is_pristine` goes by.
+        // Take the directory first. Otherwise `is_pristine` could find no node and rely on the directory's
+        // outdated `used` flag.
         let dir = self.dir.lock().take();
         *self.node.write() = None;
         dir
     }
 
-    /// Takes the data folder again that [`Self::close`] gave back; another node's is refused.
+    /// Installs the reopened data directory after [`Self::close`]. Another node's directory is refused.
     pub(crate) fn reopen(&self, dir: DataDir) -> Result<(), String> {
         if dir.identity.incarnation != self.profile.identity().incarnation {
             return Err("the data folder now holds another node's data: restart this node".to_owned());
         }
-        // It may have been made the first of another group meanwhile.
-        self.show(&dir.identity);
+        // `gogate cluster recover` may have given the directory a new cluster UUID while it was closed.
+        self.publish(&dir.identity);
         *self.dir.lock() = Some(dir);
         Ok(())
     }
 
-    /// Whether nothing can have been agreed with this node, which before it runs only its disk can tell.
+    /// Returns whether this node has neither a vote nor a log. Before Raft runs, the answer comes from the
+    /// data directory.
     async fn is_pristine(&self) -> Result<bool, String> {
         if let Some(node) = self.node() {
             return Ok(node.group.core.is_pristine().await);
@@ -100,13 +99,13 @@ impl NodeIdentity {
         }
     }
 
-    /// What lies on the disk.
-    pub(crate) fn kept(&self) -> Option<Identity> {
+    /// Returns the identity that is stored on disk, or `None` if the node has stopped.
+    pub(crate) fn stored(&self) -> Option<Identity> {
         self.dir.lock().as_ref().map(|dir| dir.identity.clone())
     }
 
-    /// Keeps what `change` makes of the identity; returns when it is on the disk.
-    pub(in crate::membership) fn keep<E: From<String>>(
+    /// Applies `change` to the identity, and returns when the result is on disk.
+    pub(in crate::membership) fn update<E: From<String>>(
         &self,
         change: impl FnOnce(&mut Identity) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -118,37 +117,37 @@ impl NodeIdentity {
             return Ok(());
         }
         dir.save_identity(identity).map_err(|error| error.to_string())?;
-        self.show(&dir.identity);
+        self.publish(&dir.identity);
         self.changes.send_modify(|changes| *changes += 1);
         Ok(())
     }
 
-    /// Keeps the cluster's format where it is, or lets it rise; returns when that is on the disk.
+    /// Persists whether this node blocks upgrades of the cluster's data format.
     pub(crate) fn hold_format(&self, hold: bool) -> Result<(), String> {
-        self.keep(|identity| {
+        self.update(|identity| {
             identity.holds_format = hold;
             Ok(())
         })
     }
 
-    /// Keeps how long this node's log has to be for it to vote; returns when that is on the disk.
-    pub(crate) fn keep_votes_from(&self, index: u64) -> Result<(), String> {
-        self.keep(|identity| {
+    /// Persists the log index that this node must reach before it may vote.
+    pub(crate) fn save_votes_from(&self, index: u64) -> Result<(), String> {
+        self.update(|identity| {
             identity.votes_from = index;
             Ok(())
         })
     }
 
-    /// From now on this is who the node is, for its peers.
-    fn show(&self, identity: &Identity) {
+    /// Makes peer calls use `identity` from now on.
+    fn publish(&self, identity: &Identity) {
         if let Some(uuid) = &identity.cluster_uuid {
             self.links.set_cluster(uuid);
         }
         self.links.set_moves(identity.moves.clone());
-        self.profile.show(identity);
+        self.profile.publish(identity);
     }
 
-    /// What this node replies when it is asked who it is; nothing once it has stopped.
+    /// Handles a peer's `Identify` request. Fails once this node has stopped.
     pub(crate) async fn identify(&self) -> Result<v1::IdentifyReply, Status> {
         let pristine = self.is_pristine().await.map_err(Status::unavailable)?;
         let current = self.profile.identity();
@@ -166,7 +165,7 @@ impl NodeIdentity {
         })
     }
 
-    /// Keeps what the founder made, or says why not.
+    /// Validates and persists the cluster UUID and node id that the bootstrap coordinator has assigned.
     pub(crate) async fn adopt(&self, request: v1::AdoptRequest) -> Result<(), String> {
         let pristine = self.is_pristine().await?;
         let name = &self.profile.configured.name;
@@ -176,7 +175,7 @@ impl NodeIdentity {
                 self.profile.configured.cluster_name, request.cluster_name
             ));
         }
-        let founders: Vec<_> = request.founders.into_iter().map(founder).collect();
+        let founders: Vec<_> = request.founders.into_iter().map(founder_record).collect();
         let in_order = founders.iter().zip(1..).all(|((id, _), expected)| *id == expected)
             && founders.windows(2).all(|pair| pair[0].1.peer < pair[1].1.peer);
         if founders.len() != self.profile.configured.expect || !in_order {
@@ -186,7 +185,7 @@ impl NodeIdentity {
                 founders.len()
             ));
         }
-        self.keep(|identity| {
+        self.update(|identity| {
             let own = founders.iter().find(|(_, record)| record.incarnation == identity.incarnation);
             let Some((id, _)) = own else {
                 return Err(format!(
@@ -195,15 +194,17 @@ impl NodeIdentity {
             };
             let same_id = identity.node.is_none_or(|known| known == *id);
             let same_uuid = identity.cluster_uuid.as_ref().is_none_or(|uuid| *uuid == request.cluster_uuid);
-            let founds_anew = match (identity.founders.first(), founders.first()) {
+            let coordinator_was_wiped = match (identity.founders.first(), founders.first()) {
                 (Some((_, old)), Some((_, new))) => {
                     old.peer == new.peer && old.incarnation != new.incarnation
                 }
-                // It joined: nobody founds with it.
+                // A node with an id but no list of initial members has joined an existing cluster, and must
+                // not bootstrap another.
                 _ => identity.node.is_none(),
             };
-            // Whoever founds has not seen a vote yet: if this node has, the founder's disk was put back.
-            if !same_id || !pristine || !(same_uuid || founds_anew) {
+            // A coordinator sends `Adopt` only before the first election. If this node has already voted, the
+            // coordinator's disk was restored.
+            if !same_id || !pristine || !(same_uuid || coordinator_was_wiped) {
                 return Err(format!("node `{name}` is already part of a cluster"));
             }
             identity.node = Some(*id);
@@ -213,7 +214,8 @@ impl NodeIdentity {
         })
     }
 
-    /// There is a cluster, and a member of it at `address`: asked there from now on, beside the configured peers.
+    /// Handles an invitation. The inviting member's address is contacted from now on, in addition to the
+    /// configured peers.
     pub(crate) fn invite(&self, request: v1::InviteRequest) -> Result<(), String> {
         let name = &self.profile.configured.name;
         if request.cluster_name != self.profile.configured.cluster_name {
@@ -222,7 +224,7 @@ impl NodeIdentity {
                 self.profile.configured.cluster_name, request.cluster_name
             ));
         }
-        *self.invited_to.lock() = Some(request.address);
+        *self.inviter_address.lock() = Some(request.address);
         if request.confirms_move {
             *self.move_confirmed_at.lock() = Some(Instant::now());
         }
@@ -236,12 +238,12 @@ impl NodeIdentity {
         confirmed_at.is_some_and(|at| at.elapsed() < OPERATOR_CONFIRMATION_TTL)
     }
 
-    pub(crate) fn invited_to(&self) -> Option<String> {
-        self.invited_to.lock().clone()
+    pub(crate) fn inviter_address(&self) -> Option<String> {
+        self.inviter_address.lock().clone()
     }
 
-    /// One of the configured peers, by chance.
-    pub(crate) fn some_peer(&self) -> Option<String> {
+    /// Returns the address of a random configured peer other than this node.
+    pub(crate) fn random_peer(&self) -> Option<String> {
         let others: Vec<_> = self
             .profile
             .configured
@@ -257,7 +259,7 @@ impl NodeIdentity {
     }
 }
 
-fn founder(message: v1::Founder) -> (NodeId, NodeRecord) {
+fn founder_record(message: v1::Founder) -> (NodeId, NodeRecord) {
     let v1::Founder { node, name, peer, admin, incarnation } = message;
     (node, NodeRecord { name, peer, admin, incarnation })
 }
@@ -298,8 +300,8 @@ mod tests {
         NodeIdentity::new(configured, Links::new(None, None, "b:1"), dir)
     }
 
-    fn adoption(uuid: &str, own: u64) -> v1::AdoptRequest {
-        let founder = |node, peer: &str, incarnation| v1::Founder {
+    fn adopt_request(uuid: &str, own: u64) -> v1::AdoptRequest {
+        let founder_record = |node, peer: &str, incarnation| v1::Founder {
             node,
             peer: peer.to_owned(),
             incarnation,
@@ -308,19 +310,19 @@ mod tests {
         v1::AdoptRequest {
             cluster_name: "demo".to_owned(),
             cluster_uuid: uuid.to_owned(),
-            founders: vec![founder(1, "a:1", 77), founder(2, "b:1", own)],
+            founders: vec![founder_record(1, "a:1", 77), founder_record(2, "b:1", own)],
         }
     }
 
     #[tokio::test]
-    async fn a_member_that_is_just_starting_is_not_pristine() {
+    async fn a_restarting_node_with_a_saved_vote_refuses_a_new_bootstrap() {
         let folder = tempfile::tempdir().unwrap();
         let fresh = node_identity(dir(&folder));
         assert!(fresh.identify().await.unwrap().pristine);
         let own = fresh.profile.identity().incarnation;
-        fresh.adopt(adoption("5eed", own)).await.unwrap();
+        fresh.adopt(adopt_request("5eed", own)).await.unwrap();
         let closed = fresh.close().unwrap();
-        // It votes, and is killed.
+        // Simulate a node that votes and is then killed.
         closed.log.put(Meta::Vote, Some(b"a vote")).unwrap();
         closed.log.barrier().unwrap();
         drop(closed);
@@ -328,37 +330,40 @@ mod tests {
         let member = node_identity(dir(&folder));
         let reply = member.identify().await.unwrap();
         assert_eq!((reply.node, reply.pristine), (2, false));
-        let refusal = member.adopt(adoption("other", own)).await.unwrap_err();
+        let refusal = member.adopt(adopt_request("other", own)).await.unwrap_err();
         assert!(refusal.contains("already part of a cluster"), "{refusal}");
-        assert_eq!(member.kept().unwrap().cluster_uuid.as_deref(), Some("5eed"));
+        assert_eq!(member.stored().unwrap().cluster_uuid.as_deref(), Some("5eed"));
     }
 
     #[tokio::test]
-    async fn only_a_founder_that_lost_its_disk_is_followed_anew() {
+    async fn a_new_uuid_is_accepted_only_from_a_coordinator_that_lost_its_disk() {
         let folder = tempfile::tempdir().unwrap();
         let adopted = node_identity(dir(&folder));
         let own = adopted.profile.identity().incarnation;
-        adopted.adopt(adoption("5eed", own)).await.unwrap();
-        adopted.adopt(adoption("5eed", own)).await.unwrap();
-        let uuid = || adopted.kept().unwrap().cluster_uuid.unwrap();
-        // Somebody else, whose list of peers is another one.
-        let mut other = adoption("other", own);
+        adopted.adopt(adopt_request("5eed", own)).await.unwrap();
+        adopted.adopt(adopt_request("5eed", own)).await.unwrap();
+        let uuid = || adopted.stored().unwrap().cluster_uuid.unwrap();
+        // A different coordinator, with another peer list, is refused.
+        let mut other = adopt_request("other", own);
         other.founders[0].peer = "0:1".to_owned();
         adopted.adopt(other).await.unwrap_err();
-        // The same incarnation founds once.
-        adopted.adopt(adoption("other", own)).await.unwrap_err();
+        // The same coordinator cannot change the UUID unless it has a new data directory.
+        adopted.adopt(adopt_request("other", own)).await.unwrap_err();
         assert_eq!(uuid(), "5eed");
-        let mut anew = adoption("anew", own);
+        let mut anew = adopt_request("anew", own);
         anew.founders[0].incarnation += 1;
         adopted.adopt(anew).await.unwrap();
         assert_eq!(uuid(), "anew");
     }
 
     #[tokio::test]
-    async fn a_folder_that_was_made_another_groups_meanwhile_makes_its_node_speak_for_that_one() {
+    async fn reopening_a_recovered_directory_publishes_its_new_cluster_uuid() {
         let folder = tempfile::tempdir().unwrap();
         let node_identity = node_identity(dir(&folder));
-        node_identity.adopt(adoption("5eed", node_identity.profile.identity().incarnation)).await.unwrap();
+        node_identity
+            .adopt(adopt_request("5eed", node_identity.profile.identity().incarnation))
+            .await
+            .unwrap();
         let mut closed = node_identity.close().unwrap();
         let recovered = Identity { cluster_uuid: Some("anew".to_owned()), ..closed.identity.clone() };
         closed.save_identity(recovered).unwrap();
@@ -372,12 +377,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_has_stopped_says_nothing_of_itself() {
+    async fn a_stopped_node_refuses_identify_and_adopt() {
         let folder = tempfile::tempdir().unwrap();
         let stopped = node_identity(dir(&folder));
         let own = stopped.profile.identity().incarnation;
         stopped.close();
         assert_eq!(stopped.identify().await.unwrap_err().code(), Code::Unavailable);
-        stopped.adopt(adoption("5eed", own)).await.unwrap_err();
+        stopped.adopt(adopt_request("5eed", own)).await.unwrap_err();
     }
 }

@@ -19,11 +19,11 @@ use crate::{
     },
 };
 
-/// What the tail keeps in memory for the replication streams, so that they read no disk.
+/// Limits of the in-memory cache of recent entries, which saves replication from reading the disk.
 const TAIL_ENTRIES_MAX: usize = 4096;
 const TAIL_BYTES_MAX: usize = 32 << 20;
 
-/// The log as the library, the writer thread and the views share it.
+/// The log state that is shared by openraft, the writer thread and each `LogView`.
 pub(super) struct Shared {
     pub(super) store: Arc<dyn LogStore>,
     pub(super) tail: Mutex<Tail>,
@@ -33,7 +33,7 @@ pub(super) struct Shared {
     pub(super) failure: watch::Sender<Option<String>>,
 }
 
-/// What is known without reading the disk.
+/// The newest log entries and the log's metadata, cached in memory.
 pub(super) struct Tail {
     /// The newest entries with their encoded sizes, without gaps.
     entries: VecDeque<(Entry<TypeConfig>, usize)>,
@@ -44,14 +44,12 @@ pub(super) struct Tail {
     pub(super) vote: Option<Vote<NodeId>>,
 }
 
-// === impl Shared ===
-
 impl Shared {
     pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
         self.tail.lock()
     }
 
-    /// The entries of `range` that are there, up to `bytes_max` but at least one.
+    /// Returns the existing entries in `range`, limited to about `bytes_max` bytes but at least one entry.
     pub(super) async fn read(
         self: &Arc<Self>,
         range: Range<u64>,
@@ -75,7 +73,7 @@ impl Shared {
             .await
             .map_err(|error| convert::cannot_read(&error))?
             .map_err(|error| convert::cannot_read(&error))?;
-        // What the disk did not hold is in the tail, unless it was removed meanwhile.
+        // Read the rest of the range from memory, unless those entries were removed during the disk read.
         let next = entries.last().map_or(range.start, |entry| entry.log_id.index + 1);
         if entries.is_empty() || (next == on_disk_end && bytes_max == usize::MAX) {
             let tail = self.tail();
@@ -88,7 +86,8 @@ impl Shared {
         Ok(entries)
     }
 
-    /// In steps, so that a bounded read of a long range does not load all of it.
+    /// Reads entries from the store in small batches, so that a size-limited read does not load the whole
+    /// range.
     fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry<TypeConfig>>, StorageError> {
         const STEP: u64 = 32;
         let mut entries = Vec::new();
@@ -106,23 +105,21 @@ impl Shared {
                     break;
                 }
                 bytes += record.len();
-                entries.push(convert::entry(decoded(&record)?));
+                entries.push(convert::entry(decode_record(&record)?));
             }
         }
         Ok(entries)
     }
 }
 
-// === impl Tail ===
-
 impl Tail {
     pub(super) fn load(store: &dyn LogStore) -> Result<Self, StorageError> {
         let position = |meta| -> Result<Option<LogId<NodeId>>, StorageError> {
             let Some(bytes) = store.get(meta)? else { return Ok(None) };
-            Ok(Some(convert::log_id(decoded::<LogPosition>(&bytes)?)))
+            Ok(Some(convert::log_id(decode_record::<LogPosition>(&bytes)?)))
         };
         let vote = match store.get(Meta::Vote)? {
-            Some(bytes) => Some(convert::vote(decoded::<VoteRecord>(&bytes)?)),
+            Some(bytes) => Some(convert::vote(decode_record::<VoteRecord>(&bytes)?)),
             None => None,
         };
         let purged = position(Meta::Purged)?;
@@ -132,7 +129,7 @@ impl Tail {
             None => None,
         };
         let last = match last {
-            Some(record) => Some(convert::log_id(decoded::<EntryRecord>(&record)?.position)),
+            Some(record) => Some(convert::log_id(decode_record::<EntryRecord>(&record)?.position)),
             None => None,
         };
         let last = last.max(purged);
@@ -172,8 +169,9 @@ impl Tail {
         entries
     }
 
-    /// The store has everything before `written`: what exceeds the bounds may go.
-    pub(super) fn shed(&mut self, written: u64) {
+    /// Evicts the oldest entries while the cache exceeds its limits. Entries from index `written` on stay,
+    /// because the store does not have them yet.
+    pub(super) fn evict(&mut self, written: u64) {
         while self.entries.len() > TAIL_ENTRIES_MAX || self.bytes > TAIL_BYTES_MAX {
             match self.entries.front() {
                 Some((entry, _)) if entry.log_id.index < written => self.pop_front(),
@@ -196,7 +194,8 @@ impl Tail {
         }
     }
 
-    /// Whether nothing is left: what follows `upto` and is of an older term was never agreed on.
+    /// Removes the entries up to and including `upto`, and returns whether the log is now empty. Later
+    /// entries of an older term are removed too, because they were never committed.
     pub(super) fn purge(&mut self, upto: LogId<NodeId>) -> bool {
         while self.entries.front().is_some_and(|(entry, _)| entry.log_id.index <= upto.index) {
             self.pop_front();
@@ -212,6 +211,6 @@ impl Tail {
     }
 }
 
-fn decoded<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, StorageError> {
+fn decode_record<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, StorageError> {
     codec::decode("a record of the log", bytes).map_err(|error| StorageError::of("log", &error))
 }

@@ -1,4 +1,4 @@
-//! What is reported when, and what is on the disk then, with disks whose barriers are let go one by one.
+//! Tests of the log's durability rules, using a store whose syncs the test completes one at a time.
 
 use std::{ops::Range, path::Path, sync::atomic::AtomicBool, time::Duration};
 
@@ -18,14 +18,16 @@ fn entries(term: u64, range: Range<u64>) -> Vec<Entry<TypeConfig>> {
     range.map(entry).collect()
 }
 
-/// A batch of commands; proposed: by this node as the leader, else as it comes from one.
+/// Builds a command entry, which is this leader's own proposal if `proposed` is set, and a replicated entry
+/// otherwise.
 fn batch(index: u64, proposed: bool) -> Entry<TypeConfig> {
     let appended = proposed.then(|| Arc::new(AtomicBool::new(false)));
     let payload = EntryPayload::Normal(Proposal { batch: codec::encode(&0_u8), appended });
     Entry { log_id: id(1, index), payload }
 }
 
-/// For what is not newer than the oldest format: nothing is written.
+/// Returns a format marker without a directory, which suffices because the oldest format needs no marker
+/// file.
 fn formats() -> Arc<Formats> {
     Arc::new(Formats::open(Path::new(""), codec::FORMAT).unwrap())
 }
@@ -35,7 +37,7 @@ fn open(store: &Arc<MemoryLog>, covered: &watch::Sender<Option<u64>>) -> RaftLog
     log.unwrap().0
 }
 
-/// A log whose barriers end when they are told how.
+/// A log store whose syncs block until the test sends their result.
 struct SlowDisk {
     log: MemoryLog,
     barriers: Mutex<std::sync::mpsc::Receiver<bool>>,
@@ -95,23 +97,27 @@ async fn a_failed_sync_of_a_leaders_append_is_reported_without_another_write() {
 }
 
 #[tokio::test]
-async fn what_a_leader_proposes_is_replicated_at_once_and_durable_after_its_barrier() {
+async fn a_leaders_proposal_is_readable_immediately_and_durable_after_the_sync() {
     let (mut log, barrier) = SlowDisk::open();
     let (mut first, mut second) = (log.durable(), log.durable());
     log.blocking_append([batch(0, true)]).await.unwrap();
     log.blocking_append([batch(1, true)]).await.unwrap();
-    assert_eq!(log.shared.read(0..2, usize::MAX).await.unwrap().len(), 2, "for the replication streams");
+    assert_eq!(
+        log.shared.read(0..2, usize::MAX).await.unwrap().len(),
+        2,
+        "replication must see unsynced entries"
+    );
     let (mut first, mut second) = (std::pin::pin!(first.reaches(0)), std::pin::pin!(second.reaches(1)));
     assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
     barrier.send(true).unwrap();
     first.await.unwrap();
-    // They may have shared one.
+    // Allow a second sync, in case the two appends did not share the first.
     barrier.send(true).unwrap();
     second.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_change_of_members_and_what_another_leader_sends_wait_for_the_barrier() {
+async fn membership_and_replicated_entries_wait_for_the_sync() {
     let membership = EntryPayload::Membership(Membership::default());
     for entry in [Entry { log_id: id(1, 0), payload: membership }, batch(0, false)] {
         let (mut log, barrier) = SlowDisk::open();
@@ -125,7 +131,7 @@ async fn a_change_of_members_and_what_another_leader_sends_wait_for_the_barrier(
 }
 
 #[tokio::test]
-async fn what_a_disk_did_not_take_is_never_durable() {
+async fn an_entry_is_never_durable_after_a_failed_sync() {
     let (mut log, barrier) = SlowDisk::open();
     let mut durable = log.durable();
     log.blocking_append([batch(0, true)]).await.unwrap();
@@ -135,7 +141,7 @@ async fn what_a_disk_did_not_take_is_never_durable() {
 }
 
 #[tokio::test]
-async fn what_takes_the_place_of_removed_entries_is_not_durable_before_its_own_barrier() {
+async fn an_entry_appended_after_truncation_needs_its_own_sync() {
     let (mut log, barrier) = SlowDisk::open();
     barrier.send(true).unwrap();
     log.blocking_append([batch(0, false), batch(1, false), batch(2, false)]).await.unwrap();
@@ -159,13 +165,13 @@ async fn nothing_is_purged_before_its_snapshot_is_on_the_disk() {
     {
         let mut purge = std::pin::pin!(log.purge(id(1, 3)));
         assert!(poll!(&mut purge).is_pending());
-        // The writer has done all that it was asked for before this.
+        // Saving a vote waits until the writer has processed all earlier requests.
         other.save_vote(&Vote::new(1, 1)).await.unwrap();
         assert_eq!((store.indexes(), store.get(Meta::Purged).unwrap()), (0..6, None));
         snapshots.send_replace(Some(3));
         purge.await.unwrap();
     }
-    // The writer removes entries when nothing else is to be written.
+    // The writer deletes purged entries in the background, so poll for the result.
     let removed = async {
         while store.indexes() != (4..6) {
             tokio::task::yield_now().await;
@@ -178,7 +184,7 @@ async fn nothing_is_purged_before_its_snapshot_is_on_the_disk() {
 }
 
 #[tokio::test]
-async fn a_format_that_is_not_understood_is_not_written() {
+async fn an_entry_in_an_unsupported_format_is_not_written() {
     let folder = tempfile::tempdir().unwrap();
     let formats = Arc::new(Formats::open(folder.path(), 5).unwrap());
     let store = Arc::new(MemoryLog::default());
@@ -191,7 +197,7 @@ async fn a_format_that_is_not_understood_is_not_written() {
         [Entry { log_id: id(1, index), payload }]
     };
     log.blocking_append(entry(0, 5)).await.unwrap();
-    // Whoever opens the folder next can tell before it opens the store.
+    // The new format is recorded in the directory, so an older build refuses it before opening the store.
     Formats::open(folder.path(), 4).unwrap_err();
     log.blocking_append(entry(1, 6)).await.unwrap_err();
     log.blocking_append(entry(1, 5)).await.unwrap_err();
@@ -200,18 +206,18 @@ async fn a_format_that_is_not_understood_is_not_written() {
 }
 
 #[tokio::test]
-async fn what_a_snapshot_replaced_is_gone_after_a_crash() {
+async fn entries_replaced_by_a_snapshot_are_deleted_even_after_a_crash() {
     let (snapshots, _) = watch::channel(Some(9));
     let store = Arc::new(MemoryLog::default());
     let mut log = open(&store, &snapshots);
     log.blocking_append(entries(1, 0..20)).await.unwrap();
-    // A snapshot of a later term ends in the middle of what this node never had agreed on.
+    // A snapshot of a later term ends in the middle of this node's uncommitted entries.
     log.purge(id(2, 9)).await.unwrap();
     assert_eq!(store.indexes(), 0..0);
     log.blocking_append(entries(2, 10..12)).await.unwrap();
     assert_eq!(store.indexes(), 10..12);
 
-    // The same with a crash after the note.
+    // Repeat the case with a crash after the purge was recorded but before the entries were deleted.
     let store = Arc::new(MemoryLog::default());
     let mut log = open(&store, &snapshots);
     log.blocking_append(entries(1, 0..20)).await.unwrap();
@@ -223,7 +229,7 @@ async fn what_a_snapshot_replaced_is_gone_after_a_crash() {
 }
 
 #[tokio::test]
-async fn a_log_that_is_closed_has_no_end_that_another_could_be_compared_with() {
+async fn the_view_of_a_closed_log_has_no_last_entry() {
     let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
     let mut log = open(&store, &covered);
     let view = log.view();
@@ -231,7 +237,7 @@ async fn a_log_that_is_closed_has_no_end_that_another_could_be_compared_with() {
     log.blocking_append(entries(1, 0..3)).await.unwrap();
     assert_eq!(view.last(), Some(id(1, 2)));
     drop(log);
-    // The writer ends with the log.
+    // The writer thread exits asynchronously after the log is dropped.
     let closed = async {
         while view.last().is_some() {
             tokio::task::yield_now().await;
@@ -247,23 +253,31 @@ async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
     log.blocking_append(entries(1, 0..10)).await.unwrap();
     log.save_committed(Some(id(1, 4))).await.unwrap();
     let view = log.view();
-    let fit = async |previous, entries, leader_commit| {
+    let compare = async |previous, entries, leader_commit| {
         let vote = Vote::new_committed(3, 1);
-        view.fit(&AppendEntriesRequest { vote, prev_log_id: Some(previous), entries, leader_commit })
-            .await
-            .unwrap()
+        view.compare_append(&AppendEntriesRequest {
+            vote,
+            prev_log_id: Some(previous),
+            entries,
+            leader_commit,
+        })
+        .await
+        .unwrap()
     };
-    assert_eq!(fit(id(1, 9), entries(3, 10..12), None).await, Fit::Continues);
-    assert_eq!(fit(id(1, 2), entries(1, 3..12), None).await, Fit::Continues);
-    assert_eq!(fit(id(3, 20), Vec::new(), None).await, Fit::Mismatch);
-    assert_eq!(fit(id(3, 7), entries(3, 8..9), None).await, Fit::Mismatch);
-    assert_eq!(fit(id(1, 2), [entries(1, 3..6), entries(3, 6..8)].concat(), None).await, Fit::Replaces(6));
-    assert_eq!(fit(id(3, 4), Vec::new(), None).await, Fit::Contradicts(4));
-    assert_eq!(fit(id(1, 2), entries(3, 3..8), None).await, Fit::Contradicts(3));
-    assert_eq!(fit(id(1, 1), Vec::new(), Some(id(3, 2))).await, Fit::Contradicts(2));
+    assert_eq!(compare(id(1, 9), entries(3, 10..12), None).await, LogMatch::Continues);
+    assert_eq!(compare(id(1, 2), entries(1, 3..12), None).await, LogMatch::Continues);
+    assert_eq!(compare(id(3, 20), Vec::new(), None).await, LogMatch::Mismatch);
+    assert_eq!(compare(id(3, 7), entries(3, 8..9), None).await, LogMatch::Mismatch);
     assert_eq!(
-        fit(id(1, 6), vec![batch(7, false)], None).await,
-        Fit::Contradicts(7),
+        compare(id(1, 2), [entries(1, 3..6), entries(3, 6..8)].concat(), None).await,
+        LogMatch::Replaces(6)
+    );
+    assert_eq!(compare(id(3, 4), Vec::new(), None).await, LogMatch::Contradicts(4));
+    assert_eq!(compare(id(1, 2), entries(3, 3..8), None).await, LogMatch::Contradicts(3));
+    assert_eq!(compare(id(1, 1), Vec::new(), Some(id(3, 2))).await, LogMatch::Contradicts(2));
+    assert_eq!(
+        compare(id(1, 6), vec![batch(7, false)], None).await,
+        LogMatch::Contradicts(7),
         "same id, other content"
     );
 }

@@ -1,4 +1,5 @@
-//! Read access to the log for the checks around the library. A view does not keep the log open.
+//! Read-only access to the log, for validating messages before openraft handles them. A view does not keep
+//! the log open.
 
 use std::{
     io,
@@ -25,7 +26,7 @@ pub(in crate::raft) struct LogView {
 
 /// How a leader's message relates to this node's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) enum Fit {
+pub(in crate::raft) enum LogMatch {
     /// The message repeats or extends the log.
     Continues,
     /// The log does not contain the entry that precedes the message, so the leader has to look further back.
@@ -35,8 +36,6 @@ pub(in crate::raft) enum Fit {
     /// The leader has another entry at this index, although Raft guarantees the same entry. One of the two disks was restored.
     Contradicts(u64),
 }
-
-// === impl LogView ===
 
 impl LogView {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
@@ -51,7 +50,7 @@ impl LogView {
         self.shared.upgrade().ok_or_else(|| io::Error::other("the log is closed"))
     }
 
-    /// Returns a guard that keeps the log readable after the library has stopped.
+    /// Returns a guard that keeps the log readable after openraft has stopped.
     pub(in crate::raft) fn keep_open(&self) -> impl Send + use<> {
         self.shared.upgrade()
     }
@@ -103,8 +102,11 @@ impl LogView {
 
     /// Compares a leader's message with the log.
     ///
-    /// The library assumes that the leader has every entry that is committed here, and does not check it.
-    pub(in crate::raft) async fn fit(&self, sent: &AppendEntriesRequest<TypeConfig>) -> io::Result<Fit> {
+    /// openraft assumes that the leader has every entry that is committed here, and does not check it.
+    pub(in crate::raft) async fn compare_append(
+        &self,
+        sent: &AppendEntriesRequest<TypeConfig>,
+    ) -> io::Result<LogMatch> {
         let (last, committed, purged) = {
             let shared = self.shared()?;
             let tail = shared.tail();
@@ -115,7 +117,7 @@ impl LogView {
         let mut ids =
             sent.entries.iter().map(|entry| entry.log_id).chain(sent.prev_log_id).chain(sent.leader_commit);
         if let Some(id) = ids.find(|id| is_committed(id.index) && Some(*id) > committed) {
-            return Ok(Fit::Contradicts(id.index));
+            return Ok(LogMatch::Contradicts(id.index));
         }
         if let Some(previous) = sent.prev_log_id.filter(|previous| Some(*previous) != last) {
             let own = match purged.filter(|purged| previous.index <= purged.index) {
@@ -125,19 +127,21 @@ impl LogView {
             };
             if own != Some(previous) {
                 return Ok(if is_committed(previous.index) {
-                    Fit::Contradicts(previous.index)
+                    LogMatch::Contradicts(previous.index)
                 } else {
-                    Fit::Mismatch
+                    LogMatch::Mismatch
                 });
             }
         }
         let present =
             sent.entries.partition_point(|entry| last.is_some_and(|last| entry.log_id.index <= last.index));
         Ok(match self.first_difference(&sent.entries[..present]).await? {
-            None => Fit::Continues,
+            None => LogMatch::Continues,
             // Two histories share an id if the same node led the same term in both.
-            Some((own, theirs)) if own == theirs || is_committed(own.index) => Fit::Contradicts(own.index),
-            Some((own, _)) => Fit::Replaces(own.index),
+            Some((own, theirs)) if own == theirs || is_committed(own.index) => {
+                LogMatch::Contradicts(own.index)
+            }
+            Some((own, _)) => LogMatch::Replaces(own.index),
         })
     }
 

@@ -12,26 +12,27 @@ use tokio::{
 use super::tail::Shared;
 use crate::{
     bugs,
-    metrics::Durations,
+    metrics::DurationHistogram,
     raft::{latency::Latency, types::TypeConfig},
     storage::{Formats, LogStore, Meta, StorageError},
 };
 
-/// How often it is noted how far the log is committed: a batch of the store's for each entry would cost as much
-/// as the entry. A tick a second sees to it that the note is never much older.
-const HINT_PERIOD: Duration = Duration::from_millis(100);
+/// Minimum interval between two writes of the commit index, because writing it for every entry would double
+/// the cost. The leader's tick each second keeps the stored index recent.
+const COMMIT_HINT_PERIOD: Duration = Duration::from_millis(100);
 
-/// Purged entries that are removed between two writes: an entry may have a MiB, and appends wait meanwhile.
-const PURGED_AT_ONCE: u64 = 8;
+/// Maximum number of purged entries that are deleted between two writes. It is small, because an entry may
+/// have a MiB and appends wait meanwhile.
+const PURGE_BATCH_ENTRIES: u64 = 8;
 
 /// A request to the writer thread.
 pub(super) enum Write {
     Append {
         first: u64,
-        /// The newest of the batches among them.
+        /// The newest data format among the appended entries.
         format: u8,
         records: Vec<Bytes>,
-        /// None: it was reported already.
+        /// The callback to run after the sync, or `None` if the append was already reported as flushed.
         flushed: Option<LogFlushed<TypeConfig>>,
     },
     Vote {
@@ -41,15 +42,16 @@ pub(super) enum Write {
     Committed {
         position: Bytes,
     },
-    /// What was noted of how far the log is committed shall be on the disk.
-    KeepCommitted {
+    /// Writes and syncs the latest commit index.
+    SyncCommitIndex {
         done: Done,
     },
     Truncate {
         from: u64,
         done: Done,
     },
-    /// `all`: what follows `upto` was never agreed on, and goes too.
+    /// Deletes the entries up to and including `upto`. With `all`, the uncommitted entries after it are
+    /// deleted too.
     Purge {
         upto: u64,
         all: bool,
@@ -60,39 +62,37 @@ pub(super) enum Write {
 
 pub(super) type Done = oneshot::Sender<Result<(), StorageError>>;
 
-/// The one thread that writes.
+/// The state of the log writer thread.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     formats: Arc<Formats>,
-    fsync: Arc<Durations>,
+    fsync: Arc<DurationHistogram>,
     latency: Arc<Latency>,
-    /// The index after the last entry that the store has taken.
+    /// The index after the last entry that was written to the store, whether or not it is synced.
     end: u64,
-    /// The same for what passed a barrier.
+    /// The index after the last synced entry, or `None` after a disk failure.
     durable: watch::Sender<Option<u64>>,
-    taken: watch::Sender<u64>,
-    /// How far the log is committed, if that is not written yet, and when it was written last.
-    hint: Option<Bytes>,
-    hinted: Instant,
-    /// What is purged up to this index may still be there.
-    leftover: Option<u64>,
-    /// The disk failed once: what follows an unwritten record must not be written.
+    appended_bytes: watch::Sender<u64>,
+    /// The encoded commit position, if it still has to be written.
+    commit_hint: Option<Bytes>,
+    hint_written_at: Instant,
+    /// The index up to which purged entries still have to be deleted from the store.
+    pending_purge: Option<u64>,
+    /// Set after the first disk error. All later writes fail, so that the log gets no gap.
     broken: bool,
 }
-
-// === impl Writer ===
 
 impl Writer {
     pub(super) fn new(
         shared: Arc<Shared>,
         formats: Arc<Formats>,
-        fsync: Arc<Durations>,
+        fsync: Arc<DurationHistogram>,
         latency: Arc<Latency>,
         durable: watch::Sender<Option<u64>>,
-        taken: watch::Sender<u64>,
+        appended_bytes: watch::Sender<u64>,
     ) -> Self {
         let end = shared.tail().next();
-        let hinted = Instant::now();
+        let hint_written_at = Instant::now();
         Self {
             shared,
             formats,
@@ -100,10 +100,10 @@ impl Writer {
             latency,
             end,
             durable,
-            taken,
-            hint: None,
-            hinted,
-            leftover: None,
+            appended_bytes,
+            commit_hint: None,
+            hint_written_at,
+            pending_purge: None,
             broken: false,
         }
     }
@@ -123,37 +123,37 @@ impl Writer {
             }
             self.flush(&mut appended).await;
             self.purge_some();
-            if self.hinted.elapsed() >= HINT_PERIOD {
-                self.keep_hint();
+            if self.hint_written_at.elapsed() >= COMMIT_HINT_PERIOD {
+                self.write_commit_hint();
             }
         }
-        self.keep_hint();
+        self.write_commit_hint();
     }
 
-    /// Only a hint; a disk that fails is noticed at the next append.
-    fn keep_hint(&mut self) {
-        if let Some(position) = self.hint.take() {
-            let _ = self.attempt(|store| store.put(Meta::Committed, Some(&position)));
-            self.hinted = Instant::now();
+    /// Writes the pending commit index without a sync. [`Self::try_write`] reports a disk error.
+    fn write_commit_hint(&mut self) {
+        if let Some(position) = self.commit_hint.take() {
+            let _ = self.try_write(|store| store.put(Meta::Committed, Some(&position)));
+            self.hint_written_at = Instant::now();
         }
     }
 
-    /// Carries out one write; appends wait in `appended` for the barrier that they share.
+    /// Executes one write. The callbacks of appends are collected in `appended` until their shared sync.
     async fn write(&mut self, write: Write, appended: &mut Vec<LogFlushed<TypeConfig>>) {
         match write {
             Write::Append { first, format, records, flushed } => {
                 let formats = self.formats.clone();
                 let append =
                     |store: &dyn LogStore| formats.admit(format).and_then(|()| store.append(first, &records));
-                match self.attempt(append) {
+                match self.try_write(append) {
                     Ok(()) => {
                         self.end = first + records.len() as u64;
-                        self.taken.send_if_modified(|taken| {
-                            let before = *taken >> 20;
-                            *taken += records.iter().map(|record| record.len() as u64).sum::<u64>();
-                            *taken >> 20 > before
+                        self.appended_bytes.send_if_modified(|appended_bytes| {
+                            let before = *appended_bytes >> 20;
+                            *appended_bytes += records.iter().map(|record| record.len() as u64).sum::<u64>();
+                            *appended_bytes >> 20 > before
                         });
-                        self.shared.tail().shed(self.end);
+                        self.shared.tail().evict(self.end);
                         appended.extend(flushed);
                     }
                     Err(error) => {
@@ -166,35 +166,36 @@ impl Writer {
             Write::Vote { vote, done } => {
                 let put = match bugs::is("vote-forgotten") {
                     true => Ok(()),
-                    false => self.attempt(|store| store.put(Meta::Vote, Some(&vote))),
+                    false => self.try_write(|store| store.put(Meta::Vote, Some(&vote))),
                 };
                 let result = if put.is_ok() { self.barrier().await } else { put };
-                // The barrier covers what was appended before, which may be told first.
+                // The vote's sync also covers the earlier appends, so complete their callbacks first.
                 match &result {
                     Ok(()) => appended.drain(..).for_each(|flushed| flushed.log_io_completed(Ok(()))),
                     Err(_) => self.flush(appended).await,
                 }
                 report_result(done, result);
             }
-            Write::Committed { position } => self.hint = Some(position),
-            Write::KeepCommitted { done } => {
-                self.keep_hint();
+            Write::Committed { position } => self.commit_hint = Some(position),
+            Write::SyncCommitIndex { done } => {
+                self.write_commit_hint();
                 report_result(done, self.barrier().await);
             }
             Write::Truncate { from, done } => {
-                self.ends_at(self.end.min(from));
-                report_result(done, self.attempt(|store| store.truncate(from)));
+                self.set_end(self.end.min(from));
+                report_result(done, self.try_write(|store| store.truncate(from)));
             }
             Write::Purge { upto, all, position, done } => {
                 let end = if all { upto + 1 } else { self.end.max(upto + 1) };
-                self.ends_at(end);
-                // Noted first: a log whose beginning is gone without a note cannot be opened.
-                let noted = self.attempt(|store| store.put(Meta::Purged, Some(&position)));
-                self.leftover = Some(upto).filter(|_| !all);
+                self.set_end(end);
+                // Record the purge before deleting entries, because a log with an unexplained gap at its
+                // start cannot be opened.
+                let noted = self.try_write(|store| store.put(Meta::Purged, Some(&position)));
+                self.pending_purge = Some(upto).filter(|_| !all);
                 report_result(
                     done,
                     noted.and_then(|()| match all {
-                        true => self.attempt(|store| purge(store, upto, all)),
+                        true => self.try_write(|store| purge(store, upto, all)),
                         false => Ok(()),
                     }),
                 );
@@ -202,19 +203,20 @@ impl Writer {
         }
     }
 
-    /// Removes a few of the entries that are purged and still there; false: none are. Nobody waits for that: were it done
-    /// at once, large entries would keep the appends of all nodes waiting for seconds.
+    /// Deletes a few purged entries from the store, and returns false if none were left. Deleting all at once
+    /// could block appends on every node for seconds.
     fn purge_some(&mut self) -> bool {
-        let Some(upto) = self.leftover else { return false };
-        let end = upto.min(self.shared.store.indexes().start + PURGED_AT_ONCE - 1);
-        // A disk that fails is noted, and said at the next append.
-        let purged = self.attempt(|store| store.purge(end));
-        self.leftover = Some(upto).filter(|upto| end < *upto && purged.is_ok());
+        let Some(upto) = self.pending_purge else { return false };
+        let end = upto.min(self.shared.store.indexes().start + PURGE_BATCH_ENTRIES - 1);
+        // `try_write` reports a disk error, so the deletion only has to stop.
+        let purged = self.try_write(|store| store.purge(end));
+        self.pending_purge = Some(upto).filter(|upto| end < *upto && purged.is_ok());
         true
     }
 
-    /// Entries were removed: what takes their place is another thing, and not on the disk yet.
-    fn ends_at(&mut self, end: u64) {
+    /// Sets the end of the log after entries were removed. The durable index is lowered too, because
+    /// replacement entries need their own sync.
+    fn set_end(&mut self, end: u64) {
         self.end = end;
         self.durable.send_modify(|durable| *durable = durable.map(|durable| durable.min(end)));
     }
@@ -240,7 +242,7 @@ impl Writer {
             tokio::time::sleep(delay).await;
             self.latency.set_writing(None);
         }
-        let result = self.attempt(LogStore::barrier);
+        let result = self.try_write(LogStore::barrier);
         self.fsync.record(begun.elapsed());
         self.latency.record_sync(begun.elapsed());
         if result.is_ok() {
@@ -249,7 +251,7 @@ impl Writer {
         result
     }
 
-    fn attempt(
+    fn try_write(
         &mut self,
         write: impl FnOnce(&dyn LogStore) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
@@ -277,7 +279,7 @@ pub(super) fn purge(store: &dyn LogStore, upto: u64, all: bool) -> Result<(), St
     store.purge(upto)
 }
 
-/// The core that asked may be gone already.
+/// Sends the result of a write, unless the caller has stopped waiting.
 fn report_result(done: Done, result: Result<(), StorageError>) {
     let _ = done.send(result);
 }

@@ -1,8 +1,7 @@
-//! Makes the parts of a node over an opened data folder, and starts their tasks.
+//! Assembles a node on an open data directory, and starts its background tasks.
 //!
-//! Job: the batcher, the rounds of reads, the campaigns, the leader's duties, the decisions on documents, the raises of
-//! the format, the news for new leaders (`heartbeats`), the first start's end (`bootstrap`), the way to a vote and out
-//! of the group (`join`). Invariant: each ends when `stop` turns true, and none panics unseen (`participation`).
+//! Every task ends when `stop` turns true. `participation` supervises the tasks, so that no panic goes
+//! unnoticed.
 
 use std::{
     path::PathBuf,
@@ -20,7 +19,7 @@ use crate::{
     config::Timers,
     consensus::{
         admission::Admission, batch::Batcher, election::Election, group::Group, leadership::Leadership,
-        reads::Rounds,
+        reads::ReadBatcher,
     },
     error::StartError,
     membership::{
@@ -28,14 +27,14 @@ use crate::{
         join, manage, moves,
         upgrade::Upgrade,
     },
-    metrics::Durations,
+    metrics::DurationHistogram,
     node::{
         Node,
         activation::Activation,
         comparison::Comparison,
         heartbeats,
         inbox::{Inbox, UnloggedHeartbeats},
-        leader::Duties,
+        leader::LeaderDuties,
         readiness::Readiness,
     },
     platform::ThreadEnd,
@@ -43,7 +42,7 @@ use crate::{
     storage::{DataDir, Formats, LogStore, Snapshots},
 };
 
-/// What stays the same however often the data folder is opened.
+/// The settings that stay the same when the data directory is reopened.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) data_dir: PathBuf,
@@ -53,18 +52,18 @@ pub(crate) struct Settings {
 
 pub(crate) type Tasks = JoinSet<()>;
 
-/// A node whose parts are made and whose tasks do not run yet.
-pub(crate) struct Parts {
+/// An assembled node whose tasks have not been started.
+pub(crate) struct AssembledNode {
     node: Arc<Node>,
     batcher: Batcher,
-    rounds: Rounds,
-    duties: Duties,
+    read_batcher: ReadBatcher,
+    duties: LeaderDuties,
     leadership: Leadership,
-    /// What the log has taken, and how much of it is to be between two snapshots.
+    /// The counter of bytes appended to the log, and the configured number of bytes between two snapshots.
     log_bytes: (watch::Receiver<u64>, Option<u64>),
 }
 
-/// What of a data folder its parts use.
+/// The stores of an open data directory.
 pub(crate) struct Stores {
     pub(crate) formats: Arc<Formats>,
     pub(crate) log: Arc<dyn LogStore>,
@@ -80,19 +79,19 @@ pub(crate) async fn open_node(
     settings: &Settings,
     stores: Stores,
     before: Option<&Node>,
-) -> Result<(Parts, ThreadEnd), StartError> {
+) -> Result<(AssembledNode, ThreadEnd), StartError> {
     let (profile, links, timers) = (&node_identity.profile, node_identity.links.clone(), &settings.timers);
     let (id, votes_from) = (profile.identity().node, profile.identity().votes_from);
     let configured = &profile.configured;
     let commit = before.map_or_else(Arc::default, |before| before.commit.clone());
-    let fsync: Arc<Durations> = before.map_or_else(Arc::default, |before| before.fsync.clone());
+    let fsync: Arc<DurationHistogram> = before.map_or_else(Arc::default, |before| before.fsync.clone());
     let replica = Arc::new(Replica::new());
     let Stores { formats, log, snapshots } = stores;
     let machine = StateMachine::open(replica.clone(), snapshots, formats.clone())?;
     let (log, writer) =
         RaftLog::open(log, formats.clone(), fsync.clone(), links.latency().clone(), machine.covered())?;
-    let committed = log.committed_keeper();
-    let log_bytes = (log.taken(), timers.snapshot_bytes);
+    let committed = log.commit_index_writer();
+    let log_bytes = (log.appended_bytes(), timers.snapshot_bytes);
     let core = Core::start(id, &configured.cluster_name, timers, links.clone(), log, machine)
         .await
         .map_err(|problem| StartError::Bootstrap { cluster: configured.cluster_name.clone(), problem })?;
@@ -104,11 +103,11 @@ pub(crate) async fn open_node(
         configured.advertise.clone(),
         votes_from,
     ));
-    if before.is_some_and(|before| before.election.holds_back()) {
+    if before.is_some_and(|before| before.election.is_draining()) {
         election.hold_back();
     }
     let (proposer, batcher) = Batcher::new(group.clone(), replica.clone(), commit.clone());
-    let (reader, rounds) = Rounds::new(group.clone(), replica.clone());
+    let (reader, read_batcher) = ReadBatcher::new(group.clone(), replica.clone());
     let inbox = Arc::new(Inbox::new(core.roles()));
     let asks = Arc::new(Asks::default());
     let leadership = Leadership {
@@ -121,7 +120,7 @@ pub(crate) async fn open_node(
     let admission =
         Admission::new(profile.clone(), group.clone(), replica.clone(), proposer.clone(), timers.replacement);
     let admission = Arc::new(admission);
-    let duties = Duties::new(
+    let duties = LeaderDuties::new(
         group.clone(),
         replica.clone(),
         proposer.clone(),
@@ -162,10 +161,8 @@ pub(crate) async fn open_node(
         data_dir: settings.data_dir.clone(),
         saving: tokio::sync::Mutex::default(),
     };
-    Ok((Parts { node: Arc::new(node), batcher, rounds, duties, leadership, log_bytes }, writer))
+    Ok((AssembledNode { node: Arc::new(node), batcher, read_batcher, duties, leadership, log_bytes }, writer))
 }
-
-// === impl Stores ===
 
 impl Stores {
     pub(crate) fn of(dir: &DataDir) -> Self {
@@ -173,10 +170,8 @@ impl Stores {
     }
 }
 
-// === impl Parts ===
-
-impl Parts {
-    /// A node that shows what was read, and does nothing.
+impl AssembledNode {
+    /// Stops Raft, and returns a node that only serves the state that was loaded from disk.
     pub(crate) async fn idle(self) -> Arc<Node> {
         self.node.group.core.shutdown().await;
         self.node
@@ -189,32 +184,40 @@ impl Parts {
         tasks: &mut Tasks,
         stop: &watch::Receiver<bool>,
     ) -> Arc<Node> {
-        let Self { node, batcher, rounds, duties, leadership, log_bytes: (taken, step) } = self;
-        // Before anything can be agreed on: without a node, peers are told what the disk held at the start.
+        let Self { node, batcher, read_batcher, duties, leadership, log_bytes: (appended_bytes, step) } =
+            self;
+        // Publish the node before its tasks can vote or append, because until then `Identify` reports the
+        // disk's state at startup.
         node_identity.open(node.clone());
         tasks.spawn(batcher.run(stop.clone()));
-        tasks.spawn(until(stop.clone(), rounds.run()));
-        tasks.spawn(until(stop.clone(), duties.run()));
-        tasks.spawn(until(stop.clone(), node.election.clone().run()));
+        tasks.spawn(until_stopped(stop.clone(), read_batcher.run()));
+        tasks.spawn(until_stopped(stop.clone(), duties.run()));
+        tasks.spawn(until_stopped(stop.clone(), node.election.clone().run()));
         let unreachable = leadership.unreachable.clone();
-        tasks.spawn(until(stop.clone(), leadership.run()));
-        tasks.spawn(until(stop.clone(), manage::transfer_when_unreachable(node.clone(), unreachable)));
-        tasks.spawn(until(stop.clone(), Activation::new(node.clone()).run()));
-        tasks.spawn(until(stop.clone(), Upgrade::new(node.clone()).run()));
-        tasks.spawn(until(stop.clone(), node.group.core.clone().bound_log(taken, step)));
+        tasks.spawn(until_stopped(stop.clone(), leadership.run()));
+        tasks
+            .spawn(until_stopped(stop.clone(), manage::transfer_when_unreachable(node.clone(), unreachable)));
+        tasks.spawn(until_stopped(stop.clone(), Activation::new(node.clone()).run()));
+        tasks.spawn(until_stopped(stop.clone(), Upgrade::new(node.clone()).run()));
+        tasks
+            .spawn(until_stopped(stop.clone(), node.group.core.clone().limit_log_size(appended_bytes, step)));
         let identity = node_identity.clone();
-        let keep_votes_from = move |index| identity.keep_votes_from(index);
-        tasks.spawn(until(stop.clone(), Comparison::new(node.clone(), keep_votes_from).run()));
-        tasks.spawn(until(stop.clone(), heartbeats::tell_new_leaders(node.clone())));
-        tasks.spawn(until(stop.clone(), bootstrap::complete_forming(node_identity.clone(), node.clone())));
-        tasks.spawn(until(stop.clone(), join::check_membership(node_identity.clone(), node.clone())));
-        tasks.spawn(until(stop.clone(), moves::run(node_identity.clone(), node.clone())));
-        tasks.spawn(until(stop.clone(), join::seek_vote(node_identity.clone(), node.clone())));
+        let save_votes_from = move |index| identity.save_votes_from(index);
+        tasks.spawn(until_stopped(stop.clone(), Comparison::new(node.clone(), save_votes_from).run()));
+        tasks.spawn(until_stopped(stop.clone(), heartbeats::resend_to_new_leaders(node.clone())));
+        tasks.spawn(until_stopped(
+            stop.clone(),
+            bootstrap::complete_bootstrap(node_identity.clone(), node.clone()),
+        ));
+        tasks.spawn(until_stopped(stop.clone(), join::check_membership(node_identity.clone(), node.clone())));
+        tasks.spawn(until_stopped(stop.clone(), moves::run(node_identity.clone(), node.clone())));
+        tasks
+            .spawn(until_stopped(stop.clone(), join::request_promotion(node_identity.clone(), node.clone())));
         node
     }
 }
 
-async fn until(mut stop: watch::Receiver<bool>, work: impl Future<Output = ()>) {
+async fn until_stopped(mut stop: watch::Receiver<bool>, work: impl Future<Output = ()>) {
     tokio::select! {
         _ = stop.wait_for(|stop| *stop) => {}
         () = work => {}
