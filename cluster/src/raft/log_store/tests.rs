@@ -281,3 +281,20 @@ async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
         "same id, other content"
     );
 }
+
+#[tokio::test]
+async fn a_committed_entry_that_is_purged_during_the_comparison_is_no_contradiction() {
+    let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
+    open(&store, &covered).blocking_append(entries(1, 0..10)).await.unwrap();
+    // A reopened log has no entries in memory, so the comparison reads from the store.
+    let mut log = open(&store, &covered);
+    log.save_committed(Some(id(1, 9))).await.unwrap();
+    store.purge(7).unwrap();
+    let delayed = AppendEntriesRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: Some(id(1, 4)),
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    assert_eq!(log.view().compare_append(&delayed).await.unwrap(), LogMatch::Continues);
+}

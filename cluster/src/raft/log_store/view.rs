@@ -125,7 +125,9 @@ impl LogView {
                 Some(purged) => Some(purged),
                 None => self.entry(previous.index).await?.map(|entry| entry.log_id),
             };
-            if own != Some(previous) {
+            // A committed entry is missing only if a snapshot has replaced it, which can happen during the read.
+            let is_in_snapshot = own.is_none() && is_committed(previous.index);
+            if own != Some(previous) && !is_in_snapshot {
                 return Ok(if is_committed(previous.index) {
                     LogMatch::Contradicts(previous.index)
                 } else {
@@ -162,8 +164,9 @@ impl LogView {
             return Ok(None);
         }
         let own = self.entries(first.log_id.index..last.log_id.index + 1).await?;
-        // The beginning of the range may be purged, so both sides are aligned at their ends.
-        let mut pairs = own.iter().zip(&sent[sent.len().saturating_sub(own.len())..]);
+        // A purge before or during the read removes entries from the range, so the entries are paired by index.
+        let sent_at = |index: u64| sent.get(usize::try_from(index.checked_sub(first.log_id.index)?).ok()?);
+        let mut pairs = own.iter().filter_map(|own| Some((own, sent_at(own.log_id.index)?)));
         Ok(pairs.find(|(own, theirs)| !is_same(own, theirs)).map(|(own, theirs)| (own.log_id, theirs.log_id)))
     }
 }
