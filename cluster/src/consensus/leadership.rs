@@ -37,7 +37,7 @@ pub(crate) struct Leadership {
     pub(crate) replica: Arc<Replica>,
     pub(crate) election: Arc<Election>,
     pub(crate) timers: Timers,
-    /// Notified while a majority reports that its calls to this leader fail.
+    /// Notified while a majority of the voters cannot call this leader.
     pub(crate) unreachable: Arc<Notify>,
 }
 
@@ -89,7 +89,8 @@ impl Leadership {
                     Some(HeartbeatReply::Accepted { leader_unreachable }) => {
                         liveness.record_response(id);
                         _ = if leader_unreachable { cannot_call.insert(id) } else { cannot_call.remove(&id) };
-                        if membership.is_majority(&cannot_call) {
+                        // An unresponsive voter cannot report anything, but it may be partitioned only from this leader.
+                        if leader_unreachable && membership.is_majority(&(&cannot_call | &liveness.silent_for(QUORUM_TIMEOUT))) {
                             self.unreachable.notify_waiters();
                         }
                     }

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::{
+    future::join_all,
+    stream::{FuturesUnordered, StreamExt},
+};
 use gogate_proto::v1;
 
 use crate::{
@@ -115,7 +118,7 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
         };
         let applied = *node.replica.applied().borrow();
         let reply = request(&node, id, record, applied).await;
-        self.record_leader_call(leader, reply.is_some());
+        self.record_leader_call(leader, reply.is_some()).await;
         let reply = reply?;
         if leader == Some(id) && reply.follows.is_some_and(|vote| vote.node == id) {
             self.lower_votes_from(reply.last_log);
@@ -147,10 +150,13 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
     }
 
     /// Tracks whether this node's calls reach the leader. The leader learns of it from the replies to its heartbeats.
-    fn record_leader_call(&mut self, leader: Option<NodeId>, succeeded: bool) {
+    ///
+    /// A node that reaches no majority reports nothing, because the fault is probably on its own side. It could not win an
+    /// election either, so a leadership transfer would only interrupt a working leader.
+    async fn record_leader_call(&mut self, leader: Option<NodeId>, succeeded: bool) {
         self.failures = if succeeded || leader.is_none() { 0 } else { self.failures.saturating_add(1) };
-        let unreachable = leader.filter(|_| self.failures >= FAILURES_MAX);
-        self.node.unreachable_leader.store(unreachable.unwrap_or(0), Ordering::Release);
+        let is_unreachable = self.failures >= FAILURES_MAX && reaches_majority(&self.node).await;
+        self.node.unreachable_leader.store(leader.filter(|_| is_unreachable).unwrap_or(0), Ordering::Release);
     }
 
     /// Lowers the log index that this node must reach before it votes to the end of the leader's log. This is
@@ -174,6 +180,24 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
             );
         }
     }
+}
+
+/// Returns whether this node is a voter, and forms a majority with the voters that respond to its calls.
+async fn reaches_majority(node: &Node) -> bool {
+    let membership = node.group.core.roles().membership();
+    if !membership.is_voter(node.id) {
+        return false;
+    }
+    let mut calls = FuturesUnordered::new();
+    for (id, record) in membership.other_voters(node.id) {
+        calls.push(async move { request(node, id, record, 0).await.map(|_| id) });
+    }
+    let mut reached = BTreeSet::from([node.id]);
+    while !membership.is_majority(&reached) {
+        let Some(responder) = calls.next().await else { return false };
+        reached.extend(responder);
+    }
+    true
 }
 
 /// Handles a peer's `Compare` request.

@@ -66,3 +66,8 @@ fn writes_are_saved_before_the_snapshot_of_a_leader_that_leads_its_term_twice() 
     let plan = focused(362, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
     assert_holds(Plan { snapshot_entries: Some(10), ..plan });
 }
+
+#[test]
+fn a_leader_behind_a_firewall_hands_over_although_one_voter_is_partitioned_from_it() {
+    assert_holds(Plan::from_seed(1462));
+}
