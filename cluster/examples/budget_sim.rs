@@ -15,7 +15,7 @@ use std::{
 };
 
 use gogate_cluster::{
-    Ask, Questions, grants,
+    LeaseDemand, LeaseTracker, grants,
     state::{Command, FORMAT, NewNode, NodeId, State, WHOLE},
 };
 
@@ -70,7 +70,7 @@ struct Meter {
 }
 
 struct Node {
-    questions: Questions,
+    questions: LeaseTracker,
     bucket: Bucket,
     sampled_ms: u64,
     /// The number of requests since the last demand sample.
@@ -85,7 +85,7 @@ struct Cluster {
     budget: Arc<str>,
     state: State,
     nodes: Vec<Node>,
-    asks: BTreeMap<NodeId, Ask>,
+    asks: BTreeMap<NodeId, LeaseDemand>,
     has_new_requests: bool,
     ticked_ms: u64,
     /// The log entry in flight, and the time at which it is applied.
@@ -209,7 +209,7 @@ impl Node {
     }
 
     /// Applies the node's current lease, and requests slightly more than the recent demand.
-    fn refresh_lease(&mut self, now_ms: u64, now: Instant, state: &State, budget: &Arc<str>) -> Ask {
+    fn refresh_lease(&mut self, now_ms: u64, now: Instant, state: &State, budget: &Arc<str>) -> LeaseDemand {
         let lease = self.questions.held(state);
         let part = |part: u32| f64::from(part) / f64::from(WHOLE);
         let leased = lease.part(budget);
@@ -240,7 +240,7 @@ impl Cluster {
             state.apply(Command::AdmitNode(admitted), 0, &mut Vec::new());
             // Stagger the nodes' lease requests.
             let sampled_ms = at as u64 * LEASE_REQUEST_MS / count as u64;
-            let (questions, bucket) = (Questions::new(id, 0), Bucket::default());
+            let (questions, bucket) = (LeaseTracker::new(id, 0), Bucket::default());
             Node { questions, bucket, sampled_ms, requests: 0, parts: [0; 2] }
         };
         let nodes = (0..count).map(node).collect();

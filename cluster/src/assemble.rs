@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    budgets::asks::Asks,
+    budgets::asks::LeaseDemands,
     config::Timers,
     consensus::{
         admission::Admission, batch::Batcher, election::Election, group::Group, leadership::Leadership,
@@ -109,7 +109,7 @@ pub(crate) async fn open_node(
     let (proposer, batcher) = Batcher::new(group.clone(), replica.clone(), commit.clone());
     let (reader, read_batcher) = ReadBatcher::new(group.clone(), replica.clone());
     let inbox = Arc::new(Inbox::new(core.roles()));
-    let asks = Arc::new(Asks::default());
+    let asks = Arc::new(LeaseDemands::default());
     let leadership = Leadership {
         group: group.clone(),
         replica: replica.clone(),

@@ -68,7 +68,7 @@ mod raft;
 mod secret;
 mod tls;
 
-pub use budgets::division::{Ask, divide, grants};
+pub use budgets::division::{LeaseDemand, divide, grants};
 pub use budgets::owners::Spent;
 pub use config::{ClusterConfig, Timers};
 pub use consensus::batch::COMMAND_BYTES_MAX;
@@ -77,7 +77,7 @@ pub use gogate_proto::v1::CertificateReport;
 pub use handle::{Changes, Cluster, SealedChanges};
 pub use metrics::{BUCKETS, ClusterMetrics, DurationTotals};
 pub use node::backup::Backup;
-pub use node::leases::{Lease, Leases, Questions};
+pub use node::leases::{Lease, LeaseTracker, Leases};
 pub use node::readiness::DryRun;
 pub use node::status::{BudgetReport, Member, MemberReport, Status};
 pub use raft::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};

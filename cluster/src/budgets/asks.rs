@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    budgets::division::{self, Ask},
+    budgets::division::{self, LeaseDemand},
     raft::Replica,
     state::{Command, Grant, NodeId, State},
 };
@@ -24,8 +24,8 @@ const GRANT_BYTES_MAX: usize = 256 << 10;
 
 /// The latest lease request of each node.
 #[derive(Debug, Default)]
-pub(crate) struct Asks {
-    latest: Mutex<BTreeMap<NodeId, (Arc<Ask>, Instant)>>,
+pub(crate) struct LeaseDemands {
+    latest: Mutex<BTreeMap<NodeId, (Arc<LeaseDemand>, Instant)>>,
     news: Notify,
 }
 
@@ -33,9 +33,9 @@ fn parts_by_budget(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
     parts.into_iter().take(BUDGETS_MAX).map(|want| (want.budget.into(), want.part)).collect()
 }
 
-impl Asks {
+impl LeaseDemands {
     /// Stores the lease request of `node` and wakes the leader task.
-    pub(crate) fn put(&self, node: NodeId, ask: Ask) {
+    pub(crate) fn put(&self, node: NodeId, ask: LeaseDemand) {
         self.latest.lock().insert(node, (Arc::new(ask), Instant::now()));
         self.news.notify_one();
     }
@@ -45,7 +45,13 @@ impl Asks {
         let v1::LeaseRequest { node, turn, number, weight, wanted, held } = request;
         self.put(
             node,
-            Ask { turn, number, weight, wanted: parts_by_budget(wanted), held: parts_by_budget(held) },
+            LeaseDemand {
+                turn,
+                number,
+                weight,
+                wanted: parts_by_budget(wanted),
+                held: parts_by_budget(held),
+            },
         );
     }
 

@@ -26,7 +26,7 @@ const SLACK_BETWEEN_TICKS: u32 = LEASED / 16;
 
 /// A node's request for leases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ask {
+pub struct LeaseDemand {
     /// The number of grants that the node has seen.
     pub turn: u64,
     /// The sequence number of the request, by which the node looks up when it sent the request.
@@ -40,7 +40,7 @@ pub struct Ask {
     pub held: BTreeMap<Arc<str>, u32>,
 }
 
-impl Ask {
+impl LeaseDemand {
     /// Returns the node's demand for `budget`, or `None` if the node does not share that budget.
     fn wants(&self, budget: &str) -> Option<u32> {
         self.wanted.get(budget).copied().or_else(|| self.requests_wildcard().then_some(0))
@@ -58,11 +58,11 @@ impl Ask {
 #[must_use]
 pub fn grants(
     budgets: &Budgets,
-    asks: &BTreeMap<NodeId, impl Borrow<Ask>>,
+    asks: &BTreeMap<NodeId, impl Borrow<LeaseDemand>>,
     members: usize,
     renew: bool,
 ) -> Vec<Grant> {
-    let asks: BTreeMap<NodeId, &Ask> = asks.iter().map(|(node, ask)| (*node, ask.borrow())).collect();
+    let asks: BTreeMap<NodeId, &LeaseDemand> = asks.iter().map(|(node, ask)| (*node, ask.borrow())).collect();
     let sharing = DivisionInput { budgets, asks: &asks, members, renew };
     let mut changed: BTreeMap<NodeId, Vec<(Arc<str>, u32)>> = BTreeMap::new();
     let mut asking = asks.clone();
@@ -93,7 +93,7 @@ pub fn grants(
 #[derive(Clone, Copy)]
 struct DivisionInput<'a> {
     budgets: &'a Budgets,
-    asks: &'a BTreeMap<NodeId, &'a Ask>,
+    asks: &'a BTreeMap<NodeId, &'a LeaseDemand>,
     members: usize,
     renew: bool,
 }
@@ -113,7 +113,7 @@ impl<'a> DivisionInput<'a> {
 
     /// Returns whether every node's lease of `ANY_BUDGET` covers its demand for `budget`.
     fn is_covered_by_wildcard(self, budget: &str) -> bool {
-        let is_served = |(node, ask): (&NodeId, &&Ask)| {
+        let is_served = |(node, ask): (&NodeId, &&LeaseDemand)| {
             let any = self.budgets.part(*node, ANY_BUDGET);
             any > 0 && ask.wants(budget).is_some_and(|wanted| wanted <= any)
         };
@@ -122,7 +122,7 @@ impl<'a> DivisionInput<'a> {
 
     /// Returns the new share of `budget` for each node whose lease changes or that has to confirm a smaller
     /// lease. Only nodes in `asking` can receive a grant now, but the fair shares of the others are reserved.
-    fn changes(self, asking: &BTreeMap<NodeId, &Ask>, budget: &Arc<str>) -> Vec<(NodeId, u32)> {
+    fn changes(self, asking: &BTreeMap<NodeId, &LeaseDemand>, budget: &Arc<str>) -> Vec<(NodeId, u32)> {
         let Self { budgets, asks, members, renew } = self;
         if renew && self.is_covered_by_wildcard(budget) {
             // The state machine grants as much as is free, and drops the named lease once it equals the
@@ -143,7 +143,7 @@ impl<'a> DivisionInput<'a> {
         };
         let fair = divide(whole, &wants);
         let held: Vec<u32> = sharing.iter().map(|(node, ..)| budgets.part(*node, budget)).collect();
-        let still_used = |ask: &Ask| ask.held.get(budget).copied().unwrap_or(0);
+        let still_used = |ask: &LeaseDemand| ask.held.get(budget).copied().unwrap_or(0);
         let mut free = budgets.free(budget, |node| asking.get(&node).map(|ask| still_used(ask)));
         if is_any && !renew {
             let first =
@@ -221,8 +221,14 @@ mod tests {
     use super::*;
     use crate::state::{Command, NewNode, State, WHOLE};
 
-    fn ask(turn: u64, wanted: u32) -> Ask {
-        Ask { turn, number: turn, weight: 1, wanted: [("b".into(), wanted)].into(), ..Ask::default() }
+    fn ask(turn: u64, wanted: u32) -> LeaseDemand {
+        LeaseDemand {
+            turn,
+            number: turn,
+            weight: 1,
+            wanted: [("b".into(), wanted)].into(),
+            ..LeaseDemand::default()
+        }
     }
 
     #[test]
@@ -257,10 +263,10 @@ mod tests {
             state.apply(Command::AdmitNode(member), 0, &mut Vec::new());
             asks.insert(
                 node,
-                Ask {
+                LeaseDemand {
                     weight: if node == 5 { 8 } else { 1 },
                     wanted: [(ANY_BUDGET.into(), 0)].into(),
-                    ..Ask::default()
+                    ..LeaseDemand::default()
                 },
             );
             for renew in [false, true] {

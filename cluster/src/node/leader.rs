@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use crate::{
-    budgets::asks::Asks,
+    budgets::asks::LeaseDemands,
     consensus::{admission::Admission, batch::Proposer, group::Group},
     node::inbox::Inbox,
     raft::{Replica, Roles},
@@ -40,7 +40,7 @@ pub(crate) struct LeaderDuties {
     replica: Arc<Replica>,
     proposer: Proposer,
     inbox: Arc<Inbox>,
-    asks: Arc<Asks>,
+    asks: Arc<LeaseDemands>,
     admission: Arc<Admission>,
     /// The services for which a gradual mass expiry is in progress and has been logged.
     spread: Mutex<BTreeSet<Arc<str>>>,
@@ -54,7 +54,7 @@ impl LeaderDuties {
         replica: Arc<Replica>,
         proposer: Proposer,
         inbox: Arc<Inbox>,
-        asks: Arc<Asks>,
+        asks: Arc<LeaseDemands>,
         admission: Arc<Admission>,
         silence_max: Duration,
     ) -> Self {

@@ -1,12 +1,12 @@
 //! A node's side of the leases that divide cluster-wide rate limits (budgets).
 //!
 //! [`Leases`] sends the node's demand to the leader, and reads the granted shares from the local replica. A
-//! request has no direct response, because grants arrive through the log. [`Questions`] is the bookkeeping,
+//! request has no direct response, because grants arrive through the log. [`LeaseTracker`] is the bookkeeping,
 //! which needs no network.
 //!
 //! - A node measures a lease from before it sent the request, so the lease expires on the node before it
 //!   expires in the replicated state.
-//! - A node must enforce its latest grant ([`Questions::held`]) before it sends another request. That request
+//! - A node must enforce its latest grant ([`LeaseTracker::held`]) before it sends another request. That request
 //!   acknowledges the grant, and any released share can then go to other nodes.
 
 use std::{
@@ -19,7 +19,7 @@ use gogate_proto::v1;
 use tokio::sync::watch;
 
 use crate::{
-    budgets::division::Ask,
+    budgets::division::LeaseDemand,
     bugs,
     consensus::{election::Suspension, group::Leader},
     node::Node,
@@ -54,14 +54,14 @@ pub struct Lease {
 /// A handle for requesting and reading this node's budget leases.
 pub struct Leases {
     node: watch::Receiver<Arc<Node>>,
-    tracker: Questions,
+    tracker: LeaseTracker,
     /// No lease is requested before this time.
     requests_from: Instant,
 }
 
 /// Tracks a node's lease requests, and matches them with the grants in the replicated state.
 #[derive(Debug, Clone)]
-pub struct Questions {
+pub struct LeaseTracker {
     node: NodeId,
     /// The number of grants that this node has seen.
     turn: u64,
@@ -84,7 +84,7 @@ impl Lease {
 impl Leases {
     pub(crate) fn new(node: watch::Receiver<Arc<Node>>) -> Self {
         let id = node.borrow().id;
-        let tracker = Questions::new(id, u64::from(platform::random::<u32>()) << 16);
+        let tracker = LeaseTracker::new(id, u64::from(platform::random::<u32>()) << 16);
         Self { node, tracker, requests_from: now() }
     }
 
@@ -106,13 +106,13 @@ impl Leases {
         if now() < self.requests_from {
             return;
         }
-        let ask = Ask { held, ..self.tracker.ask(wanted, weight, now()) };
+        let ask = LeaseDemand { held, ..self.tracker.ask(wanted, weight, now()) };
         let link = match node.group.leader() {
             Leader::Here { .. } => return node.asks.put(node.id, ask),
             Leader::There(link) => link,
             Leader::Unknown => return,
         };
-        let Ask { turn, number, weight, wanted, held } = ask;
+        let LeaseDemand { turn, number, weight, wanted, held } = ask;
         let (wanted, held) = (messages(wanted), messages(held));
         let request = v1::LeaseRequest { node: node.id, turn, number, weight, wanted, held };
         let mut client = link.client();
@@ -148,7 +148,7 @@ fn messages(parts: BTreeMap<Arc<str>, u32>) -> Vec<v1::Want> {
     parts.into_iter().map(|(budget, part)| v1::Want { budget: budget.to_string(), part }).collect()
 }
 
-impl Questions {
+impl LeaseTracker {
     /// Creates the tracker for `node`. The initial sequence number `first` should be random, so that a
     /// restarted process does not mistake its predecessor's grant for its own.
     #[must_use]
@@ -180,7 +180,7 @@ impl Questions {
     }
 
     /// Creates the next lease request, and records `now` as its send time.
-    pub fn ask(&mut self, mut wanted: BTreeMap<Arc<str>, u32>, weight: u32, now: Instant) -> Ask {
+    pub fn ask(&mut self, mut wanted: BTreeMap<Arc<str>, u32>, weight: u32, now: Instant) -> LeaseDemand {
         if self.supports_wildcard {
             wanted.insert(ANY_BUDGET.into(), 0);
         }
@@ -189,6 +189,6 @@ impl Questions {
             self.sent.pop_front();
         }
         self.sent.push_back((self.last, now));
-        Ask { turn: self.turn, number: self.last, weight, wanted, ..Ask::default() }
+        LeaseDemand { turn: self.turn, number: self.last, weight, wanted, ..LeaseDemand::default() }
     }
 }

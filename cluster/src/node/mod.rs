@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
-    budgets::{asks::Asks, owners::Owners},
+    budgets::{asks::LeaseDemands, owners::Owners},
     consensus::{admission::Admission, batch::Proposer, election::Election, group::Group, reads::Reader},
     metrics::DurationHistogram,
     node::{
@@ -52,7 +52,7 @@ pub(crate) struct Node {
     pub(crate) reader: Reader,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) unlogged: UnloggedHeartbeats,
-    pub(crate) asks: Arc<Asks>,
+    pub(crate) asks: Arc<LeaseDemands>,
     pub(crate) owners: Arc<Owners>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) commit: Arc<DurationHistogram>,

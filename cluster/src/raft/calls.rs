@@ -14,7 +14,7 @@ use tonic::Status;
 use super::{Core, convert, log_store::LogMatch, recent_hashes::HashAt, types::TypeConfig};
 use crate::{
     bugs,
-    state::{Command, Lineage, NodeId, Seal},
+    state::{Command, HashCheckpoints, NodeId, Seal},
     storage::codec::{self, Batch},
 };
 
@@ -178,7 +178,7 @@ impl Core {
         let record: convert::SnapshotRecord = decode("a snapshot's description", &message.meta)?;
         let Some(last) = record.last.map(convert::log_id) else { return Ok(false) };
         let lineage = match message.lineage.is_empty() {
-            true => Lineage::default(),
+            true => HashCheckpoints::default(),
             false => decode("a lineage", &message.lineage)?,
         };
         if let Some(HashAt { index, hash }) = self.replica.lineage_at(last.index)

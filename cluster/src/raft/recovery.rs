@@ -130,7 +130,7 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     replayed.retire_others();
     // Skip ahead in the state's counters, because the lost members may have issued higher numbers than this
     // disk has seen.
-    replayed.state.leave_old_numbers();
+    replayed.state.skip_used_numbers();
 
     let ReplayedDataDir { dir, node, last, state, membership, .. } = replayed;
     let own = membership.nodes.get(&node).cloned().unwrap_or_else(|| NodeRecord {

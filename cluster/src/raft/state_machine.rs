@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     platform,
-    state::{self, Change, ChangeKind, Frozen, NodeId, State},
+    state::{self, Change, ChangeKind, NodeId, State, StateSnapshot},
     storage::{
         self, Formats, OpenFile, Snapshots, StorageError,
         codec::{self, Batch, LogPosition, NodeRecord},
@@ -87,7 +87,7 @@ struct SnapshotStore {
 
 /// Builds a snapshot from a copy of the state, so that entries can be applied while it is written.
 pub(crate) struct Builder {
-    state: Frozen,
+    state: StateSnapshot,
     applied: Option<LogId<NodeId>>,
     membership: StoredMembership<NodeId, NodeRecord>,
     store: Arc<SnapshotStore>,
@@ -178,7 +178,7 @@ impl Replica {
     }
 
     /// Returns a copy of the state, and the index of the first entry that it does not contain.
-    pub(super) fn freeze(&self) -> (Frozen, u64) {
+    pub(super) fn freeze(&self) -> (StateSnapshot, u64) {
         // The recent hashes change only under the state's write lock, so the index is consistent with the
         // copy.
         self.read(|state| (state.freeze(), self.log_hash_at(u64::MAX).map_or(0, |last| last.index + 1)))
@@ -197,7 +197,7 @@ impl Replica {
 
     /// Applies `entries` and returns their outcomes. If one of them is at a checkpoint index, also returns a
     /// copy of the state at that index.
-    fn apply(&self, entries: Vec<CommittedEntry>) -> (Vec<Outcomes>, Option<(u64, Frozen)>) {
+    fn apply(&self, entries: Vec<CommittedEntry>) -> (Vec<Outcomes>, Option<(u64, StateSnapshot)>) {
         let mut published = Vec::new();
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut checkpoint = None;
@@ -234,8 +234,8 @@ impl Replica {
         (outcomes, checkpoint)
     }
 
-    fn record_checkpoint(&self, index: u64, state: &Frozen) {
-        let hash = state::first_bytes(&state::digest(&codec::encode_state(state)));
+    fn record_checkpoint(&self, index: u64, state: &StateSnapshot) {
+        let hash = state::truncate_digest(&state::digest(&codec::encode_state(state)));
         self.recent_hashes.lock().checkpoint = Some(HashAt { index, hash });
     }
 
@@ -259,7 +259,8 @@ impl Replica {
 
 /// Identifies the history of `state`, whose last entry is at `position`. Formats without a rolling hash use the entry's id.
 fn history_hash(state: &State, position: LogPosition) -> HashAt {
-    let hash = state.chain().unwrap_or_else(|| state::first_bytes(&state::digest(&codec::encode(&position))));
+    let hash =
+        state.chain().unwrap_or_else(|| state::truncate_digest(&state::digest(&codec::encode(&position))));
     HashAt { index: position.index, hash }
 }
 

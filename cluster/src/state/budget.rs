@@ -89,7 +89,7 @@ pub struct Grant {
 
 /// A node's current leases, as read from its own replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Holding {
+pub struct GrantedLeases {
     /// The number of grants that the node has received.
     pub turn: u64,
     /// The sequence number of the last granted request.
@@ -125,10 +125,10 @@ pub fn floor(spenders: usize) -> u32 {
 impl Budgets {
     /// Returns the leases of `node`.
     #[must_use]
-    pub fn holding(&self, node: NodeId) -> Holding {
-        let Some(holder) = self.holders.get(&node) else { return Holding::default() };
+    pub fn holding(&self, node: NodeId) -> GrantedLeases {
+        let Some(holder) = self.holders.get(&node) else { return GrantedLeases::default() };
         let parts = holder.leases.iter().map(|(budget, lease)| (budget.clone(), lease.part)).collect();
-        Holding { turn: holder.turn, ask: holder.ask, parts }
+        GrantedLeases { turn: holder.turn, ask: holder.ask, parts }
     }
 
     /// Returns the number of grants that `node` has received.

@@ -16,7 +16,7 @@ pub(super) struct LogHash(pub(super) u64);
 impl LogHash {
     pub(super) fn extend(&mut self, entry: &[u8; 32], changes: u64) {
         let link = [&self.0.to_le_bytes()[..], entry, &changes.to_le_bytes()].concat();
-        self.0 = first_bytes(&digest(&link));
+        self.0 = truncate_digest(&digest(&link));
     }
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn digest(bytes: &[u8]) -> [u8; 32] {
 }
 
 /// Truncates a digest to a nonzero 64-bit number.
-pub(crate) fn first_bytes(digest: &[u8; 32]) -> u64 {
+pub(crate) fn truncate_digest(digest: &[u8; 32]) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *digest;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }

@@ -186,12 +186,12 @@ impl Documents {
 
     /// Skips ahead in the version numbers, to avoid those that the original cluster may have assigned since
     /// this state was saved.
-    pub(super) fn leave_old_numbers(&mut self) {
+    pub(super) fn skip_used_numbers(&mut self) {
         self.last = next_multiple(self.last, RESTORE_VERSION_GAP);
     }
 
     /// Replaces the history with `versions`. If the newest of them is not numbered above `last_assigned`, it is also
-    /// added as a new version. With `skips_old_numbers`, [`Self::leave_old_numbers`] is called first.
+    /// added as a new version. With `skips_old_numbers`, [`Self::skip_used_numbers`] is called first.
     pub(super) fn replace(
         &mut self,
         versions: Vec<Arc<Version>>,
@@ -204,7 +204,7 @@ impl Documents {
         self.versions = versions.into();
         self.last = self.last.max(self.current_version());
         if skips_old_numbers {
-            self.leave_old_numbers();
+            self.skip_used_numbers();
         }
         if let Some(current) = self.current().filter(|current| current.version <= last_assigned) {
             let again = Version { version: self.last + 1, ..Version::clone(current) };

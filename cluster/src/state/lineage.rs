@@ -1,6 +1,6 @@
 //! Checkpoints of the rolling log hash, retained much longer than the log.
 //!
-//! [`Lineage`] shows whether one replica's state descends from another's, even if their logs no longer
+//! [`HashCheckpoints`] shows whether one replica's state descends from another's, even if their logs no longer
 //! overlap. Nodes with restored disks diverge at an election, so checkpoints are dense at the start of a term
 //! and exponentially sparser afterwards. Replicas that applied the same entries have the same checkpoints.
 
@@ -18,7 +18,7 @@ const DENSE_ENTRIES: u64 = 16;
 const CHECKPOINTS_MAX: usize = 4096;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lineage {
+pub(crate) struct HashCheckpoints {
     /// The term and the leader of the last entry.
     leader: (u64, NodeId),
     /// The log index of the current leader's first entry.
@@ -27,7 +27,7 @@ pub(crate) struct Lineage {
     checkpoints: VecDeque<(u64, u64)>,
 }
 
-impl Lineage {
+impl HashCheckpoints {
     pub(super) fn extend(&mut self, leader: (u64, NodeId), index: u64, chain: u64) {
         if self.leader != leader {
             (self.leader, self.term_start) = (leader, index);
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn checkpoints_are_dense_at_the_start_of_a_term_and_the_oldest_are_evicted() {
-        let mut lineage = Lineage::default();
+        let mut lineage = HashCheckpoints::default();
         (0..2000).for_each(|index| lineage.extend((1 + index / 1000, 1), index, index));
         assert_eq!(
             [15, 31, 999, 1003, 1999].map(|index| lineage.at(index)),

@@ -29,8 +29,8 @@ mod uploads;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(crate) use budget::ANY_BUDGET_SINCE;
-pub use budget::{ANY_BUDGET, Budgets, Grant, Holding, LEASE, LEASED, WHOLE, floor, places};
-pub(crate) use chain::{digest, first_bytes};
+pub use budget::{ANY_BUDGET, Budgets, Grant, GrantedLeases, LEASE, LEASED, WHOLE, floor, places};
+pub(crate) use chain::{digest, truncate_digest};
 pub(crate) use check::checks_bytes;
 pub use check::{
     CHECKS_MAX, Check, CheckDefinition, CheckKind, CheckStatus, Checks, NewCheck, Probe, ProbeProtocol,
@@ -46,7 +46,7 @@ pub(crate) use contents::DocumentHashes;
 pub use format::{FORMAT, OLDEST, SEALED_SINCE};
 pub(crate) use held::Holds;
 pub use held::{Hold, HoldReason};
-pub(crate) use lineage::Lineage;
+pub(crate) use lineage::HashCheckpoints;
 pub use members::Members;
 pub use registry::{EXPIRY_GRACE_MS, Listed, Registry, SPREAD_MIN, SPREAD_TICKS};
 pub use sealed::{KeyHolder, Sealed, SealedBackup, SealedValue};
@@ -87,7 +87,7 @@ pub struct State {
     chain: LogHash,
     /// Checkpoints of the rolling log hash, computed and stored since format 6.
     #[serde(skip)]
-    lineage: Lineage,
+    lineage: HashCheckpoints,
     /// The service and address of each loopback instance that existed at the upgrade to format 6.
     #[serde(skip)]
     legacy_loopback: LegacyLoopback,
@@ -112,7 +112,7 @@ const LEGACY_LOOPBACK_MAX: usize = 10_000;
 // A field that serde skips is dead code until the snapshot codec reads it, so a field cannot be copied and then left unwritten.
 #[deny(dead_code)]
 #[derive(Debug, Default, Serialize)]
-pub struct Frozen {
+pub struct StateSnapshot {
     index: u64,
     clock: LogClock,
     registry: RegistrySnapshot,
@@ -130,7 +130,7 @@ pub struct Frozen {
     #[serde(skip)]
     chain: LogHash,
     #[serde(skip)]
-    lineage: Lineage,
+    lineage: HashCheckpoints,
     #[serde(skip)]
     legacy_loopback: LegacyLoopback,
     #[serde(skip)]
@@ -341,7 +341,7 @@ impl State {
         }
     }
 
-    pub(crate) fn lineage(&self) -> &Lineage {
+    pub(crate) fn lineage(&self) -> &HashCheckpoints {
         &self.lineage
     }
 
@@ -514,9 +514,9 @@ impl State {
 
     /// Skips the change indexes and document versions that the original cluster may have assigned since this
     /// state was saved, so that a client's old index or version is recognized as stale.
-    pub(crate) fn leave_old_numbers(&mut self) {
+    pub(crate) fn skip_used_numbers(&mut self) {
         self.index = next_multiple(self.index, RESTORE_INDEX_GAP);
-        self.documents.leave_old_numbers();
+        self.documents.skip_used_numbers();
     }
 
     /// Returns the refusal for a restore without `force`, if the state has instances or a document.
@@ -531,7 +531,7 @@ impl State {
     // The pattern names every field, and an unused name is an error. A new field therefore does not compile until it is copied.
     #[deny(unused_variables)]
     #[must_use]
-    pub fn freeze(&self) -> Frozen {
+    pub fn freeze(&self) -> StateSnapshot {
         let Self {
             index,
             clock,
@@ -551,7 +551,7 @@ impl State {
             counted,
         } = self;
         let (registry, held) = registry.freeze();
-        Frozen {
+        StateSnapshot {
             index: *index,
             clock: *clock,
             registry,
@@ -635,7 +635,7 @@ impl State {
     }
 
     /// Adds the snapshot section with the checkpoints of the log hash.
-    pub(crate) fn with_lineage(self, lineage: Lineage) -> Self {
+    pub(crate) fn with_lineage(self, lineage: HashCheckpoints) -> Self {
         Self { lineage, ..self }
     }
 
@@ -710,7 +710,7 @@ impl State {
 
 // === impl StateSnapshot ===
 
-impl Frozen {
+impl StateSnapshot {
     /// Returns the format in which the snapshot must be encoded.
     pub(crate) fn format(&self) -> u8 {
         self.format.0
@@ -732,7 +732,7 @@ impl Frozen {
         self.documents.contents()
     }
 
-    pub(crate) fn lineage(&self) -> &Lineage {
+    pub(crate) fn lineage(&self) -> &HashCheckpoints {
         &self.lineage
     }
 

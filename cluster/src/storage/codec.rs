@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::state::{Command, Frozen, NodeId, State};
+use crate::state::{Command, NodeId, State, StateSnapshot};
 pub use crate::state::{FORMAT, OLDEST};
 
 const STATE: &str = "the state";
@@ -128,7 +128,7 @@ pub fn encode_in<T: Serialize>(format: u8, value: &T) -> Bytes {
 /// A component of the state that a later format added. It is appended after the older fields.
 struct Section {
     since: u8,
-    write: fn(&Frozen, Vec<u8>) -> Vec<u8>,
+    write: fn(&StateSnapshot, Vec<u8>) -> Vec<u8>,
     read: ReadSection,
 }
 
@@ -204,7 +204,7 @@ fn read_section<T: DeserializeOwned>(
 }
 
 /// Encodes a state in the format that the state records.
-pub fn encode_state(state: &Frozen) -> Bytes {
+pub fn encode_state(state: &StateSnapshot) -> Bytes {
     let first = append_encoded(vec![state.format()], state);
     Bytes::from(sections(state.format()).fold(first, |bytes, section| (section.write)(state, bytes)))
 }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use gogate_cluster::{
-    Ask, Lease, Questions, divide, grants,
+    Lease, LeaseDemand, LeaseTracker, divide, grants,
     state::{Command, ELAPSED_MS_MAX, FORMAT, Grant, LEASE, LEASED, NewNode, NodeId, State, WHOLE, floor},
     storage::codec::{decode_state, encode_state},
 };
@@ -105,14 +105,14 @@ struct Node {
     id: NodeId,
     replica: State,
     applied: usize,
-    questions: Questions,
+    questions: LeaseTracker,
     /// The lease that the node currently uses.
     lease: Lease,
 }
 
 impl Node {
     fn new(id: NodeId) -> Self {
-        let (replica, questions) = (State::default(), Questions::new(id, 0));
+        let (replica, questions) = (State::default(), LeaseTracker::new(id, 0));
         Self { id, replica, applied: 0, questions, lease: Lease::default() }
     }
 
@@ -137,9 +137,9 @@ struct World {
     ticked: Option<Instant>,
     nodes: Vec<Node>,
     /// Every lease request that was sent.
-    sent: Vec<(NodeId, Ask)>,
+    sent: Vec<(NodeId, LeaseDemand)>,
     /// The latest lease request that the leader has received from each node.
-    received: BTreeMap<NodeId, Ask>,
+    received: BTreeMap<NodeId, LeaseDemand>,
     log: Vec<(Command, u64)>,
     /// The state after applying the whole log.
     state: State,
@@ -260,7 +260,7 @@ impl World {
             Event::LoseTick => self.ticked = Some(self.now),
             Event::Divide { greedy: false } => self.divide(false),
             Event::Divide { greedy: true } => {
-                let all = |(node, ask): (&NodeId, &Ask)| {
+                let all = |(node, ask): (&NodeId, &LeaseDemand)| {
                     let parts = ask.wanted.keys().map(|budget| (budget.clone(), WHOLE)).collect();
                     Grant { node: *node, turn: ask.turn, ask: ask.number, parts, held: Vec::new() }
                 };
@@ -284,7 +284,7 @@ impl World {
             Event::Restart { node, first } => {
                 if let Some(node) = self.nodes.get_mut(node) {
                     node.replica = decode_state(&bytes(&node.replica)).unwrap();
-                    (node.questions, node.lease) = (Questions::new(node.id, first), Lease::default());
+                    (node.questions, node.lease) = (LeaseTracker::new(node.id, first), Lease::default());
                 }
             }
         }
