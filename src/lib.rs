@@ -9,15 +9,37 @@
 #![forbid(unsafe_code)]
 
 pub mod cli;
+mod clock;
 pub mod console;
 pub mod control;
 #[cfg(test)]
 mod cost;
+mod http_client;
+mod jose;
 pub mod node;
 pub mod proxy;
 pub mod takeover;
 pub mod telemetry;
+mod tls;
 
 pub use gogate_client as client;
-pub use gogate_config as config;
 pub use gogate_import as import;
+
+/// The configuration formats. This re-exports [`gogate_config`], and adds the TLS and JOSE items that are public under this path.
+pub mod config {
+    pub use gogate_config::*;
+
+    /// Certificates, and the rustls configurations that are built from them.
+    pub mod certificates {
+        pub use gogate_config::certificates::*;
+
+        pub use crate::tls::*;
+    }
+
+    /// JWT signature algorithms and verification keys.
+    pub mod jose {
+        pub use gogate_config::jose::*;
+
+        pub use crate::jose::*;
+    }
+}

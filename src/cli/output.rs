@@ -119,8 +119,7 @@ pub(super) fn printable(text: &str) -> String {
 
 /// The time of day in UTC.
 pub(super) fn time_of_day() -> String {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    let seconds = now.as_secs() % 86_400;
+    let seconds = crate::clock::wall_clock_s() % 86_400;
     format!("{:02}:{:02}:{:02}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 

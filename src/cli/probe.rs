@@ -6,10 +6,7 @@ use super::{
     CliError, Environment,
     client::{Call, Client},
 };
-use crate::{
-    config::{certificates, node_file},
-    node,
-};
+use crate::{config::node_file, node, tls};
 
 /// A client of the node that has the same variables, wherever its admin API listens.
 pub(super) fn own_node(environment: &Environment) -> Result<Client, CliError> {
@@ -23,7 +20,7 @@ pub(super) fn own_node(environment: &Environment) -> Result<Client, CliError> {
         return Ok(Client::new([url], None)?);
     }
     // Its certificate is for the name that others use. Nothing secret is sent.
-    let tls = certificates::for_service(false, None, None, &["http/1.1"]);
+    let tls = tls::for_service(false, None, None, &["http/1.1"]);
     Ok(Client::with_tls([url], None, tls.map_err(|(problem, _)| CliError::Failed(problem))?)?)
 }
 

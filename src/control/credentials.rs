@@ -19,13 +19,15 @@ use super::{
     admin::auth::Access,
     secrets::{KeyFiles, KeySource},
 };
-use crate::config::{
-    self,
-    certificates::{self, Clients},
-    named_file::{Changing, LOOK, LOST_ITS_NAME, Stamp, stamp},
-    node::TlsFiles,
-    permissions,
-    tokens::{self, Credential},
+use crate::{
+    config::{
+        self,
+        named_file::{Changing, LOOK, LOST_ITS_NAME, Stamp, stamp},
+        node::TlsFiles,
+        permissions,
+        tokens::{self, Credential},
+    },
+    tls::{self, Clients},
 };
 
 /// Files that are used together.
@@ -73,7 +75,7 @@ pub fn read_secret(file: &Path) -> Result<String, String> {
 pub fn read_admin_tls(files: &TlsFiles) -> Result<Arc<ServerConfig>, String> {
     warn_of_permissions(&files.key);
     let clients = files.ca.as_deref().map_or(Clients::Unasked, Clients::Asked);
-    certificates::server(&files.cert, &files.key, clients, &["h2", "http/1.1"])
+    tls::server(&files.cert, &files.key, clients, &["h2", "http/1.1"])
 }
 
 /// Both ends of connections between peers; `advertise` is by which this node is reached.
@@ -87,12 +89,12 @@ pub fn read_peer_tls(
     warn_of_permissions(&files.key);
     let TlsFiles { cert, key, ca } = files;
     let ca = ca.as_deref().ok_or("`ca` is missing")?;
-    if let Some(certificate) = certificates::certified(cert, key)?.key.cert.first() {
+    if let Some(certificate) = tls::certified(cert, key)?.key.cert.first() {
         let fits = certificate_is_for(certificate, advertise);
         fits.map_err(|problem| format!("{}: {problem}, which peer.advertise has", cert.display()))?;
     }
-    let client = certificates::client(ca, Some((cert, key)), &["h2"])?;
-    Ok((client, certificates::server(cert, key, Clients::Required(ca), &["h2"])?))
+    let client = tls::client(ca, Some((cert, key)), &["h2"])?;
+    Ok((client, tls::server(cert, key, Clients::Required(ca), &["h2"])?))
 }
 
 /// Whoever may write such a file may do everything, and whoever may read it is closer to that than need be.

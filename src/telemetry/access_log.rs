@@ -21,7 +21,7 @@ use std::{
         mpsc::{Receiver, SyncSender, TrySendError, sync_channel},
     },
     thread,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use tokio::sync::oneshot;
@@ -30,6 +30,7 @@ use tracing::{info, warn};
 pub use self::line::Entry;
 pub(crate) use self::line::date_and_time;
 use self::line::{Clock, Format};
+use super::loss_reports::LossReports;
 use crate::config::node::{AccessTarget, LogConfig};
 
 /// A batch is handed over when it has so many bytes, or at the worker's next tick.
@@ -40,8 +41,6 @@ const BATCH_SLACK: usize = 4 << 10;
 const QUEUE_BATCHES: usize = 64;
 /// How long the writer may take to end: a pipe that nobody reads must not hold up the exit.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
-/// Between two reports that lines are lost.
-const REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// Lines hold addresses of people: not for everybody on the machine.
 const FILE_MODE: u32 = 0o640;
 
@@ -95,10 +94,7 @@ struct Writer {
     shared: Arc<Shared>,
     /// Free bytes that are left to others on the file's disk; none where it is not on one.
     disk_reserve: Option<u64>,
-    /// Lines lost since the last report.
-    lost: u64,
-    /// When it was last reported that lines are lost; none while writing works.
-    reported: Option<Instant>,
+    losses: LossReports,
     /// The file ends in the middle of a line.
     torn: bool,
 }
@@ -131,8 +127,7 @@ impl AccessLog {
             path,
             shared: Arc::clone(&shared),
             disk_reserve,
-            lost: 0,
-            reported: None,
+            losses: LossReports::default(),
             torn: false,
         };
         thread::Builder::new().name("access-log".to_owned()).spawn(move || {
@@ -299,19 +294,14 @@ impl Writer {
 
     fn report_loss(&mut self, lines: u64, error: &io::Error) {
         self.shared.dropped.fetch_add(lines, Ordering::Relaxed);
-        self.lost += lines;
-        if self.reported.is_none_or(|reported| reported.elapsed() >= REPORT_PERIOD) {
-            self.reported = Some(Instant::now());
-            let lost = std::mem::take(&mut self.lost);
+        if let Some(lost) = self.losses.record_loss(lines) {
             warn!(file = %self.name(), lost, %error, "the access log cannot be written: lines are lost, traffic goes on");
         }
     }
 
-    /// A disk at its limit takes some batches and refuses others: that is one report a minute, too.
     fn report_recovery(&mut self) {
-        if self.reported.is_some_and(|reported| reported.elapsed() >= REPORT_PERIOD) {
-            self.reported = None;
-            info!(lost = std::mem::take(&mut self.lost), "the access log can be written again");
+        if let Some(lost) = self.losses.record_success() {
+            info!(lost, "the access log can be written again");
         }
     }
 

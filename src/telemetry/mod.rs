@@ -8,6 +8,7 @@ pub mod failures;
 pub mod histogram;
 mod log_format;
 pub mod log_writer;
+mod loss_reports;
 pub mod metrics;
 pub mod traces;
 pub mod traffic;

@@ -29,9 +29,10 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::transport::Endpoint;
 use tracing::{info, warn};
 
-use crate::config::{
-    certificates,
-    node::{SampleRatio, TracesConfig},
+use super::loss_reports::LossReports;
+use crate::{
+    config::node::{SampleRatio, TracesConfig},
+    tls,
 };
 
 /// A batch is handed over when it has so many spans, or is so old.
@@ -45,8 +46,6 @@ const SENT_AT_ONCE: usize = 512;
 const SENDING_MAX: Duration = Duration::from_secs(30);
 /// How long the thread may take to end: a dead collector must not hold up the exit.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
-/// Between two reports that spans are lost.
-const REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// Where collectors take traces over HTTP, if their URL has no path.
 const HTTP_PATH: &str = "/v1/traces";
 
@@ -79,10 +78,7 @@ struct Sender {
     exporter: SpanExporter,
     collector: String,
     dropped: Arc<AtomicU64>,
-    /// Spans lost since the last report.
-    lost: u64,
-    /// When it was last reported that spans are lost; none while sending works.
-    reported: Option<Instant>,
+    losses: LossReports,
 }
 
 // === impl Traces ===
@@ -113,7 +109,8 @@ impl Traces {
         let (end, ended) = oneshot::channel();
         let dropped = Arc::new(AtomicU64::new(0));
         let collector = config.endpoint.to_string();
-        let sender = Sender { exporter, collector, dropped: Arc::clone(&dropped), lost: 0, reported: None };
+        let sender =
+            Sender { exporter, collector, dropped: Arc::clone(&dropped), losses: LossReports::default() };
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             runtime.block_on(sender.run(batches, closing));
             // Nobody may be waiting.
@@ -141,7 +138,7 @@ impl Traces {
 
 fn exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
     let is_https = config.endpoint.scheme_str() == Some("https");
-    let connector = certificates::connector(is_https, config.ca_file.as_deref(), config.is_grpc)?;
+    let connector = tls::connector(is_https, config.ca_file.as_deref(), config.is_grpc)?;
     let exporter = if config.is_grpc {
         let endpoint = Endpoint::from(config.endpoint.clone());
         let channel = endpoint.connect_with_connector_lazy(connector);
@@ -271,19 +268,14 @@ impl Sender {
 
     fn report_loss(&mut self, spans: u64, error: &str) {
         self.dropped.fetch_add(spans, Ordering::Relaxed);
-        self.lost += spans;
-        if self.reported.is_none_or(|reported| reported.elapsed() >= REPORT_PERIOD) {
-            self.reported = Some(Instant::now());
-            let lost = std::mem::take(&mut self.lost);
+        if let Some(lost) = self.losses.record_loss(spans) {
             warn!(collector = %self.collector, lost, %error, "traces cannot be sent: spans are lost, traffic goes on");
         }
     }
 
     fn report_recovery(&mut self) {
-        // One that fails now and then is one report a minute, too.
-        if self.reported.is_some_and(|reported| reported.elapsed() >= REPORT_PERIOD) {
-            self.reported = None;
-            info!(lost = std::mem::take(&mut self.lost), "traces can be sent again");
+        if let Some(lost) = self.losses.record_success() {
+            info!(lost, "traces can be sent again");
         }
     }
 }

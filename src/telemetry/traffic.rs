@@ -114,6 +114,12 @@ pub struct UpstreamConnections {
     pub idle: u64,
 }
 
+fn add_counts<K: Ord + Clone>(sums: &mut BTreeMap<K, u64>, counts: &BTreeMap<K, u64>) {
+    for (labels, count) in counts {
+        *sums.entry(labels.clone()).or_default() += count;
+    }
+}
+
 // === impl Traffic ===
 
 impl Traffic {
@@ -128,9 +134,7 @@ impl Traffic {
             sum.stream_bytes_in += more.stream_bytes_in;
             sum.stream_bytes_out += more.stream_bytes_out;
         }
-        for (labels, more) in &other.requests {
-            *self.requests.entry(labels.clone()).or_default() += more;
-        }
+        add_counts(&mut self.requests, &other.requests);
         for (labels, more) in &other.durations {
             self.durations.entry(labels.clone()).or_default().add(more);
         }
@@ -148,24 +152,12 @@ impl Traffic {
         for (names, more) in &other.endpoints {
             self.endpoints.entry(names.clone()).or_default().add(more);
         }
-        for (labels, more) in &other.retries {
-            *self.retries.entry(labels.clone()).or_default() += more;
-        }
-        for (labels, more) in &other.decisions {
-            *self.decisions.entry(labels.clone()).or_default() += more;
-        }
-        for (labels, more) in &other.mirrors {
-            *self.mirrors.entry(labels.clone()).or_default() += more;
-        }
-        for (labels, more) in &other.grpc {
-            *self.grpc.entry(labels.clone()).or_default() += more;
-        }
-        for (labels, more) in &other.handshakes {
-            *self.handshakes.entry(labels.clone()).or_default() += more;
-        }
-        for (reason, more) in &other.rejections {
-            *self.rejections.entry(reason).or_default() += more;
-        }
+        add_counts(&mut self.retries, &other.retries);
+        add_counts(&mut self.decisions, &other.decisions);
+        add_counts(&mut self.mirrors, &other.mirrors);
+        add_counts(&mut self.grpc, &other.grpc);
+        add_counts(&mut self.handshakes, &other.handshakes);
+        add_counts(&mut self.rejections, &other.rejections);
     }
 
     /// The counts as Prometheus families; families without a sample are left out.
@@ -344,9 +336,7 @@ impl Traffic {
 
 impl RequestTotals {
     fn add(&mut self, more: &RequestTotals) {
-        for (code, count) in &more.codes {
-            *self.codes.entry(*code).or_default() += count;
-        }
+        add_counts(&mut self.codes, &more.codes);
         self.durations.add(&more.durations);
         self.bytes.add(more.bytes);
         self.connections.add(more.connections);

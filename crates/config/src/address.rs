@@ -5,7 +5,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::problem::{Refusal, shown};
+use ipnet::IpNet;
+use percent_encoding::percent_encode_byte;
+
+use super::{
+    problem::{Refusal, shown},
+    url_path::{needs_escape, normalize_escapes, remove_dot_segments},
+};
 
 /// Which host a route serves. Names are lower case.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -251,9 +257,8 @@ pub fn path(text: &str, allow_encoded_slash: bool) -> Result<(), Refusal> {
             format!("write \"{}\"", shown(&text[..index])),
         );
     }
-    if let Some(c) = text.chars().find(|c| !c.is_ascii_graphic() || "\"<>\\^`{|}".contains(*c)) {
-        let mut buffer = [0; 4];
-        let encoded: String = c.encode_utf8(&mut buffer).bytes().map(|b| format!("%{b:02X}")).collect();
+    if let Some(c) = text.chars().find(|c| u8::try_from(*c).map_or(true, needs_escape)) {
+        let encoded: String = c.to_string().bytes().map(percent_encode_byte).collect();
         return refuse(
             format!(
                 "`{}` has the character `{}`, which no request's path has",
@@ -263,53 +268,20 @@ pub fn path(text: &str, allow_encoded_slash: bool) -> Result<(), Refusal> {
             format!("write {encoded} in its place"),
         );
     }
-    match normalised(text, allow_encoded_slash) {
-        Ok(normal) if normal == text => Ok(()),
-        Ok(normal) => refuse(
+    let (decoded, has_encoded_slash) =
+        normalize_escapes(text).map_err(|error| (format!("`{}` {error}", shown(text)), None))?;
+    if has_encoded_slash && !allow_encoded_slash {
+        let problem = "has an encoded slash, which is refused unless `allow_encoded_slash` is true";
+        return Err((format!("`{}` {problem}", shown(text)), None));
+    }
+    let normal = remove_dot_segments(&decoded);
+    if normal != text {
+        return refuse(
             format!("`{}` is not in normal form, so that no request would match it", shown(text)),
             format!("write \"{}\"", shown(&normal)),
-        ),
-        Err(problem) => Err((format!("`{}` {problem}", shown(text)), None)),
+        );
     }
-}
-
-/// Dot segments and doubled slashes removed, percent-encoded unreserved characters decoded (RFC 3986 section 6.2.2).
-fn normalised(path: &str, allow_encoded_slash: bool) -> Result<String, &'static str> {
-    let mut decoded = String::with_capacity(path.len());
-    let mut rest = path;
-    while let Some(index) = rest.find('%') {
-        decoded.push_str(&rest[..index]);
-        let hex = rest.get(index + 1..index + 3).filter(|hex| hex.bytes().all(|b| b.is_ascii_hexdigit()));
-        let byte = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        match byte.ok_or("has a `%` without two hexadecimal digits")? {
-            b'/' if !allow_encoded_slash => {
-                return Err("has an encoded slash, which is refused unless `allow_encoded_slash` is true");
-            }
-            0 => return Err("has an encoded NUL, which is refused in requests"),
-            byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => decoded.push(char::from(byte)),
-            byte => decoded.push_str(&format!("%{byte:02X}")),
-        }
-        rest = &rest[index + 3..];
-    }
-    decoded.push_str(rest);
-
-    let mut segments: Vec<&str> = Vec::new();
-    let mut ends_with_slash = true;
-    for segment in decoded.split('/').skip(1) {
-        ends_with_slash = matches!(segment, "" | "." | "..");
-        match segment {
-            "" | "." => {}
-            ".." => {
-                segments.pop();
-            }
-            _ => segments.push(segment),
-        }
-    }
-    let mut normal = format!("/{}", segments.join("/"));
-    if ends_with_slash && !segments.is_empty() {
-        normal.push('/');
-    }
-    Ok(normal)
+    Ok(())
 }
 
 /// `10.0.0.0/8` or a single address.
@@ -320,16 +292,16 @@ pub fn network(text: &str) -> Result<IpNetwork, Refusal> {
         None => (text, None),
     };
     let address: IpAddr = address.parse().map_err(|_| refuse())?;
-    let bits = if address.is_ipv4() { 32 } else { 128 };
-    let prefix = match prefix {
-        None => bits,
-        Some(prefix) => prefix
-            .parse::<u8>()
-            .ok()
-            .filter(|p| *p <= bits && prefix.bytes().all(|b| b.is_ascii_digit()))
-            .ok_or_else(|| (format!("`/{}` is not from /0 to /{bits}", shown(prefix)), None))?,
+    let single = IpNet::from(address);
+    let network = match prefix {
+        None => single,
+        Some(prefix) => {
+            let length = prefix.parse().ok().filter(|_| prefix.bytes().all(|b| b.is_ascii_digit()));
+            let problem = || format!("`/{}` is not from /0 to /{}", shown(prefix), single.max_prefix_len());
+            length.and_then(|length| IpNet::new(address, length).ok()).ok_or_else(|| (problem(), None))?
+        }
     };
-    let first = masked(address, prefix);
+    let (first, prefix) = (network.network(), network.prefix_len());
     if first != address {
         return Err((
             format!("`{}` has bits beyond its prefix", shown(text)),
@@ -345,20 +317,5 @@ pub fn masked_network(text: &str) -> Option<String> {
     let Some((address, prefix)) = text.split_once('/') else {
         return text.parse::<IpAddr>().ok().map(|ip| ip.to_string());
     };
-    let (address, prefix) = (address.parse::<IpAddr>().ok()?, prefix.parse::<u8>().ok()?);
-    let bits = if address.is_ipv4() { 32 } else { 128 };
-    (prefix <= bits).then(|| format!("{}/{prefix}", masked(address, prefix)))
-}
-
-fn masked(address: IpAddr, prefix: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(ip) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(prefix)).unwrap_or(0);
-            IpAddr::V4(Ipv4Addr::from_bits(ip.to_bits() & mask))
-        }
-        IpAddr::V6(ip) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(prefix)).unwrap_or(0);
-            IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & mask))
-        }
-    }
+    Some(IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok()?.trunc().to_string())
 }

@@ -52,8 +52,8 @@ pub use self::{
     acme::{Acme, Challenge, Directory, ExternalAccount},
     action::{Action, Mirror, Part, Redirect, Respond, Share},
     auth::{
-        ApiKey, BasicAuth, CredentialPlace, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, decoded_fully,
-        parse_api_keys, sha256_hash,
+        ApiKey, BasicAuth, CredentialPlace, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, parse_api_keys,
+        sha256_hash,
     },
     balance::{Balance, HashOn},
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},
@@ -79,7 +79,10 @@ pub use self::{
     tls::{Certificate, ClientAuth, ListenerTls, ServiceTls, TlsVersion},
     trusted_proxy::TrustedProxy,
 };
-pub use super::address::{HostPattern, IpNetwork, Origin};
+pub use super::{
+    address::{HostPattern, IpNetwork, Origin},
+    percent::decoded_fully,
+};
 
 section! {
     /// A gateway document.

@@ -21,8 +21,10 @@ pub mod node;
 pub mod node_file;
 pub mod password;
 pub mod pem;
+pub mod percent;
 pub mod permissions;
 pub mod problem;
+pub mod url_path;
 pub mod yaml;
 
 mod address;

@@ -16,15 +16,18 @@ use super::{
     imported::{self, Imported},
     internal,
     order::Ordering,
-    record::{Issued, Order, REQUESTS, Record, Stored, WAIT_MAX, fingerprint, now},
+    record::{Issued, Order, REQUESTS, Record, Stored, WAIT_MAX, fingerprint},
     renewal::{self, ASK_AGAIN},
     serving::Certificates,
 };
-use crate::config::{
-    certificates::Certified,
-    document::{Acme, Challenge, Directory},
-};
 use crate::control::secrets::SecretError;
+use crate::{
+    clock::wall_clock_s,
+    config::{
+        certificates::Certified,
+        document::{Acme, Challenge, Directory},
+    },
+};
 
 /// How long one turn at an order may take; after the first failure, the next one goes on with it.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -50,7 +53,7 @@ impl Attempt {
     /// An error says that the record could not be written.
     pub(super) async fn run(&self, mut stored: Stored) -> Result<(), OrderFailure> {
         self.take_up_changes(&mut stored).await?;
-        if !stored.record.is_due(&stored.record.settings, now()) {
+        if !stored.record.is_due(&stored.record.settings, wall_clock_s()) {
             return Ok(());
         }
         let current =
@@ -65,15 +68,15 @@ impl Attempt {
             && let Some(seconds) = self.time_left(record, current).await
         {
             record.forget_failures();
-            record.next_step = now() + seconds;
+            record.next_step = wall_clock_s() + seconds;
             return Ok(stored.save().await?);
         }
         let all = self.acme.directories();
-        let directory = choose(&stored.record, &all, now());
+        let directory = choose(&stored.record, &all, wall_clock_s());
         let mut client = None;
         let got = self.get(directory, current.as_ref(), &mut client, &mut stored).await;
         let checked = got.and_then(|(chain, key)| {
-            self.check(&chain, &key, client.as_ref().map_or_else(now, Client::now))
+            self.check(&chain, &key, client.as_ref().map_or_else(wall_clock_s, Client::now))
                 .map(|new| (new, chain, key))
         });
         let order = stored.record.order.clone();
@@ -85,7 +88,7 @@ impl Attempt {
                     key,
                     directory: Some(directory.to_string()),
                     domains: self.acme.domains.clone(),
-                    at: now(),
+                    at: wall_clock_s(),
                     after_revision: stored.revision,
                     short_lived,
                 };
@@ -102,9 +105,9 @@ impl Attempt {
             Err(failure) => {
                 let retry_after = client.as_ref().and_then(Client::retry_after);
                 stored.record.order.take_if(|order| order.url.is_empty());
-                failure.note(&mut stored.record, (directory, &all), retry_after, now());
+                failure.note(&mut stored.record, (directory, &all), retry_after, wall_clock_s());
                 self.certificates.count(&self.name, false);
-                let retry_in_s = stored.record.next_step - now();
+                let retry_in_s = stored.record.next_step - wall_clock_s();
                 warn!(certificate = self.name, %directory, reason = failure.reason, retry_in_s, "no certificate was issued");
                 self.clean_up(order.filter(|_| stored.record.order.is_none())).await;
                 stored.save().await?;
@@ -123,7 +126,7 @@ impl Attempt {
             key,
             directory: None,
             domains: Vec::new(),
-            at: now(),
+            at: wall_clock_s(),
             after_revision: stored.revision,
             short_lived: 0,
         };
@@ -188,8 +191,8 @@ impl Attempt {
     async fn time_left(&self, record: &mut Record, current: &Certified) -> Option<i64> {
         let issued = record.issued.as_ref()?;
         let issuer = issued.directory.clone().unwrap_or_else(|| self.acme.directories()[0].to_string());
-        let is_limited = is_limited(record, &issuer, now());
-        let (mut advice, mut there) = (None, now());
+        let is_limited = is_limited(record, &issuer, wall_clock_s());
+        let (mut advice, mut there) = (None, wall_clock_s());
         if issuer != Directory::Internal.to_string()
             && !is_limited
             && let Ok(client) = Client::new(&issuer, &self.acme).await
@@ -209,8 +212,8 @@ impl Attempt {
         }
         record.renew_at = Some(due_at);
         // A CA whose certificates are due at once gets no more orders than one that refuses.
-        let rest =
-            Some(issued.at + pause_after(issued.short_lived + 1) - now()).filter(|rest| *rest <= WAIT_MAX);
+        let rest = Some(issued.at + pause_after(issued.short_lived + 1) - wall_clock_s())
+            .filter(|rest| *rest <= WAIT_MAX);
         let left = (due_at - there).max(rest.unwrap_or(0));
         (left > 0).then(|| left.min(again))
     }

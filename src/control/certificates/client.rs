@@ -11,18 +11,16 @@ use std::{
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
-use http_body_util::{BodyExt, Limited};
-use hyper_rustls::HttpsConnector;
-use hyper_util::{
-    client::legacy::{self, connect::HttpConnector},
-    rt::TokioExecutor,
-};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{failure::OrderFailure, record::now};
-use crate::config::{certificates::connector, document::Acme};
+use super::failure::OrderFailure;
+use crate::{
+    clock::wall_clock_s,
+    config::document::Acme,
+    http_client::{UrlClient, read_body, root_cause, url_client},
+};
 
 /// How long a CA may take for one response.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,7 +32,7 @@ const BYTES_MAX: usize = 256 << 10;
 pub(super) struct Client {
     /// The URL of its directory.
     pub(super) url: String,
-    http: legacy::Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>,
+    http: UrlClient<BodyWrapper<Bytes>>,
     last: Arc<Mutex<LastResponse>>,
 }
 
@@ -66,11 +64,8 @@ struct LastResponse {
 impl Client {
     /// Reads `ca_file` anew, on another thread: its file system may not respond.
     pub(super) async fn new(url: &str, acme: &Acme) -> Result<Self, OrderFailure> {
-        let (is_https, ca_file) = (!url.starts_with("http://"), acme.ca_file.clone());
-        let connector = tokio::task::spawn_blocking(move || connector(is_https, ca_file.as_deref(), false));
-        let connector =
-            connector.await.map_err(OrderFailure::unreachable)?.map_err(OrderFailure::unreachable)?;
-        let http = legacy::Client::builder(TokioExecutor::new()).build(connector);
+        let http = url_client(!url.starts_with("http://"), acme.ca_file.clone()).await;
+        let http = http.map_err(OrderFailure::unreachable)?;
         Ok(Self { url: url.to_owned(), http, last: Arc::default() })
     }
 
@@ -90,7 +85,7 @@ impl Client {
 
     /// The time by the CA's clock, as far as it is known.
     pub(super) fn now(&self) -> i64 {
-        now().saturating_add(self.last().ahead)
+        wall_clock_s().saturating_add(self.last().ahead)
     }
 
     /// Seconds, if the last response said so.
@@ -113,10 +108,9 @@ impl Client {
         let exchange = async {
             let response = self.http.request(request).await.map_err(|error| root_cause(&error))?;
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, BYTES_MAX).collect().await;
-            let body = body.map_err(|_| format!("the response ended early or exceeds {BYTES_MAX} bytes"))?;
-            *self.last.lock() = LastResponse::of(&head.headers, now());
-            Ok(Response::from_parts(head, body.to_bytes()))
+            let body = read_body(body, BYTES_MAX).await?;
+            *self.last.lock() = LastResponse::of(&head.headers, wall_clock_s());
+            Ok(Response::from_parts(head, body))
         };
         let late = || format!("no response within {} s", TIMEOUT.as_secs());
         tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| late())?
@@ -141,11 +135,6 @@ impl HttpClient for Client {
             Ok(BytesResponse { parts, body: Box::new(body) })
         })
     }
-}
-
-/// The client itself only says at which step it failed.
-fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string()
 }
 
 // === impl LastResponse ===

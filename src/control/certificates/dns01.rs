@@ -8,11 +8,13 @@ mod update;
 
 use std::path::PathBuf;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use tokio::sync::Mutex;
 
-use crate::config::document::{DnsProvider, DnsSolver};
+use crate::config::{
+    document::{DnsProvider, DnsSolver},
+    sha256,
+};
 
 /// Changes the records of one attempt.
 pub(super) struct Dns01 {
@@ -85,7 +87,7 @@ impl TxtRecord {
     pub(super) fn new(domain: &str, key_authorization: &str) -> Self {
         Self {
             name: format!("_acme-challenge.{}", domain.strip_prefix("*.").unwrap_or(domain)),
-            text: BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, key_authorization.as_bytes())),
+            text: BASE64_URL_SAFE_NO_PAD.encode(sha256(key_authorization)),
         }
     }
 }

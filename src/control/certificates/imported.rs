@@ -5,8 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{REQUESTS, Stored, now};
+use super::record::{REQUESTS, Stored};
 use crate::{
+    clock::wall_clock_s,
     config::{certificates::Certified, sha256_hex},
     control::secrets::{SecretError, Secrets},
     proxy::RoutingTable,
@@ -63,12 +64,12 @@ pub async fn import(
     }
     let certified = Certified::new(&chain, &key).map_err(|(problem, _)| ImportError::Unusable(problem))?;
     let domains = certified.domains();
-    if certified.not_after() <= now() {
+    if certified.not_after() <= wall_clock_s() {
         return unusable("the certificate has expired");
     } else if !(1..=DOMAINS_MAX).contains(&domains.len()) {
         return unusable("the certificate is for no domain, or for more than 100");
     }
-    let until = certified.not_after().min((now() / DAY + KEPT_DAYS) * DAY);
+    let until = certified.not_after().min((wall_clock_s() / DAY + KEPT_DAYS) * DAY);
     let end = format!("{until}/{:.16}", sha256_hex(&chain));
     let content = format!("{CONTENTS}{end}");
     let is_full = secrets.names(CONTENTS).len() >= CONTENTS_MAX || secrets.names(IMPORTED).len() >= NAMES_MAX;
@@ -128,7 +129,7 @@ pub(super) fn find(secrets: &Secrets, domains: &[String]) -> Option<Imported> {
 /// Removes those whose time is over.
 pub(super) async fn sweep(secrets: &Secrets) {
     for (name, revision) in secrets.names(IMPORTED) {
-        if until(&name) < now() && secrets.remove(&name, Some(revision)).await.is_err() {
+        if until(&name) < wall_clock_s() && secrets.remove(&name, Some(revision)).await.is_err() {
             return;
         }
     }
@@ -136,7 +137,7 @@ pub(super) async fn sweep(secrets: &Secrets) {
 
 /// Whether it is for all of `domains`, and has not expired.
 pub(super) fn serves(certified: &Certified, domains: &[String]) -> bool {
-    certified.not_after() > now() && domains.iter().all(|domain| certified.covers(domain))
+    certified.not_after() > wall_clock_s() && domains.iter().all(|domain| certified.covers(domain))
 }
 
 fn pair_serves(chain: &str, key: &str, domains: &[String]) -> bool {

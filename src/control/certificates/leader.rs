@@ -16,10 +16,11 @@ use super::{
     attempt::Attempt,
     dns01::Dns01,
     imported,
-    record::{RECORDS, REQUESTS, Stored, fingerprint, now},
+    record::{RECORDS, REQUESTS, Stored, fingerprint},
     serving::Certificates,
 };
 use crate::{
+    clock::wall_clock_s,
     config::{
         certificates::Certified,
         document::{Acme, Challenge, Listener},
@@ -161,7 +162,7 @@ impl Leader {
                 return;
             }
             let acme = &managed.acme;
-            let is_due = self.certificates.record(name).is_due(&fingerprint(acme), now());
+            let is_due = self.certificates.record(name).is_due(&fingerprint(acme), wall_clock_s());
             if !is_due && secrets.revision(&format!("{REQUESTS}{name}")).is_none() {
                 continue;
             }
@@ -196,7 +197,7 @@ impl Leader {
             let Some(Stored { record, .. }) = Stored::read(secrets, name) else { continue };
             let issued = record.issued.and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
             let kept_until = issued.map_or(record.next_step, |issued| issued.not_after());
-            let is_over = secret.starts_with(REQUESTS) || kept_until < now();
+            let is_over = secret.starts_with(REQUESTS) || kept_until < wall_clock_s();
             if is_over && secrets.remove(&secret, Some(revision)).await.is_err() {
                 return;
             }

@@ -101,11 +101,6 @@ pub(super) struct Stored {
     pub(super) record: Record,
 }
 
-/// This machine's time, in seconds since 1970.
-pub(super) fn now() -> i64 {
-    time::OffsetDateTime::now_utc().unix_timestamp()
-}
-
 /// Changes with whatever may make a failed attempt succeed.
 pub(super) fn fingerprint(acme: &Acme) -> String {
     let dns_key = acme.dns.as_ref().and_then(|dns| match &dns.provider {

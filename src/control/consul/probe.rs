@@ -14,10 +14,10 @@ use bytes::Bytes;
 use gogate_cluster::state::{CheckStatus, Listed, Probe, ProbeProtocol};
 use http::{HeaderMap, Request, header};
 use http_body_util::Full;
-use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
+    task::JoinSet,
 };
 use tokio_rustls::{
     TlsConnector,
@@ -26,9 +26,10 @@ use tokio_rustls::{
 
 use super::host_and_port;
 use crate::{
-    config::certificates,
     control::dns::Resolver,
+    http_client::send_over,
     proxy::{Descriptors, Proxy, ask_grpc},
+    tls,
 };
 
 /// How a probe calls itself: services leave requests of this name out of their logs.
@@ -108,7 +109,7 @@ impl Prober {
         let is_grpc = matches!(probe.protocol, ProbeProtocol::Grpc { .. });
         let config = self.tls[usize::from(tls.verifies)][usize::from(is_grpc)].get_or_init(|| {
             let protocols: &[&str] = if is_grpc { &["h2"] } else { &[] };
-            certificates::for_service(tls.verifies, None, None, protocols).ok()
+            tls::for_service(tls.verifies, None, None, protocols).ok()
         });
         let config = config.clone().ok_or("no TLS connection: the leader's system trusts no CA")?;
         let name = if tls.server_name.is_empty() { host } else { &tls.server_name };
@@ -186,7 +187,8 @@ async fn speak(
             }
             let request =
                 request.body(Full::new(Bytes::from(body.clone()))).map_err(|_| "the request is not valid")?;
-            let code = status_code(stream, request).await.ok_or("the response is not HTTP")?;
+            let response = send_over(stream, request, HEAD_MAX, &mut JoinSet::new()).await;
+            let code = response.map_err(|_| "the response is not HTTP")?.status().as_u16();
             let status = match code {
                 200..=299 => CheckStatus::Passing,
                 429 => CheckStatus::Warning,
@@ -194,23 +196,5 @@ async fn speak(
             };
             Ok((status, format!("HTTP {code}")))
         }
-    }
-}
-
-async fn status_code(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-) -> Option<u16> {
-    let mut builder = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) =
-        builder.max_buf_size(HEAD_MAX).handshake(TokioIo::new(stream)).await.ok()?;
-    // A connection that has ended has given its response, or its error, before.
-    let served = async {
-        let _ = connection.await;
-        std::future::pending::<()>().await;
-    };
-    tokio::select! {
-        response = sender.send_request(request) => Some(response.ok()?.status().as_u16()),
-        () = served => None,
     }
 }

@@ -8,7 +8,10 @@ use std::borrow::Cow;
 
 use http::{Uri, uri::InvalidUri};
 
-use crate::config::document::decoded_fully;
+use crate::config::{
+    percent::{decoded_fully, escapes},
+    url_path::{is_normal, normalize_escapes, remove_dot_segments},
+};
 
 /// A path in its one form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,23 +35,6 @@ pub(crate) struct Readings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BadPath;
 
-/// What a byte of a path is.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Byte {
-    /// Stands for itself.
-    Plain,
-    /// Some servers end a segment's name here.
-    Semicolon,
-    Slash,
-    Dot,
-    Percent,
-    /// Has no place in a path (RFC 3986, section 3.3); clients send it all the same, and some endpoints read a
-    /// backslash as a slash. It is percent-encoded.
-    Foreign,
-    /// NUL, and what no request line holds.
-    Never,
-}
-
 // === impl NormalPath ===
 
 impl NormalPath<'_> {
@@ -62,24 +48,6 @@ impl NormalPath<'_> {
     }
 }
 
-const BYTES: [Byte; 256] = {
-    let mut bytes = [Byte::Plain; 256];
-    let mut place = 0;
-    while place < 256 {
-        bytes[place] = match place as u8 {
-            0..=0x20 | 0x7f => Byte::Never,
-            b';' => Byte::Semicolon,
-            b'/' => Byte::Slash,
-            b'.' => Byte::Dot,
-            b'%' => Byte::Percent,
-            b'"' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'|' | b'}' | 0x80.. => Byte::Foreign,
-            _ => Byte::Plain,
-        };
-        place += 1;
-    }
-    bytes
-};
-
 /// The one form: no dot segments, no doubled slashes, unreserved characters (RFC 3986, section 2.3) not
 /// percent-encoded, all that has no place in a path percent-encoded, in capitals. A NUL and a broken
 /// percent-encoding are refused, and so are dot segments that only some endpoints see: beside an encoded slash or
@@ -89,27 +57,11 @@ pub(crate) fn normalize(path: &str) -> Result<NormalPath<'_>, BadPath> {
     if is_normal(path.as_bytes()) {
         return Ok(NormalPath { text: path.into(), encoded_slash: false });
     }
-    let (decoded, encoded_slash) = decode_unreserved(path.as_bytes())?;
+    let (decoded, encoded_slash) = normalize_escapes(path).map_err(|_| BadPath)?;
     if decoded.split('/').any(hides_a_dot_segment) {
         return Err(BadPath);
     }
-    let mut normal = String::with_capacity(decoded.len() + 1);
-    let mut segments = decoded.split('/').peekable();
-    while let Some(segment) = segments.next() {
-        let is_last = segments.peek().is_none();
-        match segment {
-            "" | "." => {}
-            ".." => normal.truncate(normal.rfind('/').unwrap_or(0)),
-            _ => {
-                normal.push('/');
-                normal.push_str(segment);
-            }
-        }
-        if is_last && matches!(segment, "" | "." | "..") {
-            normal.push('/');
-        }
-    }
-    Ok(NormalPath { text: normal.into(), encoded_slash })
+    Ok(NormalPath { text: remove_dot_segments(&decoded).into(), encoded_slash })
 }
 
 // === impl Readings ===
@@ -148,7 +100,7 @@ pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<Readings, Ba
         Cow::Borrowed(_) => return Ok(Readings::default()),
         Cow::Owned(normal) => normal,
     };
-    let (literal, _) = decode_unreserved(path.as_bytes())?;
+    let (literal, _) = normalize_escapes(path).map_err(|_| BadPath)?;
     let is_resolved = literal.split('/').any(|segment| segment == "..") || hides_letters(path);
     let mut all = vec![normal];
     if !is_resolved && literal != all[0] {
@@ -171,8 +123,7 @@ pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<Readings, Ba
 
 /// Nobody encodes them but to hide a word from a filter.
 fn hides_letters(path: &str) -> bool {
-    let encoded = path.split('%').skip(1).filter_map(|rest| u8::from_str_radix(rest.get(..2)?, 16).ok());
-    { encoded }.any(|byte| byte.is_ascii_alphanumeric())
+    escapes(path).flatten().any(|byte| byte.is_ascii_alphanumeric())
 }
 
 fn decoded_again(path: &str) -> Option<String> {
@@ -186,7 +137,7 @@ fn decoded_again(path: &str) -> Option<String> {
         rest = after;
     }
     once.push_str(rest);
-    if once == path { None } else { decode_unreserved(once.as_bytes()).ok().map(|(path, _)| path) }
+    if once == path { None } else { normalize_escapes(&once).ok().map(|(path, _)| path) }
 }
 
 /// As servlets read it: without what follows a semicolon in each segment.
@@ -237,61 +188,6 @@ fn hides_a_dot_segment(segment: &str) -> bool {
     let decoded = decoded_fully(segment);
     let mut parts = decoded.split(|byte| matches!(byte, b'/' | b'\\'));
     parts.any(|part| matches!(part.split(|byte| *byte == b';').next(), Some(b"." | b"..")))
-}
-
-fn is_normal(path: &[u8]) -> bool {
-    let mut after_slash = false;
-    for (place, byte) in path.iter().enumerate() {
-        match BYTES[usize::from(*byte)] {
-            Byte::Plain => after_slash = false,
-            Byte::Slash if after_slash => return false,
-            Byte::Slash => after_slash = true,
-            // `/.well-known` is normal; whatever could be a dot segment is looked at closely.
-            Byte::Dot if after_slash && matches!(path.get(place + 1), None | Some(b'/' | b'.' | b';')) => {
-                return false;
-            }
-            Byte::Dot => after_slash = false,
-            Byte::Semicolon | Byte::Percent | Byte::Foreign | Byte::Never => return false,
-        }
-    }
-    path.first() == Some(&b'/')
-}
-
-/// The decoded path, and whether an encoded slash stayed in it.
-fn decode_unreserved(path: &[u8]) -> Result<(String, bool), BadPath> {
-    let digit = |byte: u8| (byte as char).to_digit(16);
-    let mut decoded = String::with_capacity(path.len());
-    let mut encoded_slash = false;
-    let mut bytes = path.iter();
-    while let Some(byte) = bytes.next() {
-        match BYTES[usize::from(*byte)] {
-            Byte::Plain | Byte::Semicolon | Byte::Slash | Byte::Dot => decoded.push(char::from(*byte)),
-            Byte::Never => return Err(BadPath),
-            Byte::Foreign => encode(*byte, &mut decoded),
-            Byte::Percent => {
-                let high = bytes.next().and_then(|byte| digit(*byte)).ok_or(BadPath)?;
-                let low = bytes.next().and_then(|byte| digit(*byte)).ok_or(BadPath)?;
-                let value = u8::try_from(high * 16 + low).map_err(|_| BadPath)?;
-                match value {
-                    0 => return Err(BadPath),
-                    b'-' | b'.' | b'_' | b'~' => decoded.push(char::from(value)),
-                    _ if value.is_ascii_alphanumeric() => decoded.push(char::from(value)),
-                    _ => {
-                        encoded_slash |= value == b'/';
-                        encode(value, &mut decoded);
-                    }
-                }
-            }
-        }
-    }
-    Ok((decoded, encoded_slash))
-}
-
-fn encode(byte: u8, text: &mut String) {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    text.push('%');
-    text.push(char::from(HEX[usize::from(byte >> 4)]));
-    text.push(char::from(HEX[usize::from(byte & 15)]));
 }
 
 #[cfg(test)]

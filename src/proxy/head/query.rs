@@ -8,6 +8,8 @@ use std::borrow::Cow;
 
 use http::{Uri, uri::PathAndQuery};
 
+use crate::config::percent::split_escape;
+
 /// Names and values as they were sent.
 pub(crate) fn parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
@@ -16,23 +18,15 @@ pub(crate) fn parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// Decoded once, as forms are encoded: `+` is a space, and a `%` without two digits stands for itself.
 pub(crate) fn decoded(text: &str) -> impl Iterator<Item = u8> {
-    let text = text.as_bytes();
-    let digit = |place: usize| text.get(place).and_then(|byte| char::from(*byte).to_digit(16));
-    let mut place = 0;
+    let mut rest = text.as_bytes();
     std::iter::from_fn(move || {
-        let byte = *text.get(place)?;
-        place += 1;
-        Some(match byte {
-            b'+' => b' ',
-            b'%' => match (digit(place), digit(place + 1)) {
-                (Some(high), Some(low)) => {
-                    place += 2;
-                    u8::try_from(high * 16 + low).unwrap_or(byte)
-                }
-                _ => byte,
-            },
-            byte => byte,
-        })
+        let byte;
+        (byte, rest) = match rest.split_first()? {
+            (b'+', after) => (b' ', after),
+            (b'%', after) => split_escape(rest).unwrap_or((b'%', after)),
+            (byte, after) => (*byte, after),
+        };
+        Some(byte)
     })
 }
 

@@ -154,11 +154,7 @@ pub(super) fn in_query<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = 
 
 /// Many credentials have a `+`, and none a space, which it stands for in forms.
 fn query_value(value: &str) -> Cow<'_, [u8]> {
-    if value.contains('%') {
-        Cow::Owned(decoded(&value.replace('+', "%2B")).collect())
-    } else {
-        Cow::Borrowed(value.as_bytes())
-    }
+    percent_encoding::percent_decode_str(value).into()
 }
 
 /// Takes a parameter away, unless its value is `kept`.

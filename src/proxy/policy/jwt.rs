@@ -6,12 +6,7 @@
 mod jwks;
 mod token;
 
-use std::{
-    borrow::Cow,
-    path::Path,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{borrow::Cow, path::Path, sync::Arc};
 
 use http::{HeaderMap, HeaderValue, Uri, header};
 
@@ -20,10 +15,12 @@ use self::{
     token::{OTHER_ISSUER, Reason, Token},
 };
 use crate::{
+    clock::wall_clock,
     config::{
         document::{self, JwtKeys, Secret},
-        jose::{self, Algorithm, KeySet},
+        jose::{self, Algorithm},
     },
+    jose::KeySet,
     proxy::{
         head::{cookie, path::Readings},
         policy::{
@@ -156,7 +153,7 @@ impl Jwt {
             Err(jwks) => jwks.fetched_for(token.key_id.as_deref()).await.ok_or(NO_KEYS)?,
         };
         let claims = token.verify(&keys).map_err(wrong)?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = wall_clock();
         claims.check(&self.policy, now.as_secs_f64()).map_err(|reason| refuse(Cause::Claims, reason))?;
         Ok(claims)
     }

@@ -9,10 +9,7 @@ use arc_swap::ArcSwap;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
-    config::{
-        certificates,
-        document::{self, ClientAuth, Listener, TlsVersion},
-    },
+    config::document::{self, ClientAuth, Listener, TlsVersion},
     proxy::{
         policy::refresher::{Kept, Watched},
         routing::{
@@ -21,6 +18,7 @@ use crate::{
             tickets::{Opened, SharedKeys, Tickets},
         },
     },
+    tls,
 };
 
 /// How a listener speaks TLS.
@@ -63,7 +61,7 @@ impl ListenerTls {
         let of_tickets = Arc::clone(&opened);
         let config = Watched::open_all(files, move |cas| {
             let clients = cas.first().map(|cas| (cas.as_str(), is_required));
-            certificates::listener(resolver.clone(), clients, is_1_3_only, protocols)
+            tls::listener(resolver.clone(), clients, is_1_3_only, protocols)
                 .map(|config| Tickets::add(config, &of_tickets, clients))
         })?;
         Ok(Some(Arc::new(Self {

@@ -19,9 +19,9 @@ use tokio_rustls::rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
-use crate::config::{
-    certificates::{self, Certified, self_signed},
-    document::Acme,
+use crate::{
+    config::{certificates::Certified, document::Acme},
+    tls::{self, self_signed},
 };
 
 /// What a CA asks for by ALPN when it checks a domain (RFC 8737).
@@ -100,7 +100,7 @@ impl ChallengeResponses {
     /// That no certificate can be made for it.
     pub fn add_tls(&mut self, domain: &str, key_authorization: &str) -> Result<(), String> {
         let proof = SingleCertAndKey::from(self_signed::challenge(domain, key_authorization)?);
-        let config = certificates::listener(Arc::new(proof), None, false, &[ACME_TLS]);
+        let config = tls::listener(Arc::new(proof), None, false, &[ACME_TLS]);
         self.tls.insert(domain.to_owned(), config.map_err(|(problem, _)| problem)?);
         Ok(())
     }

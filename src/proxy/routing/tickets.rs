@@ -9,7 +9,7 @@
 use std::{
     fmt,
     sync::{Arc, OnceLock},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use arc_swap::ArcSwapOption;
@@ -20,6 +20,8 @@ use aws_lc_rs::{
 };
 use tokio_rustls::rustls::{ServerConfig, server::ProducesTickets};
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use crate::clock::wall_clock;
 
 /// For how long a ticket resumes a session.
 pub const LIFETIME: Duration = Duration::from_secs(6 * 3600);
@@ -168,7 +170,7 @@ fn has_expired_certificate(session: &[u8]) -> bool {
 }
 
 fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    wall_clock().as_secs()
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use super::{
             path_schema, text_schema,
         },
         password::{self, PasswordHash},
+        percent::hex_byte,
         problem::{Refusal, shown},
         table::{Table, open, secret, secret_query, section},
     },
@@ -192,31 +193,9 @@ pub fn sha256_hash(text: &str) -> Option<[u8; 32]> {
     }
     let mut hash = [0; 32];
     for (byte, pair) in hash.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = hex(pair[0], pair[1])?;
+        *byte = hex_byte(pair[0], pair[1])?;
     }
     Some(hash)
-}
-
-/// The byte that two hexadecimal digits stand for.
-fn hex(high: u8, low: u8) -> Option<u8> {
-    let digit = |digit: u8| char::from(digit).to_digit(16);
-    u8::try_from(digit(high)? << 4 | digit(low)?).ok()
-}
-
-/// Percent-decoded until nothing is left to decode, in one pass.
-#[must_use]
-pub fn decoded_fully(text: &str) -> Vec<u8> {
-    let mut decoded = Vec::with_capacity(text.len());
-    for byte in text.bytes() {
-        decoded.push(byte);
-        while let [.., b'%', high, low] = decoded[..]
-            && let Some(byte) = hex(high, low)
-        {
-            decoded.truncate(decoded.len() - 3);
-            decoded.push(byte);
-        }
-    }
-    decoded
 }
 
 // === api_key ===

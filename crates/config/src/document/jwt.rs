@@ -11,16 +11,17 @@ use super::{
     super::{
         address,
         field::{Field, Section},
-        jose::{self, Algorithm, KeySet},
+        jose::{self, Algorithm},
         kind::{
             BOOLEAN, By, FILE, Kind, Shape, accept, any_text_schema, by, either, list, path_schema,
             text_schema, texts_schema, time,
         },
+        percent::decoded_fully,
         problem::{Refusal, shown},
         table::{open, secret, secret_query, section},
         yaml,
     },
-    auth::{FORWARDED_HEADER, QUERY, REALM, Secret, decoded_fully, hidden_text},
+    auth::{FORWARDED_HEADER, QUERY, REALM, Secret, hidden_text},
     balance::cookie_name,
 };
 
@@ -246,7 +247,7 @@ pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
             }
         }
         JwtKeys::PublicKey(pem) if !policy.algorithms.is_empty() => {
-            accept(field, KeySet::of_pem(pem, &policy.algorithms))?;
+            accept(field, jose::parse_public_key(pem, &policy.algorithms))?;
         }
         _ => {}
     }

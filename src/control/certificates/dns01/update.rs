@@ -10,8 +10,9 @@ use simple_dns::{Packet, RCODE, header_buffer, rdata::RData};
 use tokio::time::timeout;
 
 use crate::{
+    clock::wall_clock_ms,
     config::document::{DnsServer, TsigAlgorithm},
-    control::{dns::over_tcp, reload::wall_clock_ms},
+    control::dns::over_tcp,
 };
 
 /// For one response.

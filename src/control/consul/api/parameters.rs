@@ -8,11 +8,8 @@ use http::request::Parts;
 use tokio::time::Instant;
 
 use crate::{
-    config::problem::shown,
-    control::admin::{
-        error::ApiError,
-        query::{TIMEOUT_DEFAULT, decode},
-    },
+    config::{percent::decode_strict, problem::shown},
+    control::admin::{error::ApiError, query::TIMEOUT_DEFAULT},
 };
 
 /// Bytes of an id in a path: that of a check may have that of its instance in it.
@@ -24,7 +21,7 @@ pub(super) struct Parameters<'a>(&'a str);
 
 /// What follows so many segments of the path.
 pub(super) fn rest_of_path(head: &Parts, segments: usize) -> Result<String, ApiError> {
-    let rest = head.uri.path().splitn(segments + 2, '/').nth(segments + 1).and_then(decode);
+    let rest = head.uri.path().splitn(segments + 2, '/').nth(segments + 1).and_then(decode_strict);
     let rest = rest.filter(|rest| (1..=ID_MAX).contains(&rest.len()) && !rest.contains(char::is_control));
     rest.map(String::from).ok_or_else(|| {
         ApiError::Malformed(format!(
@@ -78,7 +75,7 @@ impl<'a> Parameters<'a> {
         let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         pairs.filter(move |(key, _)| *key == name).map(|(_, value)| {
             let value = value.replace('+', " ");
-            decode(&value).map(String::from).unwrap_or(value)
+            decode_strict(&value).map(String::from).unwrap_or(value)
         })
     }
 

@@ -8,7 +8,6 @@
 
 use std::{
     collections::VecDeque,
-    error::Error,
     future::Future,
     path::PathBuf,
     pin::Pin,
@@ -22,22 +21,16 @@ use std::{
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use http::{HeaderMap, Request, header};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use http_body_util::Empty;
 use parking_lot::Mutex;
-use tokio::{
-    sync::{Notify, watch},
-    task::spawn_blocking,
-};
+use tokio::sync::{Notify, watch};
 
 use crate::{
-    config::{
-        certificates::connector,
-        document::HttpUrl,
-        jose::{Algorithm, KeySet},
-        sha256,
-    },
+    config::{document::HttpUrl, jose::Algorithm, sha256},
+    http_client::{read_body, root_cause, url_client},
+    jose::KeySet,
     proxy::policy::refresher::Kept,
+    tls::connector,
 };
 
 /// A fetch from the connection to the last byte.
@@ -180,11 +173,8 @@ impl Jwks {
 
     async fn fetch(&self) -> Result<(Duration, Bytes), String> {
         let HttpUrl { is_secure, address, host, target } = self.url.clone();
-        // Read for each fetch, so that a CA that was replaced is trusted at the next one. Its file system may not respond.
-        let ca_file = self.ca_file.clone();
-        let connector = spawn_blocking(move || connector(is_secure, ca_file.as_deref(), false)).await;
-        let connector = connector.map_err(|error| error.to_string())??;
-        let client = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);
+        // A new client for each fetch picks up a replaced CA file.
+        let client = url_client(is_secure, self.ca_file.clone()).await?;
         let scheme = if is_secure { "https" } else { "http" };
         let request = Request::get(format!("{scheme}://{address}{target}"))
             .header(header::HOST, host)
@@ -196,11 +186,7 @@ impl Jwks {
         if response.status() != 200 {
             return Err(format!("the response status is {}", response.status()));
         }
-        let lifetime = lifetime(response.headers());
-        let body = Limited::new(response.into_body(), BYTES_MAX).collect().await;
-        let body =
-            body.map_err(|_| format!("the response ended early or is larger than {BYTES_MAX} bytes"))?;
-        Ok((lifetime, body.to_bytes()))
+        Ok((lifetime(response.headers()), read_body(response.into_body(), BYTES_MAX).await?))
     }
 }
 
@@ -238,15 +224,6 @@ impl Kept for Jwks {
             }
         })
     }
-}
-
-/// The client itself only says at which step it failed.
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }
 
 /// `max-age` within bounds (RFC 9111, section 5.2.2.1).

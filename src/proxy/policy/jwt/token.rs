@@ -9,10 +9,13 @@ use std::borrow::Cow;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
 
-use crate::config::{
-    StrictJson,
-    document::Jwt,
-    jose::{self, Algorithm, KeySet},
+use crate::{
+    config::{
+        StrictJson,
+        document::Jwt,
+        jose::{self, Algorithm},
+    },
+    jose::KeySet,
 };
 
 /// Longer ones are not looked at.

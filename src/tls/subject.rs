@@ -5,14 +5,25 @@
 
 use std::fmt::Write;
 
+use gogate_config::sha256_hex;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::{
     asn1_rs::{BmpString, Tag},
     objects::{oid_registry, oid2abbrev},
+    prelude::{FromDer, X509Certificate},
     x509::{AttributeTypeAndValue, X509Name},
 };
 
+/// Formats a client certificate for the `X-Forwarded-Client-Cert` header, in Envoy's syntax.
+#[must_use]
+pub fn described(certificate: &CertificateDer<'_>) -> String {
+    let subject = X509Certificate::from_der(certificate).map(|(_, parsed)| text(parsed.subject()));
+    let subject = subject.unwrap_or_default().replace('\\', "\\\\").replace('"', "\\\"");
+    format!("Hash={};Subject=\"{subject}\"", sha256_hex(certificate))
+}
+
 /// `O=Shop\, Inc., CN=ada`
-pub(super) fn text(name: &X509Name<'_>) -> String {
+fn text(name: &X509Name<'_>) -> String {
     let sets = name.iter_rdn().map(|set| set.iter().map(attribute).collect::<Vec<_>>().join(" + "));
     sets.collect::<Vec<_>>().join(", ")
 }
@@ -49,7 +60,7 @@ fn escaped(value: &str) -> String {
 mod tests {
     use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 
-    use crate::certificates::described;
+    use super::described;
 
     #[test]
     fn no_value_passes_for_another_attribute() {

@@ -1,9 +1,11 @@
 //! Keys as issuers write them, and which tokens they verify.
 
+use gogate_config::jose::ALGORITHMS;
+
 use super::*;
 
 /// The published vectors: see the file.
-const VECTORS: &str = include_str!("../../../../tests/data/jose.json");
+const VECTORS: &str = include_str!("../../tests/data/jose.json");
 
 fn all() -> Vec<Algorithm> {
     ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect()
@@ -119,10 +121,10 @@ fn a_tokens_key_id_chooses_among_the_keys_of_a_set_only() {
 
 #[test]
 fn a_pem_must_be_a_public_key_that_the_algorithms_can_use() {
-    const PRIVATE: &str = include_str!("../../../../tests/data/rsa.private.pem");
-    const RSA: &str = include_str!("../../../../tests/data/rsa.public.pem");
-    const EC: &str = include_str!("../../../../tests/data/ec.public.pem");
-    const ED: &str = include_str!("../../../../tests/data/ed25519.public.pem");
+    const PRIVATE: &str = include_str!("../../tests/data/rsa.private.pem");
+    const RSA: &str = include_str!("../../tests/data/rsa.public.pem");
+    const EC: &str = include_str!("../../tests/data/ec.public.pem");
+    const ED: &str = include_str!("../../tests/data/ed25519.public.pem");
     for (pem, algorithm) in
         [(RSA, Algorithm::RS256), (RSA, Algorithm::PS512), (EC, Algorithm::ES256), (ED, Algorithm::EdDSA)]
     {

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
+use gogate_config::sha256;
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, KeyPair};
 use tokio_rustls::rustls::{
     crypto::aws_lc_rs::sign::any_supported_type, pki_types::PrivatePkcs8KeyDer, sign::CertifiedKey,
 };
-
-use crate::sha256;
 
 /// What a browser shows as the subject and the issuer.
 const PLACEHOLDER: &str = "gogate: self-signed until the CA has issued a certificate";
