@@ -1,6 +1,7 @@
-//! The cluster's accounts with CAs: one for each CA and email address, or external account.
+//! The cluster's ACME accounts. There is one account per CA and email address, or per CA and external
+//! account.
 //!
-//! Invariant: an account is used only once it is stored, so that the next leader can go on with its orders.
+//! An account is stored before it is used, so that the next leader can continue its orders.
 
 use std::{
     collections::HashMap,
@@ -11,7 +12,7 @@ use instant_acme::{Account, AccountCredentials, ExternalAccountKey, NewAccount};
 use parking_lot::Mutex;
 
 use super::{
-    client::{Client, Offers},
+    client::{Client, DirectoryInfo},
     failure::OrderFailure,
 };
 use crate::{
@@ -22,43 +23,46 @@ use crate::{
     control::secrets::Secrets,
 };
 
-/// Opens accounts, each once however many certificates need it at the same time.
+/// Holds one lock per ACME account, so that concurrent orders do not create the same account twice.
 #[derive(Default)]
 pub(super) struct Accounts(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
-/// An account, and where it is stored.
-pub(super) struct Opened {
+/// An ACME account, with the name and revision of the secret that stores it.
+pub(super) struct StoredAccount {
     pub(super) account: Account,
     name: String,
     revision: u64,
 }
 
-// === impl Accounts ===
-
 impl Accounts {
-    /// The stored one, or a new one, for which the CA's terms of service are agreed to.
+    /// Loads the stored account, or creates an account and thereby agrees to the CA's terms of service.
     pub(super) async fn open(
         &self,
         secrets: &Secrets,
         client: &Client,
-        offers: &Offers,
+        directory_info: &DirectoryInfo,
         acme: &Acme,
-    ) -> Result<Opened, OrderFailure> {
-        // Of two CAs, it is with the one that requires it.
-        let is_bound = offers.meta.external_account_required || acme.fallback.is_none();
+    ) -> Result<StoredAccount, OrderFailure> {
+        // If there is a fallback CA, the external account is used only with the CA that requires it.
+        let is_bound = directory_info.meta.external_account_required || acme.fallback.is_none();
         let external = acme.account.as_ref().filter(|_| is_bound);
-        // Some CAs bind an external account only once: another address must not make another account.
+        // Some CAs bind an external account only once, so a changed email address must not create a second
+        // account.
         let owner = external.map(|external| &external.key_id).or(acme.email.as_ref());
         let name =
             format!("accounts/{}", sha256_hex(format!("{} {}", client.url, owner.map_or("", |owner| owner))));
-        let turn = self.turn(&name);
-        let turn = turn.lock().await;
+        let account_lock = self.account_lock(&name);
+        let account_lock = account_lock.lock().await;
         let builder = Account::builder_with_http(Box::new(client.clone()));
         if let Some((revision, stored)) = secrets.get(&name) {
-            drop(turn);
+            drop(account_lock);
             let credentials: AccountCredentials = serde_json::from_slice(&stored)
                 .map_err(|_| OrderFailure::refused("the stored account cannot be read by this release"))?;
-            return Ok(Opened { account: builder.from_credentials(credentials).await?, name, revision });
+            return Ok(StoredAccount {
+                account: builder.from_credentials(credentials).await?,
+                name,
+                revision,
+            });
         }
         let contact = acme.email.as_ref().map(|email| format!("mailto:{email}"));
         let contact: Vec<&str> = contact.as_deref().into_iter().collect();
@@ -68,27 +72,26 @@ impl Accounts {
             |external: &ExternalAccount| ExternalAccountKey::new(external.key_id.clone(), &external.key());
         let (account, credentials) =
             builder.create(&new, client.url.clone(), external.map(key).as_ref()).await?;
-        let credentials = serde_json::to_vec(&credentials).expect("its keys are text");
+        let credentials =
+            serde_json::to_vec(&credentials).expect("JSON serialization cannot fail with string keys");
         let revision = secrets.put(&name, &credentials, Some(0)).await?;
-        tracing::info!(directory = client.url, "an account with the CA was made");
-        Ok(Opened { account, name, revision })
+        tracing::info!(directory = client.url, "ACME account created");
+        Ok(StoredAccount { account, name, revision })
     }
 
-    fn turn(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = self.0.lock();
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = turns.get(name).and_then(Weak::upgrade).unwrap_or_default();
-        turns.insert(name.to_owned(), Arc::downgrade(&turn));
-        turn
+    fn account_lock(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, account_lock| account_lock.strong_count() > 0);
+        let account_lock = locks.get(name).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(name.to_owned(), Arc::downgrade(&account_lock));
+        account_lock
     }
 }
 
-// === impl Opened ===
-
-impl Opened {
-    /// For one that the CA does not know any more.
+impl StoredAccount {
+    /// Deletes the stored credentials of an account that the CA no longer recognizes.
     pub(super) async fn forget(&self, secrets: &Secrets) {
-        // Another attempt may have done so; else the next one does.
+        // Ignore a failure, because either another attempt has removed the account or the next attempt will.
         let _ = secrets.remove(&self.name, Some(self.revision)).await;
     }
 }

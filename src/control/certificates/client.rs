@@ -1,7 +1,8 @@
-//! HTTP to one CA.
+//! The HTTP client for an ACME server.
 //!
-//! Invariants: every request has a deadline and every response a bound; nothing is sent in clear text unless the directory
-//! is. It notes what the library does not pass on: the CA's clock, and for how long it wants to be left alone.
+//! Every request has a timeout and every response a size limit. Plain HTTP is used only if the directory URL
+//! uses it. The client records the CA's `Date` and `Retry-After` headers, which `instant_acme` does not
+//! expose.
 
 use std::{
     pin::Pin,
@@ -22,24 +23,24 @@ use crate::{
     http_client::{UrlClient, read_body, root_cause, url_client},
 };
 
-/// How long a CA may take for one response.
+/// Timeout for one request to the CA.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Bytes of a response. A chain has a few thousand.
+/// Maximum size of a response body. A certificate chain takes a few KiB.
 const BYTES_MAX: usize = 256 << 10;
 
-/// Speaks to one CA. Cheap to clone.
+/// An HTTP client for one CA. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Client {
-    /// The URL of its directory.
+    /// The URL of the ACME directory.
     pub(super) url: String,
     http: UrlClient<BodyWrapper<Bytes>>,
     last: Arc<Mutex<LastResponse>>,
 }
 
-/// What the library's directory leaves out, or keeps to itself.
+/// The fields of an ACME directory that `instant_acme` does not expose.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Offers {
+pub(super) struct DirectoryInfo {
     pub(super) renewal_info: Option<String>,
     #[serde(default)]
     pub(super) meta: Meta,
@@ -51,26 +52,24 @@ pub(super) struct Meta {
     pub(super) external_account_required: bool,
 }
 
-/// In seconds.
+/// Timing information from the CA's latest response, in seconds.
 #[derive(Clone, Copy, Default)]
 struct LastResponse {
     /// How far the CA's clock is ahead of this machine's.
-    ahead: i64,
+    clock_offset: i64,
     retry_after: Option<i64>,
 }
 
-// === impl Client ===
-
 impl Client {
-    /// Reads `ca_file` anew, on another thread: its file system may not respond.
+    /// Creates a client. `ca_file` is read each time, so that a replaced file takes effect.
     pub(super) async fn new(url: &str, acme: &Acme) -> Result<Self, OrderFailure> {
         let http = url_client(!url.starts_with("http://"), acme.ca_file.clone()).await;
         let http = http.map_err(OrderFailure::unreachable)?;
         Ok(Self { url: url.to_owned(), http, last: Arc::default() })
     }
 
-    /// The CA's directory.
-    pub(super) async fn offers(&self) -> Result<Offers, OrderFailure> {
+    /// Fetches the CA's directory.
+    pub(super) async fn directory_info(&self) -> Result<DirectoryInfo, OrderFailure> {
         self.get(&self.url).await
     }
 
@@ -83,12 +82,12 @@ impl Client {
         serde_json::from_slice(response.body()).map_err(|error| Error::Json(error).into())
     }
 
-    /// The time by the CA's clock, as far as it is known.
+    /// Estimates the CA's current Unix time from the `Date` header of its latest response.
     pub(super) fn now(&self) -> i64 {
-        wall_clock_s().saturating_add(self.last().ahead)
+        wall_clock_s().saturating_add(self.last().clock_offset)
     }
 
-    /// Seconds, if the last response said so.
+    /// Returns the `Retry-After` of the latest response, in seconds.
     pub(super) fn retry_after(&self) -> Option<i64> {
         self.last().retry_after
     }
@@ -100,7 +99,7 @@ impl Client {
     async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<Response<Bytes>, String> {
         let is_own = |url: Uri| url.scheme() == request.uri().scheme() && url.host() == request.uri().host();
         if request.uri().scheme_str() != Some("https") && !self.url.parse().is_ok_and(is_own) {
-            return Err("it names a URL in clear text".into());
+            return Err("the CA referred to a URL without HTTPS".into());
         }
         let agent = HeaderValue::from_static(concat!("gogate/", env!("CARGO_PKG_VERSION"), " instant-acme"));
         request.headers_mut().insert(header::USER_AGENT, agent);
@@ -109,7 +108,7 @@ impl Client {
             let response = self.http.request(request).await.map_err(|error| root_cause(&error))?;
             let (head, body) = response.into_parts();
             let body = read_body(body, BYTES_MAX).await?;
-            *self.last.lock() = LastResponse::of(&head.headers, wall_clock_s());
+            *self.last.lock() = LastResponse::from_headers(&head.headers, wall_clock_s());
             Ok(Response::from_parts(head, body))
         };
         let late = || format!("no response within {} s", TIMEOUT.as_secs());
@@ -126,7 +125,7 @@ impl HttpClient for Client {
         Box::pin(async move {
             let response = client.send(request).await.map_err(|reason| Error::Other(reason.into()))?;
             let (mut parts, body) = response.into_parts();
-            // The library panics on a time that is large enough, and on this URL if it is none.
+            // `instant_acme` panics on a very large `Retry-After` and on a `newNonce` that is not a URL.
             parts.headers.remove(header::RETRY_AFTER);
             let fields: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
             if fields["newNonce"].as_str().is_some_and(|url| url.parse::<Uri>().is_err()) {
@@ -137,17 +136,15 @@ impl HttpClient for Client {
     }
 }
 
-// === impl LastResponse ===
-
 impl LastResponse {
-    fn of(headers: &HeaderMap, now: i64) -> Self {
+    fn from_headers(headers: &HeaderMap, now: i64) -> Self {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let date = |text: &str| {
             let since = httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
             i64::try_from(since.as_secs()).ok()
         };
-        let there = text(header::DATE).and_then(date).unwrap_or(now);
-        let seconds = |text: &str| text.trim().parse().ok().or_else(|| Some(date(text)? - there));
-        Self { ahead: there - now, retry_after: text(header::RETRY_AFTER).and_then(seconds) }
+        let ca_now = text(header::DATE).and_then(date).unwrap_or(now);
+        let seconds = |text: &str| text.trim().parse().ok().or_else(|| Some(date(text)? - ca_now));
+        Self { clock_offset: ca_now - now, retry_after: text(header::RETRY_AFTER).and_then(seconds) }
     }
 }

@@ -1,7 +1,8 @@
-//! The TXT records of dns-01 challenges (RFC 8555, section 8.4): put into DNS, and taken out again.
+//! Adds and removes the TXT records of dns-01 challenges (RFC 8555, section 8.4).
 //!
-//! Invariants: both may be repeated, by any node; a record is added to those of its name, because a domain and its wildcard
-//! share one; the document names a command, but only this node's own file can allow it.
+//! Any node may repeat either operation. A record is added to the existing records of its name, because a
+//! domain and its wildcard use the same name. A command from the document runs only if this node's own
+//! configuration allows it.
 
 mod command;
 mod update;
@@ -16,31 +17,29 @@ use crate::config::{
     sha256,
 };
 
-/// Changes the records of one attempt.
+/// Manages the TXT records of one certificate attempt.
 pub(super) struct Dns01 {
-    /// `acme.dns_commands`
-    allowed: Vec<PathBuf>,
-    /// An order is taken up again for each nonce that the CA rejects; its records are waited for once.
+    /// The programs that `acme.dns_commands` allows this node to run.
+    allowed_commands: Vec<PathBuf>,
+    /// The records that are already published, so that a retry after a rejected nonce does not wait for
+    /// propagation again.
     presented: Mutex<Vec<TxtRecord>>,
 }
 
-/// The record that proves a domain.
+/// The TXT record that proves control of a domain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TxtRecord {
-    /// Without a dot at its end.
+    /// The record's name, without a trailing dot.
     name: String,
     text: String,
 }
 
-// === impl Dns01, TxtRecord ===
-
 impl Dns01 {
-    /// `allowed`: the commands that this node may run.
-    pub(super) fn new(allowed: Vec<PathBuf>) -> Self {
-        Self { allowed, presented: Mutex::default() }
+    pub(super) fn new(allowed_commands: Vec<PathBuf>) -> Self {
+        Self { allowed_commands, presented: Mutex::default() }
     }
 
-    /// Returns once the CA can be expected to see them. An error says why one is not there, and what to do.
+    /// Publishes the records and waits for DNS propagation. An error includes advice for the operator.
     pub(super) async fn present(&self, solver: &DnsSolver, records: &[TxtRecord]) -> Result<(), String> {
         let mut presented = self.presented.lock().await;
         if *presented != records {
@@ -53,14 +52,14 @@ impl Dns01 {
         Ok(())
     }
 
-    /// A record that stays does no harm: that is logged, and no error.
+    /// Removes the records. A failure is only logged, because a leftover record is harmless.
     pub(super) async fn clean_up(&self, solver: &DnsSolver, records: &[TxtRecord]) {
         for record in records {
             if let Err(reason) = self.change(&solver.provider, record, false).await {
                 return tracing::warn!(
                     record = record.name,
                     reason,
-                    "a challenge's record may be left in DNS"
+                    "cannot remove the TXT record of a dns-01 challenge"
                 );
             }
         }
@@ -70,7 +69,7 @@ impl Dns01 {
         let TxtRecord { name, text } = record;
         match provider {
             DnsProvider::Server(server) => update::change(server, name, text, adds).await,
-            DnsProvider::Command(program) if self.allowed.contains(program) => {
+            DnsProvider::Command(program) if self.allowed_commands.contains(program) => {
                 command::run(program, [if adds { "present" } else { "cleanup" }, &format!("{name}."), text])
                     .await
             }
@@ -83,7 +82,7 @@ impl Dns01 {
 }
 
 impl TxtRecord {
-    /// `domain` may be a wildcard.
+    /// Builds the challenge record for `domain`, which may be a wildcard.
     pub(super) fn new(domain: &str, key_authorization: &str) -> Self {
         Self {
             name: format!("_acme-challenge.{}", domain.strip_prefix("*.").unwrap_or(domain)),

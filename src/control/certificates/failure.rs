@@ -1,7 +1,7 @@
-//! Why an attempt failed, what an operator can do about it, and when the next one is made.
+//! Classifies failed certificate attempts, adds advice for the operator, and schedules the retry.
 //!
-//! Invariants: what a CA says is text of bounded length without control characters; attempts that a CA counts stay within
-//! the five an hour that Let's Encrypt allows.
+//! Text from a CA is truncated and stripped of control characters. The backoff keeps refused orders within
+//! Let's Encrypt's limit of five per hour.
 
 use std::fmt::Display;
 
@@ -13,18 +13,19 @@ use crate::{
     control::secrets::SecretError,
 };
 
-/// Seconds after the first, the second… attempt in a row that a CA counts.
-const AFTER_REFUSAL: [i64; 8] = [5, 30, 180, 900, 3600, 7200, 14_400, 21_600];
-/// After others the wait doubles from a second up to this.
-const AFTER_OTHERS_MAX: i64 = 600;
-/// For a rate limit whose end the CA does not tell.
-const LIMITED_FOR: i64 = 3600;
-/// Attempts after which an order is left to a CA that does not respond, if there is a second one.
+/// Backoff in seconds after each consecutive failure that counts against the CA's rate limits.
+const REFUSAL_BACKOFF: [i64; 8] = [5, 30, 180, 900, 3600, 7200, 14_400, 21_600];
+/// Maximum backoff in seconds after failures that the CA does not count. This backoff doubles from one
+/// second.
+const TRANSIENT_BACKOFF_MAX: i64 = 600;
+/// Seconds to wait after a rate limit error without `Retry-After`.
+const RATE_LIMIT_WAIT_DEFAULT: i64 = 3600;
+/// Number of failed attempts after which an order is abandoned in favour of the fallback CA.
 const STALLED_MAX: u32 = 3;
-/// Characters of what a CA says.
-const WORDS_MAX: usize = 600;
+/// Maximum number of characters quoted from a CA's error.
+const DETAIL_CHARS_MAX: usize = 600;
 
-/// Why an attempt failed.
+/// The cause of a failed attempt to obtain a certificate.
 #[derive(Debug)]
 pub(super) struct OrderFailure {
     pub(super) kind: FailureKind,
@@ -33,40 +34,41 @@ pub(super) struct OrderFailure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
-    /// No usable response: the order may go on.
+    /// The CA gave no usable response. The order can be resumed.
     Interrupted,
-    /// A node, or DNS, does not have the answer to a challenge: no other order would do better.
-    NoAnswer,
-    /// The request may be sent again at once.
+    /// The challenge response could not be published on a node or in DNS. A new order would fail in the same
+    /// way.
+    ChallengeNotPublished,
+    /// The CA rejected the nonce. The request can be retried immediately.
     BadNonce,
     RateLimited,
-    /// The CA has forgotten the account, and so its orders.
+    /// The CA no longer recognizes the account, so its orders are lost too.
     NoAccount,
-    /// The order is over.
+    /// The order has failed permanently.
     Refused,
-    /// The record cannot be written: whoever leads goes on from what it has.
+    /// The certificate record could not be written. The current leader continues from the stored record.
     NotSaved,
 }
 
-/// Seconds to wait after `count` attempts in a row that a CA counts.
-pub(super) fn pause_after(count: u32) -> i64 {
-    AFTER_REFUSAL[(count.saturating_sub(1) as usize).min(AFTER_REFUSAL.len() - 1)]
+/// Returns the backoff in seconds after `count` consecutive refused orders.
+pub(super) fn refusal_backoff(count: u32) -> i64 {
+    REFUSAL_BACKOFF[(count.saturating_sub(1) as usize).min(REFUSAL_BACKOFF.len() - 1)]
 }
-
-// === impl OrderFailure ===
 
 impl OrderFailure {
     pub(super) fn new(kind: FailureKind, reason: impl Display) -> Self {
         let reason = reason.to_string();
-        let reason = reason.chars().take(2 * WORDS_MAX).map(|c| if c.is_control() { ' ' } else { c });
+        let reason = reason.chars().take(2 * DETAIL_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c });
         Self { kind, reason: reason.collect() }
     }
 
     pub(super) fn unreachable(reason: impl Display) -> Self {
         let remedy = match reason.to_string() {
-            said if said.contains("UnknownIssuer") => "set `ca_file` to the CA of its own certificate",
-            said if said.starts_with("cannot read") => "correct `ca_file`, which every node needs",
-            said if said.contains("invalid peer certificate") => "check `ca_file` and this machine's clock",
+            message if message.contains("UnknownIssuer") => "set `ca_file` to the CA of its own certificate",
+            message if message.starts_with("cannot read") => "correct `ca_file`, which every node needs",
+            message if message.contains("invalid peer certificate") => {
+                "check `ca_file` and this machine's clock"
+            }
             _ => "check `directory`, and that the leader can reach it",
         };
         Self::new(FailureKind::Interrupted, format!("the CA cannot be used: {reason}; {remedy}"))
@@ -76,10 +78,10 @@ impl OrderFailure {
         Self::new(FailureKind::Refused, reason)
     }
 
-    /// The CA could not check `domain`.
-    pub(super) fn of_challenge(problem: &Problem, challenge: Challenge, domain: &str) -> Self {
+    /// Describes a challenge that the CA could not validate for `domain`.
+    pub(super) fn from_challenge(problem: &Problem, challenge: Challenge, domain: &str) -> Self {
         let port = if challenge == Challenge::Http01 { 80 } else { 443 };
-        let remedy = match type_of(problem) {
+        let remedy = match problem_type(problem) {
             kind if challenge == Challenge::Dns01 && kind != "caa" => {
                 "the CA does not see the record: check that `dns` changes the public zone, or raise `dns.wait`".to_owned()
             }
@@ -92,12 +94,16 @@ impl OrderFailure {
                 "port {port} of {domain} leads to another machine or program: make it lead to this cluster"
             ),
         };
-        Self::refused(format!("{} failed for {domain}: {}; {remedy}", challenge.name(), words(problem)))
+        Self::refused(format!(
+            "{} failed for {domain}: {}; {remedy}",
+            challenge.name(),
+            quote_problem(problem)
+        ))
     }
 
-    /// Notes it in the record, with when to try again. `directory`: the one of `all` that was tried; `retry_after`: seconds, if
-    /// it said so.
-    pub(super) fn note(
+    /// Records this failure and schedules the next attempt. `directory` is the CA that was tried, `all` lists
+    /// the configured CAs, and `retry_after` is the CA's `Retry-After` in seconds.
+    pub(super) fn record_and_reschedule(
         &self,
         record: &mut Record,
         (directory, all): (&Directory, &[Directory]),
@@ -106,19 +112,21 @@ impl OrderFailure {
     ) {
         record.failures = record.failures.saturating_add(1);
         record.error = Some(format!("{directory}: {}", self.reason));
-        let goes_on = match self.kind {
+        let keeps_order = match self.kind {
             FailureKind::Refused | FailureKind::NoAccount => false,
-            FailureKind::NoAnswer => true,
+            FailureKind::ChallengeNotPublished => true,
             _ => all.len() == 1 || record.failures < STALLED_MAX,
         };
-        let is_given_up = record.order.take_if(|_| !goes_on).is_some() && self.kind != FailureKind::NoAccount;
+        let is_given_up =
+            record.order.take_if(|_| !keeps_order).is_some() && self.kind != FailureKind::NoAccount;
         let pause = if self.kind == FailureKind::Refused || is_given_up {
             record.refusals = record.refusals.saturating_add(1);
-            pause_after(record.refusals)
+            refusal_backoff(record.refusals)
         } else {
-            2_i64.saturating_pow(record.failures - 1).min(AFTER_OTHERS_MAX)
+            2_i64.saturating_pow(record.failures - 1).min(TRANSIENT_BACKOFF_MAX)
         };
-        let limited_for = retry_after.or((self.kind == FailureKind::RateLimited).then_some(LIMITED_FOR));
+        let limited_for =
+            retry_after.or((self.kind == FailureKind::RateLimited).then_some(RATE_LIMIT_WAIT_DEFAULT));
         if let Some(seconds) = limited_for.filter(|_| self.kind != FailureKind::Refused) {
             record.limited.insert(directory.to_string(), now + seconds.clamp(0, WAIT_MAX));
         }
@@ -128,7 +136,7 @@ impl OrderFailure {
             Some(_) => free_at(directory),
             None => all.iter().map(free_at).min().unwrap_or(0),
         };
-        // Certificates that failed together are not tried together again.
+        // Add jitter, so that certificates that failed together are not retried together.
         record.next_step = free_at.max(now + pause + rand::random_range(0..=pause / 10));
     }
 }
@@ -140,7 +148,7 @@ impl From<Error> for OrderFailure {
             Error::Json(_) => return Self::unreachable("its response is not one of ACME"),
             other => return Self::unreachable(other),
         };
-        let (kind, remedy) = match type_of(&problem) {
+        let (kind, remedy) = match problem_type(&problem) {
             "badNonce" => (FailureKind::BadNonce, ""),
             "rateLimited" => (FailureKind::RateLimited, "; it is tried again when the CA allows it"),
             "accountDoesNotExist" => (FailureKind::NoAccount, "; a new account is made"),
@@ -153,7 +161,7 @@ impl From<Error> for OrderFailure {
             _ if problem.status.is_some_and(|status| status >= 500) => (FailureKind::Interrupted, ""),
             _ => (FailureKind::Refused, ""),
         };
-        Self::new(kind, format!("{}{remedy}", words(&problem)))
+        Self::new(kind, format!("{}{remedy}", quote_problem(&problem)))
     }
 }
 
@@ -169,43 +177,48 @@ impl From<rcgen::Error> for OrderFailure {
     }
 }
 
-/// Whether it says why a domain could not be checked, and not what was wrong with a request.
-pub(super) fn is_of_check(problem: &Problem) -> bool {
+/// Returns whether the problem reports a failed domain validation rather than a bad request.
+pub(super) fn is_validation_error(problem: &Problem) -> bool {
     matches!(
-        type_of(problem),
+        problem_type(problem),
         "connection" | "dns" | "tls" | "caa" | "incorrectResponse" | "unauthorized" | "rejectedIdentifier"
     )
 }
 
-/// Without `urn:ietf:params:acme:error:`.
-fn type_of(problem: &Problem) -> &str {
+/// Returns the problem type without the prefix `urn:ietf:params:acme:error:`.
+fn problem_type(problem: &Problem) -> &str {
     problem.r#type.as_deref().and_then(|urn| urn.rsplit(':').next()).unwrap_or_default()
 }
 
-fn words(problem: &Problem) -> String {
+fn quote_problem(problem: &Problem) -> String {
     let details =
         problem.detail.iter().chain(problem.subproblems.iter().filter_map(|sub| sub.detail.as_ref()));
     let details = details.map(String::as_str).collect::<Vec<_>>().join("; ");
-    format!("the CA says \"{details:.WORDS_MAX$}\" ({:.40})", type_of(problem))
+    format!("the CA says \"{details:.DETAIL_CHARS_MAX$}\" ({:.40})", problem_type(problem))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// When attempts are made that all fail so, from 0 on.
+    /// Simulates 100 attempts that all fail with `kind`, and returns their times, starting at 0.
     fn attempts(kind: FailureKind, retry_after: Option<i64>, all: &[Directory]) -> Vec<i64> {
         let mut record = Record::default();
         let attempt = |_| {
             let now = record.next_step;
-            OrderFailure::new(kind, "no").note(&mut record, (&all[0], all), retry_after, now);
+            OrderFailure::new(kind, "no").record_and_reschedule(
+                &mut record,
+                (&all[0], all),
+                retry_after,
+                now,
+            );
             now
         };
         (0..100).map(attempt).collect()
     }
 
     #[test]
-    fn refused_orders_stay_within_five_an_hour_and_never_end() {
+    fn refused_orders_are_retried_forever_at_most_five_times_per_hour() {
         let at = attempts(FailureKind::Refused, None, &[Directory::Internal]);
         assert!(at.windows(6).all(|six| six[5] - six[0] > 3600), "{at:?}");
         assert!(at.windows(2).all(|two| two[1] - two[0] < 7 * 3600), "{at:?}");
@@ -222,13 +235,13 @@ mod tests {
     fn a_rate_limit_is_waited_out_unless_there_is_another_ca() {
         let both = [Directory::Url("a".into()), Directory::Url("b".into())];
         assert_eq!(attempts(FailureKind::RateLimited, Some(5000), &both[..1])[1], 5000);
-        assert_eq!(attempts(FailureKind::RateLimited, None, &both[..1])[1], LIMITED_FOR);
+        assert_eq!(attempts(FailureKind::RateLimited, None, &both[..1])[1], RATE_LIMIT_WAIT_DEFAULT);
         assert_eq!(attempts(FailureKind::RateLimited, Some(i64::MAX), &both[..1])[1], WAIT_MAX);
         assert_eq!(attempts(FailureKind::RateLimited, Some(5000), &both)[1], 1);
     }
 
     #[test]
-    fn what_a_ca_says_is_one_line_of_bounded_length() {
+    fn ca_errors_are_reduced_to_one_bounded_line() {
         let detail = Some(format!("a\n\u{1b}[2J{}", "é".repeat(100_000)));
         let failure = OrderFailure::from(Error::Api(Problem {
             r#type: None,

@@ -1,11 +1,12 @@
-//! Certificates that another program has ordered, taken over so that a switch to gogate orders none.
+//! Stores certificates that another program has ordered, so that migrating to gogate needs no new orders.
 //!
-//! Invariants: they wait, sealed, by their domains, because no document may name them yet; one takes the place of a first
-//! order, never of a valid certificate; they take a bounded share of the secrets, for [`KEPT_DAYS`] at most.
+//! Imports are encrypted and indexed by domain, because the document may not mention them yet. An import
+//! never replaces a valid certificate. Imports are limited in number, and are kept for at most
+//! [`RETENTION_DAYS`].
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{REQUESTS, Stored};
+use super::record::{RENEWAL_REQUEST_PREFIX, StoredRecord};
 use crate::{
     clock::wall_clock_s,
     config::{certificates::Certified, sha256_hex},
@@ -13,45 +14,47 @@ use crate::{
     proxy::RoutingTable,
 };
 
-/// Before `DOMAIN/UNTIL/FINGERPRINT`, which is empty, and says that the certificate is for that domain.
-const IMPORTED: &str = "imported/";
+/// Prefix of the empty secrets `DOMAIN/UNTIL/FINGERPRINT`, which index imported certificates by domain.
+const INDEX_PREFIX: &str = "imported/";
 
-/// Before `UNTIL/FINGERPRINT`: the certificate itself. No domain is empty.
-const CONTENTS: &str = "imported//";
+/// Prefix of the secrets `UNTIL/FINGERPRINT`, which hold the certificates. It cannot clash with the index,
+/// because no domain is empty.
+const CONTENT_PREFIX: &str = "imported//";
 
-const KEPT_DAYS: i64 = 90;
+const RETENTION_DAYS: i64 = 90;
 const DAY: i64 = 24 * 3600;
 
-/// Certificates, and names of both kinds.
+/// Maximum number of imported certificates. `NAMES_MAX` limits certificates and index entries together.
 const CONTENTS_MAX: usize = 1000;
 const NAMES_MAX: usize = 5000;
 
-/// Of the chain and the key together: a record has room for an order beside them.
+/// Maximum size of chain and key together, which leaves space for an order in the certificate's record.
 const BYTES_MAX: usize = 16 << 10;
 
-/// What CAs put into one certificate.
+/// Maximum number of domains in one certificate, which is also the limit of common CAs.
 const DOMAINS_MAX: usize = 100;
 
 /// A certificate and its key, both in PEM.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Imported {
+pub(super) struct ImportedCertificate {
     pub(super) chain: String,
     pub(super) key: String,
 }
 
-/// Why a certificate was not taken over.
+/// The reason why a certificate could not be imported.
 #[derive(Debug)]
 pub enum ImportError {
-    /// What is wrong with it.
+    /// The certificate was rejected for the given reason.
     Unusable(String),
-    /// It may not have been stored.
+    /// A write to the cluster failed or has an unknown outcome.
     Store(SecretError),
 }
 
-/// Keeps a certificate for whichever document needs it, and has it used at once where `table` waits for one.
+/// Stores a certificate for later use, and activates it for each managed certificate in `table` that it fits
+/// and that has no valid certificate.
 ///
 /// # Errors
-/// Why not; the same call again is safe.
+/// Fails if the certificate is unusable or cannot be stored. The call is safe to repeat.
 pub async fn import(
     secrets: &Secrets,
     table: &RoutingTable,
@@ -69,81 +72,88 @@ pub async fn import(
     } else if !(1..=DOMAINS_MAX).contains(&domains.len()) {
         return unusable("the certificate is for no domain, or for more than 100");
     }
-    let until = certified.not_after().min((wall_clock_s() / DAY + KEPT_DAYS) * DAY);
-    let end = format!("{until}/{:.16}", sha256_hex(&chain));
-    let content = format!("{CONTENTS}{end}");
-    let is_full = secrets.names(CONTENTS).len() >= CONTENTS_MAX || secrets.names(IMPORTED).len() >= NAMES_MAX;
+    let retained_until = certified.not_after().min((wall_clock_s() / DAY + RETENTION_DAYS) * DAY);
+    let end = format!("{retained_until}/{:.16}", sha256_hex(&chain));
+    let content = format!("{CONTENT_PREFIX}{end}");
+    let is_full =
+        secrets.names(CONTENT_PREFIX).len() >= CONTENTS_MAX || secrets.names(INDEX_PREFIX).len() >= NAMES_MAX;
     if is_full && secrets.revision(&content).is_none() {
         return unusable(
             "the cluster keeps 1000 imported certificates with 4000 domains, for 90 days: let it order this one",
         );
     }
-    let bytes = serde_json::to_vec(&Imported { chain, key }).expect("its keys are text");
+    let bytes = serde_json::to_vec(&ImportedCertificate { chain, key })
+        .expect("JSON serialization cannot fail with string keys");
     secrets.put(&content, &bytes, None).await.map_err(ImportError::Store)?;
     for domain in domains {
-        let name = format!("{IMPORTED}{}/{end}", domain.to_ascii_lowercase());
+        let name = format!("{INDEX_PREFIX}{}/{end}", domain.to_ascii_lowercase());
         secrets.put(&name, b"", None).await.map_err(ImportError::Store)?;
     }
-    for (name, replaced) in waiting(secrets, table, &certified) {
-        // A wish to renew ends the wait after failed orders.
+    for (name, replaced) in replaceable(secrets, table, &certified) {
+        // A renewal request cancels the backoff from earlier failed orders.
         secrets
-            .put(&format!("{REQUESTS}{name}"), replaced.as_bytes(), None)
+            .put(&format!("{RENEWAL_REQUEST_PREFIX}{name}"), replaced.as_bytes(), None)
             .await
             .map_err(ImportError::Store)?;
     }
     Ok(certified)
 }
 
-/// The names in `table` that lack a certificate and could have this one, each with the fingerprint of what it has instead.
-fn waiting(secrets: &Secrets, table: &RoutingTable, certified: &Certified) -> Vec<(String, String)> {
-    let mut waiting = Vec::new();
+/// Lists the managed certificates that are missing or invalid and that `certified` could replace, by name and
+/// current fingerprint.
+fn replaceable(secrets: &Secrets, table: &RoutingTable, certified: &Certified) -> Vec<(String, String)> {
+    let mut replaceable = Vec::new();
     for (name, managed) in table.routing.certificates.managed() {
         let domains = &managed.acme.domains;
-        if serves(certified, domains)
-            && let Some(Stored { record, .. }) = Stored::read(secrets, name)
-            && !record.issued.as_ref().is_some_and(|issued| pair_serves(&issued.chain, &issued.key, domains))
+        if is_valid_for(certified, domains)
+            && let Some(StoredRecord { record, .. }) = StoredRecord::read(secrets, name)
+            && !record
+                .issued
+                .as_ref()
+                .is_some_and(|issued| pem_is_valid_for(&issued.chain, &issued.key, domains))
         {
-            waiting.push((name.to_owned(), record.issued_fingerprint()));
+            replaceable.push((name.to_owned(), record.issued_fingerprint()));
         }
     }
-    waiting
+    replaceable
 }
 
-/// The one for all of `domains` that lasts longest.
-pub(super) fn find(secrets: &Secrets, domains: &[String]) -> Option<Imported> {
+/// Finds the imported certificate that covers all `domains` and is retained longest.
+pub(super) fn find(secrets: &Secrets, domains: &[String]) -> Option<ImportedCertificate> {
     let first = domains.first()?;
     let wildcard = first.split_once('.').map(|(_, parent)| format!("*.{parent}"));
     let names = [first]
         .into_iter()
         .chain(&wildcard)
-        .flat_map(|domain| secrets.names(&format!("{IMPORTED}{domain}/")));
+        .flat_map(|domain| secrets.names(&format!("{INDEX_PREFIX}{domain}/")));
     let mut names: Vec<String> = names.map(|(name, _)| name).collect();
-    names.sort_by_key(|name| until(name));
+    names.sort_by_key(|name| retained_until(name));
     let read = |name: &String| {
-        let (_, bytes) = secrets.get(&format!("{CONTENTS}{}/{}", until(name), name.rsplit('/').next()?))?;
-        serde_json::from_slice::<Imported>(&bytes).ok()
+        let (_, bytes) =
+            secrets.get(&format!("{CONTENT_PREFIX}{}/{}", retained_until(name), name.rsplit('/').next()?))?;
+        serde_json::from_slice::<ImportedCertificate>(&bytes).ok()
     };
-    names.iter().rev().filter_map(read).find(|one| pair_serves(&one.chain, &one.key, domains))
+    names.iter().rev().filter_map(read).find(|one| pem_is_valid_for(&one.chain, &one.key, domains))
 }
 
-/// Removes those whose time is over.
+/// Removes imported certificates whose retention period has ended.
 pub(super) async fn sweep(secrets: &Secrets) {
-    for (name, revision) in secrets.names(IMPORTED) {
-        if until(&name) < wall_clock_s() && secrets.remove(&name, Some(revision)).await.is_err() {
+    for (name, revision) in secrets.names(INDEX_PREFIX) {
+        if retained_until(&name) < wall_clock_s() && secrets.remove(&name, Some(revision)).await.is_err() {
             return;
         }
     }
 }
 
-/// Whether it is for all of `domains`, and has not expired.
-pub(super) fn serves(certified: &Certified, domains: &[String]) -> bool {
+/// Returns whether the certificate covers all `domains` and has not expired.
+pub(super) fn is_valid_for(certified: &Certified, domains: &[String]) -> bool {
     certified.not_after() > wall_clock_s() && domains.iter().all(|domain| certified.covers(domain))
 }
 
-fn pair_serves(chain: &str, key: &str, domains: &[String]) -> bool {
-    Certified::new(chain, key).is_ok_and(|certified| serves(&certified, domains))
+fn pem_is_valid_for(chain: &str, key: &str, domains: &[String]) -> bool {
+    Certified::new(chain, key).is_ok_and(|certified| is_valid_for(&certified, domains))
 }
 
-fn until(name: &str) -> i64 {
+fn retained_until(name: &str) -> i64 {
     name.rsplit('/').nth(1).and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
 }

@@ -1,7 +1,8 @@
-//! The leader's duty: start an attempt for each certificate that is due, and forget those that are gone.
+//! Starts an attempt for each certificate that is due, and deletes unused certificates.
 //!
-//! Invariants: attempts run only while this node leads and runs the current document, at most [`ATTEMPTS_MAX`] at a time and
-//! one for a domain; a certificate that no document names is kept until it ends, so that a rollback orders nothing.
+//! Attempts start only while this node is the leader and runs the current document. Their concurrency is
+//! limited, and no two share a domain. A certificate that is removed from the document is kept until it
+//! expires, so that a rollback needs no new order.
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -16,7 +17,7 @@ use super::{
     attempt::Attempt,
     dns01::Dns01,
     imported,
-    record::{RECORDS, REQUESTS, Stored, fingerprint},
+    record::{RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, StoredRecord, fingerprint},
     serving::Certificates,
 };
 use crate::{
@@ -28,18 +29,18 @@ use crate::{
     proxy::{Proxy, RoutingTable},
 };
 
-/// Others that are due wait for their turn.
+/// Maximum number of concurrent attempts.
 const ATTEMPTS_MAX: usize = 16;
-/// Between two looks at who leads and what is due, if nothing changes.
-const LOOK: Duration = Duration::from_secs(1);
-/// Between two looks at what is gone.
-const SWEEP: Duration = Duration::from_secs(60);
-/// How long a leader may lack the key of the secrets before another node is to lead, and until it asks for that again.
+/// Interval for checking the leadership and which certificates are due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for deleting unused certificates.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a leader may lack the key that decrypts secrets before it transfers the leadership.
 const KEY_WAIT: Duration = Duration::from_secs(20);
 const HANDOVER_PAUSE: Duration = Duration::from_secs(600);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Idle on every node but the leader.
+/// The scheduler for certificate orders. It runs on every node, but is idle except on the leader.
 pub struct Leader {
     certificates: Certificates,
     cluster: Cluster,
@@ -47,17 +48,15 @@ pub struct Leader {
     accounts: Arc<Accounts>,
     dns_commands: Vec<PathBuf>,
     tasks: JoinSet<()>,
-    /// By certificate.
+    /// The running attempts, by certificate name.
     running: HashMap<String, (Acme, AbortHandle)>,
     swept_at: Instant,
-    /// Set while this node cannot read the secrets.
+    /// The time at which to transfer the leadership. Set only while this node cannot decrypt secrets.
     hands_over_at: Option<Instant>,
 }
 
-// === impl Leader ===
-
 impl Leader {
-    /// `dns_commands`: the programs that this node may run for dns-01.
+    /// Creates the scheduler. `dns_commands` lists the programs that this node may run for dns-01.
     #[must_use]
     pub fn new(
         certificates: Certificates,
@@ -79,19 +78,20 @@ impl Leader {
         }
     }
 
-    /// Ends by being dropped, and its attempts with it.
+    /// Runs the scheduler forever. Dropping the future cancels the running attempts.
     pub async fn run(mut self) {
-        let mut shown = self.certificates.shown();
-        let mut look = tokio::time::interval(LOOK);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut refreshes = self.certificates.refreshes();
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ = look.tick() => {}
-                Ok(()) = shown.changed() => {}
+                _ = poll.tick() => {}
+                Ok(()) = refreshes.changed() => {}
                 Some(ended) = self.tasks.join_next() => {
                     if ended.is_err_and(|error| error.is_panic()) {
-                        // It would be started again at once.
-                        tokio::time::sleep(SWEEP).await;
+                        // Pause after a panic, because the same attempt would otherwise restart in a tight
+                        // loop.
+                        tokio::time::sleep(SWEEP_INTERVAL).await;
                     }
                 }
             }
@@ -99,11 +99,11 @@ impl Leader {
             let current =
                 self.cluster.read(|state| state.documents().current().map(|current| current.version));
             let leads = self.cluster.leads() && self.certificates.secrets().problem().is_none();
-            self.stop_others(leads.then_some(&*table));
-            self.hand_over_without_key(&table).await;
+            self.cancel_obsolete_attempts(leads.then_some(&*table));
+            self.transfer_leadership_if_key_missing(&table).await;
             if leads && current == Some(table.version()) {
                 self.start_due(&table);
-                if self.swept_at.elapsed() >= SWEEP {
+                if self.swept_at.elapsed() >= SWEEP_INTERVAL {
                     self.swept_at = Instant::now();
                     self.sweep(&table).await;
                     imported::sweep(self.certificates.secrets()).await;
@@ -112,8 +112,9 @@ impl Leader {
         }
     }
 
-    /// A leader that cannot read the records renews nothing, and the others would not know.
-    async fn hand_over_without_key(&mut self, table: &RoutingTable) {
+    /// Transfers the leadership if this node cannot decrypt the certificate records, because renewals would
+    /// otherwise stop unnoticed.
+    async fn transfer_leadership_if_key_missing(&mut self, table: &RoutingTable) {
         let is_needed = table.routing.certificates.managed().next().is_some();
         if !is_needed || self.certificates.secrets().problem().is_none() {
             self.hands_over_at = None;
@@ -136,22 +137,22 @@ impl Leader {
         let pause = if self.cluster.transfer_leader(Some(to), READ_TIMEOUT).await.is_ok() {
             HANDOVER_PAUSE
         } else {
-            SWEEP
+            SWEEP_INTERVAL
         };
         self.hands_over_at = Some(Instant::now() + pause);
     }
 
-    /// Stops the attempts that are not for a certificate of `table` as it is there.
-    fn stop_others(&mut self, table: Option<&RoutingTable>) {
+    /// Cancels the attempts whose certificate is missing from `table` or has different settings there.
+    fn cancel_obsolete_attempts(&mut self, table: Option<&RoutingTable>) {
         let wanted: HashMap<_, _> =
             table.iter().flat_map(|table| table.routing.certificates.managed()).collect();
         self.running.retain(|name, (acme, task)| {
-            let goes_on =
+            let is_wanted =
                 !task.is_finished() && wanted.get(name.as_str()).is_some_and(|now| now.acme == *acme);
-            if !goes_on {
+            if !is_wanted {
                 task.abort();
             }
-            goes_on
+            is_wanted
         });
     }
 
@@ -163,10 +164,10 @@ impl Leader {
             }
             let acme = &managed.acme;
             let is_due = self.certificates.record(name).is_due(&fingerprint(acme), wall_clock_s());
-            if !is_due && secrets.revision(&format!("{REQUESTS}{name}")).is_none() {
+            if !is_due && secrets.revision(&format!("{RENEWAL_REQUEST_PREFIX}{name}")).is_none() {
                 continue;
             }
-            // A domain has one answer at a time.
+            // Attempts must not share a domain, because only one challenge response per domain can be served.
             let overlaps =
                 |(other, _): &(Acme, _)| other.domains.iter().any(|domain| acme.domains.contains(domain));
             if self.running.values().any(overlaps) {
@@ -185,19 +186,21 @@ impl Leader {
         }
     }
 
-    /// Removes what no document names, once it is of no use to one that names it again.
+    /// Deletes the renewal requests and expired records of certificates that are no longer in the document.
     async fn sweep(&self, table: &RoutingTable) {
         let secrets = self.certificates.secrets();
         let wanted: HashMap<_, _> = table.routing.certificates.managed().collect();
-        for (secret, revision) in secrets.names(RECORDS).into_iter().chain(secrets.names(REQUESTS)) {
+        for (secret, revision) in
+            secrets.names(RECORD_PREFIX).into_iter().chain(secrets.names(RENEWAL_REQUEST_PREFIX))
+        {
             let name = secret.split_once('/').map_or("", |(_, name)| name);
             if wanted.contains_key(name) {
                 continue;
             }
-            let Some(Stored { record, .. }) = Stored::read(secrets, name) else { continue };
+            let Some(StoredRecord { record, .. }) = StoredRecord::read(secrets, name) else { continue };
             let issued = record.issued.and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
             let kept_until = issued.map_or(record.next_step, |issued| issued.not_after());
-            let is_over = secret.starts_with(REQUESTS) || kept_until < wall_clock_s();
+            let is_over = secret.starts_with(RENEWAL_REQUEST_PREFIX) || kept_until < wall_clock_s();
             if is_over && secrets.remove(&secret, Some(revision)).await.is_err() {
                 return;
             }
@@ -206,9 +209,10 @@ impl Leader {
 }
 
 async fn run(attempt: Attempt, cluster: Cluster) {
-    // A new leader may not have applied yet what the one before it wrote.
+    // A new leader may not yet have applied its predecessor's writes.
     let is_current = cluster.linearizable(READ_TIMEOUT).await.is_ok();
-    let stored = is_current.then(|| Stored::read(attempt.certificates.secrets(), &attempt.name)).flatten();
+    let stored =
+        is_current.then(|| StoredRecord::read(attempt.certificates.secrets(), &attempt.name)).flatten();
     if let Some(stored) = stored {
         let revision = stored.revision;
         match attempt.run(stored).await {
@@ -221,17 +225,19 @@ async fn run(attempt: Attempt, cluster: Cluster) {
                 );
             }
         }
-        let secret = format!("{RECORDS}{}", attempt.name);
+        let secret = format!("{RECORD_PREFIX}{}", attempt.name);
         if attempt.certificates.secrets().revision(&secret).unwrap_or(0) != revision {
-            // The cluster takes writes: the leader before this one has written last.
-            return tokio::time::sleep(LOOK).await;
+            // The record has changed, probably by a late write of the previous leader. Writes work, so retry
+            // soon.
+            return tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    // The record does not say when to try again, and the CA may have been asked.
-    tokio::time::sleep(if is_current { SWEEP } else { LOOK }).await;
+    // No backoff was recorded, although the CA may have been contacted, so wait here.
+    tokio::time::sleep(if is_current { SWEEP_INTERVAL } else { POLL_INTERVAL }).await;
 }
 
-/// The one that is set; else those that some listener can answer, by the ports that CAs use first.
+/// Returns the configured challenge type, or else the types that the listeners can answer, preferring ports
+/// 80 and 443.
 fn challenges<'a>(acme: &Acme, listeners: impl Iterator<Item = &'a Listener>) -> Vec<Challenge> {
     if let Some(challenge) = acme.challenge {
         return vec![challenge];

@@ -1,17 +1,21 @@
-//! Certificates that the cluster orders and renews by itself (ACME, RFC 8555).
+//! Orders and renews certificates automatically (ACME, RFC 8555).
 //!
-//! The life of one:
-//! 1. A document names it. Every node shows a self-signed one; applying the document waits for no CA.
-//! 2. [`leader`] finds its [`record`] due, and starts an [`attempt`], which takes one that was [`imported`] if it can.
-//! 3. [`order`] asks the CA, as the [`account`] and by the [`client`], and writes the order's address, the key and the
-//!    answers to the challenges into the record, each before the step that needs it. Or [`internal`] issues it.
-//! 4. [`serving`] on every node hands what the record has to the proxy. The CA is told once all live nodes have the answers,
-//!    or [`dns01`] has put them into DNS.
-//! 5. The certificate goes into the record, and so to every node; or the [`failure`] does, with when to try again.
-//! 6. [`renewal`] says when it is replaced.
+//! A certificate goes through these steps:
+//! 1. The document declares it. Nodes serve a self-signed placeholder, so applying the document does not wait
+//!    for a CA.
+//! 2. [`leader`] finds that its `record` is due and starts an `attempt`, which prefers an `imported`
+//!    certificate.
+//! 3. `order` contacts the CA. It saves the key, the order's URL and the challenge responses in the record,
+//!    each before the step that needs it. Alternatively, the `internal` CA issues the certificate.
+//! 4. On every node, `serving` passes the record to the proxy. The CA is asked to validate once all live
+//!    nodes have the challenge responses, or `dns01` has published them.
+//! 5. The certificate is saved in the record and so reaches every node. A `failure` is saved with its retry
+//!    time.
+//! 6. `renewal` determines when the certificate is replaced.
 //!
-//! Invariants: all that another leader needs to go on is in the record, which is sealed and written by compare-and-swap, so
-//! that a deposed leader changes nothing; a certificate is replaced only by one that was checked.
+//! The encrypted record holds everything that another leader needs to continue. It is written by
+//! compare-and-swap, so that a deposed leader cannot overwrite newer state. A certificate is replaced only by
+//! a validated one.
 
 mod account;
 mod attempt;

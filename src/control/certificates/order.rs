@@ -1,7 +1,8 @@
-//! One order with an ACME server, from wherever its record says that it stands to the chain (RFC 8555, section 7.4).
+//! Drives an ACME order from its recorded state to the certificate chain (RFC 8555, section 7.4).
 //!
-//! Invariants: each step is chosen by what the CA says of the order, so that any leader can take it up; the order's address
-//! and key are in the record before the next step, and the answers on all live nodes before the CA is told.
+//! Each step depends on the status that the CA reports, so that any leader can resume the order. The order's
+//! URL and key are saved before the next step, and challenge responses are published before the CA is asked
+//! to validate them.
 
 use std::time::Duration;
 
@@ -15,36 +16,37 @@ use tokio::time::sleep;
 use super::{
     client::Client,
     dns01::Dns01,
-    failure::{FailureKind, OrderFailure, is_of_check},
-    record::{Answer, Order, Stored},
+    failure::{FailureKind, OrderFailure, is_validation_error},
+    record::{ChallengeAnswer, Order, StoredRecord},
     serving::Certificates,
 };
 use crate::config::document::{Acme, Challenge, DnsSolver};
 
-/// Between two looks at an order, at first and at most.
+/// The initial interval for polling an order. It grows up to `POLL_MAX`.
 const POLL_MIN: Duration = Duration::from_millis(200);
 const POLL_MAX: Duration = Duration::from_secs(10);
-/// How long live nodes may take to have the answers.
+/// Timeout for the challenge responses to reach all live nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An order that is being worked on.
-pub(super) struct Ordering<'a> {
+/// The context for completing one ACME order.
+pub(super) struct OrderContext<'a> {
     pub(super) certificates: &'a Certificates,
     pub(super) dns01: &'a Dns01,
     pub(super) name: &'a str,
     pub(super) acme: &'a Acme,
     pub(super) client: &'a Client,
     pub(super) account: &'a Account,
-    /// Those that may be used, the preferred one first.
+    /// The permitted challenge types, in order of preference.
     pub(super) challenges: &'a [Challenge],
-    /// The certificate that the new one replaces, if the CA wants to know.
+    /// The certificate being replaced, if the CA supports renewal information (ARI).
     pub(super) replaces: Option<CertificateIdentifier<'static>>,
-    /// The current certificate is about to end: a node that cannot answer is not waited for any more.
+    /// Whether the current certificate expires soon. If so, validation proceeds even if a node lacks the
+    /// challenge response.
     pub(super) is_urgent: bool,
-    pub(super) stored: &'a mut Stored,
+    pub(super) stored: &'a mut StoredRecord,
 }
 
-fn type_of(challenge: Challenge) -> ChallengeType {
+fn challenge_type(challenge: Challenge) -> ChallengeType {
     match challenge {
         Challenge::Http01 => ChallengeType::Http01,
         Challenge::TlsAlpn01 => ChallengeType::TlsAlpn01,
@@ -52,22 +54,20 @@ fn type_of(challenge: Challenge) -> ChallengeType {
     }
 }
 
-// === impl Ordering ===
-
-impl Ordering<'_> {
-    /// The chain and its key, in PEM. The caller bounds the time.
+impl OrderContext<'_> {
+    /// Completes the order, and returns the chain and key in PEM. The caller must apply a timeout.
     pub(super) async fn finish(mut self) -> Result<(String, String), OrderFailure> {
         let (url, key) = match &self.stored.record.order {
             Some(order) if !order.url.is_empty() => (order.url.clone(), order.key.clone()),
-            Some(_) | None => self.place().await?,
+            Some(_) | None => self.place_order().await?,
         };
         let mut order = self.account.order(url).await?;
-        let (mut pause, mut is_told, mut is_finalized) = (POLL_MIN, false, false);
+        let (mut pause, mut is_validating, mut is_finalized) = (POLL_MIN, false, false);
         loop {
             match order.state().status {
-                OrderStatus::Pending if !is_told => {
+                OrderStatus::Pending if !is_validating => {
                     self.validate(&mut order).await?;
-                    is_told = true;
+                    is_validating = true;
                 }
                 OrderStatus::Ready if !is_finalized => {
                     let mut params = CertificateParams::new(self.acme.domains.clone())?;
@@ -77,8 +77,9 @@ impl Ordering<'_> {
                     (pause, is_finalized) = (POLL_MIN, true);
                 }
                 OrderStatus::Pending | OrderStatus::Ready | OrderStatus::Processing => {
-                    let asked = self.client.retry_after().and_then(|seconds| u64::try_from(seconds).ok());
-                    sleep(asked.map_or(pause, |seconds| pause.max(Duration::from_secs(seconds)))).await;
+                    let retry_after =
+                        self.client.retry_after().and_then(|seconds| u64::try_from(seconds).ok());
+                    sleep(retry_after.map_or(pause, |seconds| pause.max(Duration::from_secs(seconds)))).await;
                     pause = (pause * 3 / 2).min(POLL_MAX);
                     order.refresh().await?;
                 }
@@ -89,17 +90,17 @@ impl Ordering<'_> {
                         key,
                     ));
                 }
-                OrderStatus::Invalid => return Err(self.why_invalid(order.url()).await),
+                OrderStatus::Invalid => return Err(self.fetch_failure_reason(order.url()).await),
             }
         }
     }
 
-    /// Returns the new order's address and key.
-    async fn place(&mut self) -> Result<(String, String), OrderFailure> {
+    /// Places a new order, and returns its URL and private key.
+    async fn place_order(&mut self) -> Result<(String, String), OrderFailure> {
         let key = KeyPair::generate()?.serialize_pem();
         let domains = self.acme.domains.clone();
         let identifiers: Vec<Identifier> = domains.iter().cloned().map(Identifier::Dns).collect();
-        // First, so that the CA gets no order that the cluster has no room for.
+        // Save the record first, so that no order is placed that the cluster has no space to store.
         let directory = self.client.url.clone();
         let mut record =
             Order { directory, url: String::new(), domains, key: key.clone(), answers: Vec::new() };
@@ -112,8 +113,8 @@ impl Ordering<'_> {
             let new = replaces.into_iter().fold(new, NewOrder::replaces);
             match self.account.new_order(&new).await {
                 Ok(order) => break order,
-                // The CA may know it as another account's, or as replaced by an order that came to nothing; or it leaves
-                // the field out of its response.
+                // Retry without `replaces`. The CA may attribute the old certificate to another account,
+                // regard it as replaced by a failed order, or omit the field from its response.
                 Err(Error::Other(error)) if is_renewal && error.to_string().starts_with("replaces") => {}
                 Err(error) => match OrderFailure::from(error) {
                     failure if is_renewal && failure.kind == FailureKind::Refused => {}
@@ -129,7 +130,8 @@ impl Ordering<'_> {
         Ok((url, key))
     }
 
-    /// Has all live nodes or DNS answer the challenges, then tells the CA of those that it does not check yet.
+    /// Publishes the challenge responses on all live nodes or in DNS, then asks the CA to validate the
+    /// pending challenges.
     async fn validate(&mut self, order: &mut instant_acme::Order) -> Result<(), OrderFailure> {
         let answers = self.answers(order).await?;
         match &self.acme.dns {
@@ -142,22 +144,23 @@ impl Ordering<'_> {
             if authorization.status != AuthorizationStatus::Pending {
                 continue;
             }
-            let chosen = self.choose(&authorization.challenges)?;
-            let challenge = authorization.challenge(type_of(chosen));
+            let chosen = self.select_challenge(&authorization.challenges)?;
+            let challenge = authorization.challenge(challenge_type(chosen));
             if let Some(mut challenge) = challenge.filter(|one| one.status == ChallengeStatus::Pending) {
-                let told = challenge.set_ready().await;
-                // Some CAs check before they respond, and leave the order pending when that fails.
-                if let Err(Error::Api(problem)) = &told
-                    && is_of_check(problem)
+                let result = challenge.set_ready().await;
+                // Some CAs validate before they respond, and leave the order pending if validation fails.
+                if let Err(Error::Api(problem)) = &result
+                    && is_validation_error(problem)
                 {
-                    return Err(OrderFailure::of_challenge(
+                    return Err(OrderFailure::from_challenge(
                         problem,
                         chosen,
                         &challenge.identifier().to_string(),
                     ));
                 }
-                match told.map_err(OrderFailure::from) {
-                    // The leader before may have told it just now: the order will say.
+                match result.map_err(OrderFailure::from) {
+                    // Ignore a refusal, because the previous leader may have just triggered this challenge.
+                    // The order's status shows the result.
                     Err(failure) if failure.kind != FailureKind::Refused => return Err(failure),
                     Ok(()) | Err(_) => {}
                 }
@@ -166,7 +169,7 @@ impl Ordering<'_> {
         Ok(())
     }
 
-    async fn answer_on_nodes(&mut self, answers: Vec<Answer>) -> Result<(), OrderFailure> {
+    async fn answer_on_nodes(&mut self, answers: Vec<ChallengeAnswer>) -> Result<(), OrderFailure> {
         if let Some(order) = self.stored.record.order.as_mut().filter(|order| order.answers != answers) {
             order.answers = answers;
             self.stored.save().await?;
@@ -177,16 +180,17 @@ impl Ordering<'_> {
                 "the CA was not asked to check, because {} cannot answer its challenge: see `gogate cluster status`",
                 behind.join(", ")
             );
-            return Err(OrderFailure::new(FailureKind::NoAnswer, reason));
+            return Err(OrderFailure::new(FailureKind::ChallengeNotPublished, reason));
         }
         Ok(())
     }
 
-    /// The record has each answer before DNS has it and until the order ends, so that whoever leads then takes it out again.
+    /// Publishes challenge responses in DNS. They are saved first and kept until the order ends, so that any
+    /// leader can clean them up.
     async fn answer_in_dns(
         &mut self,
         solver: &DnsSolver,
-        mut answers: Vec<Answer>,
+        mut answers: Vec<ChallengeAnswer>,
     ) -> Result<(), OrderFailure> {
         let Some(order) = &mut self.stored.record.order else { return Ok(()) };
         answers.retain(|answer| !order.answers.contains(answer));
@@ -199,11 +203,11 @@ impl Ordering<'_> {
             self.stored.save().await?;
         }
         let presented = self.dns01.present(solver, &records).await;
-        presented.map_err(|reason| OrderFailure::new(FailureKind::NoAnswer, reason))
+        presented.map_err(|reason| OrderFailure::new(FailureKind::ChallengeNotPublished, reason))
     }
 
-    /// For each domain that is not proven yet.
-    async fn answers(&self, order: &mut instant_acme::Order) -> Result<Vec<Answer>, OrderFailure> {
+    /// Computes a challenge response for each domain whose authorization is pending.
+    async fn answers(&self, order: &mut instant_acme::Order) -> Result<Vec<ChallengeAnswer>, OrderFailure> {
         if order.state().authorizations.len() > self.acme.domains.len() {
             return Err(OrderFailure::refused("the CA wants more domains proven than were ordered"));
         }
@@ -215,8 +219,8 @@ impl Ordering<'_> {
                 continue;
             }
             let domain = authorization.identifier().to_string();
-            let chosen = self.choose(&authorization.challenges)?;
-            let Some(challenge) = authorization.challenge(type_of(chosen)) else { continue };
+            let chosen = self.select_challenge(&authorization.challenges)?;
+            let Some(challenge) = authorization.challenge(challenge_type(chosen)) else { continue };
             let is_token = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
             let is_token =
                 (1..=128).contains(&challenge.token.len()) && challenge.token.bytes().all(is_token);
@@ -227,14 +231,21 @@ impl Ordering<'_> {
             }
             let key_authorization = challenge.key_authorization().as_str().to_owned();
             let token = challenge.token.clone();
-            answers.push(Answer { challenge: chosen.name().to_owned(), domain, token, key_authorization });
+            answers.push(ChallengeAnswer {
+                challenge: chosen.name().to_owned(),
+                domain,
+                token,
+                key_authorization,
+            });
         }
         Ok(answers)
     }
 
-    /// The one that the CA checks already, or else the first that it offers.
-    fn choose(&self, offered: &[instant_acme::Challenge]) -> Result<Challenge, OrderFailure> {
-        let offer = |challenge: &Challenge| offered.iter().find(|one| one.r#type == type_of(*challenge));
+    /// Selects the challenge that the CA is already validating, or else our most preferred type that it
+    /// offers.
+    fn select_challenge(&self, offered: &[instant_acme::Challenge]) -> Result<Challenge, OrderFailure> {
+        let offer =
+            |challenge: &Challenge| offered.iter().find(|one| one.r#type == challenge_type(*challenge));
         let usable = self.challenges.iter().filter_map(|challenge| Some((*challenge, offer(challenge)?)));
         let first = usable.min_by_key(|(_, offer)| offer.status == ChallengeStatus::Pending);
         first.map(|(challenge, _)| challenge).ok_or_else(|| {
@@ -246,8 +257,9 @@ impl Ordering<'_> {
         })
     }
 
-    /// From the order as it is now: the library keeps the authorizations that it has read.
-    async fn why_invalid(&self, url: &str) -> OrderFailure {
+    /// Finds out why an order is invalid. The order is fetched again, because `instant_acme` caches
+    /// authorizations.
+    async fn fetch_failure_reason(&self, url: &str) -> OrderFailure {
         let unexplained =
             || OrderFailure::refused("the CA has ended the order without a reason: it may have expired");
         let mut order = match self.account.order(url.to_owned()).await.map_err(OrderFailure::from) {
@@ -258,9 +270,10 @@ impl Ordering<'_> {
         let mut authorizations = order.authorizations();
         while let Some(Ok(authorization)) = authorizations.next().await {
             for offered in &authorization.challenges {
-                let own = self.challenges.iter().find(|challenge| offered.r#type == type_of(**challenge));
+                let own =
+                    self.challenges.iter().find(|challenge| offered.r#type == challenge_type(**challenge));
                 if let (Some(challenge), Some(problem)) = (own, &offered.error) {
-                    return OrderFailure::of_challenge(
+                    return OrderFailure::from_challenge(
                         problem,
                         *challenge,
                         &authorization.identifier().to_string(),
@@ -268,7 +281,7 @@ impl Ordering<'_> {
                 }
             }
         }
-        let said = order.state().error.clone().map(|problem| OrderFailure::from(Error::Api(problem)));
-        said.map_or_else(unexplained, |failure| OrderFailure::refused(failure.reason))
+        let reported = order.state().error.clone().map(|problem| OrderFailure::from(Error::Api(problem)));
+        reported.map_or_else(unexplained, |failure| OrderFailure::refused(failure.reason))
     }
 }

@@ -1,7 +1,8 @@
-//! What the cluster keeps of one certificate: the current one, the order under way, and how the last attempts went.
+//! The replicated record of a managed certificate: the issued certificate, the pending order and recent
+//! failures.
 //!
-//! Invariants: it is one secret, so that a certificate and its key, or a certificate and the end of its order, change
-//! together; an operator's wish to renew is a secret beside it, so that it cannot get in the way of an order.
+//! The record is a single secret, so that certificate, key and order change atomically. An operator's renewal
+//! request is a separate secret, so that it cannot conflict with the writes of an order.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,92 +17,93 @@ use crate::{
     control::secrets::{SecretError, Secrets},
 };
 
-/// Before the name of a certificate: its record.
-pub(super) const RECORDS: &str = "certificates/";
-/// Before the name of a certificate: the fingerprint of one that an operator wants replaced.
-pub(super) const REQUESTS: &str = "renewals/";
+/// Prefix of the secrets that hold certificate records. The certificate's name follows.
+pub(super) const RECORD_PREFIX: &str = "certificates/";
+/// Prefix of the secrets that hold renewal requests. Each contains the fingerprint of the certificate to
+/// replace.
+pub(super) const RENEWAL_REQUEST_PREFIX: &str = "renewals/";
 
-/// The longest wait, in seconds. A time that is further away was written by a wrong clock.
+/// Maximum wait between attempts, in seconds. A stored time far beyond it must come from a wrong clock.
 pub(super) const WAIT_MAX: i64 = 24 * 3600;
 
-/// Tries of a write whose outcome is unknown, and the pause between them.
+/// Maximum number of tries to write a record.
 const SAVE_TRIES: usize = 5;
 const SAVE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Times are in seconds since 1970.
+/// The stored state of a managed certificate. Times are Unix seconds.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
-    pub(super) issued: Option<Issued>,
+    pub(super) issued: Option<IssuedCertificate>,
     pub(super) order: Option<Order>,
-    /// The fingerprint of the settings that the rest is about.
+    /// The fingerprint of the ACME settings that this record was written for.
     pub(super) settings: String,
-    /// An operator wants `issued` replaced.
+    /// Whether an operator has requested a renewal.
     pub(super) is_requested: bool,
-    /// Attempts in a row that failed.
+    /// The number of consecutive failed attempts.
     pub(super) failures: u32,
-    /// Those of them that a CA counts against its limits.
+    /// The number of consecutive failures that count against the CA's rate limits.
     pub(super) refusals: u32,
-    /// Why the last one failed, and what to do.
+    /// The error of the latest attempt, with advice for the operator.
     pub(super) error: Option<String>,
-    /// By CA: until when it wants to be left alone.
+    /// The time at which each CA's rate limit ends, by directory URL.
     pub(super) limited: BTreeMap<String, i64>,
-    /// When the leader looks at it again.
+    /// The time at which the leader next processes this record.
     pub(super) next_step: i64,
-    /// When `issued` is to be replaced, as of the last look.
+    /// The planned renewal time, as of the latest check.
     pub(super) renew_at: Option<i64>,
 }
 
 /// A certificate with its key, both in PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Issued {
+pub(super) struct IssuedCertificate {
     pub(super) chain: String,
     pub(super) key: String,
-    /// The CA; none: it was not ordered by this cluster.
+    /// The directory of the issuing CA, or `None` for an imported certificate.
     pub(super) directory: Option<String>,
-    /// Those that were ordered: a CA may add others.
+    /// The domains that were ordered. The CA may have added others to the certificate.
     #[serde(default)]
     pub(super) domains: Vec<String>,
-    /// When the cluster got it.
+    /// The Unix time at which the cluster obtained the certificate.
     pub(super) at: i64,
-    /// The record's last revision without it.
+    /// The last revision of the record before this certificate was stored.
     pub(super) after_revision: u64,
-    /// How many in a row before it were due as soon as they were issued.
+    /// The number of consecutive earlier certificates that were due for renewal soon after issuance.
     pub(super) short_lived: u32,
 }
 
-/// An order with a CA.
+/// A pending ACME order.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) directory: String,
-    /// Empty: it is about to be placed.
+    /// The order's URL, which is empty until the order has been placed.
     pub(super) url: String,
     pub(super) domains: Vec<String>,
-    /// Of the certificate to come, in PEM.
+    /// The private key of the ordered certificate, in PEM.
     pub(super) key: String,
-    pub(super) answers: Vec<Answer>,
+    pub(super) answers: Vec<ChallengeAnswer>,
 }
 
-/// What proves that a domain is ours.
+/// The response to an ACME challenge, which proves control of a domain.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Answer {
-    /// Its name, such as `http-01`.
+pub(super) struct ChallengeAnswer {
+    /// The challenge type, such as `http-01`.
     pub(super) challenge: String,
     pub(super) domain: String,
     pub(super) token: String,
     pub(super) key_authorization: String,
 }
 
-/// A record as it was read, to be changed and written back.
-pub(super) struct Stored {
+/// A certificate record with the revision at which it was read, for compare-and-swap writes.
+pub(super) struct StoredRecord {
     secrets: Secrets,
     name: String,
-    /// 0: there is none yet.
+    /// The secret's revision, or 0 if the record has never been saved.
     pub(super) revision: u64,
     pub(super) record: Record,
 }
 
-/// Changes with whatever may make a failed attempt succeed.
+/// Hashes all ACME settings, including keys, so that any change triggers a new attempt.
 pub(super) fn fingerprint(acme: &Acme) -> String {
     let dns_key = acme.dns.as_ref().and_then(|dns| match &dns.provider {
         DnsProvider::Server(server) => Some(server.key()),
@@ -110,41 +112,37 @@ pub(super) fn fingerprint(acme: &Acme) -> String {
     sha256_hex(format!("{acme:?} {dns_key:?} {:?}", acme.account.as_ref().map(ExternalAccount::key)))
 }
 
-// === impl Record ===
-
 impl Record {
-    /// Whether the leader has something to do for it. `settings`: their fingerprint.
+    /// Returns whether the leader must process this record now. `settings` is the fingerprint of the current
+    /// settings.
     pub(super) fn is_due(&self, settings: &str, now: i64) -> bool {
         self.settings != settings || !(now + 1..=now + 2 * WAIT_MAX).contains(&self.next_step)
     }
 
-    /// Tells one certificate from the next; empty: there is none.
+    /// Returns the hash of the issued chain, or an empty string if there is no certificate.
     pub(super) fn issued_fingerprint(&self) -> String {
         self.issued.as_ref().map(|issued| sha256_hex(&issued.chain)).unwrap_or_default()
     }
 
-    pub(super) fn forget_failures(&mut self) {
+    pub(super) fn reset_failures(&mut self) {
         (self.failures, self.refusals, self.error) = (0, 0, None);
         self.limited.clear();
     }
 }
 
-// === impl Order ===
-
 impl Order {
-    /// Its answers that belong into DNS.
+    /// Returns the TXT records for this order's dns-01 challenges.
     pub(super) fn txt_records(&self) -> Vec<TxtRecord> {
         let answers = self.answers.iter().filter(|answer| answer.challenge == Challenge::Dns01.name());
         answers.map(|answer| TxtRecord::new(&answer.domain, &answer.key_authorization)).collect()
     }
 }
 
-// === impl Stored ===
-
-impl Stored {
-    /// From this node's memory. None: there is one, which this node cannot read.
+impl StoredRecord {
+    /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted
+    /// or parsed.
     pub(super) fn read(secrets: &Secrets, certificate: &str) -> Option<Self> {
-        let name = format!("{RECORDS}{certificate}");
+        let name = format!("{RECORD_PREFIX}{certificate}");
         let (revision, record) = match secrets.get(&name) {
             Some((revision, bytes)) => (revision, serde_json::from_slice(&bytes).ok()?),
             None if secrets.revision(&name).is_some() => return None,
@@ -153,14 +151,15 @@ impl Stored {
         Some(Self { secrets: secrets.clone(), name, revision, record })
     }
 
-    /// Writes it, unless somebody else has since it was read.
+    /// Writes the record. Fails with a conflict if another writer has changed it since it was read.
     pub(super) async fn save(&mut self) -> Result<(), SecretError> {
-        let bytes = serde_json::to_vec(&self.record).expect("its keys are text");
+        let bytes =
+            serde_json::to_vec(&self.record).expect("JSON serialization cannot fail with string keys");
         let mut tries = 0;
         loop {
             tries += 1;
             let put = self.secrets.put(&self.name, &bytes, Some(self.revision)).await;
-            // An earlier try may have been written after all.
+            // An earlier try with an unknown outcome may have succeeded.
             let is_there = || self.secrets.get(&self.name).filter(|(_, stored)| *stored == bytes);
             match put.or_else(|error| is_there().map(|(revision, _)| revision).ok_or(error)) {
                 Ok(revision) => {
@@ -180,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_due_at_its_time_with_other_settings_and_if_a_wrong_clock_wrote_it() {
+    fn a_record_is_due_on_schedule_after_a_settings_change_or_with_an_implausible_time() {
         let record = |next_step| Record { settings: "a".into(), next_step, ..Record::default() };
         assert!(!record(1001).is_due("a", 1000));
         assert!(!record(1000 + WAIT_MAX).is_due("a", 1000));

@@ -1,8 +1,8 @@
-//! Every node's part: what the records have becomes what the proxy shows and answers, and what operators are told.
+//! Installs the recorded certificates and challenge responses in this node's proxy, and reports their status.
 //!
-//! Invariants: a table has its certificates before it is in force, and the disk knows of a certificate before it is shown, so
-//! that no restart shows a self-signed or an older one; a record that cannot be read changes nothing. Neighbours: `publish`
-//! shows each new table, `admin::certificates` asks.
+//! A routing table receives its certificates before it becomes active. A certificate is persisted before it
+//! is served, so that a restart never falls back to an older or self-signed one. An unreadable record is
+//! ignored.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     internal,
-    record::{RECORDS, REQUESTS, Record, Stored},
+    record::{RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, Record, StoredRecord},
 };
 use crate::{
     config::{
@@ -25,12 +25,12 @@ use crate::{
     telemetry::metrics,
 };
 
-/// How long a node may take to say anything before it counts as dead.
+/// A node that does not respond within this time is considered down, and is not waited for.
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Between two questions to nodes that are behind.
-const ASK_PAUSE: Duration = Duration::from_millis(50);
+/// Interval for polling nodes that do not have the latest record yet.
+const NODE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The certificates that the cluster orders, as this node knows them. Cheap to clone.
+/// This node's view of the certificates that the cluster manages. Cheap to clone.
 #[derive(Clone)]
 pub struct Certificates(Arc<Inner>);
 
@@ -38,59 +38,57 @@ struct Inner {
     secrets: Secrets,
     cluster: Cluster,
     proxy: Arc<Proxy>,
-    /// Those of the table that was shown last.
-    known: Mutex<BTreeMap<String, Known>>,
-    /// By certificate: this node's attempts that failed, and that succeeded.
+    /// The records of the most recently updated routing table, by certificate name.
+    cached: Mutex<BTreeMap<String, CachedRecord>>,
+    /// The numbers of failed and of successful attempts on this node, by certificate name.
     counts: Mutex<BTreeMap<String, [u64; 2]>>,
-    /// One table is shown at a time; it is held across awaits, the others are not.
-    showing: tokio::sync::Mutex<()>,
-    shown: watch::Sender<()>,
+    /// Serializes updates of routing tables. This is the only lock here that is held across an await.
+    update_lock: tokio::sync::Mutex<()>,
+    refreshes: watch::Sender<()>,
 }
 
 #[derive(Clone, Default)]
-struct Known {
+struct CachedRecord {
     revision: u64,
     record: Arc<Record>,
     certified: Option<Arc<Certified>>,
 }
 
-/// Where the ordering of a certificate stands. Times are in seconds since 1970.
+/// The status of a managed certificate. Times are Unix seconds.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// The CA that issued the current one, if the cluster ordered it.
+    /// The CA that issued the current certificate, unless the certificate was imported.
     pub issuer: Option<String>,
-    /// Whether the current one is for all domains, and of a CA that the document names.
+    /// Whether the current certificate covers all domains, and was imported or issued by a configured CA.
     pub is_issued: bool,
-    /// A node that shows the record at this revision shows the current one.
+    /// A node serves the current certificate if it has at least this revision of the record.
     pub issued_revision: u64,
-    /// Whether the last attempt failed, or none can be made to replace the current one.
+    /// Whether the latest attempt failed, or renewal is impossible because secrets cannot be decrypted.
     pub is_failing: bool,
-    /// Why, or why there has been none yet; and what to do.
+    /// The reason why an attempt failed or cannot start, with advice for the operator.
     pub error: Option<String>,
-    /// When the CA is next asked for a certificate.
+    /// The time of the next order.
     pub next_attempt: Option<i64>,
 }
 
-/// How an operator's wish to renew ended.
+/// The outcome of a renewal that an operator requested.
 #[derive(Debug)]
 pub enum Renewing {
-    /// There is a new certificate, at this revision.
+    /// A new certificate is stored at this revision.
     Done(u64),
-    /// The attempt failed, and more will be made.
+    /// The attempt failed with this error, and will be retried.
     Failed(String),
 }
 
-// === impl Certificates ===
-
 impl Certificates {
-    /// Knows none yet.
+    /// Creates an empty view, which [`Self::refresh`] fills.
     #[must_use]
     pub fn new(secrets: Secrets, cluster: Cluster, proxy: Arc<Proxy>) -> Self {
-        let (known, counts, showing, shown) = Default::default();
-        Self(Arc::new(Inner { secrets, cluster, proxy, known, counts, showing, shown }))
+        let (cached, counts, update_lock, refreshes) = Default::default();
+        Self(Arc::new(Inner { secrets, cluster, proxy, cached, counts, update_lock, refreshes }))
     }
 
-    /// Shows every change of a record; ends by being dropped.
+    /// Refreshes the proxy's certificates whenever a secret changes. Runs until the future is dropped.
     pub async fn run(self) {
         let mut changes = self.0.secrets.changes();
         loop {
@@ -101,76 +99,81 @@ impl Certificates {
         }
     }
 
-    /// Gives the table in force what the records have.
+    /// Installs the recorded certificates in the active routing table.
     pub async fn refresh(&self) {
-        let _turn = self.0.showing.lock().await;
-        self.fill(&self.0.proxy.table()).await;
-        self.0.shown.send_replace(());
+        let _guard = self.0.update_lock.lock().await;
+        self.install_certificates(&self.0.proxy.table()).await;
+        self.0.refreshes.send_replace(());
     }
 
-    /// The same for a table that is about to be in force; [`Self::refresh`] is to follow once it is.
+    /// Installs the recorded certificates in a table that is about to be activated. Call [`Self::refresh`]
+    /// after the activation.
     pub async fn prepare(&self, table: &RoutingTable) {
-        let _turn = self.0.showing.lock().await;
-        self.fill(table).await;
+        let _guard = self.0.update_lock.lock().await;
+        self.install_certificates(table).await;
     }
 
-    async fn fill(&self, table: &RoutingTable) {
+    async fn install_certificates(&self, table: &RoutingTable) {
         let certificates = &table.routing.certificates;
-        let before = self.0.known.lock().clone();
+        let before = self.0.cached.lock().clone();
         let read = |name: &str| (name.to_owned(), self.read(name, before.get(name)));
-        let known: BTreeMap<String, Known> = certificates.managed().map(|(name, _)| read(name)).collect();
+        let cached: BTreeMap<String, CachedRecord> =
+            certificates.managed().map(|(name, _)| read(name)).collect();
         let revisions =
-            |all: &BTreeMap<String, Known>| all.values().map(|one| one.revision).collect::<Vec<_>>();
-        if revisions(&known) != revisions(&before) {
+            |all: &BTreeMap<String, CachedRecord>| all.values().map(|one| one.revision).collect::<Vec<_>>();
+        if revisions(&cached) != revisions(&before) {
             self.0.cluster.keep_applied().await;
         }
-        certificates.answers.store(Arc::new(answers(known.values().map(|one| &*one.record))));
+        certificates.answers.store(Arc::new(answers(cached.values().map(|one| &*one.record))));
         for (name, managed) in certificates.managed() {
-            // A file may have changed meanwhile, and with it which of them are needed.
-            let Known { certified, revision, .. } = known.get(name).cloned().unwrap_or_default();
+            // The set of managed certificates may have changed during the await, because it depends on
+            // certificate files.
+            let CachedRecord { certified, revision, .. } = cached.get(name).cloned().unwrap_or_default();
             managed.show(certified, revision);
         }
-        self.0.counts.lock().retain(|name, _| known.contains_key(name));
-        *self.0.known.lock() = known;
+        self.0.counts.lock().retain(|name, _| cached.contains_key(name));
+        *self.0.cached.lock() = cached;
     }
 
-    fn read(&self, name: &str, before: Option<&Known>) -> Known {
+    fn read(&self, name: &str, before: Option<&CachedRecord>) -> CachedRecord {
         let before = before.cloned().unwrap_or_default();
-        if self.0.secrets.revision(&format!("{RECORDS}{name}")).unwrap_or(0) == before.revision {
+        if self.0.secrets.revision(&format!("{RECORD_PREFIX}{name}")).unwrap_or(0) == before.revision {
             return before;
         }
-        let Some(Stored { revision, record, .. }) = Stored::read(&self.0.secrets, name) else {
+        let Some(StoredRecord { revision, record, .. }) = StoredRecord::read(&self.0.secrets, name) else {
             return before;
         };
         let certified = match &record.issued {
             Some(issued) if record.issued != before.record.issued => {
                 Certified::new(&issued.chain, &issued.key).ok().map(Arc::new).or(before.certified)
             }
-            // Without one after a restore, what is shown is better than a self-signed one.
+            // If a restore has removed the certificate from the record, keep serving it rather than a
+            // self-signed one.
             _ => before.certified,
         };
-        Known { revision, record: Arc::new(record), certified }
+        CachedRecord { revision, record: Arc::new(record), certified }
     }
 
     pub(super) fn secrets(&self) -> &Secrets {
         &self.0.secrets
     }
 
-    /// Tells when the table in force was given something.
-    pub(super) fn shown(&self) -> watch::Receiver<()> {
-        self.0.shown.subscribe()
+    /// Subscribes to refreshes of the active table's certificates.
+    pub(super) fn refreshes(&self) -> watch::Receiver<()> {
+        self.0.refreshes.subscribe()
     }
 
-    /// An empty one, if the certificate is yet to be read.
+    /// Returns the cached record of a certificate, or an empty record if it has not been read yet.
     pub(super) fn record(&self, name: &str) -> Arc<Record> {
-        self.0.known.lock().get(name).map(|known| Arc::clone(&known.record)).unwrap_or_default()
+        self.0.cached.lock().get(name).map(|cached| Arc::clone(&cached.record)).unwrap_or_default()
     }
 
     pub(super) fn count(&self, name: &str, is_issued: bool) {
         self.0.counts.lock().entry(name.to_owned()).or_default()[usize::from(is_issued)] += 1;
     }
 
-    /// Waits until every live node shows the certificate's record at `revision`; returns those that do not after `timeout`.
+    /// Waits until every live node serves the record at `revision`. Returns the names of the nodes that still
+    /// lag after `timeout`.
     pub async fn nodes_behind(&self, name: &str, revision: u64, timeout: Duration) -> Vec<String> {
         let (deadline, names) = (Instant::now() + timeout, [name.to_owned()]);
         loop {
@@ -181,22 +184,22 @@ impl Certificates {
             if behind.is_empty() || Instant::now() >= deadline {
                 return behind;
             }
-            tokio::time::sleep(ASK_PAUSE).await;
+            tokio::time::sleep(NODE_POLL_INTERVAL).await;
         }
     }
 
-    /// Why this node cannot read the record of a certificate that the cluster orders.
+    /// Returns the reason why this node cannot decrypt the record of a managed certificate, if any.
     #[must_use]
     pub fn problem(&self, name: &str) -> Option<String> {
-        let is_ordered = self.0.known.lock().contains_key(name);
+        let is_ordered = self.0.cached.lock().contains_key(name);
         self.0.secrets.problem().filter(|_| is_ordered)
     }
 
-    /// Where the certificate stands that is ordered so.
+    /// Returns the status of the certificate `name` with respect to the settings `acme`.
     #[must_use]
     pub fn progress(&self, name: &str, acme: &Acme) -> Progress {
-        let before = self.0.known.lock().get(name).cloned();
-        let Known { revision, record, certified } = self.read(name, before.as_ref());
+        let before = self.0.cached.lock().get(name).cloned();
+        let CachedRecord { revision, record, certified } = self.read(name, before.as_ref());
         let issuer = record.issued.as_ref().and_then(|issued| issued.directory.clone());
         let is_issued = certified.is_some_and(|one| acme.domains.iter().all(|domain| one.covers(domain)))
             && issuer
@@ -206,7 +209,8 @@ impl Certificates {
             Some(_) => Some(record.next_step).filter(|at| *at > 0),
             None => record.renew_at.filter(|_| is_issued),
         };
-        // A node lacks the key for a moment after the cluster has made it.
+        // Nodes briefly lack a newly created encryption key, so that alone is not a failure before the first
+        // issuance.
         let problem = self.0.secrets.problem();
         Progress {
             is_failing: record.error.is_some() || (is_issued && problem.is_some()),
@@ -222,18 +226,21 @@ impl Certificates {
         }
     }
 
-    /// Has the leader replace the certificate now, and waits for its attempt. The caller bounds the time.
+    /// Requests an immediate renewal and waits for the leader's attempt. The caller must apply a timeout.
     ///
     /// # Errors
-    /// That the wish was not stored, or may not have been.
+    /// Fails if storing the request failed or has an unknown outcome.
     pub async fn renew(&self, name: &str) -> Result<Renewing, SecretError> {
         let secrets = &self.0.secrets;
         let mut changes = secrets.changes();
-        let read =
-            || Stored::read(secrets, name).map(|stored| (stored.revision, stored.record)).unwrap_or_default();
+        let read = || {
+            StoredRecord::read(secrets, name)
+                .map(|stored| (stored.revision, stored.record))
+                .unwrap_or_default()
+        };
         let (_, before) = read();
         let replaced = before.issued_fingerprint();
-        secrets.put(&format!("{REQUESTS}{name}"), replaced.as_bytes(), None).await?;
+        secrets.put(&format!("{RENEWAL_REQUEST_PREFIX}{name}"), replaced.as_bytes(), None).await?;
         loop {
             let (revision, record) = read();
             if record.issued_fingerprint() != replaced {
@@ -248,29 +255,29 @@ impl Certificates {
         }
     }
 
-    /// The certificate of the cluster's own CA in PEM; none: it has issued nothing yet.
+    /// Returns the internal CA's root certificate in PEM, or `None` if that CA has not been used yet.
     #[must_use]
     pub fn root(&self) -> Option<String> {
         internal::root(&self.0.secrets)
     }
 
-    /// For a scrape.
+    /// Returns the ACME metrics for a Prometheus scrape.
     #[must_use]
     pub fn families(&self) -> Vec<MetricFamily> {
-        let (known, counts) = (self.0.known.lock().clone(), self.0.counts.lock().clone());
-        if known.is_empty() {
+        let (cached, counts) = (self.0.cached.lock().clone(), self.0.counts.lock().clone());
+        if cached.is_empty() {
             return Vec::new();
         }
-        let orders = known.keys().flat_map(|name| {
+        let orders = cached.keys().flat_map(|name| {
             let counts = ["failed", "issued"].into_iter().zip(counts.get(name).copied().unwrap_or_default());
             counts
                 .map(move |(result, count)| (vec![("certificate", name.as_str()), ("result", result)], count))
         });
-        let gauge = |name, help, value: fn(&Known) -> f64| {
+        let gauge = |name, help, value: fn(&CachedRecord) -> f64| {
             metrics::gauge(
                 name,
                 help,
-                known.iter().map(|(name, one)| (vec![("certificate", name.as_str())], value(one))),
+                cached.iter().map(|(name, one)| (vec![("certificate", name.as_str())], value(one))),
             )
         };
         vec![

@@ -1,7 +1,7 @@
-//! Runs an operator's program: without a shell, for a limited time.
+//! Runs the operator's dns-01 program, without a shell and with a timeout.
 //!
-//! Invariants: what it prints goes to this node's log only, because it may contain credentials; if it is given up, the
-//! processes that it started end with it.
+//! The program's stderr goes only to this node's log, because it may contain credentials. On timeout or
+//! cancellation, its whole process group is killed.
 
 use std::{path::Path, process::Stdio, time::Duration};
 
@@ -12,19 +12,19 @@ use tokio::{
     time::timeout,
 };
 
-const TIME_MAX: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Of its standard error, that are logged.
+/// Maximum number of bytes of the program's stderr that are logged.
 const OUTPUT_BYTES_MAX: u64 = 2048;
 
-/// For the rest of its output once it has ended: a process that it left behind may keep the pipe open.
+/// How long to keep reading stderr after the program exits. A background process may hold the pipe open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The leader of a process group.
-struct Running(Child);
+/// A child process whose process group is killed on drop, unless the child has been reaped.
+struct ProcessGroup(Child);
 
 pub(super) async fn run(program: &Path, arguments: [&str; 3]) -> Result<(), String> {
-    run_within(TIME_MAX, program, arguments).await
+    run_within(COMMAND_TIMEOUT, program, arguments).await
 }
 
 async fn run_within(time: Duration, program: &Path, arguments: [&str; 3]) -> Result<(), String> {
@@ -37,8 +37,8 @@ async fn run_within(time: Duration, program: &Path, arguments: [&str; 3]) -> Res
         .stderr(Stdio::piped())
         .process_group(0);
     let mut running =
-        Running(command.spawn().map_err(|error| failed(format!("cannot be started: {error}")))?);
-    let (mut stderr, mut output) = (running.0.stderr.take().expect("it is piped"), Vec::new());
+        ProcessGroup(command.spawn().map_err(|error| failed(format!("cannot be started: {error}")))?);
+    let (mut stderr, mut output) = (running.0.stderr.take().expect("stderr is piped"), Vec::new());
     let ended = {
         let mut read = std::pin::pin!(async {
             let _ = (&mut stderr).take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await;
@@ -66,9 +66,9 @@ async fn run_within(time: Duration, program: &Path, arguments: [&str; 3]) -> Res
     Err(failed(format!("{how}: the leader's log has what it printed")))
 }
 
-impl Drop for Running {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        // It has an id until it was waited for, and so long no other process gets it.
+        // `id` returns `None` once the child has been reaped, so a reused pid is never signalled.
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             let _ = kill_process_group(group, Signal::KILL);
         }
@@ -84,16 +84,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn its_exit_code_counts_however_much_it_prints() {
-        assert_eq!(shell(TIME_MAX, "head -c 1000000 /dev/zero >&2", "").await, Ok(()));
-        let failed = shell(TIME_MAX, "echo $0 >&2; exit 3", "credential").await.unwrap_err();
+    async fn exit_status_decides_the_result_regardless_of_output_size() {
+        assert_eq!(shell(COMMAND_TIMEOUT, "head -c 1000000 /dev/zero >&2", "").await, Ok(()));
+        let failed = shell(COMMAND_TIMEOUT, "echo $0 >&2; exit 3", "credential").await.unwrap_err();
         assert!(failed.contains("exit status: 3") && !failed.contains("credential"), "{failed}");
         let missing = run(Path::new("/no/such/program"), ["present", "a.", "b"]).await.unwrap_err();
         assert!(missing.contains("cannot be started"), "{missing}");
     }
 
     #[tokio::test]
-    async fn one_that_hangs_is_given_up() {
+    async fn a_hanging_command_times_out() {
         let failed = shell(Duration::from_millis(50), "sleep 600", "").await.unwrap_err();
         assert!(failed.contains("did not end"), "{failed}");
     }

@@ -1,7 +1,7 @@
-//! Changes a TXT record at a name server: a dynamic update (RFC 2136), signed with TSIG (RFC 8945), over TCP.
+//! Changes a TXT record by a dynamic DNS update (RFC 2136) over TCP, signed with TSIG (RFC 8945).
 //!
-//! The response's signature is not verified: a forged success only makes the CA's check fail. Messages are written here,
-//! because `simple_dns` has neither TSIG nor its class.
+//! The response's signature is not verified, because a forged success only makes the CA's validation fail.
+//! Messages are encoded by hand, because `simple_dns` supports neither TSIG nor its class.
 
 use std::time::Duration;
 
@@ -15,15 +15,15 @@ use crate::{
     control::dns::over_tcp,
 };
 
-/// For one response.
+/// Timeout for one exchange with the name server.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Names that stand for another one, in a row.
+/// Maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
 
 const TTL_S: u32 = 60;
 
-/// By how much the server's clock may differ, as RFC 8945 recommends.
+/// The permitted clock skew for TSIG signatures, as RFC 8945 recommends.
 const FUDGE_S: u16 = 300;
 
 const OPCODE_UPDATE: u16 = 5 << 11;
@@ -31,18 +31,18 @@ const TYPE_SOA: u16 = 6;
 const TYPE_TXT: u16 = 16;
 const TYPE_TSIG: u16 = 250;
 const CLASS_IN: u16 = 1;
-/// In an update: this record is to be deleted.
+/// The class that marks a record for deletion in an update.
 const CLASS_NONE: u16 = 254;
 const CLASS_ANY: u16 = 255;
 
-/// Adds the record, or deletes it.
+/// Adds the TXT record if `adds` is true, and deletes it otherwise.
 pub(super) async fn change(server: &DnsServer, name: &str, text: &str, adds: bool) -> Result<(), String> {
     let changed = async {
         let (name, zone) = find_zone(server, name).await?;
         let (class, ttl_s) = if adds { (CLASS_IN, TTL_S) } else { (CLASS_NONE, 0) };
         let mut update = message(OPCODE_UPDATE, 1, &zone)?;
         update.extend(record(&name, TYPE_TXT, class, ttl_s, &label(text)?)?);
-        let response = exchange(server, &signed(update, server, wall_clock_ms() / 1000)?).await?;
+        let response = exchange(server, &append_tsig(update, server, wall_clock_ms() / 1000)?).await?;
         match header_buffer::rcode(&response).map_err(|error| error.to_string())? {
             RCODE::NoError => Ok(()),
             code @ (RCODE::NOTAUTH | RCODE::Refused) => Err(format!(
@@ -57,7 +57,7 @@ pub(super) async fn change(server: &DnsServer, name: &str, text: &str, adds: boo
     changed.await.map_err(reason)
 }
 
-/// The name that has the record, which is another one if `name` is an alias, and its zone.
+/// Follows CNAMEs from `name`, and returns the final name and its zone.
 async fn find_zone(server: &DnsServer, name: &str) -> Result<(String, String), String> {
     let mut name = name.to_owned();
     for _ in 0..ALIASES_MAX {
@@ -79,21 +79,21 @@ async fn exchange(server: &DnsServer, message: &[u8]) -> Result<Vec<u8>, String>
     let response = timeout(TIMEOUT, over_tcp(server.address.as_str(), message)).await;
     let response =
         response.map_err(|_| "no response in time".to_owned())?.map_err(|error| error.to_string())?;
-    // The id, and the flag of a response.
+    // Check that the message id matches and that the response flag is set.
     match response.get(..12) {
         Some(header) if header[..2] == message[..2] && header[2] & 0x80 != 0 => Ok(response),
-        _ => Err("its response is not one of DNS".to_owned()),
+        _ => Err("its response is not a valid DNS response".to_owned()),
     }
 }
 
-/// A header, and the question for the SOA record of `name`, which in an update names the zone.
+/// Encodes a DNS header and an SOA question for `name`. In an update, this question identifies the zone.
 fn message(flags: u16, updates: u16, name: &str) -> Result<Vec<u8>, String> {
     let header = numbers(&[rand::random(), flags, 1, 0, updates, 0]);
     Ok([header, labels(name)?, numbers(&[TYPE_SOA, CLASS_IN])].concat())
 }
 
-/// `message`, which has no additional records, with its signature (RFC 8945, section 4.3).
-fn signed(mut message: Vec<u8>, server: &DnsServer, now_s: u64) -> Result<Vec<u8>, String> {
+/// Appends a TSIG signature (RFC 8945, section 4.3) to a message that has no additional records.
+fn append_tsig(mut message: Vec<u8>, server: &DnsServer, now_s: u64) -> Result<Vec<u8>, String> {
     let hash = match server.algorithm {
         TsigAlgorithm::Sha256 => hmac::HMAC_SHA256,
         TsigAlgorithm::Sha384 => hmac::HMAC_SHA384,
@@ -101,7 +101,7 @@ fn signed(mut message: Vec<u8>, server: &DnsServer, now_s: u64) -> Result<Vec<u8
     };
     let algorithm = labels(server.algorithm.name())?;
     let algorithm_and_time = [&algorithm[..], &now_s.to_be_bytes()[2..], &FUDGE_S.to_be_bytes()].concat();
-    // No error, and no other data.
+    // The TSIG fields "Error" and "Other Len" are both zero.
     let end = numbers(&[0, 0]);
     let class_and_ttl = numbers(&[CLASS_ANY, 0, 0]);
     let covered =
@@ -109,7 +109,7 @@ fn signed(mut message: Vec<u8>, server: &DnsServer, now_s: u64) -> Result<Vec<u8
     let mac = hmac::sign(&hmac::Key::new(hash, &server.key()), &covered);
     let data = [&algorithm_and_time[..], &with_length(mac.as_ref()), &message[..2], &end].concat();
     message.extend(record(&server.key_name, TYPE_TSIG, CLASS_ANY, 0, &data)?);
-    // The number of additional records.
+    // Set the number of additional records to 1.
     message[11] = 1;
     Ok(message)
 }
