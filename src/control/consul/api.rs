@@ -1,8 +1,9 @@
-//! Consul's HTTP API, as far as clients need it to register and to discover: the cluster is one agent in one datacenter.
+//! The subset of Consul's HTTP API that clients need for registration and discovery. The cluster appears as
+//! one agent in one datacenter.
 //!
-//! Its calls pass the same router as all others, so that roles, limits, the check of hosts and the audit log hold for them.
-//! What differs is what Consul's clients expect: where the token is, that unknown parameters are ignored, and errors in plain
-//! text.
+//! These calls use the admin API's router, so roles, limits, host checks and the audit log apply. As in
+//! Consul, the token may be in `X-Consul-Token` or the query, unknown parameters are ignored, and errors are
+//! plain text.
 
 mod agent;
 mod catalog;
@@ -25,8 +26,8 @@ use crate::{
     },
 };
 
-/// What follows `/v1/` in the paths of Consul, and in none of gogate's own.
-const AREAS: [&str; 14] = [
+/// The path segments after `/v1/` that belong to Consul's API. gogate's own API uses none of them.
+const CONSUL_PATH_SEGMENTS: [&str; 14] = [
     "acl",
     "agent",
     "catalog",
@@ -43,7 +44,8 @@ const AREAS: [&str; 14] = [
     "txn",
 ];
 
-/// What stands in braces is the rest of the path: clients leave slashes in ids as they are.
+/// The supported Consul calls. A `{parameter}` matches the rest of the path, because clients do not escape
+/// slashes in ids.
 static CALLS: &[Call] = &[
     put("/v1/agent/service/register", Some(Register), |call| Box::pin(agent::register(call))),
     put("/v1/agent/service/deregister/{id}", Some(Register), |call| Box::pin(agent::deregister(call))),
@@ -73,50 +75,52 @@ static CALLS: &[Call] = &[
     get("/v1/status/peers", Some(Read), |call| Box::pin(catalog::peers(call))),
 ];
 
-/// Every other call of Consul's, whatever its method.
-static OTHER: Call = get("/v1/{other}", Some(Read), |_| {
-    let said = "gogate has Consul's calls for services and their health only: for keys, sessions and locks use etcd, or keep \
+/// The fallback for unsupported Consul calls, which responds with 501 to any method.
+static UNSUPPORTED_CALL: Call = get("/v1/{other}", Some(Read), |_| {
+    let message = "gogate has Consul's calls for services and their health only: for keys, sessions and locks use etcd, or keep \
                 Consul; nothing was done";
-    Box::pin(async move { Ok(text(StatusCode::NOT_IMPLEMENTED, said)) })
+    Box::pin(async move { Ok(text(StatusCode::NOT_IMPLEMENTED, message)) })
 });
 
-/// Whether the path is one of Consul's.
+/// Returns whether the path belongs to Consul's API.
 pub(crate) fn has(path: &str) -> bool {
     let area = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
-    area.is_some_and(|area| AREAS.contains(&area))
+    area.is_some_and(|area| CONSUL_PATH_SEGMENTS.contains(&area))
 }
 
-/// The call with this method and this path of Consul's.
+/// Finds the Consul call for a method and path.
 pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiError> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let is_at = |call: &&Call| match call.path.split_once('{') {
         Some((before, _)) => path.starts_with(before),
         None => path == call.path,
     };
-    // The first one is the most specific.
+    // The first matching call is the most specific.
     match CALLS.iter().find(is_at) {
-        None => Ok(&OTHER),
+        None => Ok(&UNSUPPORTED_CALL),
         Some(call) if call.method == method => Ok(call),
         Some(call) => Err(ApiError::Method { allow: call.method.into() }),
     }
 }
 
-/// Moves the token from where Consul's clients have it to `Authorization`, which excuses no page of another origin.
+/// Copies a Consul token from the query or `X-Consul-Token` to `Authorization`. This does not exempt the
+/// request from the cross-origin check.
 pub(crate) fn move_token(head: &mut Parts) {
     let in_query = Parameters::of(head).get("token").map(String::into_bytes);
     let in_header = head.headers.get("x-consul-token").map(|token| token.as_bytes().to_vec());
     let token = in_query.into_iter().chain(in_header).find(|token| !token.trim_ascii().is_empty());
     if let Some(token) = token {
-        // One that cannot be a header is nobody's.
+        // A token that is not a valid header value becomes an empty token, which fails authentication.
         let bearer = HeaderValue::from_bytes(&[&b"Bearer "[..], &token].concat());
         head.headers.insert(header::AUTHORIZATION, bearer.unwrap_or(HeaderValue::from_static("Bearer")));
     }
 }
 
-/// An error as Consul's clients read it: they take 401 for an agent without ACLs.
+/// Renders an error as plain text. 401 becomes 403, because Consul clients take 401 to mean that ACLs are
+/// disabled.
 pub(crate) fn refusal(error: &ApiError) -> Response {
     let mut response = error.response(None);
-    let said = match error {
+    let message = match error {
         ApiError::Unauthenticated { .. } => {
             *response.status_mut() = StatusCode::FORBIDDEN;
             response.headers_mut().remove(header::WWW_AUTHENTICATE);
@@ -128,7 +132,7 @@ pub(crate) fn refusal(error: &ApiError) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response.map(|_| Full::new(said.into()).into())
+    response.map(|_| Full::new(message.into()).into())
 }
 
 #[cfg(test)]
@@ -136,13 +140,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_path_of_gogate_is_one_of_consul() {
+    fn admin_paths_do_not_overlap_consul_paths() {
         let shared = crate::control::admin::calls::CALLS.iter().find(|call| has(call.path));
         assert!(shared.is_none(), "{shared:?}");
     }
 
     #[test]
-    fn nothing_is_changed_by_a_method_that_a_page_can_use_unasked() {
+    fn write_calls_reject_methods_that_need_no_cors_preflight() {
         for call in CALLS.iter().filter(|call| call.role != Some(Read)) {
             for method in [Method::GET, Method::HEAD, Method::POST] {
                 assert!(matches!(find(&method, call.path), Err(ApiError::Method { .. })), "{}", call.path);

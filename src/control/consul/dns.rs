@@ -1,7 +1,9 @@
-//! DNS for `NAME.service.consul`, over UDP and TCP: the instances that are not critical, in a new order each time.
+//! A DNS server for `NAME.service.consul`, over UDP and TCP. It returns the non-critical instances in random
+//! order.
 //!
-//! It answers from what this node knows, also without a quorum, with a TTL of 0. Invariants: it asks no other server, and refuses
-//! names outside `consul`; a response over UDP has at most [`UDP_BYTES_MAX`] bytes; connections are bounded in number and time.
+//! Answers come from the local replica, even without a quorum, and have a TTL of 0. The server does not
+//! recurse, and refuses names outside `consul`. Response sizes, TCP connections and their idle time are
+//! limited.
 
 use std::{
     collections::BTreeSet,
@@ -28,23 +30,23 @@ use tokio::{
 
 use super::{DATACENTER, host_and_port, is_datacenter};
 
-/// Bytes of a datagram that no network has to split (RFC 9715), and of one for a client without EDNS.
+/// Maximum UDP response size with EDNS, which avoids IP fragmentation (RFC 9715).
 const UDP_BYTES_MAX: u16 = 1232;
 const UDP_BYTES_PLAIN: u16 = 512;
 
-/// Instances in one response; of more, others each time.
+/// Maximum number of instances in one response. Larger services return a random sample.
 const INSTANCES_MAX: usize = 500;
 
-/// Connections at one time; one more is closed.
+/// Maximum number of TCP connections. Further connections are closed immediately.
 const CONNECTIONS_MAX: usize = 64;
 
-/// For one query over TCP and its response.
+/// Timeout for receiving a query over TCP and sending the response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After a socket has failed, most often for want of descriptors.
+/// Pause after `accept` fails, usually because file descriptors have run out.
 const FAILURE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Where queries arrive.
+/// The TCP and UDP sockets of the DNS server.
 pub struct Sockets {
     tcp: TcpListener,
     udp: UdpSocket,
@@ -56,26 +58,26 @@ struct Zone {
     cluster_name: Arc<str>,
 }
 
-/// What a name stands for.
+/// A parsed query name.
 #[derive(Debug, PartialEq)]
-enum Meaning {
-    /// `[TAG.]NAME`, which cannot be told apart without the names of the services.
+enum QueryName {
+    /// `[TAG.]NAME`, not yet split, because a service name may itself contain dots.
     Service(String),
-    /// `_NAME._TAG` (RFC 2782); `_tcp` is no tag.
+    /// `_NAME._TAG` (RFC 2782), where `_tcp` means that there is no tag.
     Tagged(String, Option<String>),
-    /// What an SRV record calls an IP address.
+    /// An IP address encoded as `HEX.addr`, as in the targets of SRV records.
     Address(IpAddr),
-    /// It only has names below it.
+    /// A name that has subdomains but no records, such as `service.consul`.
     Parent,
-    Nothing,
-    /// It is not in `consul`.
-    Foreign,
+    Nonexistent,
+    /// A name outside the `consul` zone.
+    OutsideZone,
 }
 
-/// A host, with the port and the weight of its instance.
+/// The host, port and weight of an instance.
 type Target = (String, u16, u16);
 
-/// Answers queries for ever.
+/// Answers DNS queries until the future is dropped.
 pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
     let zone = Zone { cluster, cluster_name: cluster_name.into() };
     let (mut connections, mut query) = (JoinSet::new(), [0; UDP_BYTES_MAX as usize]);
@@ -83,7 +85,7 @@ pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
         tokio::select! {
             received = sockets.udp.recv_from(&mut query) => {
                 if let Ok((length, from)) = received && let Some(response) = zone.respond(&query[..length], true) {
-                    // A datagram may get lost.
+                    // Ignore a send error, because UDP clients retry.
                     let _ = sockets.udp.send_to(&response, from).await;
                 }
                 tokio::task::yield_now().await;
@@ -102,7 +104,7 @@ pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
     }
 }
 
-fn meaning(name: &str, cluster_name: &str) -> Meaning {
+fn parse_query_name(name: &str, cluster_name: &str) -> QueryName {
     let name = name.to_ascii_lowercase();
     let labels: Vec<&str> = name.split('.').collect();
     let labels = match &labels[..] {
@@ -112,25 +114,25 @@ fn meaning(name: &str, cluster_name: &str) -> Meaning {
             &labels[..=rest.len()]
         }
         [rest @ .., "consul"] => rest,
-        _ => return Meaning::Foreign,
+        _ => return QueryName::OutsideZone,
     };
     match labels {
-        [] | ["service" | "addr"] => Meaning::Parent,
-        [datacenter] if is_datacenter(datacenter, cluster_name) => Meaning::Parent,
+        [] | ["service" | "addr"] => QueryName::Parent,
+        [datacenter] if is_datacenter(datacenter, cluster_name) => QueryName::Parent,
         [hex, "addr"] => match (hex.len(), u32::from_str_radix(hex, 16), u128::from_str_radix(hex, 16)) {
-            (8, Ok(bits), _) => Meaning::Address(Ipv4Addr::from_bits(bits).into()),
-            (32, _, Ok(bits)) => Meaning::Address(Ipv6Addr::from_bits(bits).into()),
-            _ => Meaning::Nothing,
+            (8, Ok(bits), _) => QueryName::Address(Ipv4Addr::from_bits(bits).into()),
+            (32, _, Ok(bits)) => QueryName::Address(Ipv6Addr::from_bits(bits).into()),
+            _ => QueryName::Nonexistent,
         },
         [name, tag, "service"] | [name, tag] if name.starts_with('_') && tag.starts_with('_') => {
-            Meaning::Tagged(name[1..].to_owned(), (*tag != "_tcp").then(|| tag[1..].to_owned()))
+            QueryName::Tagged(name[1..].to_owned(), (*tag != "_tcp").then(|| tag[1..].to_owned()))
         }
-        [rest @ .., "service"] => Meaning::Service(rest.join(".")),
-        _ => Meaning::Nothing,
+        [rest @ .., "service"] => QueryName::Service(rest.join(".")),
+        _ => QueryName::Nonexistent,
     }
 }
 
-/// The instances of a service, whose name may have capitals, that have the tag and are not critical.
+/// Returns the non-critical instances of a service that have the tag. Case is ignored.
 fn healthy(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<Arc<Instance>> {
     let name = registry.spelled(name);
     let has_tag =
@@ -154,7 +156,7 @@ fn owned_name(name: &str) -> Name<'static> {
     Name::new_unchecked(name).into_owned()
 }
 
-/// Each answer to a question, and the additional record that goes with it.
+/// Builds the answer records for a question, each with its optional additional record.
 fn answers<'a>(
     name: &Name<'a>,
     kind: QTYPE,
@@ -175,7 +177,8 @@ fn answers<'a>(
     }
     let mut addresses: Vec<IpAddr> = targets.iter().filter_map(|(host, ..)| host.parse().ok()).collect();
     if addresses.is_empty() {
-        // A name has one alias, and then nothing else (RFC 1034, section 3.6.2).
+        // Return a single CNAME, because a name with a CNAME may have no other records (RFC 1034, section
+        // 3.6.2).
         let alias = targets.first().map(|(host, ..)| RData::CNAME(CNAME(owned_name(host))));
         return alias.map(|alias| (record(name, alias), None)).into_iter().collect();
     }
@@ -186,20 +189,18 @@ fn answers<'a>(
     addresses.into_iter().map(|address| (record(name, address_data(address)), None)).collect()
 }
 
-/// Says for how long it holds that there is nothing: not at all (RFC 2308).
+/// Builds the SOA record for negative responses. Its TTL of 0 disables negative caching (RFC 2308).
 fn start_of_authority() -> ResourceRecord<'static> {
     let (mname, rname) = (owned_name("ns.consul"), owned_name("hostmaster.consul"));
     let data = SOA { mname, rname, serial: 1, refresh: 3600, retry: 600, expire: 86_400, minimum: 0 };
     record(&owned_name("consul"), RData::SOA(data))
 }
 
-// === impl Sockets ===
-
 impl Sockets {
-    /// Listens for datagrams where `tcp` listens.
+    /// Binds a UDP socket to the same address as `tcp`.
     ///
     /// # Errors
-    /// When that port is taken.
+    /// Fails if the UDP port is in use.
     pub fn beside(tcp: std::net::TcpListener) -> io::Result<Self> {
         let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
         udp.set_nonblocking(true)?;
@@ -207,10 +208,8 @@ impl Sockets {
     }
 }
 
-// === impl Zone ===
-
 impl Zone {
-    /// Serves a connection until it ends or is silent.
+    /// Serves a TCP connection until it closes or times out.
     async fn serve(self, mut stream: TcpStream) {
         while let Ok(Some(())) = tokio::time::timeout(QUERY_TIMEOUT, self.exchange(&mut stream)).await {}
     }
@@ -224,7 +223,7 @@ impl Zone {
         stream.write_all(&[&length[..], &response].concat()).await.ok()
     }
 
-    /// None: it is no query, and gets no response.
+    /// Builds the response to a DNS packet. Returns `None` if the packet is not a valid query.
     fn respond(&self, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
         let query = Packet::parse(query).ok().filter(|query| !query.has_flags(PacketFlag::RESPONSE))?;
         let mut response = Packet::new_reply(query.id());
@@ -249,8 +248,9 @@ impl Zone {
             response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
             response.name_servers.extend(answers.is_empty().then(start_of_authority));
         }
-        let takes = query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX);
-        let bytes_max = usize::from(if is_udp { takes } else { u16::MAX });
+        let udp_limit =
+            query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX);
+        let bytes_max = usize::from(if is_udp { udp_limit } else { u16::MAX });
         loop {
             response.answers = answers.iter().map(|(answer, _)| answer.clone()).collect();
             response.additional_records = answers.iter().filter_map(|(_, more)| more.clone()).collect();
@@ -265,19 +265,19 @@ impl Zone {
         }
     }
 
-    /// Where a name leads.
+    /// Resolves a query name to its targets, or to an error code.
     fn targets(&self, name: &str) -> Result<Vec<Target>, RCODE> {
         let find =
             |name: &str, tag: Option<&str>| self.cluster.read(|state| healthy(state.registry(), name, tag));
-        let mut instances = match meaning(name, &self.cluster_name) {
-            Meaning::Foreign => return Err(RCODE::Refused),
-            // What it knows gets older for ever: a resolver goes on to its next server.
+        let mut instances = match parse_query_name(name, &self.cluster_name) {
+            QueryName::OutsideZone => return Err(RCODE::Refused),
+            // A removed node's data is no longer updated. SERVFAIL makes the resolver try its next server.
             _ if self.cluster.is_removed() => return Err(RCODE::ServerFailure),
-            Meaning::Nothing => return Err(RCODE::NameError),
-            Meaning::Parent => return Ok(Vec::new()),
-            Meaning::Address(address) => return Ok(vec![(address.to_string(), 0, 0)]),
-            Meaning::Tagged(name, tag) => find(&name, tag.as_deref()),
-            Meaning::Service(whole) => match (find(&whole, None), whole.rsplit_once('.')) {
+            QueryName::Nonexistent => return Err(RCODE::NameError),
+            QueryName::Parent => return Ok(Vec::new()),
+            QueryName::Address(address) => return Ok(vec![(address.to_string(), 0, 0)]),
+            QueryName::Tagged(name, tag) => find(&name, tag.as_deref()),
+            QueryName::Service(whole) => match (find(&whole, None), whole.rsplit_once('.')) {
                 (none, Some((tag, name))) if none.is_empty() => find(name, Some(tag)),
                 (found, _) => found,
             },
@@ -296,24 +296,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_mean_what_they_mean_to_consul() {
-        let service = |name: &str| Meaning::Service(name.to_owned());
+    fn query_names_are_parsed_as_in_consul() {
+        let service = |name: &str| QueryName::Service(name.to_owned());
         for (name, expected) in [
             ("API.Service.Consul", service("api")),
             ("v2.api.service.dc1.consul", service("v2.api")),
             ("api.service.prod.consul", service("api")),
             ("service.service.consul", service("service")),
-            ("api.service.dc2.consul", Meaning::Nothing),
-            ("_api._tcp.service.consul", Meaning::Tagged("api".into(), None)),
-            ("_api._v2.consul", Meaning::Tagged("api".into(), Some("v2".into()))),
-            ("7f000001.addr.dc1.consul", Meaning::Address(Ipv4Addr::LOCALHOST.into())),
-            ("7f01.addr.consul", Meaning::Nothing),
-            ("service.dc1.consul", Meaning::Parent),
-            ("consul", Meaning::Parent),
-            ("api.service.consul.example", Meaning::Foreign),
-            ("", Meaning::Foreign),
+            ("api.service.dc2.consul", QueryName::Nonexistent),
+            ("_api._tcp.service.consul", QueryName::Tagged("api".into(), None)),
+            ("_api._v2.consul", QueryName::Tagged("api".into(), Some("v2".into()))),
+            ("7f000001.addr.dc1.consul", QueryName::Address(Ipv4Addr::LOCALHOST.into())),
+            ("7f01.addr.consul", QueryName::Nonexistent),
+            ("service.dc1.consul", QueryName::Parent),
+            ("consul", QueryName::Parent),
+            ("api.service.consul.example", QueryName::OutsideZone),
+            ("", QueryName::OutsideZone),
         ] {
-            assert_eq!(meaning(name, "prod"), expected, "{name}");
+            assert_eq!(parse_query_name(name, "prod"), expected, "{name}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! One probe of a check: HTTP, TCP or gRPC.
+//! Runs a single HTTP, TCP or gRPC probe of a Consul check.
 //!
-//! Invariants: it connects to its instance's host only, and to no address that requests for the instance may not go to; it
-//! follows no redirect; what it says is a status and never anything that the other end wrote, for whoever registers may read it.
+//! A probe connects only to its instance's host, obeys the same address restrictions as proxied requests, and
+//! follows no redirects. Its output never includes response content, because the client that registered the
+//! check can read the output.
 
 use std::{
     io,
@@ -32,27 +33,28 @@ use crate::{
     tls,
 };
 
-/// How a probe calls itself: services leave requests of this name out of their logs.
-const AGENT: &str = "Consul Health Check";
+/// The `User-Agent` of probes. It matches Consul's, because services filter their logs by it.
+const USER_AGENT: &str = "Consul Health Check";
 
-/// Bytes of a response's head.
+/// Maximum size of a response head.
 const HEAD_MAX: usize = 16 << 10;
 
-/// What probes share.
+/// The resources that all probes share.
 pub(super) struct Prober {
     proxy: Arc<Proxy>,
     dns_servers: Vec<SocketAddr>,
-    /// By whether it verifies, and whether it is for gRPC; none: the system trusts nobody.
+    /// Cached TLS configurations, indexed by `[verifies][is_grpc]`. An entry is `None` if the system has no
+    /// trusted CAs.
     tls: [[OnceLock<Option<Arc<ClientConfig>>>; 2]; 2],
 }
 
-/// A status, and why.
-pub(super) type Verdict = (CheckStatus, String);
+/// The status that a probe found, and the output text that explains it.
+pub(super) type ProbeResult = (CheckStatus, String);
 
 /// Why a probe got no response.
 enum Failure {
-    /// This node has no descriptor left, which says nothing of the instance.
-    Own,
+    /// This node has run out of file descriptors, so the instance's health is unknown.
+    Local,
     Instance(String),
 }
 
@@ -65,38 +67,36 @@ impl From<&str> for Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if Descriptors::are_lacking(&error) {
-            Self::Own
+            Self::Local
         } else {
             Self::Instance(format!("no connection: {}", error.kind()))
         }
     }
 }
 
-// === impl Prober ===
-
 impl Prober {
     pub(super) fn new(proxy: Arc<Proxy>, dns_servers: Vec<SocketAddr>) -> Self {
         Self { proxy, dns_servers, tls: Default::default() }
     }
 
-    /// Asks once. None: this node could not.
-    pub(super) async fn ask(&self, listed: &Listed, probe: &Probe) -> Option<Verdict> {
+    /// Runs one probe. Returns `None` if a problem on this node prevented it.
+    pub(super) async fn run_probe(&self, listed: &Listed, probe: &Probe) -> Option<ProbeResult> {
         let addresses = self.addresses(host_and_port(&listed.instance.address).0).await?;
-        let asked = self.try_ask(listed, addresses, probe);
-        match tokio::time::timeout(Duration::from_millis(probe.timeout_ms), asked).await {
+        let result = self.connect_and_probe(listed, addresses, probe);
+        match tokio::time::timeout(Duration::from_millis(probe.timeout_ms), result).await {
             Ok(Ok(verdict)) => Some(verdict),
-            Ok(Err(Failure::Own)) => None,
+            Ok(Err(Failure::Local)) => None,
             Ok(Err(Failure::Instance(why))) => Some((CheckStatus::Critical, why)),
             Err(_) => Some((CheckStatus::Critical, "no response in time".to_owned())),
         }
     }
 
-    async fn try_ask(
+    async fn connect_and_probe(
         &self,
         listed: &Listed,
         addresses: Vec<IpAddr>,
         probe: &Probe,
-    ) -> Result<Verdict, Failure> {
+    ) -> Result<ProbeResult, Failure> {
         let (host, _) = host_and_port(&listed.instance.address);
         let authority = if host.contains(':') {
             format!("[{host}]:{}", probe.port)
@@ -105,7 +105,7 @@ impl Prober {
         };
         let is_checked = listed.is_checked && !self.proxy.table().allows_loopback(&listed.instance.name);
         let tcp = self.connect(addresses, probe.port, is_checked).await?;
-        let Some(tls) = &probe.tls else { return speak(tcp, &authority, probe).await };
+        let Some(tls) = &probe.tls else { return probe_connection(tcp, &authority, probe).await };
         let is_grpc = matches!(probe.protocol, ProbeProtocol::Grpc { .. });
         let config = self.tls[usize::from(tls.verifies)][usize::from(is_grpc)].get_or_init(|| {
             let protocols: &[&str] = if is_grpc { &["h2"] } else { &[] };
@@ -116,7 +116,7 @@ impl Prober {
         let name =
             ServerName::try_from(name.to_owned()).map_err(|_| "no TLS connection: the name is not valid")?;
         let stream = TlsConnector::from(config).connect(name, tcp).await;
-        speak(
+        probe_connection(
             stream.map_err(|_| "no TLS connection: the handshake or the certificate failed")?,
             &authority,
             probe,
@@ -124,12 +124,12 @@ impl Prober {
         .await
     }
 
-    /// Where `host` is. None: no name server responds, which says nothing of the instance.
+    /// Resolves `host`. Returns `None` if no name server responds, which must not count against the instance.
     async fn addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
         if let Ok(address) = host.parse() {
             return Some(vec![address]);
         }
-        // It reads the system's files, which may have changed.
+        // Create a new resolver each time, because the system's DNS configuration may have changed.
         let servers = self.dns_servers.clone();
         let resolver = tokio::task::spawn_blocking(move || Resolver::new(&servers)).await.ok()?;
         match resolver.addresses(host).await {
@@ -138,7 +138,7 @@ impl Prober {
         }
     }
 
-    /// Connects to the first address that may be connected to and takes it.
+    /// Connects to the first permitted address that accepts the connection.
     async fn connect(
         &self,
         addresses: Vec<IpAddr>,
@@ -160,25 +160,25 @@ impl Prober {
     }
 }
 
-async fn speak(
+async fn probe_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     authority: &str,
     probe: &Probe,
-) -> Result<Verdict, Failure> {
+) -> Result<ProbeResult, Failure> {
     match &probe.protocol {
         ProbeProtocol::Tcp => Ok((CheckStatus::Passing, "connected".to_owned())),
         ProbeProtocol::Grpc { service } => {
             let scheme = if probe.tls.is_some() { "https" } else { "http" };
-            let asked = ask_grpc(stream, scheme, authority, Some(service), &HeaderMap::new()).await;
-            asked.map_err(|_| "gRPC: not serving")?;
+            let result = ask_grpc(stream, scheme, authority, Some(service), &HeaderMap::new()).await;
+            result.map_err(|_| "gRPC: not serving")?;
             Ok((CheckStatus::Passing, "gRPC: serving".to_owned()))
         }
         ProbeProtocol::Http { method, target, headers, body } => {
             let mut request = Request::builder().method(method.as_str()).uri(target);
-            let usual =
-                [(header::HOST, authority), (header::USER_AGENT, AGENT), (header::CONNECTION, "close")];
+            let defaults =
+                [(header::HOST, authority), (header::USER_AGENT, USER_AGENT), (header::CONNECTION, "close")];
             for (name, value) in
-                usual.into_iter().filter(|(name, _)| !headers.iter().any(|(own, _)| own == name.as_str()))
+                defaults.into_iter().filter(|(name, _)| !headers.iter().any(|(own, _)| own == name.as_str()))
             {
                 request = request.header(name, value);
             }

@@ -1,7 +1,9 @@
-//! The probes of all HTTP, TCP and gRPC checks: the leader runs them, and proposes each change of a status.
+//! Schedules the probes of all HTTP, TCP and gRPC checks on the leader, and proposes status changes to the
+//! cluster.
 //!
-//! Invariants: a check has one task, which ends with the check, its instance or the leadership; probes that change nothing cost
-//! no log entry; a service whose instances hang does not take the places of all others. Neighbours: `probe` asks once.
+//! Each check has one task, which ends with the check, its instance or the leadership. An unchanged status
+//! adds no log entry. Concurrency is also limited per service, so that hanging instances cannot starve other
+//! services.
 
 use std::{
     collections::HashMap,
@@ -22,37 +24,38 @@ use tracing::info;
 use super::probe::Prober;
 use crate::proxy::Proxy;
 
-/// Between two looks at who leads.
-const LEADER_PERIOD: Duration = Duration::from_secs(1);
+/// Interval for checking whether this node is the leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Probes of each of the [`Places`] at one time, and those of one service among them; more wait for their turn.
+/// Maximum number of concurrent probes in each pool of [`ProbePermits`], across all services.
 const PROBES_MAX: usize = 128;
 const SERVICE_PROBES_MAX: usize = 32;
 
-/// For checks that have not failed, and for those that have: dead instances stay, and may take their whole timeout.
-type Places = [Semaphore; 2];
+/// Separate concurrency limits for passing and failing checks, because dead instances stay registered and may
+/// use their whole timeout.
+type ProbePermits = [Semaphore; 2];
 
-/// For a change of a status. One that is lost is proposed again after the next probe, which comes soon.
+/// Timeout for proposing a status change. After a failure, the check is probed again within `RETRY_INTERVAL`.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Shared {
     cluster: Cluster,
     prober: Prober,
-    places: Places,
+    permits: ProbePermits,
 }
 
-/// What runs while this node leads.
+/// The probe tasks that run while this node is the leader.
 struct Probes {
     shared: Arc<Shared>,
-    /// By the ids of instances.
-    running: HashMap<Arc<str>, Vec<Running>>,
-    /// By service.
-    places: HashMap<Arc<str>, Weak<Places>>,
+    /// The probe tasks, by instance id.
+    running: HashMap<Arc<str>, Vec<ProbeTask>>,
+    /// The concurrency limits, by service name.
+    permits: HashMap<Arc<str>, Weak<ProbePermits>>,
 }
 
-/// The task of a check; dropped, it ends.
-struct Running {
+/// The task that probes one check. It is aborted on drop.
+struct ProbeTask {
     instance: Arc<Instance>,
     definition: Arc<CheckDefinition>,
     task: AbortHandle,
@@ -62,81 +65,85 @@ struct Running {
 pub async fn run(cluster: Cluster, proxy: Arc<Proxy>, dns_servers: Vec<SocketAddr>) {
     let prober = Prober::new(proxy, dns_servers);
     let shared =
-        Arc::new(Shared { cluster: cluster.clone(), prober, places: [PROBES_MAX; 2].map(Semaphore::new) });
+        Arc::new(Shared { cluster: cluster.clone(), prober, permits: [PROBES_MAX; 2].map(Semaphore::new) });
     let leads = || cluster.leads();
     loop {
         while !leads() {
-            tokio::time::sleep(LEADER_PERIOD).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
         let mut changes = cluster.changes();
-        let mut probes = Probes { shared: shared.clone(), running: HashMap::new(), places: HashMap::new() };
-        probes.follow_all();
-        let mut looks = tokio::time::interval(LEADER_PERIOD);
+        let mut probes = Probes { shared: shared.clone(), running: HashMap::new(), permits: HashMap::new() };
+        probes.reconcile_all();
+        let mut leader_poll = tokio::time::interval(LEADER_POLL_INTERVAL);
         loop {
             tokio::select! {
                 changes = changes.next() => {
                     let Some(changes) = changes else { return };
-                    changes.iter().for_each(|change| probes.hear(&change.kind));
+                    changes.iter().for_each(|change| probes.handle_change(&change.kind));
                 }
-                _ = looks.tick() => {
+                _ = leader_poll.tick() => {
                     if !leads() {
                         break;
                     }
-                    probes.places.retain(|_, places| places.strong_count() > 0);
+                    probes.permits.retain(|_, permits| permits.strong_count() > 0);
                 }
             }
         }
     }
 }
 
-/// The life of a check's task.
-async fn attend(shared: Arc<Shared>, id: Arc<str>, definition: Arc<CheckDefinition>, places: Arc<Places>) {
+/// Probes one check periodically and proposes its status changes.
+async fn probe_loop(
+    shared: Arc<Shared>,
+    id: Arc<str>,
+    definition: Arc<CheckDefinition>,
+    permits: Arc<ProbePermits>,
+) {
     let CheckKind::Probe(probe) = &definition.kind else { return };
-    let look = || shared.cluster.read(|state| state.registry().listed(&id));
+    let read_instance = || shared.cluster.read(|state| state.registry().listed(&id));
     let has_failed = |check: &Check| check.status == CheckStatus::Critical && !check.output.is_empty();
-    let has_failed = look().is_some_and(|listed| listed.check(&definition.id).is_some_and(has_failed));
+    let has_failed =
+        read_instance().is_some_and(|listed| listed.check(&definition.id).is_some_and(has_failed));
     let (mut good, mut bad, mut due) = (0_u32, u32::from(has_failed), Instant::now());
     loop {
         tokio::time::sleep_until(due).await;
         let pool = usize::from(bad > 0);
-        // They are never closed.
-        let place = (places[pool].acquire().await, shared.places[pool].acquire().await);
+        // Acquiring cannot fail, because the semaphores are never closed.
+        let permit = (permits[pool].acquire().await, shared.permits[pool].acquire().await);
         due = Instant::now() + Duration::from_millis(probe.interval_ms);
-        // The state may be ahead of the changes that end this task.
+        // The check may already have been changed or removed, although this task has not been aborted yet.
         let is_same = |check: &&Check| check.definition == definition;
-        let Some(listed) = look() else { continue };
-        let Some(known) = listed.check(&definition.id).filter(is_same) else {
+        let Some(listed) = read_instance() else { continue };
+        let Some(current) = listed.check(&definition.id).filter(is_same) else {
             continue;
         };
-        let Some((status, output)) = shared.prober.ask(&listed, probe).await else { continue };
-        drop(place);
+        let Some((status, output)) = shared.prober.run_probe(&listed, probe).await else { continue };
+        drop(permit);
         let is_bad = status == CheckStatus::Critical;
         (good, bad) = if is_bad { (0, bad.saturating_add(1)) } else { (good.saturating_add(1), 0) };
         let is_enough = if is_bad { bad >= probe.failures } else { good >= probe.successes };
-        if (status == known.status && !known.output.is_empty()) || !is_enough {
+        if (status == current.status && !current.output.is_empty()) || !is_enough {
             continue;
         }
         let (check, epoch) = (definition.id.clone(), Some(listed.instance.epoch));
         let report = CheckChange::Report { id: id.clone(), epoch, check, status, output: output.clone() };
         match shared.cluster.propose(Command::Check(report), PROPOSE_TIMEOUT).await {
             Ok(Outcome::Checked) => {
-                info!(instance = %id, check = %definition.id, ?status, output, "a check has changed");
+                info!(instance = %id, check = %definition.id, ?status, output, "health check status changed");
             }
-            _ => due = due.min(Instant::now() + AGAIN),
+            _ => due = due.min(Instant::now() + RETRY_INTERVAL),
         }
     }
 }
 
-// === impl Probes ===
-
 impl Probes {
-    fn hear(&mut self, change: &ChangeKind) {
+    fn handle_change(&mut self, change: &ChangeKind) {
         match change {
             ChangeKind::Registered(instance)
             | ChangeKind::Updated { now: instance, .. }
             | ChangeKind::Deregistered(instance)
-            | ChangeKind::Expired(instance) => self.follow(&instance.id),
-            ChangeKind::Reset => self.follow_all(),
+            | ChangeKind::Expired(instance) => self.reconcile_instance(&instance.id),
+            ChangeKind::Reset => self.reconcile_all(),
             ChangeKind::Checked(_)
             | ChangeKind::Document(_)
             | ChangeKind::Staged(_)
@@ -144,14 +151,15 @@ impl Probes {
         }
     }
 
-    fn follow_all(&mut self) {
+    fn reconcile_all(&mut self) {
         let mut ids: Vec<Arc<str>> = self.running.keys().cloned().collect();
         self.shared.cluster.read(|state| ids.extend(state.registry().all_checks().map(|(id, _)| id.clone())));
-        ids.iter().for_each(|id| self.follow(id));
+        ids.iter().for_each(|id| self.reconcile_instance(id));
     }
 
-    /// Starts what is missing of an instance, and stops what is left over. One that registers again as it was keeps its tasks.
-    fn follow(&mut self, id: &Arc<str>) {
+    /// Starts and stops probe tasks to match an instance's checks. An identical re-registration keeps its
+    /// tasks.
+    fn reconcile_instance(&mut self, id: &Arc<str>) {
         let mut before = self.running.remove(id).unwrap_or_default();
         let listed = self.shared.cluster.read(|state| state.registry().listed(id));
         let Some(listed) = listed.filter(|listed| !listed.is_lapsed) else { return };
@@ -162,22 +170,26 @@ impl Probes {
                 own.definition == *definition
                     && (&own.instance.name, &own.instance.address) == (&instance.name, &instance.address)
             });
-            let running =
-                same.map_or_else(|| self.begin(instance, definition), |place| before.swap_remove(place));
+            let running = same.map_or_else(
+                || self.spawn_probe_task(instance, definition),
+                |index| before.swap_remove(index),
+            );
             self.running.entry(id.clone()).or_default().push(running);
         }
     }
 
-    fn begin(&mut self, instance: &Arc<Instance>, definition: &Arc<CheckDefinition>) -> Running {
-        let known = self.places.entry(instance.name.clone()).or_default();
-        let places = known.upgrade().unwrap_or_else(|| Arc::new([SERVICE_PROBES_MAX; 2].map(Semaphore::new)));
-        *known = Arc::downgrade(&places);
-        let task = tokio::spawn(attend(self.shared.clone(), instance.id.clone(), definition.clone(), places));
-        Running { instance: instance.clone(), definition: definition.clone(), task: task.abort_handle() }
+    fn spawn_probe_task(&mut self, instance: &Arc<Instance>, definition: &Arc<CheckDefinition>) -> ProbeTask {
+        let current = self.permits.entry(instance.name.clone()).or_default();
+        let permits =
+            current.upgrade().unwrap_or_else(|| Arc::new([SERVICE_PROBES_MAX; 2].map(Semaphore::new)));
+        *current = Arc::downgrade(&permits);
+        let task =
+            tokio::spawn(probe_loop(self.shared.clone(), instance.id.clone(), definition.clone(), permits));
+        ProbeTask { instance: instance.clone(), definition: definition.clone(), task: task.abort_handle() }
     }
 }
 
-impl Drop for Running {
+impl Drop for ProbeTask {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -1,7 +1,7 @@
-//! The calls of Consul's agent that change something: services, checks, and what checks report.
+//! The write calls of Consul's agent API, for services, checks and check results.
 //!
-//! Invariants: the rules of `POST /v1/services` decide who may register what; a report that changes no status is a heartbeat,
-//! and costs no log entry. Neighbours: `registration` reads the bodies.
+//! Registrations are authorized like `POST /v1/services`. A check result that does not change the status is
+//! only a heartbeat, and adds no Raft log entry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{
     parameters::{Parameters, deadline, rest_of_path},
     registration::{self, Object, Owner},
-    shapes::{implied_check, word},
+    shapes::{implied_check, status_name},
 };
 use crate::{
     config::problem::shown,
@@ -33,25 +33,25 @@ use crate::{
     },
 };
 
-/// Bytes of a body.
+/// Maximum size of a request body.
 const BODY_MAX: usize = 64 << 10;
 
-/// Segments of a path before the id.
-const BEFORE_ID: usize = 4;
+/// The number of path segments before the id.
+const SEGMENTS_BEFORE_ID: usize = 4;
 
-/// Between two looks at the cluster's format, and what waiting for it leaves of a call's time.
+/// Interval for polling the cluster's format version while it is too old for a command.
 const FORMAT_PAUSE: Duration = Duration::from_millis(50);
 const PROPOSAL_MIN: Duration = Duration::from_secs(2);
 
-/// A call that changes something.
-struct Write<'a> {
+/// The context of a Consul write request.
+struct WriteRequest<'a> {
     context: &'a Context,
     caller: &'a Caller,
     head: &'a Parts,
     deadline: Instant,
 }
 
-fn done() -> Response {
+fn empty_ok() -> Response {
     text(StatusCode::OK, "")
 }
 
@@ -59,26 +59,27 @@ fn unknown_check(check: &str) -> ApiError {
     Refusal::UnknownCheck { check: check.into() }.into()
 }
 
-/// As much of it as is kept.
-fn shortened(text: &str) -> &str {
+/// Truncates `text` to at most `TEXT_MAX` bytes, at a character boundary.
+fn truncate(text: &str) -> &str {
     let end = (0..=TEXT_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or(0)]
 }
 
 /// `PUT /v1/agent/service/register`
 pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
-    let write = Write::new(&request);
-    let Write { context, caller, head, deadline } = write;
+    let write = WriteRequest::new(&request);
+    let WriteRequest { context, caller, head, deadline } = write;
     let body = read_body(request.body, BODY_MAX, deadline).await?;
     let parsed = registration::parse(&body)?;
     let (registration, checks) =
         registration::service(Object::new(&parsed), &write.callers_host(), caller.is_limited())?;
     let keeps_others = !Parameters::of(head).flag("replace-existing-checks")?;
     caller.check_service(&registration.name)?;
-    let was = if caller.is_limited() { write.find(&registration.id).await? } else { None };
-    let was = was.map(|was| Owned { instance: was.instance, is_checked: was.is_checked });
+    let previous = if caller.is_limited() { write.find(&registration.id).await? } else { None };
+    let previous =
+        previous.map(|previous| Owned { instance: previous.instance, is_checked: previous.is_checked });
     let subject = format!("{} of {}", registration.id, registration.name);
-    let registrar = match register_as(context, caller, registration.clone(), was)? {
+    let registrar = match register_as(context, caller, registration.clone(), previous)? {
         Command::RegisterLimited { registrar, .. } => Some(registrar),
         _ => None,
     };
@@ -89,36 +90,36 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
 
 /// `PUT /v1/agent/service/deregister/{id}`
 pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
-    let write = Write::new(&request);
-    let id = write.own_id().await?;
+    let write = WriteRequest::new(&request);
+    let id = write.authorized_instance_id().await?;
     write.propose(CheckChange::Deregister { id: id.as_str().into() }, &[], id).await
 }
 
 /// `PUT /v1/agent/service/maintenance/{id}`
 pub(super) async fn maintain(request: Request<'_>) -> Result<Response, ApiError> {
-    let write = Write::new(&request);
+    let write = WriteRequest::new(&request);
     let parameters = Parameters::of(write.head);
     let missing = || ApiError::Malformed("`enable` is missing: add ?enable=true or ?enable=false".into());
     let enables = parameters.boolean("enable")?.ok_or_else(missing)?;
-    let note = enables.then(|| Arc::from(shortened(&parameters.get("reason").unwrap_or_default())));
-    let id = write.own_id().await?;
+    let note = enables.then(|| Arc::from(truncate(&parameters.get("reason").unwrap_or_default())));
+    let id = write.authorized_instance_id().await?;
     let subject = format!("{id}: maintenance {}", if enables { "begins" } else { "ends" });
     write.propose(CheckChange::Maintain { id: id.into(), note }, &[u8::from(enables)], subject).await
 }
 
 /// `PUT /v1/agent/check/register`
 pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError> {
-    let write = Write::new(&request);
+    let write = WriteRequest::new(&request);
     let body = read_body(request.body, BODY_MAX, write.deadline).await?;
     let parsed = registration::parse(&body)?;
     let object = Object::new(&parsed);
-    let missing = |said: &str| ApiError::Malformed(format!("{said}; nothing was done"));
+    let missing = |problem: &str| ApiError::Malformed(format!("{problem}; nothing was done"));
     let id = object.text("ServiceID", TEXT_MAX)?;
     let id = id.ok_or_else(|| missing("`ServiceID` is missing: gogate has no checks of nodes"))?;
     let check_id = object.text("ID", TEXT_MAX)?.or(object.text("CheckID", TEXT_MAX)?);
     let check_id = check_id.or(object.text("Name", TEXT_MAX)?).ok_or_else(|| missing("`Name` is missing"))?;
     let listed = write.find(id).await?.ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?;
-    refuse_implied(&listed)?;
+    reject_implied_check(&listed)?;
     let (name, address) = (&*listed.instance.name, &*listed.instance.address);
     let check = registration::check(
         object,
@@ -133,8 +134,8 @@ pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError
 
 /// `PUT /v1/agent/check/deregister/{id}`
 pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiError> {
-    let write = Write::new(&request);
-    let check = rest_of_path(write.head, BEFORE_ID)?;
+    let write = WriteRequest::new(&request);
+    let check = rest_of_path(write.head, SEGMENTS_BEFORE_ID)?;
     write.context.cluster.linearizable(left(write.deadline)).await?;
     let owners: Vec<Listed> =
         write.context.cluster.read(|state| state.registry().with_check(&check).take(2).collect());
@@ -155,22 +156,23 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
 
 /// `PUT /v1/agent/check/pass/{id}`, `warn` and `fail`
 pub(super) async fn report(request: Request<'_>, status: CheckStatus) -> Result<Response, ApiError> {
-    let write = Write::new(&request);
+    let write = WriteRequest::new(&request);
     let note = Parameters::of(write.head).get("note").unwrap_or_default();
     write.report(status, &note).await
 }
 
 /// `PUT /v1/agent/check/update/{id}`
 pub(super) async fn update(request: Request<'_>) -> Result<Response, ApiError> {
-    let write = Write::new(&request);
+    let write = WriteRequest::new(&request);
     let parsed = registration::parse(&read_body(request.body, BODY_MAX, write.deadline).await?)?;
     let object = Object::new(&parsed);
     let missing = || ApiError::Malformed("`Status` is missing: write passing, warning or critical".into());
     write.report(object.status()?.ok_or_else(missing)?, object.free_text("Output", BODY_MAX)?).await
 }
 
-/// Refuses to change the checks of an instance whose TTL is no check.
-fn refuse_implied(listed: &Listed) -> Result<(), ApiError> {
+/// Rejects changes to the checks of an instance that was registered by gogate's own API and has only an
+/// implied TTL check.
+fn reject_implied_check(listed: &Listed) -> Result<(), ApiError> {
     if implied_check(listed).is_none() {
         return Ok(());
     }
@@ -180,14 +182,13 @@ fn refuse_implied(listed: &Listed) -> Result<(), ApiError> {
     )))
 }
 
-// === impl Write ===
-
-impl<'a> Write<'a> {
+impl<'a> WriteRequest<'a> {
     fn new(request: &Request<'a>) -> Self {
         Self { context: request.context, caller: request.caller, head: request.head, deadline: deadline() }
     }
 
-    /// Where other machines reach the caller: clients call their agent on loopback.
+    /// Returns the host at which other machines reach the caller. For a caller on loopback, this is the
+    /// node's own host.
     fn callers_host(&self) -> String {
         let (from, status) = (self.caller.address(), self.context.cluster.status());
         let own =
@@ -196,7 +197,8 @@ impl<'a> Write<'a> {
         own.map_or_else(|| from.to_string(), |own| host_and_port(&own.peer).0.to_owned())
     }
 
-    /// What has the id now, if the caller may change it.
+    /// Looks up an instance with a linearizable read. Fails if the caller may not change the instance's
+    /// service.
     async fn find(&self, id: &str) -> Result<Option<Listed>, ApiError> {
         self.context.cluster.linearizable(left(self.deadline)).await?;
         let found = self.context.cluster.read(|state| state.registry().listed(id));
@@ -206,24 +208,26 @@ impl<'a> Write<'a> {
         Ok(found)
     }
 
-    /// The id of an instance in the path, if the caller may change it.
-    async fn own_id(&self) -> Result<String, ApiError> {
-        let id = rest_of_path(self.head, BEFORE_ID)?;
+    /// Returns the instance id from the path, after checking that the caller may change that instance.
+    async fn authorized_instance_id(&self) -> Result<String, ApiError> {
+        let id = rest_of_path(self.head, SEGMENTS_BEFORE_ID)?;
         if self.caller.is_limited() && self.find(&id).await?.is_none() {
             return Err(Refusal::UnknownInstance { id: id.into() }.into());
         }
         Ok(id)
     }
 
-    /// `meant`: what tells the call from another one with its path; `subject`: for the audit log.
+    /// Proposes a change to the cluster. `payload` distinguishes requests to the same path for idempotency,
+    /// and `subject` goes to the audit log.
     async fn propose(
         &self,
         change: CheckChange,
-        meant: &[u8],
+        payload: &[u8],
         subject: String,
     ) -> Result<Response, ApiError> {
-        let command = Once::command(Once::of(self.head, meant)?, Command::Check(change));
-        // A cluster that has just begun writes the oldest format for a moment, and Consul's clients do not try again.
+        let command = Once::command(Once::of(self.head, payload)?, Command::Check(change));
+        // A new cluster briefly uses the oldest format. Wait for the upgrade, because Consul clients do not
+        // retry.
         while self.context.cluster.read(State::format) < command.format()
             && left(self.deadline) > PROPOSAL_MIN
         {
@@ -231,7 +235,7 @@ impl<'a> Write<'a> {
         }
         match self.context.cluster.propose(command, left(self.deadline)).await? {
             Outcome::Checked => {
-                let mut response = done();
+                let mut response = empty_ok();
                 response.extensions_mut().insert(Subject(subject));
                 Ok(response)
             }
@@ -239,14 +243,15 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// The heartbeat goes first: it also gets through from a node that cannot read linearizably, because its disk is full.
-    /// Only such a read says whether the status is what this node thinks.
+    /// Renews a TTL check and updates its status. The heartbeat is sent first, because it also works on a
+    /// node that cannot read linearizably, for example with a full disk. A linearizable read then shows
+    /// whether the status has changed.
     async fn report(&self, status: CheckStatus, output: &str) -> Result<Response, ApiError> {
         let Self { context, caller, head, deadline } = *self;
-        let check = rest_of_path(head, BEFORE_ID)?;
+        let check = rest_of_path(head, SEGMENTS_BEFORE_ID)?;
         let mut renewed = None;
-        for is_certain in [false, true] {
-            if is_certain {
+        for is_linearizable in [false, true] {
+            if is_linearizable {
                 context.cluster.linearizable(left(deadline)).await.map_err(|error| match renewed {
                     Some(_) => ApiError::Unknown(format!(
                         "the TTL is renewed, the status is not known: {}",
@@ -256,37 +261,39 @@ impl<'a> Write<'a> {
                 })?;
             }
             let is_own = |listed: &Listed| caller.check_service(&listed.instance.name).is_ok();
-            let Some(listed) = self.with_ttl(&check).filter(|own| !own.is_lapsed && is_own(own)) else {
+            let Some(listed) = self.find_by_ttl_check(&check).filter(|own| !own.is_lapsed && is_own(own))
+            else {
                 continue;
             };
             let (id, epoch) = (&listed.instance.id, listed.instance.epoch);
-            let heard = (listed.check(&check).map_or_else(|| id.clone(), |own| own.heartbeat_id(id)), epoch);
-            if renewed.as_ref() != Some(&heard) {
-                let renewal = context.heartbeats.renew_id(heard.0.clone(), epoch, deadline).await?;
-                renewed = (renewal == Renewal::Lives).then_some(heard);
+            let heartbeat =
+                (listed.check(&check).map_or_else(|| id.clone(), |own| own.heartbeat_id(id)), epoch);
+            if renewed.as_ref() != Some(&heartbeat) {
+                let renewal = context.heartbeats.renew_id(heartbeat.0.clone(), epoch, deadline).await?;
+                renewed = (renewal == Renewal::Lives).then_some(heartbeat);
             }
         }
-        let listed = self.with_ttl(&check).ok_or_else(|| unknown_check(&check))?;
+        let listed = self.find_by_ttl_check(&check).ok_or_else(|| unknown_check(&check))?;
         let id = listed.instance.id.clone();
         caller.check_service(&listed.instance.name)?;
-        let known = listed.check(&check).map_or(CheckStatus::Passing, |own| own.status);
-        let is_heard = match listed.is_lapsed {
+        let current_status = listed.check(&check).map_or(CheckStatus::Passing, |own| own.status);
+        let is_recorded = match listed.is_lapsed {
             true => status == CheckStatus::Critical,
             false => renewed.is_some_and(|(_, epoch)| epoch == listed.instance.epoch),
         };
-        if is_heard && known == status {
-            return Ok(done());
+        if is_recorded && current_status == status {
+            return Ok(empty_ok());
         }
-        if known != status {
-            refuse_implied(&listed)?;
+        if current_status != status {
+            reject_implied_check(&listed)?;
         }
-        let (subject, output) = (format!("{id} is {}", word(status)), shortened(output).to_owned());
+        let (subject, output) = (format!("{id} is {}", status_name(status)), truncate(output).to_owned());
         let change = CheckChange::Report { id, epoch: None, check: check.into(), status, output };
-        self.propose(change, word(status).as_bytes(), subject).await
+        self.propose(change, status_name(status).as_bytes(), subject).await
     }
 
-    /// The newest instance that has this check with a TTL, as this node knows it.
-    fn with_ttl(&self, check: &str) -> Option<Listed> {
+    /// Finds the newest instance with this TTL check in the local replica.
+    fn find_by_ttl_check(&self, check: &str) -> Option<Listed> {
         let has_ttl =
             |listed: &Listed| listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some());
         self.context.cluster.read(|state| {

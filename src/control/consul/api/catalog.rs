@@ -1,8 +1,8 @@
-//! The calls of Consul that read: the agent's, the catalog, health and status.
+//! The read calls of Consul's agent, catalog, health and status APIs.
 //!
-//! Invariants: a read is linearizable unless it says `stale`; one that names an index waits for a change of what it reads, no
-//! longer than it said; a long response is written as its client takes it, and other calls have their turn in between.
-//! Neighbours: `shapes` has the JSON, `filter` selects from it.
+//! A read of instances is linearizable unless it has the `stale` parameter. A read with `index` is a blocking
+//! query, which waits up to `wait` for a change. Long responses are streamed in chunks, and yield to other
+//! calls in between.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,25 +40,25 @@ use crate::{
     },
 };
 
-/// How long a call waits that names an index and no time, and the longest that it may.
+/// The default wait time of a blocking query.
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// How long a stale read asks the leader about an index that this node has not reached.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a stale read to catch up with the leader when the client's index is ahead of this node.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Instances in one piece of a response.
-const PIECE: usize = 64;
+/// The number of instances in one chunk of a streamed response.
+const CHUNK_INSTANCES: usize = 64;
 
-/// Segments of a path before the name.
-const BEFORE_NAME: usize = 3;
+/// The number of path segments before the name.
+const SEGMENTS_BEFORE_NAME: usize = 3;
 
-/// A call that reads.
-struct Read<'a> {
+/// The context of a Consul read request.
+struct ReadRequest<'a> {
     context: &'a Context,
     parameters: Parameters<'a>,
     filter: Option<Filter>,
-    /// For `X-Consul-Index`, once the state was read.
+    /// The value for `X-Consul-Index`, set when the state is read.
     index: u64,
 }
 
@@ -77,22 +77,22 @@ pub(super) async fn agent_members(Request { context, .. }: Request<'_>) -> Resul
 
 /// `GET /v1/agent/services`
 pub(super) async fn agent_services(request: Request<'_>) -> Result<Response, ApiError> {
-    let mut read = Read::new(&request)?;
+    let mut read = ReadRequest::new(&request)?;
     let all = read.instances(None).await?;
     read.respond(all, Some("ID"), |listed| vec![shapes::service(listed)])
 }
 
 /// `GET /v1/agent/service/{id}`
 pub(super) async fn agent_service(request: Request<'_>) -> Result<Response, ApiError> {
-    let (id, mut read) = (rest_of_path(request.head, BEFORE_NAME)?, Read::new(&request)?);
+    let (id, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let found = read.state(None, |state| state.registry().listed(&id)).await?;
     let found = found.ok_or(Refusal::UnknownInstance { id: id.into() })?;
-    Ok(read.indexed(json(StatusCode::OK, &shapes::service(&found))))
+    Ok(read.with_consul_headers(json(StatusCode::OK, &shapes::service(&found))))
 }
 
 /// `GET /v1/agent/checks`
 pub(super) async fn agent_checks(request: Request<'_>) -> Result<Response, ApiError> {
-    let mut read = Read::new(&request)?;
+    let mut read = ReadRequest::new(&request)?;
     let all = read.instances(None).await?;
     read.respond(all, Some("CheckID"), shapes::checks)
 }
@@ -102,9 +102,9 @@ pub(super) async fn datacenters() -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &[DATACENTER]))
 }
 
-/// `GET /v1/catalog/nodes`: those of gogate.
+/// `GET /v1/catalog/nodes` lists the members of the gogate cluster.
 pub(super) async fn nodes(request: Request<'_>) -> Result<Response, ApiError> {
-    let mut read = Read::new(&request)?;
+    let mut read = ReadRequest::new(&request)?;
     read.state(None, |_| ()).await?;
     let members = read.context.cluster.status().members;
     let mut nodes: Vec<Value> =
@@ -113,12 +113,12 @@ pub(super) async fn nodes(request: Request<'_>) -> Result<Response, ApiError> {
         filter.check(nodes.first())?;
         nodes.retain(|node| filter.matches(node));
     }
-    Ok(read.indexed(json(StatusCode::OK, &nodes)))
+    Ok(read.with_consul_headers(json(StatusCode::OK, &nodes)))
 }
 
 /// `GET /v1/catalog/services`
 pub(super) async fn services(request: Request<'_>) -> Result<Response, ApiError> {
-    let mut read = Read::new(&request)?;
+    let mut read = ReadRequest::new(&request)?;
     let (all, filter) = (read.instances(None).await?, read.filter.take());
     if let Some(filter) = &filter {
         filter.check(all.first().map(shapes::catalog_service).as_ref())?;
@@ -133,19 +133,19 @@ pub(super) async fn services(request: Request<'_>) -> Result<Response, ApiError>
         }
         json_bytes(&tags)
     });
-    Ok(read.indexed(json_text(tags.await.into())))
+    Ok(read.with_consul_headers(json_text(tags.await.into())))
 }
 
 /// `GET /v1/catalog/service/{name}`
 pub(super) async fn service(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, mut read) = (rest_of_path(request.head, BEFORE_NAME)?, Read::new(&request)?);
+    let (name, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let all = read.instances(Some(&name)).await?;
     read.respond(all, None, |listed| vec![shapes::catalog_service(listed)])
 }
 
 /// `GET /v1/health/service/{name}`
 pub(super) async fn health(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, mut read) = (rest_of_path(request.head, BEFORE_NAME)?, Read::new(&request)?);
+    let (name, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let only_passing = read.parameters.flag("passing")?;
     let mut all = read.instances(Some(&name)).await?;
     all.retain(|listed| !only_passing || listed.status() == CheckStatus::Passing);
@@ -154,15 +154,15 @@ pub(super) async fn health(request: Request<'_>) -> Result<Response, ApiError> {
 
 /// `GET /v1/health/checks/{name}`
 pub(super) async fn checks(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, mut read) = (rest_of_path(request.head, BEFORE_NAME)?, Read::new(&request)?);
+    let (name, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let all = read.instances(Some(&name)).await?;
     read.respond(all, None, shapes::checks)
 }
 
 /// `GET /v1/health/state/{state}`
 pub(super) async fn state(request: Request<'_>) -> Result<Response, ApiError> {
-    let (state, mut read) = (rest_of_path(request.head, BEFORE_NAME)?, Read::new(&request)?);
-    if !matches!(&*state, "any" | "unknown") && shapes::status_of(&state).is_none() {
+    let (state, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
+    if !matches!(&*state, "any" | "unknown") && shapes::parse_status(&state).is_none() {
         let state = shown(&state);
         return Err(ApiError::Malformed(format!(
             "`{state}` is no state: use any, passing, warning or critical"
@@ -176,7 +176,7 @@ pub(super) async fn state(request: Request<'_>) -> Result<Response, ApiError> {
     })
 }
 
-/// `GET /v1/status/leader`: empty while there is none.
+/// `GET /v1/status/leader` returns an empty string while there is no leader.
 pub(super) async fn leader(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let status = context.cluster.status();
     let leader = status.members.iter().find(|member| Some(member.id) == status.leader);
@@ -189,9 +189,10 @@ pub(super) async fn peers(Request { context, .. }: Request<'_>) -> Result<Respon
     Ok(json(StatusCode::OK, &voters.map(|voter| json!(voter.peer)).collect::<Value>()))
 }
 
-/// Waits up to `wait` for a change of an instance after `known`; also true when nobody can say that there was none.
-async fn has_changed(mut watcher: Watcher, known: u64, wait: Duration) -> Result<bool, ApiError> {
-    if !watcher.resume_with_checks(known) {
+/// Waits up to `wait` for an instance to change after `client_index`. Also returns true if changes may have
+/// been missed.
+async fn wait_for_change(mut watcher: Watcher, client_index: u64, wait: Duration) -> Result<bool, ApiError> {
+    if !watcher.resume_with_checks(client_index) {
         return Ok(true);
     }
     let changed = async {
@@ -209,9 +210,7 @@ async fn has_changed(mut watcher: Watcher, known: u64, wait: Duration) -> Result
     tokio::time::timeout(wait, changed).await.unwrap_or(Ok(false))
 }
 
-// === impl Read ===
-
-impl<'a> Read<'a> {
+impl<'a> ReadRequest<'a> {
     fn new(request: &Request<'a>) -> Result<Self, ApiError> {
         let (context, parameters) = (request.context, Parameters::of(request.head));
         let other = parameters.get("dc").filter(|name| !is_datacenter(name, &context.cluster_name));
@@ -226,42 +225,47 @@ impl<'a> Read<'a> {
         Ok(Self { context, parameters, filter, index: 0 })
     }
 
-    /// What `look` finds, once `service`, or any, has changed if the call waits for that.
+    /// Applies `select` to the replicated state. A blocking query first waits for a change of `service`, or
+    /// of any service if that is `None`.
     async fn state<T>(
         &mut self,
         service: Option<&str>,
-        look: impl FnOnce(&State) -> T,
+        select: impl FnOnce(&State) -> T,
     ) -> Result<T, ApiError> {
         let (cluster, parameters) = (&self.context.cluster, self.parameters);
-        let known = parameters.read("index", "a whole number", |text| text.parse::<u64>().ok())?;
-        let known = known.filter(|known| *known > 0);
+        let client_index = parameters.read("index", "a whole number", |text| text.parse::<u64>().ok())?;
+        let client_index = client_index.filter(|client_index| *client_index > 0);
         let wait = parameters.read("wait", "a duration such as 30s", duration)?;
         let wait = wait.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
         let is_stale = parameters.flag("stale")?;
-        // Before the state is looked at, so that no change comes in between.
-        let watcher = known.map(|_| self.context.watches.join(service)).transpose()?;
-        let is_ahead = || known.is_some_and(|known| known > cluster.read(State::index).max(1));
-        let is_certain = match is_stale {
-            true => is_ahead() && cluster.linearizable(ASK_TIMEOUT).await.is_ok(),
+        // Subscribe before reading the state, so that no change is missed.
+        let watcher = client_index.map(|_| self.context.watches.join(service)).transpose()?;
+        let is_ahead =
+            || client_index.is_some_and(|client_index| client_index > cluster.read(State::index).max(1));
+        let is_up_to_date = match is_stale {
+            true => is_ahead() && cluster.linearizable(CATCH_UP_TIMEOUT).await.is_ok(),
             false => cluster.linearizable(TIMEOUT_DEFAULT).await.map(|()| true)?,
         };
         let mut unchanged = None;
-        // An index that the leader has not given is another cluster's, such as the Consul that was here before.
-        if let Some((known, watcher)) = known.zip(watcher).filter(|_| !(is_certain && is_ahead()))
-            && !has_changed(watcher.stale(is_stale), known, wait).await?
+        // Do not block on an index that is ahead of the leader. It comes from another cluster, such as the
+        // Consul that gogate replaced.
+        if let Some((client_index, watcher)) =
+            client_index.zip(watcher).filter(|_| !(is_up_to_date && is_ahead()))
+            && !wait_for_change(watcher.stale(is_stale), client_index, wait).await?
         {
-            unchanged = Some(known);
+            unchanged = Some(client_index);
         }
         let _turn = turn().await;
-        let (index, found) = cluster.read(|state| (state.index(), look(state)));
-        // Clients take 0 for none.
-        self.index = unchanged.map_or(index, |known| known.min(index)).max(1);
+        let (index, found) = cluster.read(|state| (state.index(), select(state)));
+        // The index is at least 1, because clients treat 0 as missing.
+        self.index = unchanged.map_or(index, |client_index| client_index.min(index)).max(1);
         Ok(found)
     }
 
-    /// Those of `service` in any case, or all, that have the tags which the call names.
+    /// Returns the instances that have the requested tags, of all services or of `service`, whose case is
+    /// ignored.
     async fn instances(&mut self, service: Option<&str>) -> Result<Vec<Listed>, ApiError> {
-        let look = |state: &State| -> Vec<Listed> {
+        let select = |state: &State| -> Vec<Listed> {
             let registry = state.registry();
             match service {
                 Some(name) => registry.listed_of(registry.spelled(name)).collect(),
@@ -270,9 +274,9 @@ impl<'a> Read<'a> {
         };
         let cluster = &self.context.cluster;
         let watched = service.map(|name| cluster.read(|state| state.registry().spelled(name).to_owned()));
-        let mut all = self.state(watched.as_deref(), look).await?;
+        let mut all = self.state(watched.as_deref(), select).await?;
         let tags: BTreeSet<String> = self.parameters.all("tag").filter(|tag| !tag.is_empty()).collect();
-        // No node has metadata.
+        // A `node-meta` filter matches nothing, because nodes have no metadata.
         let has_node = self.parameters.get("node-meta").is_none();
         all.retain(|listed| {
             has_node
@@ -281,7 +285,8 @@ impl<'a> Read<'a> {
         Ok(all)
     }
 
-    /// What `shape` makes of these instances and the filter lets pass: a list, or an object by the field `key` of each.
+    /// Renders the instances with `shape` and applies the filter. The response is a JSON array or, with
+    /// `key`, an object keyed by that field.
     fn respond(
         mut self,
         all: Vec<Listed>,
@@ -290,42 +295,42 @@ impl<'a> Read<'a> {
     ) -> Result<Response, ApiError> {
         let filter = self.filter.take();
         if let Some(filter) = &filter {
-            filter.check(all.iter().take(PIECE).flat_map(&shape).next().as_ref())?;
+            filter.check(all.iter().take(CHUNK_INSTANCES).flat_map(&shape).next().as_ref())?;
         }
         let [open, close] = if key.is_some() { *b"{}" } else { *b"[]" };
-        let is_short = all.len() < PIECE;
+        let is_short = all.len() < CHUNK_INSTANCES;
         let (mut rest, mut before) = (Some(all.into_iter()), open);
-        let mut pieces = std::iter::from_fn(move || {
-            let (mut piece, some) = (Vec::new(), rest.as_mut()?.take(PIECE).collect::<Vec<_>>());
+        let mut chunks = std::iter::from_fn(move || {
+            let (mut chunk, some) = (Vec::new(), rest.as_mut()?.take(CHUNK_INSTANCES).collect::<Vec<_>>());
             let passes = |item: &Value| filter.as_ref().is_none_or(|filter| filter.matches(item));
             for item in some.iter().flat_map(&shape).filter(passes) {
-                piece.push(std::mem::replace(&mut before, b','));
+                chunk.push(std::mem::replace(&mut before, b','));
                 if let Some(key) = key {
-                    piece.extend(json_bytes(&item[key]));
-                    piece.push(b':');
+                    chunk.extend(json_bytes(&item[key]));
+                    chunk.push(b':');
                 }
-                piece.extend(json_bytes(&item));
+                chunk.extend(json_bytes(&item));
             }
-            if some.len() < PIECE {
+            if some.len() < CHUNK_INSTANCES {
                 rest = None;
-                piece.extend((before == open).then_some(open));
-                piece.push(close);
+                chunk.extend((before == open).then_some(open));
+                chunk.push(close);
             }
-            Some(Bytes::from(piece))
+            Some(Bytes::from(chunk))
         });
         if is_short {
-            return Ok(self.indexed(json_text(pieces.next().unwrap_or_default())));
+            return Ok(self.with_consul_headers(json_text(chunks.next().unwrap_or_default())));
         }
-        let frames = stream::iter(pieces).filter_map(|piece| async move {
+        let frames = stream::iter(chunks).filter_map(|chunk| async move {
             tokio::task::yield_now().await;
-            (!piece.is_empty()).then(|| Ok::<_, Infallible>(Frame::data(piece)))
+            (!chunk.is_empty()).then(|| Ok::<_, Infallible>(Frame::data(chunk)))
         });
         let body = Body::Stream(StreamBody::new(frames).boxed_unsync());
-        Ok(self.indexed(json_text(Bytes::new()).map(|_| body)))
+        Ok(self.with_consul_headers(json_text(Bytes::new()).map(|_| body)))
     }
 
-    /// With the headers without which Consul's clients take no response.
-    fn indexed(&self, mut response: Response) -> Response {
+    /// Adds the `X-Consul-*` headers that Consul clients require.
+    fn with_consul_headers(&self, mut response: Response) -> Response {
         let has_leader = if self.context.cluster.leader().is_some() { "true" } else { "false" };
         let headers = response.headers_mut();
         headers.insert("x-consul-index", HeaderValue::from(self.index));

@@ -1,7 +1,8 @@
-//! Consul's `filter`: an expression that selects among the entries of a response.
+//! Parses and evaluates Consul's `filter` expressions, which select entries of a response.
 //!
-//! It has `==`, `!=`, `is empty`, `in`, `contains` and `matches` with their negations, `and`, `or`, `not` and parentheses. A
-//! selector that passes through a list holds if it does for any item. Invariant: its length, depth and patterns are bounded.
+//! The operators are `==`, `!=`, `is empty`, `in`, `contains` and `matches`, with negations, `and`, `or`,
+//! `not` and parentheses. A selector that passes through a list matches if any item does. Length, depth and
+//! regex size are limited.
 
 use std::{iter::Peekable, str::Chars, vec};
 
@@ -13,20 +14,20 @@ use crate::{config::problem::shown, control::admin::error::ApiError};
 const BYTES_MAX: usize = 2048;
 const DEPTH_MAX: usize = 32;
 
-/// Of one compiled pattern.
+/// Maximum size of one compiled regex.
 const PATTERN_BYTES_MAX: usize = 64 << 10;
 
-/// Selectors of fields that are maps end so: any key may follow.
-const MAPS: [&str; 2] = ["Meta", "TaggedAddresses"];
+/// Suffixes of the names of map fields, below which a selector may use any key.
+const MAP_FIELD_SUFFIXES: [&str; 2] = ["Meta", "TaggedAddresses"];
 
 pub(super) enum Filter {
     Any(Vec<Filter>),
     All(Vec<Filter>),
     Not(Box<Filter>),
-    Match { selector: Vec<String>, test: Test, is_negated: bool },
+    Match { selector: Vec<String>, test: Predicate, is_negated: bool },
 }
 
-pub(super) enum Test {
+pub(super) enum Predicate {
     Equals(String),
     Contains(String),
     Matches(Regex),
@@ -35,14 +36,14 @@ pub(super) enum Test {
 
 #[derive(PartialEq)]
 enum Token {
-    /// A keyword, an operator, a selector or a value without quotes, in its parts.
+    /// An unquoted keyword, operator, selector or value, split at dots.
     Word(Vec<String>),
     Quoted(String),
 }
 
 struct Parser(Peekable<vec::IntoIter<Token>>);
 
-fn wrong(problem: &str) -> ApiError {
+fn invalid_filter(problem: &str) -> ApiError {
     ApiError::Malformed(format!("`filter` is not understood: {problem}"))
 }
 
@@ -52,7 +53,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, ApiError> {
     while let Some(char) = chars.next() {
         tokens.push(match char {
             _ if char.is_whitespace() => continue,
-            '"' | '`' => Token::Quoted(quoted(&mut chars, char)?),
+            '"' | '`' => Token::Quoted(read_quoted(&mut chars, char)?),
             '(' | ')' => Token::Word(vec![char.into()]),
             '=' | '!' if chars.next_if_eq(&'=').is_some() => Token::Word(vec![format!("{char}=")]),
             _ if is_word(&char) => {
@@ -61,25 +62,25 @@ fn tokens(text: &str) -> Result<Vec<Token>, ApiError> {
                 let mut parts: Vec<String> = word.split('.').map(str::to_owned).collect();
                 while chars.next_if_eq(&'[').is_some() {
                     let quote = chars.next_if(|char| matches!(char, '"' | '`'));
-                    parts.push(quoted(
+                    parts.push(read_quoted(
                         &mut chars,
-                        quote.ok_or_else(|| wrong("a key in brackets needs quotes"))?,
+                        quote.ok_or_else(|| invalid_filter("a key in brackets needs quotes"))?,
                     )?);
-                    chars.next_if_eq(&']').ok_or_else(|| wrong("`]` is missing"))?;
+                    chars.next_if_eq(&']').ok_or_else(|| invalid_filter("`]` is missing"))?;
                 }
                 Token::Word(parts)
             }
-            _ => return Err(wrong(&format!("unexpected `{}`", shown(&char.to_string())))),
+            _ => return Err(invalid_filter(&format!("unexpected `{}`", shown(&char.to_string())))),
         });
     }
     Ok(tokens)
 }
 
-/// What comes before the closing quote.
-fn quoted(chars: &mut Peekable<Chars<'_>>, quote: char) -> Result<String, ApiError> {
+/// Reads a string up to its closing quote.
+fn read_quoted(chars: &mut Peekable<Chars<'_>>, quote: char) -> Result<String, ApiError> {
     let mut text = String::new();
     loop {
-        match chars.next().ok_or_else(|| wrong("a quote is not closed"))? {
+        match chars.next().ok_or_else(|| invalid_filter("a quote is not closed"))? {
             char if char == quote => return Ok(text),
             '\\' if quote == '"' => {
                 text.push(chars.next_if(|char| matches!(char, '"' | '\\')).unwrap_or('\\'));
@@ -89,40 +90,39 @@ fn quoted(chars: &mut Peekable<Chars<'_>>, quote: char) -> Result<String, ApiErr
     }
 }
 
-/// Whether `holds` for anything that `selector` leads to; what is missing is null.
-fn any_at(value: &Value, selector: &[String], holds: &impl Fn(&Value) -> bool) -> bool {
+/// Returns whether `holds` is true for any value at `selector`. A missing value is treated as null.
+fn any_selected(value: &Value, selector: &[String], holds: &impl Fn(&Value) -> bool) -> bool {
     match (value, selector.split_first()) {
         (_, None) => holds(value),
-        (Value::Array(items), Some(_)) => items.iter().any(|item| any_at(item, selector, holds)),
-        (_, Some((first, rest))) => any_at(&value[first], rest, holds),
+        (Value::Array(items), Some(_)) => items.iter().any(|item| any_selected(item, selector, holds)),
+        (_, Some((first, rest))) => any_selected(&value[first], rest, holds),
     }
 }
-
-// === impl Filter ===
 
 impl Filter {
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
         if text.len() > BYTES_MAX {
-            return Err(wrong(&format!("it has more than {BYTES_MAX} bytes")));
+            return Err(invalid_filter(&format!("it has more than {BYTES_MAX} bytes")));
         }
         let mut parser = Parser(tokens(text)?.into_iter().peekable());
-        let filter = parser.any(0)?;
-        parser.0.next().map_or(Ok(filter), |_| Err(wrong("expected `and` or `or`")))
+        let filter = parser.parse_expression(0)?;
+        parser.0.next().map_or(Ok(filter), |_| Err(invalid_filter("expected `and` or `or`")))
     }
 
-    /// Refuses a selector that entries like `sample` do not have: it would silently select nothing.
+    /// Rejects a selector that does not exist in the `sample` entry, because it would silently match nothing.
     pub(super) fn check(&self, sample: Option<&Value>) -> Result<(), ApiError> {
         match (self, sample) {
             (_, None) => Ok(()),
             (Self::Any(all) | Self::All(all), _) => all.iter().try_for_each(|one| one.check(sample)),
             (Self::Not(filter), _) => filter.check(sample),
             (Self::Match { selector, .. }, Some(sample)) => {
-                let map = selector.iter().position(|part| MAPS.iter().any(|map| part.ends_with(map)));
-                let fields = map.map_or(&selector[..], |place| &selector[..=place]);
-                if any_at(sample, fields, &|value| !value.is_null()) {
+                let map =
+                    selector.iter().position(|part| MAP_FIELD_SUFFIXES.iter().any(|map| part.ends_with(map)));
+                let fields = map.map_or(&selector[..], |index| &selector[..=index]);
+                if any_selected(sample, fields, &|value| !value.is_null()) {
                     return Ok(());
                 }
-                Err(wrong(&format!("these entries have no `{}`", shown(&selector.join(".")))))
+                Err(invalid_filter(&format!("these entries have no `{}`", shown(&selector.join(".")))))
             }
         }
     }
@@ -133,13 +133,13 @@ impl Filter {
             Self::All(all) => all.iter().all(|one| one.matches(entry)),
             Self::Not(filter) => !filter.matches(entry),
             Self::Match { selector, test, is_negated } => {
-                any_at(entry, selector, &|value| test.holds(value) != *is_negated)
+                any_selected(entry, selector, &|value| test.holds(value) != *is_negated)
             }
         }
     }
 }
 
-impl Test {
+impl Predicate {
     fn holds(&self, value: &Value) -> bool {
         match (self, value) {
             (Self::Equals(wanted), Value::String(text)) => text == wanted,
@@ -158,70 +158,72 @@ impl Test {
     }
 }
 
-// === impl Parser ===
-
 impl Parser {
-    /// Takes the word if it comes next.
-    fn takes(&mut self, word: &str) -> bool {
+    /// Consumes the next token if it is `word`.
+    fn consume(&mut self, word: &str) -> bool {
         self.0.next_if(|token| matches!(token, Token::Word(parts) if parts[..] == [word])).is_some()
     }
 
-    fn any(&mut self, depth: usize) -> Result<Filter, ApiError> {
+    fn parse_expression(&mut self, depth: usize) -> Result<Filter, ApiError> {
         let mut any = Vec::new();
-        while any.is_empty() || self.takes("or") {
+        while any.is_empty() || self.consume("or") {
             let mut all = Vec::new();
-            while all.is_empty() || self.takes("and") {
-                all.push(self.one(depth)?);
+            while all.is_empty() || self.consume("and") {
+                all.push(self.parse_term(depth)?);
             }
             any.push(Filter::All(all));
         }
         Ok(Filter::Any(any))
     }
 
-    fn one(&mut self, depth: usize) -> Result<Filter, ApiError> {
+    fn parse_term(&mut self, depth: usize) -> Result<Filter, ApiError> {
         if depth >= DEPTH_MAX {
-            return Err(wrong(&format!("it is nested more than {DEPTH_MAX} deep")));
+            return Err(invalid_filter(&format!("it is nested more than {DEPTH_MAX} deep")));
         }
-        if self.takes("not") {
-            return Ok(Filter::Not(Box::new(self.one(depth + 1)?)));
+        if self.consume("not") {
+            return Ok(Filter::Not(Box::new(self.parse_term(depth + 1)?)));
         }
-        if self.takes("(") {
-            let inner = self.any(depth + 1)?;
-            return if self.takes(")") { Ok(inner) } else { Err(wrong("`)` is missing")) };
+        if self.consume("(") {
+            let inner = self.parse_expression(depth + 1)?;
+            return if self.consume(")") { Ok(inner) } else { Err(invalid_filter("`)` is missing")) };
         }
         let first = self.token()?;
-        let is = self.takes("is");
-        let is_negated = self.takes("not");
+        let is = self.consume("is");
+        let is_negated = self.consume("not");
         let (selector, test, is_negated) = if is {
-            self.takes("empty")
-                .then_some((first, Test::IsEmpty, is_negated))
-                .ok_or_else(|| wrong("expected `empty`"))?
-        } else if self.takes("in") {
-            (self.token()?, Test::Contains(first.text()), is_negated)
-        } else if self.takes("contains") {
-            (first, Test::Contains(self.token()?.text()), is_negated)
-        } else if self.takes("matches") {
+            self.consume("empty")
+                .then_some((first, Predicate::IsEmpty, is_negated))
+                .ok_or_else(|| invalid_filter("expected `empty`"))?
+        } else if self.consume("in") {
+            (self.token()?, Predicate::Contains(first.text()), is_negated)
+        } else if self.consume("contains") {
+            (first, Predicate::Contains(self.token()?.text()), is_negated)
+        } else if self.consume("matches") {
             let pattern = RegexBuilder::new(&self.token()?.text()).size_limit(PATTERN_BYTES_MAX).build();
             (
                 first,
-                Test::Matches(pattern.map_err(|_| wrong("a pattern is not valid, or too large"))?),
+                Predicate::Matches(
+                    pattern.map_err(|_| invalid_filter("a pattern is not valid, or too large"))?,
+                ),
                 is_negated,
             )
-        } else if !is_negated && self.takes("==") {
-            (first, Test::Equals(self.token()?.text()), false)
-        } else if !is_negated && self.takes("!=") {
-            (first, Test::Equals(self.token()?.text()), true)
+        } else if !is_negated && self.consume("==") {
+            (first, Predicate::Equals(self.token()?.text()), false)
+        } else if !is_negated && self.consume("!=") {
+            (first, Predicate::Equals(self.token()?.text()), true)
         } else {
-            return Err(wrong("expected ==, !=, is, in, contains or matches"));
+            return Err(invalid_filter("expected ==, !=, is, in, contains or matches"));
         };
         match selector {
             Token::Word(selector) => Ok(Filter::Match { selector, test, is_negated }),
-            Token::Quoted(text) => Err(wrong(&format!("expected a selector, found \"{}\"", shown(&text)))),
+            Token::Quoted(text) => {
+                Err(invalid_filter(&format!("expected a selector, found \"{}\"", shown(&text))))
+            }
         }
     }
 
     fn token(&mut self) -> Result<Token, ApiError> {
-        self.0.next().ok_or_else(|| wrong("it ends too early"))
+        self.0.next().ok_or_else(|| invalid_filter("it ends too early"))
     }
 }
 
@@ -271,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn invalid_filters_are_rejected() {
         let deep = "(".repeat(1000);
         for text in [
             "Service",

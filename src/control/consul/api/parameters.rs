@@ -1,6 +1,7 @@
-//! The path and the query of a call of Consul's, and durations as Go writes them.
+//! Parses the path and query of Consul requests, including durations in Go's syntax.
 //!
-//! Unknown parameters are ignored, as there: clients send those of features that they do not use.
+//! As in Consul, unknown parameters are ignored, because clients also send parameters for features that they
+//! do not use.
 
 use std::time::Duration;
 
@@ -12,14 +13,14 @@ use crate::{
     control::admin::{error::ApiError, query::TIMEOUT_DEFAULT},
 };
 
-/// Bytes of an id in a path: that of a check may have that of its instance in it.
+/// Maximum length of an id in a path. It allows for a check id that contains an instance id.
 const ID_MAX: usize = 300;
 
-/// The query of a call.
+/// The query string of a Consul request.
 #[derive(Clone, Copy)]
 pub(super) struct Parameters<'a>(&'a str);
 
-/// What follows so many segments of the path.
+/// Returns the percent-decoded remainder of the path after the first `segments` segments.
 pub(super) fn rest_of_path(head: &Parts, segments: usize) -> Result<String, ApiError> {
     let rest = head.uri.path().splitn(segments + 2, '/').nth(segments + 1).and_then(decode_strict);
     let rest = rest.filter(|rest| (1..=ID_MAX).contains(&rest.len()) && !rest.contains(char::is_control));
@@ -30,12 +31,12 @@ pub(super) fn rest_of_path(head: &Parts, segments: usize) -> Result<String, ApiE
     })
 }
 
-/// Until when a call may take that begins now.
+/// Returns the deadline for a request that starts now.
 pub(super) fn deadline() -> Instant {
     Instant::now() + TIMEOUT_DEFAULT
 }
 
-/// `10s`, `1m30s`, `1.5h`, `0`
+/// Parses a Go duration such as `10s`, `1m30s`, `1.5h` or `0`.
 pub(super) fn duration(text: &str) -> Option<Duration> {
     let is_number = |char: char| char.is_ascii_digit() || char == '.';
     let (mut rest, mut total) = (text, Duration::ZERO);
@@ -63,14 +64,12 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
     }
 }
 
-// === impl Parameters ===
-
 impl<'a> Parameters<'a> {
     pub(super) fn of(head: &'a Parts) -> Self {
         Self(head.uri.query().unwrap_or_default())
     }
 
-    /// Every value of `name`, decoded as far as it can be.
+    /// Yields every value of the parameter `name`, percent-decoded unless its encoding is malformed.
     pub(super) fn all(self, name: &'a str) -> impl Iterator<Item = String> + 'a {
         let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         pairs.filter(move |(key, _)| *key == name).map(|(_, value)| {
@@ -79,12 +78,12 @@ impl<'a> Parameters<'a> {
         })
     }
 
-    /// The first value of `name` that is not empty.
+    /// Returns the first non-empty value of the parameter `name`.
     pub(super) fn get(self, name: &'a str) -> Option<String> {
         self.all(name).find(|value| !value.is_empty())
     }
 
-    /// None: it is not there; alone it is true.
+    /// Parses a boolean parameter, which is true if it has no value. Returns `None` if it is absent.
     pub(super) fn boolean(self, name: &'a str) -> Result<Option<bool>, ApiError> {
         let Some(value) = self.all(name).next() else { return Ok(None) };
         match value.to_ascii_lowercase().as_str() {
@@ -98,15 +97,15 @@ impl<'a> Parameters<'a> {
         Ok(self.boolean(name)?.unwrap_or(false))
     }
 
-    /// What `read` makes of `name`, which must be `what`.
+    /// Parses the parameter `name` with `read`. `expected` describes valid values in the error message.
     pub(super) fn read<T>(
         self,
         name: &'a str,
-        what: &str,
+        expected: &str,
         read: impl FnOnce(&str) -> Option<T>,
     ) -> Result<Option<T>, ApiError> {
         let Some(value) = self.get(name) else { return Ok(None) };
-        let wrong = || ApiError::Malformed(format!("`{name}` must be {what}, not `{}`", shown(&value)));
+        let wrong = || ApiError::Malformed(format!("`{name}` must be {expected}, not `{}`", shown(&value)));
         read(&value).ok_or_else(wrong).map(Some)
     }
 }
@@ -116,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_writes_them() {
+    fn durations_are_parsed_in_go_syntax() {
         for (text, ms) in [("0", 0), ("10s", 10_000), ("1m0s", 60_000), ("1h1.5s", 3_601_500), ("250ms", 250)]
         {
             assert_eq!(duration(text), Some(Duration::from_millis(ms)), "{text}");

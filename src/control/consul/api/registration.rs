@@ -1,7 +1,8 @@
-//! The bodies with which Consul's clients register services and checks.
+//! Parses the bodies with which Consul clients register services and checks.
 //!
-//! Keys are read in any case and with or without underscores; null and the empty text are no value. Invariants: a probe names
-//! no host but its instance's; whoever may only register gets no other port there, and no request but a GET or HEAD.
+//! Keys are matched without regard to case or underscores. Null and empty strings count as absent. A probe
+//! may only target its instance's host. A caller with the `register` role is further limited to the
+//! instance's port, and to GET and HEAD.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use gogate_cluster::state::{
 use http::{HeaderName, HeaderValue, Method, Uri, header};
 use serde_json::{Map, Value};
 
-use super::{parameters::duration, shapes::status_of};
+use super::{parameters::duration, shapes::parse_status};
 use crate::{
     config::{check_name, problem::shown, reach},
     control::{
@@ -20,23 +21,24 @@ use crate::{
     },
 };
 
-/// Tags of an instance, and entries of its metadata: Traefik's labels come as tags.
+/// Maximum number of tags, and of metadata entries, of an instance. It is generous because Traefik labels are
+/// sent as tags.
 const LABELS_MAX: usize = 256;
 
-/// Bytes of a tag, a value of the metadata, a note, a URL or a header.
+/// Maximum length in bytes of a tag, metadata value, note, URL or probe body.
 const LONG_TEXT_MAX: usize = 2048;
 
-/// The shortest TTL and interval: shorter ones are taken for this.
+/// The minimum TTL and probe interval. Shorter values are raised to this.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
-/// The longest time of a check: a year.
+/// The maximum for any duration in a check definition.
 const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The keys of checks that would run a program, or that gogate does not have.
-const OTHER_KINDS: [&str; 9] = [
+/// The keys of check types that are not supported, including all that would run a program.
+const UNSUPPORTED_CHECK_KEYS: [&str; 9] = [
     "Script",
     "Args",
     "ScriptArgs",
@@ -48,24 +50,24 @@ const OTHER_KINDS: [&str; 9] = [
     "OSService",
 ];
 
-/// What a client calls the machine of its agent, which is that of its service.
-const OWN_MACHINE: [&str; 5] = ["", "localhost", "127.0.0.1", "[::1]", "0.0.0.0"];
+/// Hosts by which a client refers to its own machine. Probes send these to the instance's host.
+const LOCAL_HOSTS: [&str; 5] = ["", "localhost", "127.0.0.1", "[::1]", "0.0.0.0"];
 
-/// An object of a body.
+/// A JSON object in a request body, with Consul's lenient key matching.
 #[derive(Clone, Copy)]
 pub(super) struct Object<'a>(&'a Map<String, Value>);
 
-/// The instance that checks are for.
+/// The instance that a check belongs to.
 #[derive(Clone, Copy)]
 pub(super) struct Owner<'a> {
     pub(super) id: &'a str,
     pub(super) name: &'a str,
     pub(super) address: &'a str,
-    /// Whether the caller may only register.
+    /// Whether the caller has only the `register` role.
     pub(super) is_limited: bool,
 }
 
-fn wrong(key: &str, problem: &str) -> ApiError {
+fn invalid_field(key: &str, problem: &str) -> ApiError {
     ApiError::Malformed(format!("`{key}` {problem}; nothing was done"))
 }
 
@@ -73,52 +75,60 @@ fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn bounded(key: &str, text: &str, max: usize) -> Result<(), ApiError> {
+fn validate_text(key: &str, text: &str, max: usize) -> Result<(), ApiError> {
     if text.len() > max || text.contains(char::is_control) {
-        return Err(wrong(key, &format!("must have at most {max} bytes, and no control characters")));
+        return Err(invalid_field(key, &format!("must have at most {max} bytes, and no control characters")));
     }
     Ok(())
 }
 
-/// The object that a body is.
+/// Parses a request body as a JSON object.
 pub(super) fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     serde_json::from_slice(body)
         .map_err(|error| ApiError::Malformed(format!("the body is not a JSON object: {error}")))
 }
 
-/// The instance and the checks that `body` asks for. `from`: the caller's host, which an instance has that names none.
+/// Parses a service registration and its checks. `from` is the caller's host, which is the default `Address`.
 pub(super) fn service(
     body: Object<'_>,
     from: &str,
     is_limited: bool,
 ) -> Result<(Registration, Vec<NewCheck>), ApiError> {
-    let name = body.text("Name", TEXT_MAX)?.ok_or_else(|| wrong("Name", "is missing"))?;
-    check_name(name).map_err(|rule| wrong("Name", &format!("cannot name a service: {rule}")))?;
+    let name = body.text("Name", TEXT_MAX)?.ok_or_else(|| invalid_field("Name", "is missing"))?;
+    check_name(name).map_err(|rule| invalid_field("Name", &format!("cannot name a service: {rule}")))?;
     let has_sidecar = body.object("Connect")?.is_some_and(|connect| connect.get("SidecarService").is_some());
     if has_sidecar || body.get("Kind").is_some() || body.get("SocketPath").is_some() {
-        return Err(wrong("Kind", "and sidecars and sockets are not supported: gogate has no service mesh"));
+        return Err(invalid_field(
+            "Kind",
+            "and sidecars and sockets are not supported: gogate has no service mesh",
+        ));
     }
     let id = body.text("ID", TEXT_MAX)?.unwrap_or(name);
     let host = host(body.text("Address", TEXT_MAX)?.unwrap_or(from))?;
     let address = format!("{host}:{}", body.number::<u16>("Port")?.unwrap_or(0));
     if is_unspecified(&address) {
-        return Err(wrong("Address", "says where a service listens: write the address of its machine"));
+        return Err(invalid_field(
+            "Address",
+            "says where a service listens: write the address of its machine",
+        ));
     }
     let weight = body.object("Weights")?.map(|weights| weights.number::<u16>("Passing")).transpose()?;
     let (tags, metadata) = labels(body)?;
 
     let mut bodies: Vec<Object<'_>> = body.object("Check")?.into_iter().collect();
     for check in body.list("Checks")?.iter().filter(|check| !check.is_null()) {
-        bodies.push(Object(check.as_object().ok_or_else(|| wrong("Checks", "must be a list of objects"))?));
+        bodies.push(Object(
+            check.as_object().ok_or_else(|| invalid_field("Checks", "must be a list of objects"))?,
+        ));
     }
     bodies.retain(|check| !check.is_empty_check());
     let mut checks: Vec<NewCheck> = Vec::new();
-    for (place, own) in bodies.iter().enumerate() {
-        let usual =
-            if bodies.len() == 1 { format!("service:{id}") } else { format!("service:{id}:{}", place + 1) };
-        let check_id = own.text("CheckID", TEXT_MAX)?.unwrap_or(&usual);
+    for (index, own) in bodies.iter().enumerate() {
+        let default_id =
+            if bodies.len() == 1 { format!("service:{id}") } else { format!("service:{id}:{}", index + 1) };
+        let check_id = own.text("CheckID", TEXT_MAX)?.unwrap_or(&default_id);
         if checks.iter().any(|other| *other.definition.id == *check_id) {
-            return Err(wrong("CheckID", "is the same in two checks"));
+            return Err(invalid_field("CheckID", "is the same in two checks"));
         }
         checks.push(check(*own, check_id, Owner { id, name, address: &address, is_limited })?);
     }
@@ -129,53 +139,54 @@ pub(super) fn service(
     ))
 }
 
-/// A host as addresses have it.
+/// Validates and normalizes a host, and puts an IPv6 address in brackets.
 fn host(written: &str) -> Result<String, ApiError> {
     let is_bare_v6 = written.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6());
     let address = reach(&if is_bare_v6 { format!("[{written}]:1") } else { format!("{written}:1") });
-    let address = address
-        .map_err(|_| wrong("Address", &format!("`{}` is no host name or IP address", shown(written))))?;
+    let address = address.map_err(|_| {
+        invalid_field("Address", &format!("`{}` is no host name or IP address", shown(written)))
+    })?;
     Ok(address.trim_end_matches('1').trim_end_matches(':').to_owned())
 }
 
 fn labels(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<String, String>), ApiError> {
     let text = |key: &str, value: &Value| {
-        let text = value.as_str().ok_or_else(|| wrong(key, "must have texts only"))?;
-        bounded(key, text, LONG_TEXT_MAX).map(|()| text.to_owned())
+        let text = value.as_str().ok_or_else(|| invalid_field(key, "must have texts only"))?;
+        validate_text(key, text, LONG_TEXT_MAX).map(|()| text.to_owned())
     };
     let tags: Vec<String> =
         body.list("Tags")?.iter().map(|tag| text("Tags", tag)).collect::<Result<_, _>>()?;
     let mut metadata = BTreeMap::new();
     for (key, value) in body.object("Meta")?.into_iter().flat_map(|meta| meta.0) {
-        bounded("Meta", key, TEXT_MAX)?;
+        validate_text("Meta", key, TEXT_MAX)?;
         metadata.insert(key.clone(), text("Meta", value)?);
     }
     if tags.len().max(metadata.len()) > LABELS_MAX {
-        return Err(wrong("Tags", &format!("and `Meta` may have {LABELS_MAX} entries each")));
+        return Err(invalid_field("Tags", &format!("and `Meta` may have {LABELS_MAX} entries each")));
     }
     Ok((tags, metadata))
 }
 
-/// The check that `body` asks for.
+/// Parses a check definition.
 pub(super) fn check(body: Object<'_>, id: &str, owner: Owner<'_>) -> Result<NewCheck, ApiError> {
-    if let Some(key) = OTHER_KINDS.iter().find(|key| body.get(key).is_some()) {
-        return Err(wrong(key, "is not supported: use a check with TTL, HTTP, TCP or GRPC"));
+    if let Some(key) = UNSUPPORTED_CHECK_KEYS.iter().find(|key| body.get(key).is_some()) {
+        return Err(invalid_field(key, "is not supported: use a check with TTL, HTTP, TCP or GRPC"));
     }
     let is_own =
         |rest: &str| rest.strip_prefix(owner.id).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'));
     if owner.is_limited && id.strip_prefix("service:").is_some_and(|rest| !is_own(rest)) {
-        return Err(wrong("CheckID", "is that of another instance's check: leave it out"));
+        return Err(invalid_field("CheckID", "is that of another instance's check: leave it out"));
     }
     let probes = ["HTTP", "TCP", "GRPC"].iter().filter(|key| body.get(key).is_some()).count();
     let kind = match (body.duration("TTL")?, probes) {
         (Some(ttl), 0) => CheckKind::Ttl(ms(ttl.max(PERIOD_MIN))),
         (None, 1) => CheckKind::Probe(probe(body, owner)?),
-        _ => return Err(wrong("Check", "must have exactly one of TTL, HTTP, TCP and GRPC")),
+        _ => return Err(invalid_field("Check", "must have exactly one of TTL, HTTP, TCP and GRPC")),
     };
-    let usual_name = format!("Service '{}' check", owner.name);
+    let default_name = format!("Service '{}' check", owner.name);
     let definition = CheckDefinition {
         id: id.into(),
-        name: body.text("Name", TEXT_MAX)?.map_or(usual_name, str::to_owned),
+        name: body.text("Name", TEXT_MAX)?.map_or(default_name, str::to_owned),
         notes: body.free_text("Notes", LONG_TEXT_MAX)?.to_owned(),
         kind,
         deregister_after_ms: body.duration("DeregisterCriticalServiceAfter")?.map(ms),
@@ -196,7 +207,7 @@ fn probe(body: Object<'_>, owner: Owner<'_>) -> Result<Probe, ApiError> {
     };
     let server_name = body.text("TLSServerName", TEXT_MAX)?.unwrap_or_default().to_owned();
     let verifies = !body.flag("TLSSkipVerify")?;
-    let interval = body.duration("Interval")?.ok_or_else(|| wrong("Interval", "is missing"))?;
+    let interval = body.duration("Interval")?.ok_or_else(|| invalid_field("Interval", "is missing"))?;
     Ok(Probe {
         protocol,
         port,
@@ -208,66 +219,76 @@ fn probe(body: Object<'_>, owner: Owner<'_>) -> Result<Probe, ApiError> {
     })
 }
 
-/// The request, its port, and whether it is sent over TLS.
+/// Parses an HTTP probe. Returns the request, the port, and whether TLS is used.
 fn http(body: Object<'_>, url: &str, owner: Owner<'_>) -> Result<(ProbeProtocol, u16, bool), ApiError> {
     let is_plain = |url: &Uri| url.authority().is_some_and(|authority| !authority.as_str().contains('@'));
     let url = url
         .parse()
         .ok()
         .filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && is_plain(url));
-    let url = url.ok_or_else(|| wrong("HTTP", "must be a URL with http or https, and without a user"))?;
+    let url =
+        url.ok_or_else(|| invalid_field("HTTP", "must be a URL with http or https, and without a user"))?;
     let has_tls = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
     let port = own_port("HTTP", &format!("{}:{port}", url.host().unwrap_or_default()), owner)?;
     let method = body.text("Method", TEXT_MAX)?.unwrap_or("GET").to_ascii_uppercase();
     let sent = body.free_text("Body", LONG_TEXT_MAX)?;
     if method == "CONNECT" || method.parse::<Method>().is_err() {
-        return Err(wrong("Method", "is not a method for a check"));
+        return Err(invalid_field("Method", "is not a method for a check"));
     }
     if owner.is_limited && !(matches!(&*method, "GET" | "HEAD") && sent.is_empty()) {
-        return Err(wrong("Method", "must be GET or HEAD, without `Body`, for a token of the role register"));
+        return Err(invalid_field(
+            "Method",
+            "must be GET or HEAD, without `Body`, for a token of the role register",
+        ));
     }
     let mut headers = Vec::new();
     for (name, values) in body.object("Header")?.into_iter().flat_map(|headers| headers.0) {
         let framing =
             [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::CONNECTION, header::UPGRADE];
-        let name = name.parse::<HeaderName>().map_err(|_| wrong("Header", "has a name that is not valid"))?;
-        let says_who = name == header::HOST || name == "x-real-ip" || name.as_str().contains("forwarded");
-        if owner.is_limited && says_who {
-            return Err(wrong("Header", &format!("may not have `{name}` for a token of the role register")));
+        let name = name
+            .parse::<HeaderName>()
+            .map_err(|_| invalid_field("Header", "has a name that is not valid"))?;
+        let identifies_origin =
+            name == header::HOST || name == "x-real-ip" || name.as_str().contains("forwarded");
+        if owner.is_limited && identifies_origin {
+            return Err(invalid_field(
+                "Header",
+                &format!("may not have `{name}` for a token of the role register"),
+            ));
         }
         for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
             let value = value.as_str().filter(|value| HeaderValue::from_str(value).is_ok());
-            let value = value.ok_or_else(|| wrong("Header", "must have a list of texts for each name"))?;
+            let value =
+                value.ok_or_else(|| invalid_field("Header", "must have a list of texts for each name"))?;
             if !framing.contains(&name) {
                 headers.push((name.to_string(), value.to_owned()));
             }
         }
     }
     if headers.len() > LABELS_MAX {
-        return Err(wrong("Header", &format!("may have {LABELS_MAX} values")));
+        return Err(invalid_field("Header", &format!("may have {LABELS_MAX} values")));
     }
     let target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     Ok((ProbeProtocol::Http { method, target, headers, body: sent.to_owned() }, port, has_tls))
 }
 
-/// The port of `address`, if a probe of this instance may go there.
+/// Returns the port of `address`, after checking that the instance's probes may connect there.
 fn own_port(key: &str, address: &str, owner: Owner<'_>) -> Result<u16, ApiError> {
     let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
-    let (written, port) =
-        parts.filter(|(_, port)| *port > 0).ok_or_else(|| wrong(key, "must have a host and a port"))?;
+    let (written, port) = parts
+        .filter(|(_, port)| *port > 0)
+        .ok_or_else(|| invalid_field(key, "must have a host and a port"))?;
     let (own_host, own_port) = host_and_port(owner.address);
-    let is_own = OWN_MACHINE.contains(&written)
+    let is_own = LOCAL_HOSTS.contains(&written)
         || host(written).is_ok_and(|host| host_and_port(&format!("{host}:1")).0 == own_host);
     if !is_own || (owner.is_limited && port != own_port) {
         let problem =
             format!("leads to `{}`: a check may only go to its instance, {}", shown(address), owner.address);
-        return Err(wrong(key, &problem));
+        return Err(invalid_field(key, &problem));
     }
     Ok(port)
 }
-
-// === impl Object ===
 
 impl<'a> Object<'a> {
     pub(super) fn new(map: &'a Map<String, Value>) -> Self {
@@ -286,62 +307,62 @@ impl<'a> Object<'a> {
         self.0.iter().find(|(own, value)| is_key(own) && !is_none(value)).map(|(_, value)| value)
     }
 
-    /// Clients send a check without a kind for none.
+    /// Returns whether the check has no type, which some clients send when there is no check.
     fn is_empty_check(self) -> bool {
-        let mut kinds = ["TTL", "HTTP", "TCP", "GRPC", "Interval"].iter().chain(&OTHER_KINDS);
+        let mut kinds = ["TTL", "HTTP", "TCP", "GRPC", "Interval"].iter().chain(&UNSUPPORTED_CHECK_KEYS);
         kinds.all(|key| self.get(key).is_none())
     }
 
-    fn typed<T>(
+    fn parse_field<T>(
         self,
         key: &str,
         what: &str,
         read: impl FnOnce(&'a Value) -> Option<T>,
     ) -> Result<Option<T>, ApiError> {
         self.get(key)
-            .map(|value| read(value).ok_or_else(|| wrong(key, &format!("must be {what}"))))
+            .map(|value| read(value).ok_or_else(|| invalid_field(key, &format!("must be {what}"))))
             .transpose()
     }
 
-    /// A text of one line.
+    /// Reads a string field of at most `max` bytes without control characters.
     pub(super) fn text(self, key: &str, max: usize) -> Result<Option<&'a str>, ApiError> {
-        let text = self.typed(key, "a text", Value::as_str)?;
-        bounded(key, text.unwrap_or_default(), max).map(|()| text)
+        let text = self.parse_field(key, "a text", Value::as_str)?;
+        validate_text(key, text.unwrap_or_default(), max).map(|()| text)
     }
 
-    /// Any text; empty: there is none.
+    /// Reads a string field that may contain control characters. Returns an empty string if it is absent.
     pub(super) fn free_text(self, key: &str, max: usize) -> Result<&'a str, ApiError> {
         let what = format!("a text of at most {max} bytes");
         Ok(self
-            .typed(key, &what, |value| value.as_str().filter(|text| text.len() <= max))?
+            .parse_field(key, &what, |value| value.as_str().filter(|text| text.len() <= max))?
             .unwrap_or_default())
     }
 
     pub(super) fn status(self) -> Result<Option<CheckStatus>, ApiError> {
-        self.typed("Status", "passing, warning or critical", |value| status_of(value.as_str()?))
+        self.parse_field("Status", "passing, warning or critical", |value| parse_status(value.as_str()?))
     }
 
     fn number<T: TryFrom<u64>>(self, key: &str) -> Result<Option<T>, ApiError> {
-        self.typed(key, "a whole number within its bounds", |value| value.as_u64()?.try_into().ok())
+        self.parse_field(key, "a whole number within its bounds", |value| value.as_u64()?.try_into().ok())
     }
 
     fn flag(self, key: &str) -> Result<bool, ApiError> {
-        Ok(self.typed(key, "true or false", Value::as_bool)?.unwrap_or(false))
+        Ok(self.parse_field(key, "true or false", Value::as_bool)?.unwrap_or(false))
     }
 
     fn object(self, key: &str) -> Result<Option<Self>, ApiError> {
-        self.typed(key, "an object", |value| value.as_object().map(Self))
+        self.parse_field(key, "an object", |value| value.as_object().map(Self))
     }
 
     fn list(self, key: &str) -> Result<&'a [Value], ApiError> {
-        Ok(self.typed(key, "a list", Value::as_array)?.map_or(&[], Vec::as_slice))
+        Ok(self.parse_field(key, "a list", Value::as_array)?.map_or(&[], Vec::as_slice))
     }
 
-    /// A text, or nanoseconds; zero is none.
+    /// Reads a duration given as a Go string or in nanoseconds. Zero counts as absent.
     fn duration(self, key: &str) -> Result<Option<Duration>, ApiError> {
         let read =
             |value: &Value| value.as_u64().map(Duration::from_nanos).or_else(|| duration(value.as_str()?));
-        let read = self.typed(key, "a duration such as 10s, of a year at most", |value| {
+        let read = self.parse_field(key, "a duration such as 10s, of a year at most", |value| {
             read(value).filter(|duration| *duration <= TIME_MAX)
         });
         Ok(read?.filter(|duration| !duration.is_zero()))
@@ -358,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_needs_a_name_only_and_keys_have_any_case() {
+    fn registration_requires_only_a_name_and_ignores_the_case_of_keys() {
         let (bare, checks) = read(r#"{"name":"api","Check":{},"Checks":null,"Tags":null}"#, true).unwrap();
         assert_eq!((&*bare.id, &*bare.address, checks.len()), ("api", "127.0.1.9:0", 0));
         let body = r#"{"NAME":"api","id":"a","Address":"::1","Port":81,"Meta":{"Ver_Sion":"1"},
@@ -370,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_goes_to_its_own_instance_only() {
+    fn a_probe_may_only_target_its_own_instance() {
         let is_taken = |check: &str, is_limited| {
             let body = format!(
                 r#"{{"Name":"a","Address":"127.0.1.1","Port":80,"Check":{{"Interval":"1s",{check}}}}}"#
@@ -400,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn registration_errors_name_the_invalid_key() {
         for (body, key) in [
             ("[]", "JSON object"),
             ("{}", "`Name`"),
@@ -414,8 +435,8 @@ mod tests {
             (r#"{"Name":"a","Port":1,"Check":{"TCP":":1"}}"#, "`Interval`"),
             (r#"{"Name":"a","Kind":"connect-proxy"}"#, "`Kind`"),
         ] {
-            let said = read(body, false).unwrap_err();
-            assert!(said.contains(key), "{body}: {said}");
+            let message = read(body, false).unwrap_err();
+            assert!(message.contains(key), "{body}: {message}");
         }
     }
 }

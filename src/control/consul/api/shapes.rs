@@ -1,7 +1,7 @@
-//! Instances, checks and nodes in the JSON of Consul.
+//! Renders instances, checks and nodes in Consul's JSON format.
 //!
-//! The node of an instance is its host, so that it is the same whichever gogate node is asked. Invariant: nothing of a probe's
-//! request is shown, for its headers may be secrets.
+//! An instance's Consul node is its host, so that every gogate node gives the same response. Probe requests
+//! are never rendered, because their headers may contain secrets.
 
 use gogate_cluster::{
     Member,
@@ -13,11 +13,11 @@ use crate::control::consul::{DATACENTER, host_and_port};
 
 const STATUSES: [CheckStatus; 3] = [CheckStatus::Passing, CheckStatus::Warning, CheckStatus::Critical];
 
-/// The release of Consul whose API this follows: clients choose their calls by it.
+/// The Consul version that the agent reports. Clients use it to decide which calls are available.
 const VERSION: &str = "1.15.0";
 
-/// What a check shows beside its instance.
-struct Shown<'a> {
+/// The fields of a rendered check that do not come from its instance.
+struct CheckView<'a> {
     id: &'a str,
     name: &'a str,
     kind: &'a str,
@@ -26,7 +26,7 @@ struct Shown<'a> {
     output: &'a str,
 }
 
-pub(super) fn word(status: CheckStatus) -> &'static str {
+pub(super) fn status_name(status: CheckStatus) -> &'static str {
     match status {
         CheckStatus::Passing => "passing",
         CheckStatus::Warning => "warning",
@@ -34,11 +34,12 @@ pub(super) fn word(status: CheckStatus) -> &'static str {
     }
 }
 
-pub(super) fn status_of(text: &str) -> Option<CheckStatus> {
-    STATUSES.into_iter().find(|status| word(*status) == text)
+pub(super) fn parse_status(text: &str) -> Option<CheckStatus> {
+    STATUSES.into_iter().find(|status| status_name(*status) == text)
 }
 
-/// The id of the check that stands for the TTL of an instance which was registered by gogate's own API.
+/// Returns the id of the synthetic check that represents the TTL of an instance registered by gogate's own
+/// API.
 pub(super) fn implied_check(listed: &Listed) -> Option<String> {
     (listed.checks().is_empty() && listed.instance.ttl_ms > 0)
         .then(|| format!("service:{}", listed.instance.id))
@@ -66,7 +67,7 @@ pub(super) fn agent(own: &Member, build: &str) -> Value {
     })
 }
 
-/// As the agent and the health of a service have it.
+/// Renders an instance for the agent and health APIs.
 pub(super) fn service(listed: &Listed) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
@@ -77,7 +78,7 @@ pub(super) fn service(listed: &Listed) -> Value {
     })
 }
 
-/// As the catalog has it.
+/// Renders an instance for the catalog API.
 pub(super) fn catalog_service(listed: &Listed) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
@@ -90,17 +91,19 @@ pub(super) fn catalog_service(listed: &Listed) -> Value {
     })
 }
 
-/// With its node and all checks, of which the first is always the node's.
+/// Renders an instance with its node and checks. The first check is always the node's `serfHealth`.
 pub(super) fn health(listed: &Listed) -> Value {
     let (host, _) = host_and_port(&listed.instance.address);
-    let mut of_node = Shown::new("serfHealth", "Serf Health Status", "", CheckStatus::Passing).of(listed);
+    let mut of_node =
+        CheckView::new("serfHealth", "Serf Health Status", "", CheckStatus::Passing).render(listed);
     (of_node["ServiceID"], of_node["ServiceName"], of_node["ServiceTags"]) =
         (json!(""), json!(""), json!([]));
     let checks: Vec<Value> = [of_node].into_iter().chain(checks(listed)).collect();
     json!({ "Node": node(host, host), "Service": service(listed), "Checks": checks })
 }
 
-/// Its own checks, and those that stand for its TTL and for why it is held back.
+/// Renders an instance's registered checks, plus synthetic checks for its TTL and for any reason why it is
+/// held back.
 pub(super) fn checks(listed: &Listed) -> Vec<Value> {
     let mut all = Vec::new();
     for check in listed.checks() {
@@ -113,41 +116,42 @@ pub(super) fn checks(listed: &Listed) -> Vec<Value> {
                 ProbeProtocol::Grpc { .. } => "grpc",
             },
         };
-        let shown = Shown::new(&definition.id, &definition.name, kind, check.status);
-        all.push(Shown { notes: &definition.notes, output: &check.output, ..shown }.of(listed));
+        let view = CheckView::new(&definition.id, &definition.name, kind, check.status);
+        all.push(CheckView { notes: &definition.notes, output: &check.output, ..view }.render(listed));
     }
     let Instance { id, name, .. } = &*listed.instance;
     if let Some(id) = implied_check(listed) {
-        all.push(Shown::new(&id, &format!("Service '{name}' check"), "ttl", CheckStatus::Passing).of(listed));
+        all.push(
+            CheckView::new(&id, &format!("Service '{name}' check"), "ttl", CheckStatus::Passing)
+                .render(listed),
+        );
     }
     match listed.other_hold() {
         None => {}
-        // Clients know maintenance by this id and this name.
+        // Clients recognize maintenance mode by this check id and name.
         Some(HoldReason::Disabled) => {
             let id = format!("_service_maintenance:{id}");
-            let shown = Shown::new(&id, "Service Maintenance Mode", "maintenance", CheckStatus::Critical);
-            all.push(Shown { notes: listed.note.as_deref().unwrap_or_default(), ..shown }.of(listed));
+            let view = CheckView::new(&id, "Service Maintenance Mode", "maintenance", CheckStatus::Critical);
+            all.push(CheckView { notes: listed.note.as_deref().unwrap_or_default(), ..view }.render(listed));
         }
         Some(reason) => {
             let id = format!("_held_back:{id}");
-            let shown = Shown::new(&id, "Held back", "", CheckStatus::Critical);
-            all.push(Shown { output: reason.word(), ..shown }.of(listed));
+            let view = CheckView::new(&id, "Held back", "", CheckStatus::Critical);
+            all.push(CheckView { output: reason.word(), ..view }.render(listed));
         }
     }
     all
 }
 
-// === impl Shown ===
-
-impl<'a> Shown<'a> {
+impl<'a> CheckView<'a> {
     fn new(id: &'a str, name: &'a str, kind: &'a str, status: CheckStatus) -> Self {
         Self { id, name, kind, status, notes: "", output: "" }
     }
 
-    fn of(&self, listed: &Listed) -> Value {
+    fn render(&self, listed: &Listed) -> Value {
         let Instance { id, name, address, tags, epoch, .. } = &*listed.instance;
         json!({
-            "Node": host_and_port(address).0, "CheckID": self.id, "Name": self.name, "Status": word(self.status),
+            "Node": host_and_port(address).0, "CheckID": self.id, "Name": self.name, "Status": status_name(self.status),
             "Notes": self.notes, "Output": self.output, "ServiceID": id, "ServiceName": name, "ServiceTags": tags,
             "Type": self.kind, "Definition": {}, "CreateIndex": epoch, "ModifyIndex": epoch,
         })
