@@ -14,23 +14,22 @@ use gogate_config::{
 use jsonwebtoken::DecodingKey;
 use serde::Deserialize;
 
-/// Keys of a set that are kept; what is beyond is left out.
+/// Maximum number of keys read from a JWK set. Further keys are ignored.
 const KEYS_MAX: usize = 64;
-/// Keys that a token without a key id is tried with: each try costs a verification.
-const TRIED_MAX: usize = 4;
+/// Maximum number of keys tried for one token, because each try costs a signature verification.
+const CANDIDATES_MAX: usize = 4;
 
-/// The keys of a policy.
+/// The verification keys of a JWT policy.
 #[derive(Debug, Clone)]
 pub struct KeySet {
     keys: Vec<Key>,
-    /// From a JWK set: a token's key id must be one of these, unless a key has none. A single key has no id, and a token's is not
-    /// looked at.
-    named: bool,
-    /// Keys of the set that the policy's algorithms have no use for.
+    /// Whether the keys come from a JWK set. Only then does a token's key id select among them.
+    is_jwk_set: bool,
+    /// The number of keys in the JWK set that were ignored.
     unusable: usize,
 }
 
-/// One key and what it may verify.
+/// A verification key and the algorithms that it may be used with.
 #[derive(Clone)]
 pub struct Key {
     id: Option<String>,
@@ -38,7 +37,7 @@ pub struct Key {
     key: DecodingKey,
 }
 
-/// A JWK (RFC 7517, section 4) as far as verification needs it. Whatever else a key says is not looked at.
+/// The members of a JWK (RFC 7517, section 4) that verification needs.
 #[derive(Deserialize)]
 struct Jwk {
     kty: String,
@@ -60,35 +59,34 @@ struct JwkSet {
     keys: Vec<serde_json::Value>,
 }
 
-// === impl KeySet ===
-
 impl KeySet {
-    /// A shared secret.
+    /// Creates a key set from an HMAC secret.
     ///
     /// # Errors
-    /// What is wrong, without the secret.
+    /// Fails if the secret is empty.
     pub fn of_secret(secret: &[u8], algorithms: &[Algorithm]) -> Result<KeySet, Refusal> {
         if secret.is_empty() {
             return Err(("the secret is empty".into(), None));
         }
-        let algorithms: Vec<_> = algorithms.iter().copied().filter(|known| is_symmetric(*known)).collect();
+        let algorithms: Vec<_> =
+            algorithms.iter().copied().filter(|candidate| is_symmetric(*candidate)).collect();
         let key = Key { id: None, algorithms, key: DecodingKey::from_secret(secret) };
-        Ok(KeySet { keys: vec![key], named: false, unusable: 0 })
+        Ok(KeySet { keys: vec![key], is_jwk_set: false, unusable: 0 })
     }
 
-    /// A public key in PEM.
+    /// Creates a key set from a PEM public key.
     ///
     /// # Errors
-    /// What is wrong, without the key.
+    /// Fails if the text is not a public key for any of `algorithms`.
     pub fn of_pem(pem: &str, algorithms: &[Algorithm]) -> Result<KeySet, Refusal> {
         let (key, usable) = parse_public_key(pem, algorithms)?;
-        Ok(KeySet { keys: vec![Key { id: None, algorithms: usable, key }], named: false, unusable: 0 })
+        Ok(KeySet { keys: vec![Key { id: None, algorithms: usable, key }], is_jwk_set: false, unusable: 0 })
     }
 
-    /// A JWK set (RFC 7517, section 5). Keys that the algorithms have no use for are left out.
+    /// Parses a JWK set (RFC 7517, section 5), ignoring keys that fit none of `algorithms`.
     ///
     /// # Errors
-    /// What is wrong, without any key.
+    /// Fails if the JSON is not a JWK set or contains no usable key.
     pub fn of_jwks(json: &[u8], algorithms: &[Algorithm]) -> Result<KeySet, Refusal> {
         let set: JwkSet = serde_json::from_slice(json).map_err(|error| {
             let form = "a JWK set is JSON: {\"keys\": [{\"kty\": \"RSA\", …}]}";
@@ -108,59 +106,57 @@ impl KeySet {
             return Err((problem, why.map(|why| format!("its first key: {why}"))));
         }
         let unusable = all - keys.len();
-        Ok(KeySet { keys, named: true, unusable })
+        Ok(KeySet { keys, is_jwk_set: true, unusable })
     }
 
-    /// Keys of the set that were left out.
+    /// Returns the number of keys in the JWK set that were ignored.
     #[must_use]
     pub fn unusable(&self) -> usize {
         self.unusable
     }
 
-    /// How many keys there are.
+    /// Returns the number of usable keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the set has no usable key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// Whether a key of this id is here; any id is where keys have none.
+    /// Returns whether a key matches this key id. A key without an id matches every id.
     #[must_use]
     pub fn has(&self, id: &str) -> bool {
-        !self.named || self.keys.iter().any(|key| key.may_be(id))
+        !self.is_jwk_set || self.keys.iter().any(|key| key.matches_id(id))
     }
 
-    /// The keys that may verify a token of this key id and algorithm.
+    /// Returns the keys to try for a token with this key id and algorithm.
     pub fn candidates(&self, id: Option<&str>, algorithm: Algorithm) -> impl Iterator<Item = &Key> {
-        let id = id.filter(|_| self.named);
+        let id = id.filter(|_| self.is_jwk_set);
         let fits =
-            move |key: &&Key| key.algorithms.contains(&algorithm) && id.is_none_or(|id| key.may_be(id));
-        self.keys.iter().filter(fits).take(TRIED_MAX)
+            move |key: &&Key| key.algorithms.contains(&algorithm) && id.is_none_or(|id| key.matches_id(id));
+        self.keys.iter().filter(fits).take(CANDIDATES_MAX)
     }
 }
 
-// === impl Key ===
-
 impl Key {
-    /// Whether a token with this key id may mean it.
-    fn may_be(&self, id: &str) -> bool {
+    fn matches_id(&self, id: &str) -> bool {
         self.id.as_deref().is_none_or(|own| own == id)
     }
 
-    /// Whether `signature`, base64url, is this key's for `message`.
+    /// Returns whether the base64url `signature` is valid for `message`.
     #[must_use]
     pub fn verifies(&self, algorithm: Algorithm, message: &[u8], signature: &str) -> bool {
-        // The caller has asked `candidates`; a key is held to its own list all the same.
+        // `candidates` has already filtered by algorithm. Check again as a defence against algorithm
+        // confusion.
         self.algorithms.contains(&algorithm)
             && jsonwebtoken::crypto::verify(signature, message, &self.key, algorithm).unwrap_or(false)
     }
 
-    /// The reason says what the key is for, never what it is.
+    /// Converts a JWK. The error explains why the key is unusable, without any key material.
     fn of_jwk(value: serde_json::Value, algorithms: &[Algorithm]) -> Result<Key, String> {
         let jwk: Jwk = serde_json::from_value(value).map_err(|_| "it is not a JWK".to_owned())?;
         if jwk.usage.as_deref().is_some_and(|usage| usage != "sig") {
@@ -181,7 +177,7 @@ impl Key {
                 DecodingKey::from_rsa_raw_components(&modulus, &exponent)
             }
             ("EC", Some("P-256" | "P-384")) => {
-                // Uncompressed (SEC 1, section 2.3.3), as the verifier takes it.
+                // The verifier expects an uncompressed point (SEC 1, section 2.3.3).
                 let point = [vec![4], part(&jwk.x, "x")?, part(&jwk.y, "y")?].concat();
                 DecodingKey::from_ec_der(&point)
             }
@@ -190,10 +186,11 @@ impl Key {
                 return Err(format!("its kind is {} {}", shown(kind), shown(curve.unwrap_or_default())));
             }
         };
-        let may = supported_algorithms(&key)?;
+        let supported = supported_algorithms(&key)?;
         let own = jwk.alg.as_deref();
-        let usable =
-            |known: &Algorithm| may.contains(known) && own.is_none_or(|own| algorithm(own) == Some(*known));
+        let usable = |candidate: &Algorithm| {
+            supported.contains(candidate) && own.is_none_or(|own| algorithm(own) == Some(*candidate))
+        };
         let algorithms: Vec<_> = algorithms.iter().copied().filter(usable).collect();
         if algorithms.is_empty() {
             let what = own.map_or_else(|| format!("of the kind {}", shown(&jwk.kty)), shown);

@@ -1,10 +1,16 @@
-//! gogate: an API gateway that is its own cluster.
+//! gogate is an API gateway that is its own Raft cluster. This crate contains the whole `gogate` program.
 //!
-//! Two planes and one state. [`proxy`] moves bytes, [`control`] moves decisions, `gogate_cluster` makes
-//! decisions agreed and durable; the folder tells which plane you are in, the plane tells what you may import:
-//! `main → node → control → proxy → {telemetry, config}`, and only `node` and `control` may name
-//! `gogate_cluster`. [`client`] is for programs that talk to a cluster, as the command line does; it knows
-//! neither plane. ARCHITECTURE.md is the map; `tests/it/tidy.rs` holds the rules.
+//! Each of these modules uses only those after it:
+//! - [`cli`] is the command line.
+//! - [`node`] starts, connects and stops the components of a running node. Start reading here.
+//! - [`control`] is the control plane. It serves the admin API and turns the replicated state into routing tables.
+//! - [`proxy`] is the data plane, which forwards requests.
+//! - [`telemetry`] provides logs, metrics and traces.
+//! - [`config`] parses and validates the gateway document and the node file.
+//!
+//! Only `node` and `control` use `gogate_cluster`, so requests are still served while the cluster is unavailable. Programs that
+//! register services or watch a cluster need only [`client`]. ARCHITECTURE.md describes the design, and `tests/it/tidy.rs` checks
+//! the import rules.
 
 #![forbid(unsafe_code)]
 

@@ -25,27 +25,27 @@ use tokio_rustls::rustls::{
     version::{TLS12, TLS13},
 };
 
-use self::direct::Direct;
+use self::direct::DirectTrustVerifier;
 pub use self::subject::described;
 
-/// Bytes of a file with CAs that a document names. Those of a whole system have some 200 KiB.
+/// Maximum size of a CA file. A system's whole bundle has about 200 KiB.
 const CA_BYTES_MAX: u64 = 4 << 20;
 
-/// Whether a server's clients show a certificate of a CA.
+/// How a server authenticates clients by certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clients<'a> {
-    /// They do not.
+    /// No client certificate is requested.
     Unasked,
-    /// They may.
+    /// A client certificate is optional, and is verified against this CA file.
     Asked(&'a Path),
-    /// They must.
+    /// A client certificate is required, and is verified against this CA file.
     Required(&'a Path),
 }
 
-/// A server that shows the certificate in `cert`.
+/// Builds a server configuration from certificate and key files.
 ///
 /// # Errors
-/// What is wrong with the files.
+/// Fails if a file cannot be read or is invalid.
 pub fn server(
     cert: &Path,
     key: &Path,
@@ -55,19 +55,23 @@ pub fn server(
     let own = certified(cert, key)?;
     let clients = match clients {
         Clients::Unasked => None,
-        Clients::Asked(ca) => Some((ca, text(ca)?, false)),
-        Clients::Required(ca) => Some((ca, text(ca)?, true)),
+        Clients::Asked(ca) => Some((ca, read_text(ca)?, false)),
+        Clients::Required(ca) => Some((ca, read_text(ca)?, true)),
     };
-    let verifier = clients.as_ref().map(|(_, cas, is_required)| clients_of(cas, *is_required)).transpose();
+    let verifier =
+        clients.as_ref().map(|(_, cas, is_required)| client_verifier(cas, *is_required)).transpose();
     verifier
-        .and_then(|clients| show(Arc::new(SingleCertAndKey::from(own.key)), clients, false, protocols))
-        .map_err(|refusal| problem_of(&[clients.as_ref().map_or(cert, |(ca, ..)| ca)], refusal))
+        .and_then(|clients| {
+            server_config(Arc::new(SingleCertAndKey::from(own.key)), clients, false, protocols)
+        })
+        .map_err(|refusal| file_error(&[clients.as_ref().map_or(cert, |(ca, ..)| ca)], refusal))
 }
 
-/// A listener's settings. `clients`: the CAs that clients' certificates must come from, in PEM, and whether a certificate is required.
+/// Builds a listener's server configuration. `clients` holds the CAs for client certificates in PEM, and
+/// whether a client certificate is required.
 ///
 /// # Errors
-/// What is wrong with the CAs.
+/// Fails if the CAs are invalid.
 pub fn listener(
     certificates: Arc<dyn ResolvesServerCert>,
     clients: Option<(&str, bool)>,
@@ -75,23 +79,23 @@ pub fn listener(
     protocols: &[&str],
 ) -> Result<Arc<ServerConfig>, Refusal> {
     let clients = clients.map(|(cas, is_required)| -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
-        Ok(Arc::new(direct(clients_of(cas, is_required)?, cas)?))
+        Ok(Arc::new(direct(client_verifier(cas, is_required)?, cas)?))
     });
-    show(certificates, clients.transpose()?, is_1_3_only, protocols)
+    server_config(certificates, clients.transpose()?, is_1_3_only, protocols)
 }
 
-fn clients_of(cas: &str, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots_of(cas)?.into(), provider());
+fn client_verifier(cas: &str, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(root_store(cas)?.into(), provider());
     let verifier = if is_required { verifier } else { verifier.allow_unauthenticated() };
     verifier.build().map_err(|error| (error.to_string(), None))
 }
 
-fn direct<V: ?Sized>(first: Arc<V>, cas: &str) -> Result<Direct<V>, Refusal> {
+fn direct<V: ?Sized>(webpki: Arc<V>, cas: &str) -> Result<DirectTrustVerifier<V>, Refusal> {
     let algorithms = provider().signature_verification_algorithms;
-    Ok(Direct { first, cas: pem::certificates(cas)?, algorithms })
+    Ok(DirectTrustVerifier { webpki, cas: pem::certificates(cas)?, algorithms })
 }
 
-fn show(
+fn server_config(
     certificates: Arc<dyn ResolvesServerCert>,
     clients: Option<Arc<dyn ClientCertVerifier>>,
     is_1_3_only: bool,
@@ -109,15 +113,16 @@ fn show(
     config.ignore_client_order = true;
     config.alpn_protocols = alpn(protocols);
     config.ticketer = aws_lc_rs::Ticketer::new().map_err(|error| failed(&error))?;
-    // One is enough for a client that comes back, and each costs a write's bytes.
+    // One session ticket is enough for resumption, and each further ticket enlarges the handshake.
     config.send_tls13_tickets = 1;
     Ok(Arc::new(config))
 }
 
-/// A client that trusts the certificates in `ca`, which are in PEM, if not the system's CAs, and shows the certificate `own`.
+/// Builds a client configuration that trusts the PEM certificates in `ca`, or else the system's CAs. `own` is
+/// the client certificate.
 ///
 /// # Errors
-/// What is wrong with them.
+/// Fails if the CAs are invalid or the system has none.
 pub fn for_service(
     verify: bool,
     ca: Option<&str>,
@@ -125,24 +130,24 @@ pub fn for_service(
     protocols: &[&str],
 ) -> Result<Arc<ClientConfig>, Refusal> {
     let verifier: Arc<dyn ServerCertVerifier> = match ca {
-        _ if !verify => Arc::new(Unverified(provider())),
-        Some(ca) => Arc::new(direct(servers_of(Some(ca))?, ca)?),
-        None => servers_of(None)?,
+        _ if !verify => Arc::new(NoVerification(provider())),
+        Some(ca) => Arc::new(direct(server_verifier(Some(ca))?, ca)?),
+        None => server_verifier(None)?,
     };
-    connect(verifier, own, protocols)
+    client_config(verifier, own, protocols)
 }
 
-/// Of the CAs in `ca`, which are in PEM, if not the system's.
-fn servers_of(ca: Option<&str>) -> Result<Arc<WebPkiServerVerifier>, Refusal> {
+/// Builds a server verifier from the PEM certificates in `ca`, or else from the system's CAs.
+fn server_verifier(ca: Option<&str>) -> Result<Arc<WebPkiServerVerifier>, Refusal> {
     let roots = match ca {
-        Some(ca) => roots_of(ca)?,
+        Some(ca) => root_store(ca)?,
         None => system_roots().map_err(|error| (error, None))?,
     };
     let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
     verifier.build().map_err(|error| (error.to_string(), None))
 }
 
-fn connect(
+fn client_config(
     verifier: Arc<dyn ServerCertVerifier>,
     own: Option<Certified>,
     protocols: &[&str],
@@ -158,11 +163,11 @@ fn connect(
     Ok(Arc::new(config))
 }
 
-/// Accepts every server: the operator has set `verify: false`.
+/// Accepts every server certificate, for `verify: false`.
 #[derive(Debug)]
-struct Unverified(Arc<CryptoProvider>);
+struct NoVerification(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Unverified {
+impl ServerCertVerifier for NoVerification {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -197,7 +202,7 @@ impl ServerCertVerifier for Unverified {
     }
 }
 
-fn roots_of(cas: &str) -> Result<RootCertStore, Refusal> {
+fn root_store(cas: &str) -> Result<RootCertStore, Refusal> {
     let mut roots = RootCertStore::empty();
     for ca in pem::certificates(cas)? {
         roots.add(ca).map_err(|error| (format!("a certificate in it is no CA: {error}"), None))?;
@@ -205,26 +210,27 @@ fn roots_of(cas: &str) -> Result<RootCertStore, Refusal> {
     Ok(roots)
 }
 
-/// A client that believes servers of the CA in `ca`, and shows the certificate and key of `own`.
+/// Builds a client configuration that trusts only the CA file `ca`. `own` names the client's certificate and
+/// key files.
 ///
 /// # Errors
-/// What is wrong with the files.
+/// Fails if a file cannot be read or is invalid.
 pub fn client(
     ca: &Path,
     own: Option<(&Path, &Path)>,
     protocols: &[&str],
 ) -> Result<Arc<ClientConfig>, String> {
     let own = own.map(|(cert, key)| certified(cert, key)).transpose()?;
-    let cas = text(ca)?;
-    let connected = servers_of(Some(&cas)).and_then(|verifier| connect(verifier, own, protocols));
-    connected.map_err(|refusal| problem_of(&[ca], refusal))
+    let cas = read_text(ca)?;
+    let config = server_verifier(Some(&cas)).and_then(|verifier| client_config(verifier, own, protocols));
+    config.map_err(|refusal| file_error(&[ca], refusal))
 }
 
-/// How to reach a server that others run, over HTTP/1.1 or HTTP/2, and where `is_https` over TLS: it is verified by the CAs
-/// in `ca_file`, or else by those that the system trusts.
+/// Builds a hyper connector for an external server. With `is_https`, the server is verified against
+/// `ca_file`, or else the system's CAs.
 ///
 /// # Errors
-/// What is wrong with the file, or that the system trusts nobody.
+/// Fails if the CA file is unusable or the system has no CAs.
 pub fn connector(
     is_https: bool,
     ca_file: Option<&Path>,
@@ -235,10 +241,10 @@ pub fn connector(
         (true, Some(file)) => {
             let cas = named_file::read(file, CA_BYTES_MAX);
             let (cas, _) = cas.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-            let connected = servers_of(Some(&cas)).and_then(|verifier| connect(verifier, None, &[]));
-            connected.map_err(|refusal| problem_of(&[file], refusal))?
+            let config = server_verifier(Some(&cas)).and_then(|verifier| client_config(verifier, None, &[]));
+            config.map_err(|refusal| file_error(&[file], refusal))?
         }
-        // Clear text needs no CAs, of which a small container may have none.
+        // Do not load CAs for plain HTTP, because a minimal container may have none.
         (false, _) => {
             let builder = ClientConfig::builder_with_provider(provider());
             let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
@@ -249,9 +255,9 @@ pub fn connector(
     Ok(if is_http2 { builder.enable_http2().build() } else { builder.enable_http1().build() })
 }
 
-/// Ciphers and groups are in the order in which servers choose. AES with keys of 128 bits is safe and costs the least.
-/// No client whose first guess is a good one has to send another key: those that know `X25519MLKEM768` send one for it,
-/// and all others one for X25519.
+/// Returns the cipher suites and key exchange groups in the server's order of preference. AES-128 comes
+/// first, because it is secure and cheapest. The groups match the key shares that clients send first, which
+/// avoids a `HelloRetryRequest`.
 fn provider() -> Arc<CryptoProvider> {
     let kx_groups = vec![
         aws_lc_rs::kx_group::X25519MLKEM768,
@@ -272,11 +278,11 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups, cipher_suites, ..default })
 }
 
-/// The CAs where `SSL_CERT_FILE` and `SSL_CERT_DIR` say, or else where distributions keep them.
+/// Loads the CAs from `SSL_CERT_FILE` and `SSL_CERT_DIR`, or else from the distribution's trust store.
 fn system_roots() -> Result<RootCertStore, String> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    // One that cannot be used is no reason to trust none of the others.
+    // Skip invalid certificates, so that one bad CA does not disable the others.
     roots.add_parsable_certificates(found.certs);
     if !roots.is_empty() {
         return Ok(roots);
@@ -287,22 +293,23 @@ fn system_roots() -> Result<RootCertStore, String> {
     ))
 }
 
-/// The certificate in `cert` with its key.
+/// Loads a certificate chain and its key from PEM files.
 ///
 /// # Errors
-/// What is wrong with the files.
+/// Fails if a file cannot be read or is invalid, or if the key does not match.
 pub fn certified(cert: &Path, key: &Path) -> Result<Certified, String> {
-    Certified::new(&text(cert)?, &text(key)?).map_err(|refusal| problem_of(&[cert, key], refusal))
+    Certified::new(&read_text(cert)?, &read_text(key)?).map_err(|refusal| file_error(&[cert, key], refusal))
 }
 
-/// Of a file that the operator names, who may use a pipe.
-fn text(file: &Path) -> Result<String, String> {
+/// Reads a text file. Unlike `named_file::read`, this accepts pipes, because the path comes from the local
+/// operator.
+fn read_text(file: &Path) -> Result<String, String> {
     let bytes = std::fs::read(file)
         .map_err(|error| format!("cannot read {}: {}", file.display(), explain(&error)))?;
     saved_text::decode(&bytes).map(str::to_owned).map_err(|error| format!("{}: {error}", file.display()))
 }
 
-fn problem_of(files: &[&Path], (problem, remedy): Refusal) -> String {
+fn file_error(files: &[&Path], (problem, remedy): Refusal) -> String {
     let files = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(" and ");
     let remedy = remedy.map_or_else(String::new, |remedy| format!(" ({remedy})"));
     format!("{files}: {problem}{remedy}")

@@ -1,13 +1,13 @@
-//! Keys as issuers write them, and which tokens they verify.
+//! Tests of key parsing and signature verification.
 
 use gogate_config::jose::ALGORITHMS;
 
 use super::*;
 
-/// The published vectors: see the file.
+/// Published test vectors, including those of RFC 7515 and RFC 7520.
 const VECTORS: &str = include_str!("../../tests/data/jose.json");
 
-fn all() -> Vec<Algorithm> {
+fn all_algorithms() -> Vec<Algorithm> {
     ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect()
 }
 
@@ -23,15 +23,15 @@ fn the_signatures_of_rfc_7515_and_7520_verify_with_their_own_algorithm_alone() {
         let name = vector["name"].as_str().unwrap();
         if vector["applies"] == false {
             assert!(
-                set(&vector["key"], &all()).is_err(),
-                "{name}: the key of an algorithm that is not spoken"
+                set(&vector["key"], &all_algorithms()).is_err(),
+                "{name}: a key for an unsupported algorithm must be rejected"
             );
             continue;
         }
         let expected = algorithm(vector["algorithm"].as_str().unwrap()).unwrap();
         let (message, signature) = vector["token"].as_str().unwrap().rsplit_once('.').unwrap();
-        let keys = set(&vector["key"], &all()).unwrap();
-        for algorithm in all() {
+        let keys = set(&vector["key"], &all_algorithms()).unwrap();
+        for algorithm in all_algorithms() {
             let verifies = keys
                 .candidates(vector["key"]["kid"].as_str(), algorithm)
                 .any(|key| key.verifies(algorithm, message.as_bytes(), signature));
@@ -55,15 +55,15 @@ fn a_key_is_bound_to_the_policys_algorithms_and_its_own() {
     assert_eq!(why.as_deref(), Some("its first key: it is for other algorithms, RS512"));
     key["alg"] = "RS256".into();
     key["use"] = "enc".into();
-    assert!(set(&key, &all()).is_err());
+    assert!(set(&key, &all_algorithms()).is_err());
 }
 
 #[test]
-fn keys_that_cannot_verify_are_left_out_and_said_why() {
+fn unusable_jwks_keys_are_ignored_with_a_reason() {
     for (key, expected) in [
         (
             serde_json::json!({"kty": "RSA", "n": "AQAB", "e": "AQAB"}),
-            "its 17 bits are not from 2048 to 8192",
+            "the RSA key has 17 bits; 2048 to 8192 are required",
         ),
         (
             serde_json::json!({"kty": "EC", "crv": "secp256k1", "x": "AA", "y": "AA"}),
@@ -82,37 +82,37 @@ fn keys_that_cannot_verify_are_left_out_and_said_why() {
         ),
         (serde_json::json!(7), "it is not a JWK"),
     ] {
-        let (_, why) = set(&key, &all()).unwrap_err();
+        let (_, why) = set(&key, &all_algorithms()).unwrap_err();
         assert_eq!(why.unwrap(), format!("its first key: {expected}"), "{key}");
     }
-    assert_eq!(KeySet::of_jwks(b"{}", &all()).unwrap_err().0, "this is not a JWK set");
+    assert_eq!(KeySet::of_jwks(b"{}", &all_algorithms()).unwrap_err().0, "this is not a JWK set");
     let good = serde_json::json!({"kty": "oct", "k": "AAAA"});
     let two = serde_json::json!({"keys": [{"kty": "dsa"}, good]}).to_string();
-    let keys = KeySet::of_jwks(two.as_bytes(), &all()).unwrap();
+    let keys = KeySet::of_jwks(two.as_bytes(), &all_algorithms()).unwrap();
     assert_eq!((keys.len(), keys.unusable()), (1, 1));
 }
 
 #[test]
-fn a_key_may_name_its_algorithm_in_the_newer_way() {
+fn ed25519_is_accepted_as_an_alias_of_eddsa() {
     let key = serde_json::json!({"kty": "OKP", "crv": "Ed25519", "alg": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"});
     assert_eq!(algorithm("Ed25519"), Some(Algorithm::EdDSA));
-    assert_eq!(set(&key, &all()).unwrap().candidates(None, Algorithm::EdDSA).count(), 1);
+    assert_eq!(set(&key, &all_algorithms()).unwrap().candidates(None, Algorithm::EdDSA).count(), 1);
 }
 
 #[test]
-fn a_tokens_key_id_chooses_among_the_keys_of_a_set_only() {
+fn the_key_id_selects_keys_only_in_a_jwk_set() {
     let key = |id: &str| serde_json::json!({"kty": "oct", "kid": id, "k": "AAAA"});
     let set = serde_json::json!({"keys": [key("a"), key("b")]}).to_string();
-    let keys = KeySet::of_jwks(set.as_bytes(), &all()).unwrap();
+    let keys = KeySet::of_jwks(set.as_bytes(), &all_algorithms()).unwrap();
     assert!(keys.has("a") && !keys.has("c"));
     assert_eq!(keys.candidates(Some("a"), Algorithm::HS256).count(), 1);
     assert_eq!(keys.candidates(Some("c"), Algorithm::HS256).count(), 0);
     assert_eq!(keys.candidates(None, Algorithm::HS256).count(), 2);
     let nameless = serde_json::json!({"keys": [key("a"), {"kty": "oct", "k": "AAAA"}]}).to_string();
-    let keys = KeySet::of_jwks(nameless.as_bytes(), &all()).unwrap();
+    let keys = KeySet::of_jwks(nameless.as_bytes(), &all_algorithms()).unwrap();
     assert!(keys.has("c"));
-    assert_eq!(keys.candidates(Some("c"), Algorithm::HS256).count(), 1, "the one without a name may be it");
-    let secret = KeySet::of_secret(b"secret", &all()).unwrap();
+    assert_eq!(keys.candidates(Some("c"), Algorithm::HS256).count(), 1, "a key without an id matches any id");
+    let secret = KeySet::of_secret(b"secret", &all_algorithms()).unwrap();
     assert!(secret.has("anything"));
     assert_eq!(secret.candidates(Some("anything"), Algorithm::HS256).count(), 1);
     assert_eq!(secret.candidates(None, Algorithm::RS256).count(), 0);
@@ -132,12 +132,16 @@ fn a_pem_must_be_a_public_key_that_the_algorithms_can_use() {
         assert_eq!(keys.candidates(Some("any"), algorithm).count(), 1);
     }
     for (pem, algorithms, expected) in [
-        (PRIVATE, all(), "this is a private key, which only the issuer may have"),
-        ("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----", all(), "this is a certificate"),
-        ("ssh-rsa AAAA", all(), "this is not a PEM"),
+        (PRIVATE, all_algorithms(), "this is a private key, which only the issuer may have"),
+        (
+            "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----",
+            all_algorithms(),
+            "this is a certificate",
+        ),
+        ("ssh-rsa AAAA", all_algorithms(), "this is not a PEM"),
         (
             "-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----",
-            all(),
+            all_algorithms(),
             "this PEM holds no RSA, EC or Ed25519 public key",
         ),
         (EC, vec![Algorithm::RS256], "none of the policy's algorithms can be verified with this key"),

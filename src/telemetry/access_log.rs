@@ -1,11 +1,11 @@
-//! The access log: one line a request, written off the workers.
+//! The access log, with one line per request.
 //!
-//! Job: a worker formats its lines into a batch of its own ([`Lines`]) and hands whole batches to one writer thread
-//! ([`AccessLog`]), which owns the file. Invariants: the request path never waits for the writer: when the queue is
-//! full, the line is dropped and counted; a disk that is full stops no traffic and is reported once a minute, until it
-//! works again; it is never this log that fills the disk, which the node's store may lie on; every line is printable
-//! ASCII, so nothing that a client sends can end a line, begin another or reach a terminal (`line` has the formats).
-//! Neighbours: `node` opens and closes it, `proxy` fills in [`Entry`]s.
+//! Each worker formats lines into its own batch ([`Lines`]) and sends whole batches to one writer thread
+//! ([`AccessLog`]). Requests never wait for the writer. If the queue is full or a write fails, lines are
+//! dropped and counted, and write failures are logged once a minute.
+//!
+//! The log leaves `log.disk_reserve` bytes free, because the node's store may be on the same disk. Lines are
+//! printable ASCII, so a client cannot inject lines or terminal escapes.
 
 mod line;
 
@@ -29,29 +29,29 @@ use tracing::{info, warn};
 
 pub use self::line::Entry;
 pub(crate) use self::line::date_and_time;
-use self::line::{Clock, Format};
+use self::line::{Format, TimestampCache};
 use super::loss_reports::LossReports;
 use crate::config::node::{AccessTarget, LogConfig};
 
-/// A batch is handed over when it has so many bytes, or at the worker's next tick.
+/// A batch is sent to the writer when it reaches this size, or at the worker's next tick.
 const BATCH_BYTES: usize = 32 << 10;
-/// Room behind that for the line that fills it.
+/// Extra batch capacity for the line that crosses `BATCH_BYTES`.
 const BATCH_SLACK: usize = 4 << 10;
-/// Batches that may wait for the writer. When there are more the worker fills the one it has, and drops lines then.
+/// Capacity of the writer's queue. When it is full, a worker fills its current batch and then drops lines.
 const QUEUE_BATCHES: usize = 64;
-/// How long the writer may take to end: a pipe that nobody reads must not hold up the exit.
-const CLOSE_WAIT: Duration = Duration::from_secs(2);
-/// Lines hold addresses of people: not for everybody on the machine.
+/// Timeout for the final flush, so that a blocked pipe cannot delay the exit.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The file is not world-readable, because it contains client addresses.
 const FILE_MODE: u32 = 0o640;
 
-/// The process's access log; dropped without [`AccessLog::close`], what waits may be lost.
+/// The access log's writer thread. Queued lines may be lost if this is dropped without [`AccessLog::close`].
 #[derive(Debug)]
 pub struct AccessLog {
     handle: Handle,
     ended: oneshot::Receiver<()>,
 }
 
-/// How the rest of the process reaches the writer.
+/// A cloneable handle to the access log's writer thread.
 #[derive(Debug, Clone)]
 pub struct Handle {
     queue: SyncSender<Message>,
@@ -59,7 +59,7 @@ pub struct Handle {
     format: Format,
 }
 
-/// One worker's end of it: not shared between threads.
+/// One worker's buffer of access log lines.
 #[derive(Debug)]
 pub struct Lines {
     handle: Handle,
@@ -69,7 +69,7 @@ pub struct Lines {
 #[derive(Debug, Default)]
 struct Batch {
     bytes: Vec<u8>,
-    clock: Clock,
+    clock: TimestampCache,
 }
 
 #[derive(Debug, Default)]
@@ -82,34 +82,33 @@ struct Shared {
 #[derive(Debug)]
 enum Message {
     Lines(Vec<u8>),
-    /// A flag of [`Shared`] has changed.
-    Look,
+    /// Wakes the writer so that it checks the flags in [`Shared`].
+    Wake,
 }
 
-/// The thread that writes.
+/// The state of the writer thread.
 struct Writer {
     file: File,
-    /// None: standard output.
+    /// The log file's path, or `None` for standard output.
     path: Option<PathBuf>,
     shared: Arc<Shared>,
-    /// Free bytes that are left to others on the file's disk; none where it is not on one.
+    /// The number of bytes to leave free on the disk, or `None` if the output is not a regular file.
     disk_reserve: Option<u64>,
     losses: LossReports,
-    /// The file ends in the middle of a line.
-    torn: bool,
+    /// Whether a partial write has left the file in the middle of a line.
+    has_partial_line: bool,
 }
 
-// === impl AccessLog ===
-
 impl AccessLog {
-    /// Opens the target and starts the writer; none when it is off.
+    /// Opens the log and starts the writer thread. Returns `None` if the access log is off.
     ///
     /// # Errors
-    /// When the file cannot be opened, or no thread started.
+    /// Fails if the file cannot be opened or the thread cannot be started.
     pub fn open(config: &LogConfig) -> io::Result<Option<AccessLog>> {
         let (file, path) = match &config.access {
             AccessTarget::Off => return Ok(None),
-            // A descriptor of our own: the standard library's would look at every byte for ends of lines.
+            // Duplicate the descriptor to bypass the line buffering of `Stdout`, which scans the data for
+            // newlines.
             AccessTarget::Stdout => (File::from(io::stdout().as_fd().try_clone_to_owned()?), None),
             AccessTarget::File(path) => (open_file(path)?, Some(path.clone())),
         };
@@ -120,7 +119,7 @@ impl AccessLog {
         let (queue, messages) = sync_channel(QUEUE_BATCHES);
         let shared = Arc::new(Shared::default());
         let (end, ended) = oneshot::channel();
-        // Standard output may be a file, too; a pipe has no free space to speak of.
+        // The disk reserve applies to any regular file, including a redirected standard output.
         let disk_reserve = file.metadata()?.is_file().then_some(config.disk_reserve);
         let mut writer = Writer {
             file,
@@ -128,67 +127,63 @@ impl AccessLog {
             shared: Arc::clone(&shared),
             disk_reserve,
             losses: LossReports::default(),
-            torn: false,
+            has_partial_line: false,
         };
         thread::Builder::new().name("access-log".to_owned()).spawn(move || {
             writer.run(&messages);
-            // Nobody may be waiting.
+            // The receiver is gone if `close` timed out or was never called.
             let _ = end.send(());
         })?;
         let format = if config.json { Format::Json } else { Format::Text };
         Ok(AccessLog { handle: Handle { queue, shared, format }, ended })
     }
 
-    /// For the workers, and for [`Handle::reopen`].
+    /// Returns a handle for the workers and for log rotation.
     #[must_use]
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Writes what waits and ends the writer; the workers have ended before.
+    /// Writes the queued lines and stops the writer. Call this after the workers have stopped.
     pub async fn close(self) {
         self.handle.shared.closing.store(true, Ordering::Release);
         self.handle.wake();
-        if tokio::time::timeout(CLOSE_WAIT, self.ended).await.is_err() {
-            warn!("the access log could not be written to its end in time");
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.ended).await.is_err() {
+            warn!("timed out flushing the access log");
         }
     }
 }
 
-// === impl Handle ===
-
 impl Handle {
-    /// A worker's own end.
+    /// Creates a line buffer for one worker.
     #[must_use]
     pub fn lines(&self) -> Lines {
         Lines { handle: self.clone(), batch: RefCell::default() }
     }
 
-    /// Opens the file again by its name: whoever rotates the log has moved the old one.
+    /// Makes the writer reopen the file by its path, after log rotation.
     pub fn reopen(&self) {
         self.shared.reopen.store(true, Ordering::Release);
         self.wake();
     }
 
-    /// Lines that were not written, because the queue was full, a write failed or the disk is nearly full.
+    /// Returns the number of lines that were lost to a full queue, a failed write or a nearly full disk.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
     fn wake(&self) {
-        // A full queue wakes the writer by itself.
-        let _ = self.queue.try_send(Message::Look);
+        // If the queue is full, the writer checks the flags anyway when it takes the next message.
+        let _ = self.queue.try_send(Message::Wake);
     }
 }
-
-// === impl Lines ===
 
 impl Lines {
     /// Adds a line, or drops it when the writer is behind.
     pub fn add(&self, entry: &Entry<'_>) {
         let batch = &mut *self.batch.borrow_mut();
-        if batch.bytes.len() >= BATCH_BYTES && !self.hand_over(batch) {
+        if batch.bytes.len() >= BATCH_BYTES && !self.try_send_batch(batch) {
             self.handle.shared.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -198,16 +193,16 @@ impl Lines {
         line::write(&mut batch.bytes, &mut batch.clock, self.handle.format, SystemTime::now(), entry);
     }
 
-    /// Hands over what there is: called at every tick, so that a line is seen soon.
+    /// Sends the current batch to the writer. Workers call this at every tick, so that lines appear promptly.
     pub fn flush(&self) {
         let batch = &mut *self.batch.borrow_mut();
         if !batch.bytes.is_empty() {
-            self.hand_over(batch);
+            self.try_send_batch(batch);
         }
     }
 
-    /// Whether the writer took the batch.
-    fn hand_over(&self, batch: &mut Batch) -> bool {
+    /// Sends the batch to the writer. Returns false, and keeps the batch, if the queue is full or closed.
+    fn try_send_batch(&self, batch: &mut Batch) -> bool {
         let message = Message::Lines(std::mem::take(&mut batch.bytes));
         match self.handle.queue.try_send(message) {
             Err(
@@ -224,16 +219,14 @@ impl Lines {
 impl Drop for Lines {
     fn drop(&mut self) {
         let batch = &mut *self.batch.borrow_mut();
-        if !batch.bytes.is_empty() && !self.hand_over(batch) {
+        if !batch.bytes.is_empty() && !self.try_send_batch(batch) {
             self.handle.shared.dropped.fetch_add(count_lines(&batch.bytes), Ordering::Relaxed);
         }
     }
 }
 
-// === impl Writer ===
-
 impl Writer {
-    /// Ends when it is told to and nothing waits.
+    /// Writes batches until the log is closed and the queue is empty.
     fn run(&mut self, messages: &Receiver<Message>) {
         loop {
             let Ok(message) = messages.recv() else { return };
@@ -255,7 +248,7 @@ impl Writer {
     }
 
     fn write(&mut self, lines: &[u8]) {
-        let (written, result) = match self.check_room(lines.len()) {
+        let (written, result) = match self.check_disk_reserve(lines.len()) {
             Ok(()) => self.append(lines),
             Err(error) => (0, Err(error)),
         };
@@ -265,12 +258,13 @@ impl Writer {
         }
     }
 
-    /// Fails where the disk has no `bytes` to spare: what is left of it belongs to the store. Asked once a batch.
-    fn check_room(&self, bytes: usize) -> io::Result<()> {
+    /// Fails if writing `bytes` would use the disk space that is reserved for the store. Called once per
+    /// batch.
+    fn check_disk_reserve(&self, bytes: usize) -> io::Result<()> {
         let Some(reserve) = self.disk_reserve else { return Ok(()) };
         let disk = rustix::fs::fstatvfs(&self.file)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        // A disk without blocks, as a tmpfs without a size, does not say what it has.
+        // A file system that reports zero blocks, such as an unlimited tmpfs, has unknown free space.
         if disk.f_blocks == 0 || free >= reserve.saturating_add(bytes as u64) {
             return Ok(());
         }
@@ -281,21 +275,21 @@ impl Writer {
         Err(io::Error::new(io::ErrorKind::StorageFull, problem))
     }
 
-    /// How much was written, and whether that is all.
+    /// Appends lines, after terminating any partial line. Returns the number of bytes written and any error.
     fn append(&mut self, lines: &[u8]) -> (usize, io::Result<()>) {
-        if self.torn && write_all(&mut self.file, b"\n").1.is_ok() {
-            self.torn = false;
+        if self.has_partial_line && write_all(&mut self.file, b"\n").1.is_ok() {
+            self.has_partial_line = false;
         }
-        // If even that does not fit, the lines are tried all the same: the error is the news.
+        // Try to write the lines even if the newline failed, so that the error is reported.
         let (written, result) = write_all(&mut self.file, lines);
-        self.torn |= written > 0 && lines[written - 1] != b'\n';
+        self.has_partial_line |= written > 0 && lines[written - 1] != b'\n';
         (written, result)
     }
 
     fn report_loss(&mut self, lines: u64, error: &io::Error) {
         self.shared.dropped.fetch_add(lines, Ordering::Relaxed);
         if let Some(lost) = self.losses.record_loss(lines) {
-            warn!(file = %self.name(), lost, %error, "the access log cannot be written: lines are lost, traffic goes on");
+            warn!(file = %self.name(), lost, %error, "the access log cannot be written: dropping lines; requests are not affected");
         }
     }
 
@@ -310,11 +304,11 @@ impl Writer {
         match open_file(path) {
             Ok(file) => {
                 self.file = file;
-                self.torn = false;
-                info!(file = %self.name(), "the access log is opened again");
+                self.has_partial_line = false;
+                info!(file = %self.name(), "access log reopened");
             }
             Err(error) => {
-                warn!(file = %self.name(), %error, "the access log cannot be opened again: the old file goes on");
+                warn!(file = %self.name(), %error, "cannot reopen the access log; still writing to the old file");
             }
         }
     }
@@ -328,7 +322,7 @@ fn open_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(FILE_MODE).open(path)
 }
 
-/// How much was written, and whether that is all.
+/// Like `Write::write_all`, but also returns how many bytes were written before an error.
 fn write_all(file: &mut File, bytes: &[u8]) -> (usize, io::Result<()>) {
     let mut written = 0;
     while written < bytes.len() {
@@ -366,7 +360,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_line_is_written_before_it_closes() {
+    async fn close_writes_all_queued_lines() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("access.log");
         let log = AccessLog::open(&config(AccessTarget::File(path.clone()), false)).unwrap().unwrap();
@@ -377,7 +371,7 @@ mod tests {
                 thread::spawn(move || {
                     for number in 0..2_000 {
                         lines.add(&entry(&format!("/{worker}/{number}")));
-                        // All batches together fit into the queue: however slow the writer, nothing is to be dropped.
+                        // All batches fit into the queue together, so even a slow writer must drop nothing.
                         if number % 100 == 0 {
                             lines.flush();
                         }
@@ -398,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_stops_costs_lines_and_no_time() {
+    async fn a_stalled_reader_causes_dropped_lines_without_blocking() {
         let (mut reader, writer) = io::pipe().unwrap();
         let log = {
             let file = std::os::fd::OwnedFd::from(writer).into();
@@ -406,7 +400,7 @@ mod tests {
         };
         let (handle, lines) = (log.handle(), log.handle().lines());
         let mut added = 0;
-        // The pipe, the queue and the batch fill up; nobody reads.
+        // Fill the pipe, the queue and the batch while the reader is stalled.
         while handle.dropped() < 100 {
             lines.add(&entry("/"));
             added += 1;
@@ -417,7 +411,7 @@ mod tests {
             reader.read_to_string(&mut text).unwrap();
             text
         });
-        // What was taken arrives, once somebody reads again.
+        // Every accepted line must arrive once the reader resumes.
         while !lines.batch.borrow().bytes.is_empty() {
             lines.flush();
             tokio::task::yield_now().await;
@@ -430,7 +424,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_disk_loses_lines_and_nothing_else() {
+    async fn lines_are_counted_as_dropped_when_the_disk_is_full() {
         let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let log = AccessLog::start(full, None, &config(AccessTarget::Stdout, false)).unwrap();
         let (handle, lines) = (log.handle(), log.handle().lines());
@@ -444,11 +438,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn long_lines_leave_the_reserve_of_the_disk_alone() {
+    async fn lines_are_dropped_to_preserve_the_disk_reserve() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("access.log");
         let mut config = config(AccessTarget::File(path.clone()), false);
-        // More than any disk has free.
+        // Reserve more space than any disk has.
         config.disk_reserve = u64::MAX >> 1;
         let log = AccessLog::open(&config).unwrap().unwrap();
         let (handle, lines) = (log.handle(), log.handle().lines());
@@ -463,7 +457,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_that_was_moved_is_begun_anew() {
+    async fn reopen_creates_a_new_file_after_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let [path, moved] = ["access.log", "access.log.1"].map(|name| folder.path().join(name));
         let log = AccessLog::open(&config(AccessTarget::File(path.clone()), false)).unwrap().unwrap();

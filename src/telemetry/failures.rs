@@ -1,40 +1,40 @@
-//! Requests that failed, as operators look at them.
-//!
-//! Neighbours: `proxy::worker::failures` keeps the last ones, the admin API shows them for the whole cluster.
+//! The record of a failed request, as the admin API reports it.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// A request that the gateway refused, or that ended with 5xx. Never its body, its query or its credentials.
+/// A request that the gateway rejected or that ended with a 5xx status. The body, query and credentials are
+/// never recorded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FailedRequest {
-    /// When it ended, in ms since 1970.
+    /// The Unix time in milliseconds at which the request ended.
     pub at_ms: u64,
-    /// As in the response.
+    /// The request id that was sent in the response.
     pub request_id: String,
-    /// Where it came from: the client's address, or that of a proxy before it.
+    /// The address of the client, or of a proxy in front of the gateway.
     pub client: String,
-    /// Empty, as what follows: it failed before that was known.
+    /// The request method. Like the other text fields, it is empty if the request failed before the value was
+    /// known.
     pub method: String,
-    /// As the client or, behind a route that changes it, the endpoint was told.
+    /// The request's host, after any rewrite by the route.
     #[serde(default)]
     pub host: String,
-    /// As the route or, behind one that changes paths, the endpoint was asked for it.
+    /// The request's path, after any rewrite by the route.
     pub path: String,
     /// The status of the response.
     pub status: u16,
-    /// As in the access log; [`UPSTREAM_STATUS`]: the endpoint itself said so.
+    /// The reason code of the access log, or [`UPSTREAM_STATUS`] if the endpoint returned the error.
     pub reason: String,
     /// The route's name.
     pub route: Arc<str>,
     /// The service's name.
     pub service: Arc<str>,
-    /// The last endpoint that it was sent to.
+    /// The last endpoint that the request was sent to.
     pub endpoint: Arc<str>,
-    /// From its head to its end.
+    /// The time from the request head to the end of the response.
     pub duration_ms: f64,
 }
 
-/// The reason where the endpoint's own response is the failure.
+/// The reason code for an error status that came from the endpoint.
 pub const UPSTREAM_STATUS: &str = "upstream_status";

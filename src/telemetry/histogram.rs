@@ -21,20 +21,18 @@ const STREAM_BUCKETS: [f64; 7] = [1.0, 10.0, 60.0, 600.0, 3600.0, 21_600.0, 86_4
 /// Durations counted into [`DURATION_BUCKETS`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Histogram {
-    /// Per bucket, not cumulative; the last one is beyond every bound.
+    /// The non-cumulative count of each bucket. The last bucket has no upper bound.
     buckets: [u64; DURATION_BUCKETS.len() + 1],
     sum_us: u64,
 }
 
-/// How long streams lasted.
+/// A histogram of the durations of long-lived streams.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StreamDurations {
-    /// As those of a [`Histogram`].
+    /// The non-cumulative count of each bucket. The last bucket has no upper bound.
     buckets: [u64; STREAM_BUCKETS.len() + 1],
     sum_seconds: f64,
 }
-
-// === impl Histogram ===
 
 impl Histogram {
     /// Counts one duration.
@@ -45,14 +43,14 @@ impl Histogram {
         self.sum_us = self.sum_us.saturating_add(us);
     }
 
-    /// How many durations were counted.
+    /// Returns the number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// The duration that this share of them did not exceed, in seconds, as Prometheus' `histogram_quantile` estimates
-    /// it: evenly within a bucket, and never beyond the last bound. None: nothing was counted.
+    /// Estimates a quantile in seconds like Prometheus' `histogram_quantile`, by linear interpolation and
+    /// capped at the last bound. Returns `None` if the histogram is empty.
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let wanted = share * self.count() as f64;
@@ -67,7 +65,7 @@ impl Histogram {
         (self.count() > 0).then_some(lower)
     }
 
-    /// Adds what another one counted.
+    /// Adds the observations of another histogram.
     pub fn add(&mut self, other: &Histogram) {
         for (sum, more) in self.buckets.iter_mut().zip(other.buckets) {
             *sum += more;
@@ -75,7 +73,7 @@ impl Histogram {
         self.sum_us = self.sum_us.saturating_add(other.sum_us);
     }
 
-    /// What was counted since `before`.
+    /// Returns the observations made since the earlier snapshot `before`.
     #[must_use]
     pub fn since(&self, before: &Histogram) -> Histogram {
         let mut since = *self;
@@ -90,8 +88,6 @@ impl Histogram {
         histogram(&DURATION_BUCKETS, &self.buckets, self.sum_us as f64 / 1e6)
     }
 }
-
-// === impl StreamDurations ===
 
 impl StreamDurations {
     /// Counts one stream.
@@ -111,7 +107,7 @@ impl StreamDurations {
     }
 }
 
-/// `counts`: of each bucket alone, and of what is beyond the last.
+/// Builds a Prometheus histogram from non-cumulative `counts`, whose last element is the overflow bucket.
 fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> HistogramProto {
     let mut cumulative = 0;
     let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
@@ -133,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_on_a_bound_counts_below_it() {
+    fn bucket_upper_bounds_are_inclusive() {
         let mut histogram = Histogram::default();
         for us in [500, 501, 10_000_000, 10_000_001] {
             histogram.observe(Duration::from_micros(us));
@@ -151,12 +147,12 @@ mod tests {
         for ms in [3, 4, 7, 200] {
             histogram.observe(Duration::from_millis(ms));
         }
-        // Two of four are at most 5 ms, three at most 10 ms, all at most 250 ms.
+        // Two of the four durations are at most 5 ms, three at most 10 ms, and all at most 250 ms.
         for (share, seconds) in [(0.25, 0.00375), (0.5, 0.005), (0.75, 0.01), (1.0, 0.25)] {
             let estimate = histogram.quantile(share).unwrap();
             assert!((estimate - seconds).abs() < 1e-9, "{share}: {estimate}");
         }
         histogram.observe(Duration::from_secs(60));
-        assert_eq!(histogram.quantile(1.0), Some(10.0), "beyond the last bound nothing is known");
+        assert_eq!(histogram.quantile(1.0), Some(10.0), "the estimate is capped at the last bound");
     }
 }

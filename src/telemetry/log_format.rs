@@ -1,8 +1,7 @@
-//! How a line of the log looks, as text and as JSON.
+//! The text and JSON formats of the diagnostic log.
 //!
-//! Invariants: in text a value ends at the next space unless it is in quotes, and nothing that is logged can begin
-//! another field or line; the time has one name in all logs. Neighbour: `telemetry` starts the log;
-//! `access_log::line` does the same for requests.
+//! In text, a value ends at the next space unless it is quoted, and no value can inject another field or
+//! line.
 
 use std::{
     fmt::{self, Debug},
@@ -23,29 +22,27 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// The message, and `key=value` pairs; `key="two words"` where a value could not be read otherwise.
+/// Formats the message followed by `key=value` pairs, and quotes values where necessary.
 pub(super) struct TextFields;
 
-/// An object that begins with its `time`, which the access log has under this name, and the library as `timestamp`.
+/// Formats JSON with the time under two keys: `time` as in the access log, and `timestamp` for compatibility.
 pub(super) struct TimedJson(pub(super) Format<Json, ()>);
 
-struct Pairs<'a> {
+struct FieldVisitor<'a> {
     writer: Writer<'a>,
     is_empty: bool,
     result: fmt::Result,
 }
 
-// === impl TextFields ===
-
 impl<'writer> FormatFields<'writer> for TextFields {
     fn format_fields<R: RecordFields>(&self, writer: Writer<'writer>, fields: R) -> fmt::Result {
-        let mut pairs = Pairs { writer, is_empty: true, result: Ok(()) };
+        let mut pairs = FieldVisitor { writer, is_empty: true, result: Ok(()) };
         fields.record(&mut pairs);
         pairs.result
     }
 }
 
-impl Visit for Pairs<'_> {
+impl Visit for FieldVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         self.record_str(field, &format!("{value:?}"));
     }
@@ -57,7 +54,7 @@ impl Visit for Pairs<'_> {
     }
 }
 
-impl Pairs<'_> {
+impl FieldVisitor<'_> {
     fn write(&mut self, name: &str, value: &str) -> fmt::Result {
         if !mem::take(&mut self.is_empty) {
             self.writer.write_char(' ')?;
@@ -76,8 +73,6 @@ impl Pairs<'_> {
         self.writer.write_str(if is_word { value } else { &quoted })
     }
 }
-
-// === impl TimedJson ===
 
 impl<S, N> FormatEvent<S, N> for TimedJson
 where

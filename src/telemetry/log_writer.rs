@@ -1,8 +1,8 @@
-//! Writes the log to stderr, off the threads that log.
+//! Writes the diagnostic log to stderr from a background thread.
 //!
-//! Job: lines are gathered in memory, and one thread writes them. Invariants: nobody who logs waits for whoever reads the log:
-//! lines that do not fit are dropped and counted, those of the audit log last of all; stderr itself stays blocking, since other
-//! processes may share it. Neighbours: `telemetry` starts it, `cli::serve` closes it when the node has ended.
+//! Logging never waits for the log's reader. Lines are buffered in memory, and are dropped and counted when
+//! the buffer is full. Audit lines have a higher limit. stderr is left in blocking mode, because other
+//! processes may share it.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -20,56 +20,55 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// What changes and refusals of the admin API are logged as; on unless a directive of its own says otherwise.
+/// The tracing target for changes and refusals of the admin API. It is enabled unless a filter directive
+/// names it.
 pub const AUDIT: &str = "audit";
 
-/// Bytes that may wait.
+/// Maximum number of buffered log bytes.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The same with the lines of the audit log.
+/// The higher buffer limit for audit lines and panics, so that they are dropped last.
 const AUDIT_BYTES_MAX: usize = 2 * BYTES_MAX;
 
-/// How long the last lines may take: a pipe that nobody reads must not hold up the exit.
-const CLOSE_WAIT: Duration = Duration::from_secs(1);
+/// Timeout for the final flush, so that a blocked pipe cannot delay the exit.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Lines of this process that were dropped.
+/// The number of log lines that this process has dropped.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// The log's end of the thread that writes.
+/// A handle to the log's buffer and writer thread.
 #[derive(Clone, Default)]
 pub struct LogWriter(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<LineBuffer>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct LineBuffer {
     lines: Vec<u8>,
-    /// More were taken, and are not written yet.
+    /// Whether the writer thread has taken lines that it has not finished writing.
     is_writing: bool,
-    /// Dropped since the last report.
+    /// The number of lines dropped since the last warning.
     lost: u64,
 }
 
-/// Writes one event.
+/// The writer for a single log event.
 pub struct Line<'a> {
     shared: &'a Shared,
     bytes_max: usize,
 }
 
-/// Lines of the log that were dropped because nobody read it.
+/// Returns the number of log lines that were dropped because the buffer was full.
 #[must_use]
 pub fn dropped() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
-// === impl LogWriter ===
-
 impl LogWriter {
-    /// Starts the thread, and has panics reported by it as well.
+    /// Starts the writer thread, and installs a panic hook that logs through it.
     pub(super) fn start() -> io::Result<Self> {
         let log = Self::default();
         let shared = Arc::clone(&log.0);
@@ -79,10 +78,10 @@ impl LogWriter {
         Ok(log)
     }
 
-    /// Returns when all lines are written, or nobody reads them.
+    /// Waits up to a second for all buffered lines to be written.
     pub fn flush(&self) {
-        let waits = |waiting: &mut Waiting| waiting.is_writing || !waiting.lines.is_empty();
-        self.0.changed.wait_while_for(&mut self.0.lock(), waits, CLOSE_WAIT);
+        let waits = |waiting: &mut LineBuffer| waiting.is_writing || !waiting.lines.is_empty();
+        self.0.changed.wait_while_for(&mut self.0.lock(), waits, CLOSE_TIMEOUT);
     }
 }
 
@@ -99,7 +98,7 @@ impl<'a> MakeWriter<'a> for LogWriter {
     }
 }
 
-/// As the standard library words it.
+/// Formats a panic like the standard library's default hook.
 fn report(panic: &PanicHookInfo<'_>) -> String {
     let thread = thread::current();
     let backtrace = Backtrace::capture();
@@ -110,10 +109,8 @@ fn report(panic: &PanicHookInfo<'_>) -> String {
     report
 }
 
-// === impl Shared ===
-
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, LineBuffer> {
         self.waiting.lock()
     }
 
@@ -128,17 +125,17 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Never returns.
+    /// Writes buffered lines to `output` forever.
     fn write_to(&self, output: &mut impl Write) {
         let mut lines = Vec::new();
         loop {
-            let is_idle = |waiting: &mut Waiting| waiting.lines.is_empty();
+            let is_idle = |waiting: &mut LineBuffer| waiting.lines.is_empty();
             let mut waiting = self.lock();
             self.changed.wait_while(&mut waiting, is_idle);
             std::mem::swap(&mut lines, &mut waiting.lines);
             waiting.is_writing = true;
             drop(waiting);
-            // Lines that cannot be written, as on a full disk, are lost: there is nowhere else to say so.
+            // Ignore write errors, such as a full disk, because there is nowhere else to report them.
             let _ = output.write_all(&lines);
             lines.clear();
             lines.shrink_to(BYTES_MAX / 16);
@@ -148,16 +145,14 @@ impl Shared {
             drop(waiting);
             self.changed.notify_all();
             if lost > 0 {
-                tracing::warn!(lost, "the log was not read: lines are lost");
+                tracing::warn!(lost, "log lines were dropped because stderr was blocked");
             }
         }
     }
 }
 
-// === impl Line ===
-
 impl Write for Line<'_> {
-    /// An event comes whole.
+    /// Buffers one line. `tracing_subscriber` passes each event in a single call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.shared.add(line, self.bytes_max);
         Ok(line.len())
@@ -175,13 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_stops_costs_lines_and_those_of_the_audit_log_last() {
+    fn a_stalled_reader_drops_ordinary_lines_before_audit_lines() {
         let (mut reader, mut writer) = io::pipe().unwrap();
         let log = LogWriter::default();
         let shared = Arc::clone(&log.0);
         thread::spawn(move || shared.write_to(&mut writer));
         let line = [vec![b'x'; 999], vec![b'\n']].concat();
-        // More than the pipe and the memory take, which the thread may have emptied once.
+        // Write more than the pipe and two full buffers hold, because the thread may have taken one buffer
+        // already.
         for _ in 0..3000 {
             log.make_writer().write_all(&line).unwrap();
         }

@@ -1,38 +1,38 @@
-//! Every metric's name, and the functions that make Prometheus families.
+//! The names of all metrics, and helpers that build Prometheus metric families.
 //!
-//! Job: the only file that spells a metric's name (docs/metrics.md has them for users); label sets are closed.
-//! Neighbours: `traffic` has the data plane's counts, `control::admin` appends its own families and encodes all of them.
+//! No other source file spells a metric name. docs/metrics.md documents the metrics. Every label has a
+//! bounded set of values.
 
 use prometheus::proto::{
     Counter, Gauge, Histogram as HistogramProto, LabelPair, Metric, MetricFamily, MetricType,
 };
 
-/// The value of a label for all that is not in its closed set.
+/// The label value that replaces any value outside the label's fixed set.
 pub const OTHER: &str = "_OTHER";
 
 /// Client connections accepted; by listener.
 pub const CONNECTIONS_TOTAL: &str = "gogate_connections_total";
 /// Client connections open; by listener.
 pub const CONNECTIONS_ACTIVE: &str = "gogate_connections_active";
-/// Streams of HTTP/2 open; by listener.
+/// Open HTTP/2 streams; by listener.
 pub const HTTP2_STREAMS_ACTIVE: &str = "gogate_http2_streams_active";
-/// Requests that took the last stream of their HTTP/2 connection, so that its client must wait with the next; by listener.
+/// Requests that reached their HTTP/2 connection's limit of concurrent streams; by listener.
 pub const HTTP2_STREAMS_FULL_TOTAL: &str = "gogate_http2_streams_full_total";
 /// gRPC calls that ended with a status; by route, service and `grpc-status`.
 pub const GRPC_CALLS_TOTAL: &str = "gogate_grpc_calls_total";
-/// TLS handshakes of clients; by listener, version (empty: none was agreed on) and result.
+/// TLS handshakes of clients; by listener, result and version, which is empty if negotiation failed.
 pub const TLS_HANDSHAKES_TOTAL: &str = "gogate_tls_handshakes_total";
-/// Seconds until a certificate ends; by certificate.
+/// Seconds until a certificate expires; by certificate.
 pub const CERTIFICATE_NOT_AFTER_SECONDS: &str = "gogate_certificate_not_after_seconds";
 /// Attempts of this node to get a certificate; by certificate and result.
 pub const ACME_ORDERS_TOTAL: &str = "gogate_acme_orders_total";
-/// Attempts in a row that got no certificate; by certificate.
+/// Consecutive failed attempts to obtain a certificate; by certificate.
 pub const ACME_FAILURES: &str = "gogate_acme_failures";
-/// The share of its life that an ordered certificate has left; by certificate.
+/// The remaining fraction of a managed certificate's lifetime; by certificate.
 pub const ACME_LIFE_LEFT_RATIO: &str = "gogate_acme_life_left_ratio";
 /// Responses; by route, service, method and code.
 pub const REQUESTS_TOTAL: &str = "gogate_requests_total";
-/// From a request's head to the end of its response, or to the beginning of a stream; by route and service.
+/// Time from the request head to the end of the response, or to the start of a stream; by route and service.
 pub const REQUEST_DURATION_SECONDS: &str = "gogate_request_duration_seconds";
 /// How long upgraded connections and streams of server-sent events lasted; by route and service.
 pub const STREAM_DURATION_SECONDS: &str = "gogate_stream_duration_seconds";
@@ -44,21 +44,21 @@ pub const RESPONSE_BYTES_TOTAL: &str = "gogate_response_bytes_total";
 pub const STREAM_BYTES_TOTAL: &str = "gogate_stream_bytes_total";
 /// Connections to endpoints; by service and state (`active`, `idle`).
 pub const UPSTREAM_CONNECTIONS: &str = "gogate_upstream_connections";
-/// Requests that an endpoint was sent; by service, endpoint and code.
+/// Requests sent to an endpoint; by service, endpoint and code.
 pub const ENDPOINT_REQUESTS_TOTAL: &str = "gogate_endpoint_requests_total";
-/// From a request's head to the end of its endpoint's response; by service and endpoint.
+/// Time from the request head to the end of the endpoint's response; by service and endpoint.
 pub const ENDPOINT_REQUEST_DURATION_SECONDS: &str = "gogate_endpoint_request_duration_seconds";
-/// Endpoints that may have requests; by service, of those that a route or a listener leads to.
+/// Endpoints that can receive requests; by service, for services that a route or listener uses.
 pub const ENDPOINTS_AVAILABLE: &str = "gogate_endpoints_available";
 /// Whether an endpoint is healthy; by service and endpoint.
 pub const BACKEND_HEALTH: &str = "gogate_backend_health";
-/// 0 closed, 1 half-open, 2 open; by service and endpoint.
+/// Circuit breaker state (0 closed, 1 half-open, 2 open); by service and endpoint.
 pub const CIRCUIT_BREAKER_STATE: &str = "gogate_circuit_breaker_state";
 /// Decisions about rate limits; by budget and decision.
 pub const RATE_LIMIT_DECISIONS_TOTAL: &str = "gogate_rate_limit_decisions_total";
-/// Requests sent again; by service and reason.
+/// Retried requests; by service and reason.
 pub const RETRIES_TOTAL: &str = "gogate_retries_total";
-/// Copies of requests to another service; by service and result (`sent`, or why not).
+/// Mirrored requests; by service and result (`sent`, or the reason for skipping).
 pub const MIRRORS_TOTAL: &str = "gogate_mirrors_total";
 /// Requests refused or failed by the gateway; by reason.
 pub const REJECTIONS_TOTAL: &str = "gogate_rejections_total";
@@ -66,11 +66,11 @@ pub const REJECTIONS_TOTAL: &str = "gogate_rejections_total";
 pub const ADMIN_REQUESTS_TOTAL: &str = "gogate_admin_requests_total";
 /// Lines of the access log that were not written.
 pub const ACCESS_LOG_DROPPED_TOTAL: &str = "gogate_access_log_dropped_total";
-/// Its counterpart for the log.
+/// Lines of the diagnostic log that were dropped.
 pub const LOG_DROPPED_TOTAL: &str = "gogate_log_dropped_total";
-/// Its counterpart for traces.
+/// Trace spans that were not delivered to the collector.
 pub const SPANS_DROPPED_TOTAL: &str = "gogate_spans_dropped_total";
-/// The gateway document's version; by state (`active`: it runs here; `current` in the cluster).
+/// The gateway document's version; by state (`active` on this node, `current` in the cluster).
 pub const CONFIG_VERSION: &str = "gogate_config_version";
 /// 1 for each part of the current document that cannot run on this node; by part.
 pub const DOCUMENT_PARTS_FAILED: &str = "gogate_document_parts_failed";
@@ -82,17 +82,17 @@ pub const REGISTRY_INSTANCES: &str = "gogate_registry_instances";
 pub const REGISTRY_EXPIRATIONS_TOTAL: &str = "gogate_registry_expirations_total";
 /// Failed lookups of the names of endpoints; by service.
 pub const DISCOVERY_ERRORS_TOTAL: &str = "gogate_discovery_errors_total";
-/// Watchers at this node.
+/// Watch subscriptions on this node.
 pub const WATCHERS: &str = "gogate_watchers";
-/// Watchers that were cut because they were too slow.
+/// Watchers that were disconnected because they were too slow.
 pub const WATCHERS_CUT_TOTAL: &str = "gogate_watchers_cut_total";
-/// What this node may spend of a budget, per second; by budget.
+/// This node's share of a rate limit, per second; by budget.
 pub const BUDGET_LEASE_RATE: &str = "gogate_budget_lease_rate";
 /// 1 while this node has no lease of a budget, because it cannot reach the leader; by budget.
 pub const BUDGET_ON_FLOOR: &str = "gogate_budget_on_floor";
 /// The Raft term.
 pub const RAFT_TERM: &str = "gogate_raft_term";
-/// 1 on the leader.
+/// 1 if this node is the Raft leader.
 pub const RAFT_IS_LEADER: &str = "gogate_raft_is_leader";
 /// The last applied log index.
 pub const RAFT_APPLIED_INDEX: &str = "gogate_raft_applied_index";
@@ -102,20 +102,20 @@ pub const RAFT_ABSENT: &str = "gogate_raft_absent";
 pub const RAFT_WRITABLE: &str = "gogate_raft_writable";
 /// How often this node's state differed from that of the others.
 pub const REPLICA_DIFFERENCES_TOTAL: &str = "gogate_replica_differences_total";
-/// From a proposal to its commit.
+/// Time from a Raft proposal to its commit.
 pub const RAFT_COMMIT_SECONDS: &str = "gogate_raft_commit_seconds";
-/// One barrier of the log.
+/// Duration of one fsync of the Raft log.
 pub const RAFT_FSYNC_SECONDS: &str = "gogate_raft_fsync_seconds";
-/// Bytes of the files in the data folder.
+/// Total size of the files in the data directory.
 pub const STORE_BYTES: &str = "gogate_store_bytes";
 /// Log entries that a peer is behind; by peer.
 pub const RAFT_PEER_LAG: &str = "gogate_raft_peer_lag";
-/// Asynchronous tasks; by the part of the process.
+/// Running asynchronous tasks; by component.
 pub const TASKS: &str = "gogate_tasks";
-/// Always 1; the label says which build runs.
+/// Always 1, with a label that identifies the build.
 pub const BUILD_INFO: &str = "gogate_build_info";
 
-/// A family of counters: each sample's labels and its value.
+/// Builds a counter family from the labels and value of each sample.
 pub fn counter<'a>(
     name: &str,
     help: &str,
@@ -125,7 +125,7 @@ pub fn counter<'a>(
     family(name, help, MetricType::COUNTER, metrics)
 }
 
-/// A family of gauges: each sample's labels and its value.
+/// Builds a gauge family from the labels and value of each sample.
 pub fn gauge<'a>(
     name: &str,
     help: &str,

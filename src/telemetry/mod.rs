@@ -1,7 +1,7 @@
-//! What the process reports about itself: the log, the access log, metrics and traces.
+//! The diagnostic log, the access log, metrics and traces.
 //!
-//! Invariants: the log goes to stderr, so that a command's output on stdout stays clean; INFO is for what
-//! an operator did or must know, never a request or a log entry.
+//! The diagnostic log goes to stderr, so that it does not mix with a command's output. INFO is for operator
+//! actions and events that operators need to know about, never for single requests or Raft entries.
 
 pub mod access_log;
 pub mod failures;
@@ -25,16 +25,15 @@ use self::{
 };
 use crate::config::node::LogConfig;
 
-/// What the libraries below say only when something is wrong: their INFO is not an operator's. The consensus
-/// says nothing at all: while a peer is lost it has dozens of errors a second, and what an operator must know
-/// of them this process says itself, once. `log.level: openraft=error` brings them back. What `h2` warns of is what
-/// others send: a line for each of their frames.
-const QUIET: &str = "openraft=off,sled=warn,hyper=warn,h2=error,tower=warn,tonic=warn";
+/// Default log levels of libraries. openraft is off, because it logs dozens of errors per second while a peer
+/// is down, which gogate itself reports once. `log.level: openraft=error` enables it. h2's warnings are off,
+/// because a peer can trigger one with every frame.
+const LIBRARY_LOG_LEVELS: &str = "openraft=off,sled=warn,hyper=warn,h2=error,tower=warn,tonic=warn";
 
-/// Starts the log of this process, whose last lines are written by [`LogWriter::flush`].
+/// Installs the global logger. Call [`LogWriter::flush`] before exiting.
 ///
 /// # Errors
-/// When the level is no filter, or a log was started before.
+/// Fails if `log.level` is not a valid filter, or a logger is already installed.
 pub fn start(log: &LogConfig) -> Result<LogWriter, String> {
     let failed = |error: &dyn std::fmt::Display| format!("the log cannot be started: {error}");
     let writer = LogWriter::start().map_err(|error| failed(&error))?;
@@ -48,14 +47,15 @@ fn subscriber(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     has_colours: bool,
 ) -> Result<Box<dyn Subscriber + Send + Sync>, String> {
-    let filter = EnvFilter::try_new(format!("{QUIET},{AUDIT}=info,{}", log.level)).map_err(|error| {
-        format!("log.level: `{}` is not a filter: {error}; use info, or gogate=debug,warn", log.level)
-    })?;
+    let filter =
+        EnvFilter::try_new(format!("{LIBRARY_LOG_LEVELS},{AUDIT}=info,{}", log.level)).map_err(|error| {
+            format!("log.level: `{}` is not a filter: {error}; use info, or gogate=debug,warn", log.level)
+        })?;
     let builder = fmt()
         .with_env_filter(filter)
         .with_writer(writer)
         .with_target(false)
-        // A line that cannot be written, as on a full disk, is lost: to say so there would panic.
+        // Do not report write errors, because printing them to a failing stderr would panic.
         .log_internal_errors(false);
     Ok(if log.json {
         let json = builder.json().flatten_event(true);
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
     use crate::config::node::AccessTarget;
 
-    /// What is logged of an event that a caller has had a hand in.
+    /// Logs an event with hostile values, and returns the output.
     fn line(json: bool) -> String {
         let file = tempfile::NamedTempFile::new().unwrap();
         let log = LogConfig { level: "info".into(), json, access: AccessTarget::Off, disk_reserve: 0 };
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn text_has_quotes_where_a_value_has_more_than_a_word() {
+    fn text_format_quotes_and_escapes_values_where_needed() {
         let line = line(false);
         let (time, rest) = line.split_once(' ').unwrap();
         assert!(time.starts_with("20") && time.ends_with('Z'), "{time}");
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_time_as_the_access_log_has_it_and_as_programs_of_the_first_release_read_it() {
+    fn json_format_has_both_time_and_timestamp() {
         let line = line(true);
         assert!(line.starts_with("{\"time\":\"20") && line.ends_with("}\n"), "{line}");
         let object: serde_json::Value = serde_json::from_str(&line).unwrap();

@@ -1,10 +1,9 @@
-//! Traces: spans of requests, sent to a collector by OTLP.
+//! Exports request spans to an OTLP collector, over gRPC or HTTP.
 //!
-//! Job: a worker collects the spans of its requests ([`Spans`]) and hands whole batches to one thread ([`Traces`]), which
-//! sends them over gRPC or HTTP. Invariants: the request path never waits for a collector: when the queue is full, spans are
-//! dropped and counted, and so are those that a collector does not take; that is reported once a minute. What spans say is
-//! `exchange::trace`'s business; headers, timeout and the resource's attributes are read from the standard `OTEL_` variables
-//! by the exporter itself. Neighbours: `node` opens and closes it.
+//! Each worker collects spans ([`Spans`]) and sends whole batches to one exporter thread ([`Traces`]).
+//! Requests never wait for the collector. If the queue is full or an export fails, spans are dropped and
+//! counted, and export failures are logged once a minute. The exporter reads headers, timeout and resource
+//! attributes from the standard `OTEL_` variables.
 
 use std::{
     cell::RefCell,
@@ -35,21 +34,21 @@ use crate::{
     tls,
 };
 
-/// A batch is handed over when it has so many spans, or is so old.
+/// A batch is sent to the exporter when it has this many spans, or after `BATCH_AGE`.
 const BATCH_SPANS: usize = 256;
 const BATCH_AGE: Duration = Duration::from_secs(1);
-/// Batches that may wait for the collector. When there are more the worker fills the one it has, and drops spans then.
+/// Capacity of the exporter's queue. When it is full, a worker fills its current batch and then drops spans.
 const QUEUE_BATCHES: usize = 32;
-/// Spans that are sent at once, and a batch more.
-const SENT_AT_ONCE: usize = 512;
-/// How long a collector may take for them; the exporter's own time, which a variable may change, is for a try.
-const SENDING_MAX: Duration = Duration::from_secs(30);
-/// How long the thread may take to end: a dead collector must not hold up the exit.
-const CLOSE_WAIT: Duration = Duration::from_secs(2);
-/// Where collectors take traces over HTTP, if their URL has no path.
+/// Queued batches are merged into one export until it has at least this many spans.
+const EXPORT_SPANS: usize = 512;
+/// Overall timeout for one export. The timeout from the `OTEL_` variables applies to each try within it.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the final export, so that an unreachable collector cannot delay the exit.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The standard OTLP/HTTP path, used if the collector's URL has none.
 const HTTP_PATH: &str = "/v1/traces";
 
-/// The process's exporter of spans; dropped without [`Traces::close`], what waits may be lost.
+/// The span exporter thread. Queued spans may be lost if this is dropped without [`Traces::close`].
 #[derive(Debug)]
 pub struct Traces {
     handle: Handle,
@@ -57,7 +56,7 @@ pub struct Traces {
     ended: oneshot::Receiver<()>,
 }
 
-/// How the workers reach it.
+/// A cloneable handle to the exporter thread.
 #[derive(Debug, Clone)]
 pub struct Handle {
     queue: mpsc::Sender<Vec<SpanData>>,
@@ -65,12 +64,12 @@ pub struct Handle {
     sample_ratio: SampleRatio,
 }
 
-/// One worker's end of it: not shared between threads.
+/// One worker's buffer of spans.
 #[derive(Debug)]
 pub struct Spans {
     handle: Handle,
     batch: RefCell<Vec<SpanData>>,
-    handed_over: RefCell<Instant>,
+    last_sent: RefCell<Instant>,
 }
 
 /// Sends batches to the collector.
@@ -81,24 +80,22 @@ struct Sender {
     losses: LossReports,
 }
 
-// === impl Traces ===
-
 impl Traces {
-    /// Starts the thread that sends. `node` and `build` become attributes of the resource.
+    /// Starts the exporter thread. `node` and `build` become resource attributes.
     ///
     /// # Errors
-    /// What of the settings cannot be used, or that no thread could be started.
+    /// Fails if the settings are unusable or the thread cannot be started.
     pub fn open(config: &TracesConfig, node: &str, build: &str) -> io::Result<Traces> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let exporter = {
-            // Its channel belongs to the runtime.
+            // Enter the runtime, because the gRPC channel spawns a task on it.
             let _inside = runtime.enter();
             exporter(config)
         };
         let mut exporter = match exporter {
             Ok(exporter) => exporter,
             Err(error) => {
-                // The caller runs in another one, where this one may not wait for its end.
+                // Dropping the runtime would block, which panics inside the caller's runtime.
                 runtime.shutdown_background();
                 return Err(io::Error::other(error));
             }
@@ -113,24 +110,24 @@ impl Traces {
             Sender { exporter, collector, dropped: Arc::clone(&dropped), losses: LossReports::default() };
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             runtime.block_on(sender.run(batches, closing));
-            // Nobody may be waiting.
+            // The receiver is gone if `close` timed out or was never called.
             let _ = end.send(());
         })?;
         let handle = Handle { queue, dropped, sample_ratio: config.sample_ratio };
         Ok(Traces { handle, close, ended })
     }
 
-    /// For the workers.
+    /// Returns a handle for the workers.
     #[must_use]
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Sends what waits and ends the thread; the workers have ended before.
+    /// Exports the queued spans and stops the thread. Call this after the workers have stopped.
     pub async fn close(self) {
-        // It has ended if nobody hears.
+        // Sending fails only if the thread has already stopped.
         let _ = self.close.send(());
-        if tokio::time::timeout(CLOSE_WAIT, self.ended).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.ended).await.is_err() {
             warn!("the last traces could not be sent in time");
         }
     }
@@ -144,7 +141,7 @@ fn exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
         let channel = endpoint.connect_with_connector_lazy(connector);
         SpanExporter::builder().with_tonic().with_channel(channel).build()
     } else {
-        let client = HyperClient::new(connector, SENDING_MAX, None);
+        let client = HyperClient::new(connector, EXPORT_TIMEOUT, None);
         SpanExporter::builder()
             .with_http()
             .with_http_client(client)
@@ -165,7 +162,7 @@ fn resource(node: &str, build: &str) -> Resource {
     let own = own.map(|(key, value)| KeyValue::new(key, value.to_owned()));
     let described = || Resource::builder().with_attributes(own.clone());
     let resource = described().build();
-    // As the exporter says it when no variable does.
+    // The SDK uses the name `unknown_service` if no environment variable sets a service name.
     let has_name = |name: &Value| !name.as_str().starts_with("unknown_service");
     if resource.get_ref(&Key::from_static_str("service.name")).is_some_and(has_name) {
         return resource;
@@ -173,26 +170,22 @@ fn resource(node: &str, build: &str) -> Resource {
     described().with_service_name("gogate").build()
 }
 
-// === impl Handle ===
-
 impl Handle {
-    /// A worker's own end.
+    /// Creates a span buffer for one worker.
     #[must_use]
     pub fn spans(&self) -> Spans {
-        Spans { handle: self.clone(), batch: RefCell::default(), handed_over: RefCell::new(Instant::now()) }
+        Spans { handle: self.clone(), batch: RefCell::default(), last_sent: RefCell::new(Instant::now()) }
     }
 
-    /// Spans that no collector got.
+    /// Returns the number of spans that were not delivered to the collector.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 }
 
-// === impl Spans ===
-
 impl Spans {
-    /// Whether a trace that begins here is recorded; `id`: the last half of its id.
+    /// Returns whether a new trace is sampled. `id` is the low 64 bits of the trace id.
     #[must_use]
     pub fn samples(&self, id: u64) -> bool {
         self.handle.sample_ratio.has(id)
@@ -201,27 +194,27 @@ impl Spans {
     /// Adds a request's spans, or drops them when the collector is behind.
     pub fn add(&self, spans: Vec<SpanData>) {
         let batch = &mut *self.batch.borrow_mut();
-        if batch.len() >= BATCH_SPANS && !self.hand_over(batch) {
+        if batch.len() >= BATCH_SPANS && !self.try_send_batch(batch) {
             self.handle.dropped.fetch_add(spans.len() as u64, Ordering::Relaxed);
             return;
         }
         batch.extend(spans);
     }
 
-    /// Hands over what there is, if it is old enough: called at every tick.
+    /// Sends the current batch to the exporter if it is old enough. Workers call this at every tick.
     pub fn flush(&self) {
         let batch = &mut *self.batch.borrow_mut();
-        if !batch.is_empty() && self.handed_over.borrow().elapsed() >= BATCH_AGE {
-            self.hand_over(batch);
+        if !batch.is_empty() && self.last_sent.borrow().elapsed() >= BATCH_AGE {
+            self.try_send_batch(batch);
         }
     }
 
-    /// Whether the queue took the batch.
-    fn hand_over(&self, batch: &mut Vec<SpanData>) -> bool {
+    /// Sends the batch to the exporter. Returns false, and keeps the batch, if the queue is full or closed.
+    fn try_send_batch(&self, batch: &mut Vec<SpanData>) -> bool {
         match self.handle.queue.try_reserve() {
-            Ok(place) => {
-                place.send(std::mem::take(batch));
-                *self.handed_over.borrow_mut() = Instant::now();
+            Ok(permit) => {
+                permit.send(std::mem::take(batch));
+                *self.last_sent.borrow_mut() = Instant::now();
                 true
             }
             Err(_) => false,
@@ -232,16 +225,14 @@ impl Spans {
 impl Drop for Spans {
     fn drop(&mut self) {
         let batch = &mut *self.batch.borrow_mut();
-        if !batch.is_empty() && !self.hand_over(batch) {
+        if !batch.is_empty() && !self.try_send_batch(batch) {
             self.handle.dropped.fetch_add(batch.len() as u64, Ordering::Relaxed);
         }
     }
 }
 
-// === impl Sender ===
-
 impl Sender {
-    /// Ends when it is told to and nothing waits.
+    /// Exports batches until shutdown is requested and the queue is empty.
     async fn run(mut self, mut batches: mpsc::Receiver<Vec<SpanData>>, mut closing: oneshot::Receiver<()>) {
         loop {
             let batch = tokio::select! {
@@ -252,16 +243,16 @@ impl Sender {
                 }
             };
             let Some(mut spans) = batch else { return };
-            while spans.len() < SENT_AT_ONCE
+            while spans.len() < EXPORT_SPANS
                 && let Ok(more) = batches.try_recv()
             {
                 spans.extend(more);
             }
             let count = spans.len() as u64;
-            match tokio::time::timeout(SENDING_MAX, self.exporter.export(spans)).await {
+            match tokio::time::timeout(EXPORT_TIMEOUT, self.exporter.export(spans)).await {
                 Ok(Ok(())) => self.report_recovery(),
                 Ok(Err(error)) => self.report_loss(count, &error.to_string()),
-                Err(_) => self.report_loss(count, "it does not respond"),
+                Err(_) => self.report_loss(count, "the export timed out"),
             }
         }
     }
@@ -269,7 +260,7 @@ impl Sender {
     fn report_loss(&mut self, spans: u64, error: &str) {
         self.dropped.fetch_add(spans, Ordering::Relaxed);
         if let Some(lost) = self.losses.record_loss(spans) {
-            warn!(collector = %self.collector, lost, %error, "traces cannot be sent: spans are lost, traffic goes on");
+            warn!(collector = %self.collector, lost, %error, "traces cannot be sent: dropping spans; requests are not affected");
         }
     }
 
@@ -285,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_collector_without_a_path_takes_traces_at_the_usual_one() {
+    fn a_collector_url_without_a_path_gets_the_default_path() {
         for (endpoint, url) in [
             ("http://c:4318", "http://c:4318/v1/traces"),
             ("http://c:4318/", "http://c:4318/v1/traces"),

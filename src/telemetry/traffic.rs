@@ -1,7 +1,7 @@
-//! What the data plane counted, and how that becomes Prometheus families.
+//! The data plane's counters, and their conversion to Prometheus metric families.
 //!
-//! Job: the data plane counts in plain integers per worker; [`Traffic`] is one worker's copy of them at a scrape,
-//! added up over the workers and rendered here. Neighbours: `proxy::worker` fills it, `metrics` has the names.
+//! Each worker counts in plain integers. A scrape copies them into one [`Traffic`] per worker and adds these
+//! up.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,43 +13,43 @@ use super::{
     metrics::{self, counter, counter_metric, family, gauge, histograms},
 };
 
-/// What the data plane counted, at one moment. Workers' copies are added up with [`Traffic::add`].
+/// A snapshot of the data plane's counters. The snapshots of several workers are combined with
+/// [`Traffic::add`].
 #[derive(Debug, Clone, Default)]
 pub struct Traffic {
-    /// By listener.
+    /// Client connections by listener.
     pub connections: BTreeMap<Arc<str>, Connections>,
-    /// By route, service, method and status code.
+    /// Request counts by route, service, method and status code.
     pub requests: BTreeMap<RequestLabels, u64>,
-    /// By route and service.
+    /// Request durations by route and service.
     pub durations: BTreeMap<(Arc<str>, Arc<str>), Histogram>,
-    /// By route and service.
+    /// Stream durations by route and service.
     pub streams: BTreeMap<(Arc<str>, Arc<str>), StreamDurations>,
-    /// Of all bodies.
+    /// Total body bytes.
     pub bytes: Bytes,
-    /// By service: of the bodies that its routes carried.
+    /// Body bytes by service.
     pub services: BTreeMap<Arc<str>, Bytes>,
-    /// By service: connections in use and idle ones.
+    /// Active and idle upstream connections by service.
     pub upstream_connections: BTreeMap<Arc<str>, UpstreamConnections>,
-    /// By service and endpoint; the first ones of the document.
+    /// Request totals by service and endpoint. Only a limited number of endpoints is tracked.
     pub endpoints: BTreeMap<(Arc<str>, Arc<str>), RequestTotals>,
-    /// By service and reason.
+    /// Retries by service and reason.
     pub retries: BTreeMap<(Arc<str>, &'static str), u64>,
-    /// By budget and decision (`allowed`, `refused`, `tolerated`).
+    /// Rate limit decisions by budget and decision (`allowed`, `refused`, `tolerated`).
     pub decisions: BTreeMap<(Arc<str>, &'static str), u64>,
-    /// By service and result.
+    /// Mirrored requests by service and result.
     pub mirrors: BTreeMap<(Arc<str>, &'static str), u64>,
     /// gRPC calls by route, service and `grpc-status`.
     pub grpc: BTreeMap<(Arc<str>, Arc<str>, u8), u64>,
     /// TLS handshakes by listener, version and result.
     pub handshakes: BTreeMap<(Arc<str>, &'static str, &'static str), u64>,
-    /// Those that the workers have now.
+    /// The number of tasks that are running on the workers.
     pub tasks: usize,
-    /// By reason.
+    /// Rejected requests by reason.
     pub rejections: BTreeMap<&'static str, u64>,
-    /// Lines of the access log that were not written; none where there is no access log. Of the process, not a
-    /// worker's.
+    /// Access log lines dropped by the whole process, or `None` if the access log is off.
     pub access_log_dropped: Option<u64>,
-    /// Spans that no collector got; none without one.
+    /// Spans that were not delivered to the collector, or `None` if tracing is off.
     pub spans_dropped: Option<u64>,
 }
 
@@ -69,48 +69,48 @@ pub struct RequestLabels {
 /// Client connections of one listener.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Connections {
-    /// Accepted so far.
+    /// The number of connections accepted so far.
     pub total: u64,
-    /// Open now.
+    /// The number of open connections.
     pub active: u64,
-    /// Streams of HTTP/2 that are open on them.
+    /// The number of open HTTP/2 streams.
     pub streams: u64,
-    /// How often a request took the last stream of its connection.
+    /// How often a connection reached its limit of concurrent HTTP/2 streams.
     pub filled: u64,
-    /// Bytes of streams, from clients.
+    /// Bytes received from clients on TCP streams and upgraded connections.
     pub stream_bytes_in: u64,
-    /// Bytes of streams, to clients.
+    /// Bytes sent to clients on TCP streams and upgraded connections.
     pub stream_bytes_out: u64,
 }
 
-/// Bytes of bodies that went between clients and endpoints.
+/// Body bytes transferred between clients and endpoints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bytes {
-    /// From clients.
+    /// Request body bytes.
     pub request: u64,
-    /// To clients.
+    /// Response body bytes.
     pub response: u64,
 }
 
-/// The requests of one endpoint, or of many.
+/// Request statistics of one endpoint, or summed over several.
 #[derive(Debug, Clone, Default)]
 pub struct RequestTotals {
-    /// By status code.
+    /// Request counts by status code.
     pub codes: BTreeMap<u16, u64>,
-    /// How long they took.
+    /// Request durations.
     pub durations: Histogram,
-    /// Of their bodies.
+    /// Request and response body bytes.
     pub bytes: Bytes,
-    /// To the endpoints, now.
+    /// The currently open connections to the endpoints.
     pub connections: UpstreamConnections,
 }
 
 /// Connections to one service's endpoints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UpstreamConnections {
-    /// Carrying a request.
+    /// Connections that are carrying a request.
     pub active: u64,
-    /// Waiting for one.
+    /// Connections that are idle in the pool.
     pub idle: u64,
 }
 
@@ -119,8 +119,6 @@ fn add_counts<K: Ord + Clone>(sums: &mut BTreeMap<K, u64>, counts: &BTreeMap<K, 
         *sums.entry(labels.clone()).or_default() += count;
     }
 }
-
-// === impl Traffic ===
 
 impl Traffic {
     /// Adds another worker's counts.
@@ -247,7 +245,7 @@ impl Traffic {
             counter(
                 metrics::STREAM_BYTES_TOTAL,
                 "bytes of TCP streams and upgraded connections",
-                // A listener without streams has none.
+                // Omit zero samples, so that listeners without streams do not appear.
                 listeners()
                     .flat_map(|(name, count)| {
                         [("in", count.stream_bytes_in), ("out", count.stream_bytes_out)].map(
@@ -332,8 +330,6 @@ impl Traffic {
     }
 }
 
-// === impl RequestTotals, Bytes, UpstreamConnections ===
-
 impl RequestTotals {
     fn add(&mut self, more: &RequestTotals) {
         add_counts(&mut self.codes, &more.codes);
@@ -344,7 +340,7 @@ impl RequestTotals {
 }
 
 impl Bytes {
-    /// Adds more of them.
+    /// Adds another set of byte counts.
     pub fn add(&mut self, more: Bytes) {
         self.request += more.request;
         self.response += more.response;
@@ -352,7 +348,7 @@ impl Bytes {
 }
 
 impl UpstreamConnections {
-    /// Adds more of them.
+    /// Adds another set of connection counts.
     pub fn add(&mut self, more: UpstreamConnections) {
         self.active += more.active;
         self.idle += more.idle;

@@ -1,9 +1,9 @@
-//! Certificates as people make them with two lines of `openssl`, which webpki refuses for their form.
+//! Accepts the minimal certificates of typical `openssl` one-liners, which webpki rejects for their form.
 //!
-//! Job: [`Direct`] asks webpki first. What that refuses counts all the same if it is itself in the file of CAs, or if one of these
-//! has signed it directly and no extension says what it is for. Invariants: names and dates hold for these as well; none of them
-//! vouches for another; nodes and the admin API are never judged here. Neighbour: `certificates` uses it for services, and for
-//! clients of listeners.
+//! If webpki rejects a certificate, it is still accepted if it is itself in the CA file, or if one of those
+//! CAs signed it directly and it has no extensions except key identifiers. Its names and validity period are
+//! still checked, and intermediates are not considered. This applies to services and to clients of listeners,
+//! never to nodes or the admin API.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -22,57 +22,62 @@ use x509_parser::{
     prelude::{FromDer, GeneralName, X509Certificate},
 };
 
-/// Webpki's judgement `first`, and beyond it certificates that the operator has named or signed.
+/// Wraps a webpki verifier, and also accepts certificates that the operator has listed or signed directly.
 #[derive(Debug)]
-pub(super) struct Direct<V: ?Sized> {
-    pub(super) first: Arc<V>,
+pub(super) struct DirectTrustVerifier<V: ?Sized> {
+    pub(super) webpki: Arc<V>,
     pub(super) cas: Vec<CertificateDer<'static>>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
-// === impl Direct ===
-
-impl<V: ?Sized> Direct<V> {
-    /// `name`: whom it must be for; none: anybody.
-    fn knows(&self, shown: &CertificateDer<'_>, name: Option<&ServerName<'_>>, now: UnixTime) -> bool {
-        let Ok((_, parsed)) = X509Certificate::from_der(shown) else { return false };
+impl<V: ?Sized> DirectTrustVerifier<V> {
+    /// Returns whether the certificate is directly trusted, currently valid and, if `name` is given, issued
+    /// for that name.
+    fn is_trusted(
+        &self,
+        presented: &CertificateDer<'_>,
+        name: Option<&ServerName<'_>>,
+        now: UnixTime,
+    ) -> bool {
+        let Ok((_, parsed)) = X509Certificate::from_der(presented) else { return false };
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let validity = parsed.validity();
         let is_in_time = (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now);
         is_in_time
-            && name.is_none_or(|name| is_for(&parsed, name))
-            && (self.cas.contains(shown) || (says_nothing(&parsed) && self.have_signed(&parsed)))
+            && name.is_none_or(|name| matches_name(&parsed, name))
+            && (self.cas.contains(presented)
+                || (has_only_key_id_extensions(&parsed) && self.is_signed_by_ca(&parsed)))
     }
 
-    fn have_signed(&self, certificate: &X509Certificate<'_>) -> bool {
+    fn is_signed_by_ca(&self, certificate: &X509Certificate<'_>) -> bool {
         self.cas.iter().any(|ca| {
             let Ok((_, ca)) = X509Certificate::from_der(ca) else { return false };
             let key = &ca.public_key().subject_public_key.data;
             let (text, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value.data);
-            // Only webpki holds a CA to the names that it is limited to.
+            // Skip CAs with name constraints, because only webpki enforces them.
             matches!(ca.name_constraints(), Ok(None))
                 && ca.subject().as_raw() == certificate.issuer().as_raw()
                 && self
                     .algorithms
                     .all
                     .iter()
-                    .any(|known| known.verify_signature(key, text, signature).is_ok())
+                    .any(|algorithm| algorithm.verify_signature(key, text, signature).is_ok())
         })
     }
 
-    /// The same for the handshake's own signature, whose key webpki reads from no certificate that it refuses.
-    fn verify_12(
+    /// Verifies a TLS 1.2 handshake signature, for a certificate from which webpki refuses to read the key.
+    fn verify_tls12_with_raw_key(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let (_, parsed) = X509Certificate::from_der(shown).map_err(|_| CertificateError::BadEncoding)?;
+        let (_, parsed) = X509Certificate::from_der(presented).map_err(|_| CertificateError::BadEncoding)?;
         let key = &parsed.public_key().subject_public_key.data;
         let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         let is_valid = of_scheme
-            .flat_map(|(_, known)| *known)
-            .any(|known| known.verify_signature(key, message, signed.signature()).is_ok());
+            .flat_map(|(_, algorithm)| *algorithm)
+            .any(|algorithm| algorithm.verify_signature(key, message, signed.signature()).is_ok());
         if is_valid {
             Ok(HandshakeSignatureValid::assertion())
         } else {
@@ -80,26 +85,27 @@ impl<V: ?Sized> Direct<V> {
         }
     }
 
-    fn verify_13(
+    fn verify_tls13_with_raw_key(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let (_, parsed) = X509Certificate::from_der(shown).map_err(|_| CertificateError::BadEncoding)?;
+        let (_, parsed) = X509Certificate::from_der(presented).map_err(|_| CertificateError::BadEncoding)?;
         let key = SubjectPublicKeyInfoDer::from(parsed.public_key().raw);
         verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
     }
 }
 
-/// Whether it has no extensions but those that name keys. One for clients alone, for example, is for no server.
-fn says_nothing(certificate: &X509Certificate<'_>) -> bool {
+/// Other extensions may restrict a certificate, for example to client authentication, and would not be
+/// enforced here.
+fn has_only_key_id_extensions(certificate: &X509Certificate<'_>) -> bool {
     let keys = [OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER, OID_X509_EXT_SUBJECT_KEY_IDENTIFIER];
     certificate.extensions().iter().all(|extension| keys.contains(&extension.oid))
 }
 
-/// By its subject alternative names, or, if it has none, by its common name, as clients once did.
-fn is_for(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
+/// Matches `name` against the subject alternative names, or against the common name if there are none.
+fn matches_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
     let (host, address) = match name {
         ServerName::DnsName(host) => (host.as_ref().to_ascii_lowercase(), None),
         ServerName::IpAddress(address) => {
@@ -129,95 +135,95 @@ fn is_for(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
     }
 }
 
-impl ServerCertVerifier for Direct<WebPkiServerVerifier> {
+impl ServerCertVerifier for DirectTrustVerifier<WebPkiServerVerifier> {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let judged = self.first.verify_server_cert(shown, intermediates, name, ocsp, now);
-        if judged.is_err() && self.knows(shown, Some(name), now) {
+        let result = self.webpki.verify_server_cert(presented, intermediates, name, ocsp, now);
+        if result.is_err() && self.is_trusted(presented, Some(name), now) {
             return Ok(ServerCertVerified::assertion());
         }
-        judged
+        result
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let judged = self.first.verify_tls12_signature(message, shown, signed);
-        judged.or_else(|_| self.verify_12(message, shown, signed))
+        let result = self.webpki.verify_tls12_signature(message, presented, signed);
+        result.or_else(|_| self.verify_tls12_with_raw_key(message, presented, signed))
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let judged = self.first.verify_tls13_signature(message, shown, signed);
-        judged.or_else(|_| self.verify_13(message, shown, signed))
+        let result = self.webpki.verify_tls13_signature(message, presented, signed);
+        result.or_else(|_| self.verify_tls13_with_raw_key(message, presented, signed))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.first.supported_verify_schemes()
+        self.webpki.supported_verify_schemes()
     }
 }
 
-impl ClientCertVerifier for Direct<dyn ClientCertVerifier> {
+impl ClientCertVerifier for DirectTrustVerifier<dyn ClientCertVerifier> {
     fn offer_client_auth(&self) -> bool {
-        self.first.offer_client_auth()
+        self.webpki.offer_client_auth()
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        self.first.client_auth_mandatory()
+        self.webpki.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.first.root_hint_subjects()
+        self.webpki.root_hint_subjects()
     }
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let judged = self.first.verify_client_cert(shown, intermediates, now);
-        if judged.is_err() && self.knows(shown, None, now) {
+        let result = self.webpki.verify_client_cert(presented, intermediates, now);
+        if result.is_err() && self.is_trusted(presented, None, now) {
             return Ok(ClientCertVerified::assertion());
         }
-        judged
+        result
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let judged = self.first.verify_tls12_signature(message, shown, signed);
-        judged.or_else(|_| self.verify_12(message, shown, signed))
+        let result = self.webpki.verify_tls12_signature(message, presented, signed);
+        result.or_else(|_| self.verify_tls12_with_raw_key(message, presented, signed))
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let judged = self.first.verify_tls13_signature(message, shown, signed);
-        judged.or_else(|_| self.verify_13(message, shown, signed))
+        let result = self.webpki.verify_tls13_signature(message, presented, signed);
+        result.or_else(|_| self.verify_tls13_with_raw_key(message, presented, signed))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.first.supported_verify_schemes()
+        self.webpki.supported_verify_schemes()
     }
 }
 
@@ -229,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ca_that_is_limited_to_names_vouches_for_no_other_by_a_certificate_without_extensions() {
+    fn name_constraints_cannot_be_bypassed_by_a_certificate_without_extensions() {
         let limit = NameConstraints {
             permitted_subtrees: vec![GeneralSubtree::DnsName("shop.test".into())],
             excluded_subtrees: Vec::new(),
@@ -241,13 +247,13 @@ mod tests {
             leaf.distinguished_name.push(DnType::CommonName, "bank.test");
             let cas = vec![ca.self_signed(&key).unwrap().der().clone()];
             let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), &Issuer::new(ca, key)).unwrap();
-            let direct = Direct {
-                first: Arc::new(()),
+            let direct = DirectTrustVerifier {
+                webpki: Arc::new(()),
                 cas,
                 algorithms: default_provider().signature_verification_algorithms,
             };
             let name = ServerName::try_from("bank.test").unwrap();
-            assert_eq!(direct.knows(leaf.der(), Some(&name), UnixTime::now()), expected);
+            assert_eq!(direct.is_trusted(leaf.der(), Some(&name), UnixTime::now()), expected);
         }
     }
 }

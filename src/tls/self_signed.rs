@@ -1,4 +1,5 @@
-//! Certificates that a node signs for itself: for the time before the CA's is there, and for the challenge tls-alpn-01.
+//! Self-signed certificates, as placeholders until a CA has issued a certificate and for tls-alpn-01
+//! challenges.
 
 use std::sync::Arc;
 
@@ -8,27 +9,27 @@ use tokio_rustls::rustls::{
     crypto::aws_lc_rs::sign::any_supported_type, pki_types::PrivatePkcs8KeyDer, sign::CertifiedKey,
 };
 
-/// What a browser shows as the subject and the issuer.
+/// The common name of a placeholder certificate, which browsers display in their warning.
 const PLACEHOLDER: &str = "gogate: self-signed until the CA has issued a certificate";
 
-/// For clients that come before the CA has issued one.
+/// Creates the certificate that is served until the CA has issued the real one.
 ///
 /// # Errors
-/// That a domain cannot stand in a certificate.
+/// Fails if a domain is not valid in a certificate.
 pub fn placeholder(domains: &[String]) -> Result<Arc<CertifiedKey>, String> {
-    signed(domains, PLACEHOLDER, Vec::new())
+    generate_certificate(domains, PLACEHOLDER, Vec::new())
 }
 
-/// Proves to a CA that `domain` is ours (RFC 8737, section 3).
+/// Creates the certificate that answers a tls-alpn-01 challenge (RFC 8737, section 3).
 ///
 /// # Errors
-/// That the domain cannot stand in a certificate.
+/// Fails if the domain is not valid in a certificate.
 pub fn challenge(domain: &str, key_authorization: &str) -> Result<Arc<CertifiedKey>, String> {
     let proof = CustomExtension::new_acme_identifier(sha256(key_authorization.as_bytes()).as_ref());
-    signed(&[domain.to_owned()], "gogate: tls-alpn-01", vec![proof])
+    generate_certificate(&[domain.to_owned()], "gogate: tls-alpn-01", vec![proof])
 }
 
-fn signed(
+fn generate_certificate(
     domains: &[String],
     name: &str,
     extensions: Vec<CustomExtension>,

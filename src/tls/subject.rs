@@ -1,7 +1,7 @@
-//! The subject of a certificate as text.
+//! Formats the subject of a client certificate for forwarding to services.
 //!
-//! Invariant: values are escaped as RFC 4514, section 2.4 says, so that none can pass for another attribute. The order is the
-//! certificate's.
+//! Values are escaped according to RFC 4514, section 2.4, so that a value cannot inject another attribute.
+//! Attributes keep the certificate's order.
 
 use std::fmt::Write;
 
@@ -17,13 +17,13 @@ use x509_parser::{
 /// Formats a client certificate for the `X-Forwarded-Client-Cert` header, in Envoy's syntax.
 #[must_use]
 pub fn described(certificate: &CertificateDer<'_>) -> String {
-    let subject = X509Certificate::from_der(certificate).map(|(_, parsed)| text(parsed.subject()));
+    let subject = X509Certificate::from_der(certificate).map(|(_, parsed)| format_name(parsed.subject()));
     let subject = subject.unwrap_or_default().replace('\\', "\\\\").replace('"', "\\\"");
     format!("Hash={};Subject=\"{subject}\"", sha256_hex(certificate))
 }
 
-/// `O=Shop\, Inc., CN=ada`
-fn text(name: &X509Name<'_>) -> String {
+/// Formats a distinguished name, such as `O=Shop\, Inc., CN=ada`.
+fn format_name(name: &X509Name<'_>) -> String {
     let sets = name.iter_rdn().map(|set| set.iter().map(attribute).collect::<Vec<_>>().join(" + "));
     sets.collect::<Vec<_>>().join(", ")
 }
@@ -43,8 +43,8 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
 
 fn escaped(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
-    for (place, c) in value.char_indices() {
-        let is_at_an_end = (place == 0 && matches!(c, ' ' | '#')) || (place + 1 == value.len() && c == ' ');
+    for (index, c) in value.char_indices() {
+        let is_at_an_end = (index == 0 && matches!(c, ' ' | '#')) || (index + 1 == value.len() && c == ' ');
         if c.is_ascii_control() {
             write!(text, "\\{:02X}", u32::from(c)).expect("writing to a String cannot fail");
         } else if is_at_an_end || "\"+,;<=>\\".contains(c) {
@@ -63,7 +63,7 @@ mod tests {
     use super::described;
 
     #[test]
-    fn no_value_passes_for_another_attribute() {
+    fn subject_values_cannot_inject_attributes() {
         for (organization, expected) in [
             ("Shop", "Shop"),
             ("x, CN=boss", r"x\\, CN\\=boss"),
@@ -75,8 +75,8 @@ mod tests {
             params.distinguished_name = DistinguishedName::new();
             params.distinguished_name.push(DnType::OrganizationName, organization);
             params.distinguished_name.push(DnType::CommonName, "ada");
-            let told = described(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der());
-            assert_eq!(told.split_once(";Subject=").unwrap().1, format!("\"O={expected}, CN=ada\""));
+            let header = described(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der());
+            assert_eq!(header.split_once(";Subject=").unwrap().1, format!("\"O={expected}, CN=ada\""));
         }
     }
 }

@@ -114,7 +114,9 @@ pub fn supported_algorithms(key: &DecodingKey) -> Result<Vec<Algorithm>, String>
         (family @ AlgorithmFamily::Rsa, _) => {
             let bits = modulus_bits(key).ok_or("it is not an RSA public key")?;
             if !(RSA_BITS_MIN..=RSA_BITS_MAX).contains(&bits) {
-                return Err(format!("its {bits} bits are not from {RSA_BITS_MIN} to {RSA_BITS_MAX}"));
+                return Err(format!(
+                    "the RSA key has {bits} bits; {RSA_BITS_MIN} to {RSA_BITS_MAX} are required"
+                ));
             }
             Ok(family.algorithms().to_vec())
         }

@@ -21,37 +21,36 @@ pub enum PathError {
     ForbiddenByte,
 }
 
-/// What a byte of a path is.
+/// The role of a byte in a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Byte {
-    /// Stands for itself.
+enum ByteClass {
     Plain,
-    /// Some servers end a segment's name here.
+    /// Some servers treat `;` as the start of a segment's parameters.
     Semicolon,
     Slash,
     Dot,
     Percent,
-    /// Has no place in a path (RFC 3986, section 3.3); clients send it all the same, and some endpoints read a
-    /// backslash as a slash. It is percent-encoded.
-    Foreign,
-    /// NUL, and what no request line holds.
-    Never,
+    /// Not allowed in a path (RFC 3986, section 3.3), but sent by some clients. Such bytes are
+    /// percent-encoded, because some endpoints read a backslash as a slash.
+    NeedsEscape,
+    /// A space or a control character, which no request line may contain.
+    Forbidden,
 }
 
-const BYTES: [Byte; 256] = {
-    let mut bytes = [Byte::Plain; 256];
-    let mut place = 0;
-    while place < 256 {
-        bytes[place] = match place as u8 {
-            0..=0x20 | 0x7f => Byte::Never,
-            b';' => Byte::Semicolon,
-            b'/' => Byte::Slash,
-            b'.' => Byte::Dot,
-            b'%' => Byte::Percent,
-            b'"' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'|' | b'}' | 0x80.. => Byte::Foreign,
-            _ => Byte::Plain,
+const BYTE_CLASSES: [ByteClass; 256] = {
+    let mut bytes = [ByteClass::Plain; 256];
+    let mut index = 0;
+    while index < 256 {
+        bytes[index] = match index as u8 {
+            0..=0x20 | 0x7f => ByteClass::Forbidden,
+            b';' => ByteClass::Semicolon,
+            b'/' => ByteClass::Slash,
+            b'.' => ByteClass::Dot,
+            b'%' => ByteClass::Percent,
+            b'"' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'|' | b'}' | 0x80.. => ByteClass::NeedsEscape,
+            _ => ByteClass::Plain,
         };
-        place += 1;
+        index += 1;
     }
     bytes
 };
@@ -59,7 +58,7 @@ const BYTES: [Byte; 256] = {
 /// Returns whether `byte` must be percent-encoded in a path.
 #[must_use]
 pub fn needs_escape(byte: u8) -> bool {
-    matches!(BYTES[usize::from(byte)], Byte::Foreign | Byte::Never)
+    matches!(BYTE_CLASSES[usize::from(byte)], ByteClass::NeedsEscape | ByteClass::Forbidden)
 }
 
 /// A fast check for a path that is already normal and has no `%` or `;`. It may return false for other normal paths.
@@ -67,17 +66,22 @@ pub fn needs_escape(byte: u8) -> bool {
 #[must_use]
 pub fn is_normal(path: &[u8]) -> bool {
     let mut after_slash = false;
-    for (place, byte) in path.iter().enumerate() {
-        match BYTES[usize::from(*byte)] {
-            Byte::Plain => after_slash = false,
-            Byte::Slash if after_slash => return false,
-            Byte::Slash => after_slash = true,
-            // `/.well-known` is normal; whatever could be a dot segment is looked at closely.
-            Byte::Dot if after_slash && matches!(path.get(place + 1), None | Some(b'/' | b'.' | b';')) => {
+    for (index, byte) in path.iter().enumerate() {
+        match BYTE_CLASSES[usize::from(*byte)] {
+            ByteClass::Plain => after_slash = false,
+            ByteClass::Slash if after_slash => return false,
+            ByteClass::Slash => after_slash = true,
+            // `/.well-known` is normal, but anything that could be a dot segment needs the full
+            // normalization.
+            ByteClass::Dot
+                if after_slash && matches!(path.get(index + 1), None | Some(b'/' | b'.' | b';')) =>
+            {
                 return false;
             }
-            Byte::Dot => after_slash = false,
-            Byte::Semicolon | Byte::Percent | Byte::Foreign | Byte::Never => return false,
+            ByteClass::Dot => after_slash = false,
+            ByteClass::Semicolon | ByteClass::Percent | ByteClass::NeedsEscape | ByteClass::Forbidden => {
+                return false;
+            }
         }
     }
     path.first() == Some(&b'/')
@@ -93,11 +97,13 @@ pub fn normalize_escapes(path: &str) -> Result<(String, bool), PathError> {
     let mut has_encoded_slash = false;
     let mut rest = path.as_bytes();
     while let Some((&byte, mut after)) = rest.split_first() {
-        match BYTES[usize::from(byte)] {
-            Byte::Plain | Byte::Semicolon | Byte::Slash | Byte::Dot => normal.push(char::from(byte)),
-            Byte::Never => return Err(PathError::ForbiddenByte),
-            Byte::Foreign => normal.push_str(percent_encode_byte(byte)),
-            Byte::Percent => {
+        match BYTE_CLASSES[usize::from(byte)] {
+            ByteClass::Plain | ByteClass::Semicolon | ByteClass::Slash | ByteClass::Dot => {
+                normal.push(char::from(byte));
+            }
+            ByteClass::Forbidden => return Err(PathError::ForbiddenByte),
+            ByteClass::NeedsEscape => normal.push_str(percent_encode_byte(byte)),
+            ByteClass::Percent => {
                 let value;
                 (value, after) = split_escape(rest).ok_or(PathError::MalformedEscape)?;
                 has_encoded_slash |= value == b'/';

@@ -1,36 +1,37 @@
-//! One line of the access log, as text or JSON.
+//! Formats one access log line as text or JSON. Both formats have the same fields, which docs/logs.md
+//! documents.
 //!
-//! Job: the fields, their order and names (docs/logs.md tells users), the same in both formats. Invariants: a line
-//! is printable ASCII and ends in the only line feed that it has, whatever bytes the client sent; a JSON line is one
-//! valid object; a line has a bound, since what clients choose is cut. Neighbour: `access_log` batches the lines.
+//! Whatever the client sent, a line is printable ASCII with a single trailing newline, and a JSON line is one
+//! valid object. Client-controlled values are truncated, so that the line length is bounded.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
 
-/// Bytes of the request target that are kept; the rest is cut, and `...` says so.
+/// Maximum logged length of the request target. A longer target is truncated and marked with `...`.
 const TARGET_BYTES_MAX: usize = 2048;
-/// The same for every other text.
+/// Maximum logged length of any text field other than the target.
 const TEXT_BYTES_MAX: usize = 256;
 
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// What there is to say about one request or one TCP stream. What is not there is `-` in text and null in JSON.
+/// The access log fields of one request or TCP stream. An absent value is logged as `-` in text and as null
+/// in JSON.
 #[derive(Debug, Clone, Default)]
 pub struct Entry<'a> {
     /// The client's address.
     pub client: &'a [u8],
     /// The listener's name.
     pub listener: &'a str,
-    /// None where no request could be read.
+    /// The request method, or `None` if no request could be parsed.
     pub method: Option<&'a str>,
-    /// As the client sent it, without keys.
+    /// The request target as the client sent it, without credentials.
     pub target: Option<&'a [u8]>,
-    /// `HTTP/1.1`, `TCP`, …
+    /// The protocol name, such as `HTTP/1.1` or `TCP`.
     pub protocol: &'a str,
     /// The requested host.
     pub host: Option<&'a [u8]>,
-    /// Who called, as far as a policy of the route has found out.
+    /// The user that an authentication policy identified.
     pub user: Option<&'a [u8]>,
     /// The status of the response.
     pub status: Option<u16>,
@@ -40,48 +41,47 @@ pub struct Entry<'a> {
     pub service: Option<&'a str>,
     /// The last endpoint that was tried.
     pub endpoint: Option<&'a str>,
-    /// How often the request was sent, or a connection for it opened.
+    /// The number of attempts to connect to an endpoint and send the request.
     pub attempts: u32,
-    /// How long it waited for a place in the pool.
+    /// The time spent waiting for a slot in the connection pool.
     pub queue: Option<Duration>,
-    /// How long connections were opened for it; none where a pooled one was there.
+    /// The time spent connecting, or `None` if a pooled connection was used.
     pub connect: Option<Duration>,
-    /// From its head to the head of the endpoint's response.
+    /// The time from the request head to the head of the endpoint's response.
     pub first_byte: Option<Duration>,
-    /// From its head to the end of its response.
+    /// The time from the request head to the end of the response.
     pub total: Duration,
-    /// Bytes of the client's body.
+    /// The size of the request body.
     pub request_bytes: u64,
-    /// Bytes of the response's body.
+    /// The size of the response body.
     pub response_bytes: u64,
-    /// How it ended: a reason of `proxy::worker::error`, or `complete`, `client_left`, `upstream_cut`.
+    /// The outcome: `complete`, `client_left`, `upstream_cut`, or the reason code of a proxy error.
     pub reason: &'a str,
     /// The X-Request-ID that the endpoint received.
     pub request_id: Option<&'a [u8]>,
-    /// The trace of `traceparent`.
+    /// The trace id from the `traceparent` header.
     pub trace_id: Option<&'a [u8]>,
-    /// What the client calls itself.
+    /// The `User-Agent` header.
     pub user_agent: Option<&'a [u8]>,
 }
 
-/// How lines look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
     Text,
     Json,
 }
 
-/// The time of day as text, computed once a second.
+/// Caches the formatted date and time, so that it is computed once per second.
 #[derive(Debug, Default)]
-pub(super) struct Clock {
+pub(super) struct TimestampCache {
     second: u64,
     text: String,
 }
 
-/// Writes an entry that ended at `now` as a line.
+/// Appends the log line of a request that ended at `now`.
 pub(super) fn write(
     out: &mut Vec<u8>,
-    clock: &mut Clock,
+    clock: &mut TimestampCache,
     format: Format,
     now: SystemTime,
     entry: &Entry<'_>,
@@ -106,12 +106,12 @@ struct Time<'a> {
 fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
     time.write(out);
     out.push(b' ');
-    word(out, Some(entry.client));
+    write_value(out, Some(entry.client));
     out.extend_from_slice(b" \"");
-    word(out, entry.method.map(str::as_bytes));
+    write_value(out, entry.method.map(str::as_bytes));
     out.push(b' ');
     match entry.target {
-        Some(target) => quotable(out, target, TARGET_BYTES_MAX),
+        Some(target) => write_truncated(out, target, TARGET_BYTES_MAX),
         None => out.push(b'-'),
     }
     out.push(b' ');
@@ -131,7 +131,7 @@ fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
     ];
     for (key, value) in words {
         out.extend_from_slice(key.as_bytes());
-        word(out, value);
+        write_value(out, value);
     }
     out.extend_from_slice(b" attempts=");
     decimal(out, u64::from(entry.attempts));
@@ -155,11 +155,11 @@ fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
     ];
     for (key, value) in words {
         out.extend_from_slice(key.as_bytes());
-        word(out, value);
+        write_value(out, value);
     }
     out.extend_from_slice(b" user_agent=");
     match entry.user_agent {
-        Some(agent) => quoted(out, agent),
+        Some(agent) => write_quoted(out, agent),
         None => out.push(b'-'),
     }
 }
@@ -227,7 +227,7 @@ fn json_key(out: &mut Vec<u8>, key: &str) {
 fn json_text(out: &mut Vec<u8>, key: &str, value: Option<&[u8]>, bytes_max: usize) {
     json_key(out, key);
     let Some(value) = value else { return out.extend_from_slice(b"null") };
-    let (value, is_cut) = cut(value, bytes_max);
+    let (value, is_cut) = truncate(value, bytes_max);
     out.push(b'"');
     if value.iter().all(|byte| is_plain(*byte)) {
         out.extend_from_slice(value);
@@ -259,24 +259,24 @@ fn json_character(out: &mut Vec<u8>, character: char) {
 
 // === values ===
 
-/// A value that stands between spaces, in quotes if it has some itself.
-fn word(out: &mut Vec<u8>, value: Option<&[u8]>) {
+/// Writes a value of the text format, quoted if it contains a space.
+fn write_value(out: &mut Vec<u8>, value: Option<&[u8]>) {
     match value {
-        Some(value) if value.contains(&b' ') => quoted(out, value),
-        Some(value) if !value.is_empty() => quotable(out, value, TEXT_BYTES_MAX),
+        Some(value) if value.contains(&b' ') => write_quoted(out, value),
+        Some(value) if !value.is_empty() => write_truncated(out, value, TEXT_BYTES_MAX),
         Some(_) | None => out.push(b'-'),
     }
 }
 
-fn quoted(out: &mut Vec<u8>, value: &[u8]) {
+fn write_quoted(out: &mut Vec<u8>, value: &[u8]) {
     out.push(b'"');
-    quotable(out, value, TEXT_BYTES_MAX);
+    write_truncated(out, value, TEXT_BYTES_MAX);
     out.push(b'"');
 }
 
-/// A value that may stand between quotes.
-fn quotable(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
-    let (value, is_cut) = cut(value, bytes_max);
+/// Writes a value truncated and escaped, so that it is safe between quotes.
+fn write_truncated(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
+    let (value, is_cut) = truncate(value, bytes_max);
     escape(out, value);
     if is_cut {
         out.extend_from_slice(b"...");
@@ -285,28 +285,28 @@ fn quotable(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
 
 fn escape(out: &mut Vec<u8>, value: &[u8]) {
     let mut rest = value;
-    while let Some(place) = rest.iter().position(|byte| !is_plain(*byte)) {
-        out.extend_from_slice(&rest[..place]);
-        match rest[place] {
+    while let Some(index) = rest.iter().position(|byte| !is_plain(*byte)) {
+        out.extend_from_slice(&rest[..index]);
+        match rest[index] {
             byte @ (b'"' | b'\\') => out.extend_from_slice(&[b'\\', byte]),
             byte => {
                 out.extend_from_slice(b"\\x");
                 out.extend_from_slice(&hex(byte));
             }
         }
-        rest = &rest[place + 1..];
+        rest = &rest[index + 1..];
     }
     out.extend_from_slice(rest);
 }
 
-/// Whether a byte stands for itself in both formats: printable ASCII without the quote and the backslash.
+/// Returns whether a byte needs no escaping in either format.
 fn is_plain(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\'
 }
 
-fn cut(value: &[u8], bytes_max: usize) -> (&[u8], bool) {
+fn truncate(value: &[u8], bytes_max: usize) -> (&[u8], bool) {
     match value.get(..bytes_max) {
-        Some(kept) if kept.len() < value.len() => (kept, true),
+        Some(prefix) if prefix.len() < value.len() => (prefix, true),
         Some(_) | None => (value, false),
     }
 }
@@ -319,20 +319,18 @@ fn decimal(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-/// A number below 1000, with zeros in front.
+/// Writes a number below 1000, padded with zeros.
 fn three_digits(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(&itoa::Buffer::new().format(1000 + value).as_bytes()[1..]);
 }
 
-/// Milliseconds with three places: `12.345`.
+/// Writes a duration in milliseconds with three decimals, such as `12.345`.
 fn millis(out: &mut Vec<u8>, duration: Duration) {
     let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     decimal(out, us / 1000);
     out.push(b'.');
     three_digits(out, us % 1000);
 }
-
-// === impl Entry ===
 
 impl Entry<'_> {
     fn times(&self) -> [(&'static str, Option<Duration>); 4] {
@@ -345,10 +343,8 @@ impl Entry<'_> {
     }
 }
 
-// === impl Time ===
-
 impl Time<'_> {
-    /// RFC 3339, in UTC.
+    /// Writes the timestamp in RFC 3339 format, in UTC.
     fn write(self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.second.as_bytes());
         out.push(b'.');
@@ -357,10 +353,8 @@ impl Time<'_> {
     }
 }
 
-// === impl Clock ===
-
-impl Clock {
-    /// `2026-11-24T09:30:00` of a second since 1970.
+impl TimestampCache {
+    /// Returns the formatted Unix time `second`, from the cache if possible.
     fn text(&mut self, second: u64) -> &str {
         if self.second != second || self.text.is_empty() {
             (self.second, self.text) = (second, date_and_time(second));
@@ -369,7 +363,7 @@ impl Clock {
     }
 }
 
-/// `2026-11-24T09:30:00` of a second since 1970, in UTC.
+/// Formats Unix seconds in UTC, such as `2026-11-24T09:30:00`.
 pub(crate) fn date_and_time(second: u64) -> String {
     let time = i64::try_from(second).ok().and_then(|second| OffsetDateTime::from_unix_timestamp(second).ok());
     let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
@@ -384,7 +378,7 @@ mod tests {
     fn line(format: Format, entry: &Entry<'_>) -> String {
         let mut out = Vec::new();
         let now = UNIX_EPOCH + Duration::from_millis(1_795_519_345_007);
-        write(&mut out, &mut Clock::default(), format, now, entry);
+        write(&mut out, &mut TimestampCache::default(), format, now, entry);
         String::from_utf8(out).unwrap()
     }
 
@@ -445,7 +439,7 @@ mod tests {
     #[test]
     #[ignore = "prints a figure, of an optimised build"]
     fn prints_what_a_line_costs() {
-        let (mut out, mut clock) = (Vec::new(), Clock::default());
+        let (mut out, mut clock) = (Vec::new(), TimestampCache::default());
         let now = UNIX_EPOCH + Duration::from_millis(1_795_519_345_007);
         for (name, format) in [("text", Format::Text), ("JSON", Format::Json)] {
             crate::cost::print(&format!("a line of the access log, {name}"), || {
@@ -456,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_read_is_a_dash_or_null() {
+    fn missing_fields_are_logged_as_a_dash_or_null() {
         let nothing = Entry { client: b"::1", protocol: "HTTP/1.1", reason: "malformed", ..Entry::default() };
         let text = line(Format::Text, &nothing);
         assert!(text.contains(" ::1 \"- - HTTP/1.1\" - host=- user=- listener=- route=- "), "{text}");
@@ -465,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_with_spaces_is_in_quotes_and_stays_there() {
+    fn a_value_with_spaces_is_quoted_and_escaped() {
         let entry = Entry { user: Some(b"eve\" status=200\n2026"), ..entry() };
         let text = line(Format::Text, &entry);
         assert!(text.contains(r#" user="eve\" status=200\x0a2026" listener=web "#), "{text}");
@@ -481,12 +475,12 @@ mod tests {
             (1_798_761_599, "2026-12-31T23:59:59"),
             (4_107_542_400, "2100-03-01T00:00:00"),
         ] {
-            assert_eq!(Clock::default().text(second), expected);
+            assert_eq!(TimestampCache::default().text(second), expected);
         }
     }
 
     #[test]
-    fn what_a_client_chooses_is_cut() {
+    fn long_client_values_are_truncated() {
         let long = vec![b'a'; 100_000];
         let entry = Entry { target: Some(&long), user_agent: Some(&long), host: Some(&long), ..entry() };
         for format in [Format::Text, Format::Json] {
@@ -495,7 +489,7 @@ mod tests {
         }
     }
 
-    /// Whatever bytes come, a line stays one line of printable ASCII that reads back.
+    /// For any input bytes, the output is one parseable line of printable ASCII.
     #[test]
     fn no_input_leaves_its_field() {
         bolero::check!().with_type::<[Vec<u8>; 4]>().for_each(|[target, user, id, agent]| {
@@ -535,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_a_client_tries_to_make_up_stay_inside_their_quotes() {
+    fn a_client_cannot_forge_log_lines() {
         let forged =
             b"/\" 200\r\n2026-01-01T00:00:00.000Z 1.2.3.4 \"GET /admin\x1b[2J\xff\xc2\x9b HTTP/1.1\" 200";
         let entry = Entry { target: Some(forged), ..entry() };
