@@ -14,6 +14,7 @@ COPY Cargo.toml Cargo.lock ./
 COPY proto proto
 COPY client/Cargo.toml client/
 COPY cluster/Cargo.toml cluster/
+COPY crates/api/Cargo.toml crates/api/
 COPY crates/config/Cargo.toml crates/config/
 COPY crates/import/Cargo.toml crates/import/
 COPY jepsen-lite/Cargo.toml jepsen-lite/

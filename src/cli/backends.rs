@@ -1,10 +1,12 @@
 //! `gogate backends`: every endpoint as every node sees it.
 
+use gogate_api::{Backends, StateGroup};
+
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    output::{Table, printable, show},
-    responses::{Backends, Opinion, read},
+    fetch::fetch,
+    output::{Table, or_dash, printable, show},
 };
 
 /// Shows the endpoints of `service`, or all.
@@ -13,8 +15,7 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
         Some(service) => format!("/v1/backends?service={}", encode(service)),
         None => "/v1/backends".to_owned(),
     };
-    let value = client.call(&Call::get(path)).await?.json()?;
-    let backends: Backends = read(value.clone())?;
+    let (backends, value) = fetch::<Backends>(client, &Call::get(path)).await?;
     show(output, &value, || table(&backends))?;
     if backends.services.iter().all(|service| service.endpoints.is_empty()) {
         eprintln!("there are no endpoints");
@@ -41,23 +42,18 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
 fn table(backends: &Backends) -> Table {
     let mut table =
         Table::new(&["SERVICE", "ENDPOINT", "NODES", "HEALTH", "BREAKER", "SINCE", "LAST ERROR", "AT"]);
-    let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
     let services = backends.services.iter();
     let mut endpoints: Vec<_> = services
         .flat_map(|service| service.endpoints.iter().map(move |endpoint| (service, endpoint)))
         .collect();
-    endpoints.sort_by_key(|(_, endpoint)| !endpoint.is_sick());
+    endpoints.sort_by_key(|(_, endpoint)| !endpoint.is_failing());
     for (service, endpoint) in endpoints {
-        let opinions = endpoint.opinions();
-        for Opinion { nodes, state } in &opinions {
+        let groups = endpoint.state_groups();
+        for StateGroup { nodes, state } in &groups {
             table.row([
                 service.name.clone(),
                 endpoint.address.clone(),
-                if opinions.len() == 1 && backends.missing.is_empty() {
-                    "all".into()
-                } else {
-                    nodes.join(",")
-                },
+                if groups.len() == 1 && backends.missing.is_empty() { "all".into() } else { nodes.join(",") },
                 state.health(),
                 or_dash(&state.breaker),
                 or_dash(&state.since),

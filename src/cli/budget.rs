@@ -1,12 +1,13 @@
 //! `gogate budget`: the cluster-wide budgets, and what each node has and spends of them.
 
 use clap::Subcommand;
-use serde_json::Value;
+use gogate_api as api;
 
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    output::{Table, cell, show},
+    fetch::fetch,
+    output::{Table, or_dash, show, text_or_dash},
 };
 
 #[derive(Subcommand)]
@@ -26,54 +27,51 @@ impl Budget {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List => {
-                let budgets = client.call(&Call::get("/v1/budgets")).await?.json()?;
-                show(output, &budgets, || list(&budgets))
+                let (budgets, value) = fetch::<Vec<api::Budget>>(client, &Call::get("/v1/budgets")).await?;
+                show(output, &value, || list(&budgets))
             }
             Self::Get { name } => {
                 let path = format!("/v1/budgets/{}", encode(&name));
-                let budget = client.call(&Call::get(path)).await?.json()?;
-                show(output, &budget, || nodes(&budget))
+                let (budget, value) = fetch::<api::Budget>(client, &Call::get(path)).await?;
+                show(output, &value, || nodes(&budget))
             }
         }
     }
 }
 
-fn list(budgets: &Value) -> Table {
+fn list(budgets: &[api::Budget]) -> Table {
     let mut table = Table::new(&["BUDGET", "RATE", "BURST", "DEMAND", "ADMITTED", "REFUSED", "CUT OFF"]);
-    for budget in budgets.as_array().into_iter().flatten() {
-        let nodes = || budget["nodes"].as_array().into_iter().flatten();
-        let sum = |key: &str| nodes().filter_map(|node| node[key].as_u64()).sum::<u64>().to_string();
-        let demand: f64 = nodes().filter_map(|node| node["demand"].as_f64()).sum();
-        let cut_off = nodes().filter(|node| node["floor_ms"].is_u64() || does_not_respond(node));
-        let cut_off: Vec<&str> = cut_off.filter_map(|node| node["node"].as_str()).collect();
+    for budget in budgets {
+        let nodes = || budget.nodes.iter();
+        let cut_off = nodes().filter(|node| node.floor_ms.is_some() || does_not_respond(node));
         table.row([
-            cell(&budget["name"]),
+            budget.name.clone(),
             rate(budget),
-            cell(&budget["burst"]),
-            amount(budget, demand),
-            sum("admitted"),
-            refused(budget, sum("refused")),
-            if cut_off.is_empty() { "-".into() } else { cut_off.join(",") },
+            budget.burst.to_string(),
+            amount(budget, nodes().filter_map(|node| node.demand).sum()),
+            nodes().filter_map(|node| node.admitted).sum::<u64>().to_string(),
+            refused(budget, nodes().filter_map(|node| node.refused).sum::<u64>().to_string()),
+            text_or_dash(&cut_off.map(|node| node.node.as_str()).collect::<Vec<_>>().join(",")),
         ]);
     }
     table
 }
 
-fn nodes(budget: &Value) -> Table {
+fn nodes(budget: &api::Budget) -> Table {
     let mut table = Table::new(&["NODE", "LEASE", "DEMAND", "ADMITTED", "REFUSED", "CUT OFF"]);
-    for node in budget["nodes"].as_array().into_iter().flatten() {
-        let number = |key: &str| node[key].as_f64().map_or_else(|| "-".into(), |rate| amount(budget, rate));
-        let since = match node["floor_ms"].as_u64() {
+    for node in &budget.nodes {
+        let number = |rate: Option<f64>| or_dash(&rate.map(|rate| amount(budget, rate)));
+        let since = match node.floor_ms {
             Some(ms) => format!("{} s", ms / 1000),
             None if does_not_respond(node) => "no response".into(),
             None => "-".into(),
         };
         table.row([
-            cell(&node["node"]),
-            number("lease"),
-            number("demand"),
-            cell(&node["admitted"]),
-            refused(budget, cell(&node["refused"])),
+            node.node.clone(),
+            number(node.lease),
+            number(node.demand),
+            or_dash(&node.admitted),
+            refused(budget, or_dash(&node.refused)),
             since,
         ]);
     }
@@ -81,28 +79,28 @@ fn nodes(budget: &Value) -> Table {
 }
 
 /// A node that the others do not reach has no lease from them.
-fn does_not_respond(node: &Value) -> bool {
-    node["lease"].is_null()
+fn does_not_respond(node: &api::BudgetShare) -> bool {
+    node.lease.is_none()
 }
 
 /// With `enforce: false`, nothing is refused.
-fn refused(budget: &Value, count: String) -> String {
-    if budget["enforce"] == false { format!("0 ({count} tolerated)") } else { count }
+fn refused(budget: &api::Budget, count: String) -> String {
+    if budget.enforce { count } else { format!("0 ({count} tolerated)") }
 }
 
-fn rate(budget: &Value) -> String {
-    if let Some(most) = budget["in_flight"].as_u64() {
+fn rate(budget: &api::Budget) -> String {
+    if let Some(most) = budget.in_flight {
         return format!("{most} concurrent");
     }
-    match budget["per_ms"].as_u64() {
-        Some(1000) => format!("{}/s", cell(&budget["rate"])),
-        Some(60_000) => format!("{}/m", cell(&budget["rate"])),
-        per_ms => format!("{} in {} ms", cell(&budget["rate"]), per_ms.unwrap_or(0)),
+    match budget.per_ms {
+        1000 => format!("{}/s", budget.rate),
+        60_000 => format!("{}/m", budget.rate),
+        per_ms => format!("{} in {per_ms} ms", budget.rate),
     }
 }
 
-fn amount(budget: &Value, rate: f64) -> String {
-    match budget["in_flight"].is_u64() {
+fn amount(budget: &api::Budget, rate: f64) -> String {
+    match budget.in_flight.is_some() {
         true => format!("{rate:.0}"),
         false if rate < 10.0 => format!("{rate:.1}/s"),
         false => format!("{rate:.0}/s"),

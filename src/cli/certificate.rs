@@ -3,13 +3,15 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
+use gogate_api as api;
 use http::Method;
 use serde_json::Value;
 
 use super::{
     CliError, Format, certificate_import,
     client::{Call, Client, encode},
-    output::{Table, cell, print, show},
+    fetch::{fetch, parse},
+    output::{Table, or_dash, print, show, text_or_dash},
 };
 
 /// Longer than a node waits for a renewal.
@@ -44,23 +46,24 @@ impl Certificate {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List => {
-                let certificates = all(client).await?;
-                show(output, &certificates, || list(&certificates))?;
-                let failing = certificates.as_array().into_iter().flatten();
-                for one in failing.filter(|one| output == Format::Table && one["error"].is_string()) {
-                    print(&format!("\n{}: {}\n", cell(&one["name"]), cell(&one["error"])))?;
+                let (certificates, value) = all(client).await?;
+                show(output, &value, || list(&certificates))?;
+                for one in certificates.iter().filter(|_| output == Format::Table) {
+                    if let Some(error) = &one.error {
+                        print(&format!("\n{}: {error}\n", one.name))?;
+                    }
                 }
                 Ok(())
             }
             Self::Get { name } => {
-                let certificates = all(client).await?;
-                let found = certificates.as_array().into_iter().flatten().find(|one| one["name"] == *name);
+                let (certificates, value) = all(client).await?;
+                let found = certificates.iter().position(|one| one.name == name);
                 let found = found.ok_or_else(|| {
                     CliError::Failed(format!(
                         "the gateway document has no certificate `{name}`: `gogate certificate list` shows those that it has"
                     ))
                 })?;
-                show_one(output, found)
+                show_one(output, &value[found])
             }
             Self::Renew { name } => {
                 eprintln!("waiting for the CA");
@@ -75,39 +78,45 @@ impl Certificate {
     }
 }
 
-async fn all(client: &Client) -> Result<Value, CliError> {
-    Ok(client.call(&Call::get("/v1/certificates")).await?.json()?)
+async fn all(client: &Client) -> Result<(Vec<api::Certificate>, Value), CliError> {
+    Ok(fetch(client, &Call::get("/v1/certificates")).await?)
 }
 
-fn show_one(output: Format, certificate: &Value) -> Result<(), CliError> {
-    if output == Format::Table && certificate["source"] == "acme" {
-        let facts = ["domains", "state", "directory", "next_attempt", "error"].into_iter();
-        let facts = facts.filter(|key| !certificate[key].is_null());
-        let line =
-            |key: &str| format!("{:<14}{}\n", format!("{}:", key.replace('_', " ")), cell(&certificate[key]));
-        print(&(facts.map(line).collect::<String>() + "\n"))?;
+fn show_one(output: Format, value: &Value) -> Result<(), CliError> {
+    let certificate: api::Certificate = parse(value)?;
+    if output == Format::Table && certificate.source == "acme" {
+        let facts = [
+            ("domains:", &Some(certificate.domains.join(","))),
+            ("state:", &Some(certificate.state.clone())),
+            ("directory:", &certificate.directory),
+            ("next attempt:", &certificate.next_attempt),
+            ("error:", &certificate.error),
+        ];
+        let lines = facts.iter().filter_map(|(label, fact)| Some(format!("{label:<14}{}\n", fact.as_ref()?)));
+        print(&(lines.collect::<String>() + "\n"))?;
     }
-    show(output, certificate, || nodes(certificate))
+    show(output, value, || nodes(&certificate))
 }
 
-fn list(certificates: &Value) -> Table {
+fn list(certificates: &[api::Certificate]) -> Table {
     let mut table = Table::new(&["CERTIFICATE", "DOMAINS", "NOT AFTER", "SOURCE", "STATE", "PROBLEMS ON"]);
-    for certificate in certificates.as_array().into_iter().flatten() {
-        let nodes = certificate["nodes"].as_object().into_iter().flatten();
-        let troubled: Vec<&str> =
-            nodes.filter(|(_, node)| node["problem"].is_string()).map(|(name, _)| name.as_str()).collect();
-        let [name, domains, not_after, source, state] =
-            ["name", "domains", "not_after", "source", "state"].map(|key| cell(&certificate[key]));
-        let troubled = if troubled.is_empty() { "-".into() } else { troubled.join(",") };
-        table.row([name, domains, not_after, source, state, troubled]);
+    for api::Certificate { name, domains, not_after, source, state, nodes, .. } in certificates {
+        let troubled: Vec<&str> = nodes
+            .iter()
+            .filter(|(_, node)| !node.problem.is_empty())
+            .map(|(name, _)| name.as_str())
+            .collect();
+        let [name, source, state, troubled] =
+            [name, source, state, &troubled.join(",")].map(|text| text_or_dash(text));
+        table.row([name, domains.join(","), or_dash(not_after), source, state, troubled]);
     }
     table
 }
 
-fn nodes(certificate: &Value) -> Table {
+fn nodes(certificate: &api::Certificate) -> Table {
     let mut table = Table::new(&["NODE", "NOT AFTER", "PROBLEM"]);
-    for (name, node) in certificate["nodes"].as_object().into_iter().flatten() {
-        table.row([name.clone(), cell(&node["not_after"]), cell(&node["problem"])]);
+    for (name, node) in &certificate.nodes {
+        table.row([name.clone(), or_dash(&node.not_after), text_or_dash(&node.problem)]);
     }
     table
 }

@@ -6,13 +6,15 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use gogate_api as api;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::{
     CliError, Format,
     client::{Call, Client, Error},
-    output::{Table, cell, show},
+    fetch::parse,
+    output::{Table, show},
 };
 use crate::config::{self, certificates::Certified, pem};
 
@@ -52,10 +54,12 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
             path.display()
         )));
     }
-    show(output, &json!(imported), || {
+    let value = Value::Array(imported);
+    let imported: Vec<api::ImportedCertificate> = parse(&value)?;
+    show(output, &value, || {
         let mut table = Table::new(&["DOMAINS", "NOT AFTER"]);
-        for one in &imported {
-            table.row([cell(&one["domains"]), cell(&one["not_after"])]);
+        for one in imported {
+            table.row([one.domains.join(","), one.not_after]);
         }
         table
     })
@@ -70,7 +74,8 @@ fn call(chain: &str, key: &str) -> Result<Call, String> {
     } else if all.iter().any(|one| memchr::memmem::find(one, STAGING).is_some()) {
         return Err("it is of Let's Encrypt's staging environment, which clients do not trust".to_owned());
     }
-    Ok(Call::new(Method::POST, "/v1/certificates").json(&json!({ "cert": chain, "key": key })).repeatable())
+    let body = api::CertificateWithKey { cert: chain.into(), key: key.into() };
+    Ok(Call::new(Method::POST, "/v1/certificates").json(&json!(body)).repeatable())
 }
 
 /// Traefik 1 has one list; later versions have one for each resolver, and other capitals.

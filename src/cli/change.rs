@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gogate_api as api;
 use serde_json::{Map, Value, json};
 
-use super::client::{Call, Client};
+use super::{client::Client, fetch::get};
 use crate::config::{
     self,
     document::{Document, declared_name},
@@ -117,13 +118,12 @@ pub(super) async fn without_endpoints(
     if empty.is_empty() {
         return Vec::new();
     }
-    let instances = match client.call(&Call::get("/v1/services?stale=true")).await {
-        Ok(reply) => reply.json().unwrap_or_default(),
-        Err(_) => return Vec::new(),
+    let Ok(instances) = get::<Vec<api::Instance<'_>>>(client, "/v1/services?stale=true").await else {
+        return Vec::new();
     };
     let mut registered: BTreeMap<&str, usize> = BTreeMap::new();
-    for instance in instances.as_array().into_iter().flatten() {
-        *registered.entry(instance["name"].as_str().unwrap_or_default()).or_default() += 1;
+    for instance in &instances {
+        *registered.entry(&instance.name).or_default() += 1;
     }
     let before = old.map(|old| old.entries("services")).unwrap_or_default();
     let is_homeless = |name: &str| !document.services.contains_key(name);

@@ -8,13 +8,16 @@ use std::{
 };
 
 use clap::Subcommand;
+use gogate_api as api;
 use http::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{
     CliError, Format,
     client::{Call, Client},
-    output::{Table, cell, print, replace, show, write},
+    fetch::{fetch, get},
+    output::{Table, cell, or_dash, print, replace, show, write},
 };
 use crate::node::offline;
 
@@ -109,18 +112,18 @@ impl ClusterCommand {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::Status => {
-                let value = client.call(&Call::get("/v1/cluster")).await?.json()?;
-                show(output, &value, || nodes(&value))?;
-                for node in value["nodes"].as_array().into_iter().flatten() {
-                    if let Some(error) = node["config_error"].as_str() {
-                        eprintln!("{} cannot run all of {error}", cell(&node["name"]));
+                let (cluster, value) = fetch::<api::Cluster>(client, &Call::get("/v1/cluster")).await?;
+                show(output, &value, || nodes(&cluster))?;
+                for node in &cluster.nodes {
+                    if let Some(error) = &node.config_error {
+                        eprintln!("{} cannot run all of {error}", node.name);
                     }
-                    if let Some(difference) = node["difference"].as_str() {
-                        eprintln!("the state of {} {difference}", cell(&node["name"]));
+                    if let Some(difference) = &node.difference {
+                        eprintln!("the state of {} {difference}", node.name);
                     }
                 }
-                if value["leader"].is_null() {
-                    eprintln!("{}", leaderless(&value));
+                if cluster.leader.is_none() {
+                    eprintln!("{}", leaderless(&cluster));
                 }
                 Ok(())
             }
@@ -128,8 +131,8 @@ impl ClusterCommand {
             Self::Promote { node } => {
                 let id = id_of(client, &node).await?;
                 let path = format!("/v1/cluster/members/{id}/promote?timeout={CHANGE}");
-                let member = change(client, Call::new(Method::POST, path).repeatable()).await?;
-                show(output, &member, || members(&member))
+                let (member, value) = change(client, Call::new(Method::POST, path).repeatable()).await?;
+                show(output, &value, || members(&member))
             }
             Self::Remove { node } => {
                 let id = id_of(client, &node).await?;
@@ -141,25 +144,26 @@ impl ClusterCommand {
             Self::ScaleDown { name, replicas } => scale_down(client, &name, replicas).await,
             Self::TransferLeader { node } => {
                 let path = format!("/v1/cluster/transfer-leader?timeout={CHANGE}");
-                let body = match node {
-                    Some(node) => json!({ "to": id_of(client, &node).await? }),
-                    None => json!({}),
+                let to = match node {
+                    Some(node) => Some(id_of(client, &node).await?),
+                    None => None,
                 };
-                let value = change(client, Call::new(Method::POST, path).json(&body)).await?;
+                let call = Call::new(Method::POST, path).json(&json!(api::NewLeader { to }));
+                let (api::Leader { leader, .. }, value) = change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["LEADER"]);
-                    table.row([cell(&value["leader"])]);
+                    table.row([leader.to_string()]);
                     table
                 })
             }
             Self::Snapshot => {
                 let call =
                     Call::new(Method::POST, format!("/v1/cluster/snapshot?timeout={CHANGE}")).repeatable();
-                let value = change(client, call).await?;
+                let (api::Snapshots { nodes, .. }, value) = change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "INDEX"]);
-                    for (name, index) in value["nodes"].as_object().into_iter().flatten() {
-                        table.row([name.clone(), cell(index)]);
+                    for (name, index) in nodes {
+                        table.row([name, or_dash(&index)]);
                     }
                     table
                 })
@@ -172,11 +176,11 @@ impl ClusterCommand {
             Self::Upgrade { hold, finish } => {
                 let method = if hold && !finish { Method::PUT } else { Method::DELETE };
                 let call = Call::new(method, format!("/v1/cluster/hold?timeout={CHANGE}")).repeatable();
-                let value = change(client, call).await?;
+                let (api::FormatHold { nodes, .. }, value) = change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "DONE"]);
-                    for (name, done) in value["nodes"].as_object().into_iter().flatten() {
-                        table.row([name.clone(), cell(done)]);
+                    for (name, done) in nodes {
+                        table.row([name, done.to_string()]);
                     }
                     table
                 })
@@ -191,48 +195,43 @@ async fn id_of(client: &Client, node: &str) -> Result<u64, CliError> {
     if let Ok(id) = node.parse() {
         return Ok(id);
     }
-    let status = client.call(&Call::get("/v1/cluster")).await?.json()?;
-    let nodes: Vec<&Value> = status["nodes"].as_array().into_iter().flatten().collect();
-    let mut ids = nodes.iter().filter(|known| known["name"] == node).filter_map(|known| known["id"].as_u64());
+    let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
+    let mut ids = nodes.iter().filter(|known| known.name == node).map(|known| known.id);
     let problem = match (ids.next(), ids.next()) {
         (Some(id), None) => return Ok(id),
         // A dead node, and the one that is about to replace it.
         (Some(_), Some(_)) => format!("several nodes are named `{node}`: use an id"),
         (None, _) => format!("no node is named `{node}`"),
     };
-    let known: Vec<String> =
-        nodes.iter().map(|known| format!("{} (id {})", cell(&known["name"]), known["id"])).collect();
+    let known: Vec<String> = nodes.iter().map(|known| format!("{} (id {})", known.name, known.id)).collect();
     Err(CliError::Failed(format!("{problem}; the nodes are {}", known.join(", "))))
 }
 
-async fn change(client: &Client, call: Call) -> Result<Value, CliError> {
-    Ok(client.with_timeout(CHANGE_TIMEOUT).call(&call).await?.json()?)
+async fn change<T: DeserializeOwned>(client: &Client, call: Call) -> Result<(T, Value), CliError> {
+    Ok(fetch(&client.with_timeout(CHANGE_TIMEOUT), &call).await?)
 }
 
-fn nodes(value: &Value) -> Table {
+fn nodes(cluster: &api::Cluster) -> Table {
     let mut table =
         Table::new(&["ID", "NAME", "ROLE", "STATE", "ADMIN", "PEER", "LAG", "CONFIG", "BUILD", "FORMAT"]);
-    for node in value["nodes"].as_array().into_iter().flatten() {
-        let keys =
-            ["id", "name", "role", "state", "admin", "peer", "lag", "config_version", "build", "format"];
-        let mut cells = keys.map(|key| cell(&node[key]));
-        if node["draining"] == true {
-            cells[3].push_str(", draining");
-        }
-        // What is in use, and what a newer build could use once all nodes have it.
-        if node["format"].as_u64() > value["format"].as_u64() {
-            cells[9] = format!("{} of {}", cell(&value["format"]), cells[9]);
-        }
-        table.row(cells);
+    for node in &cluster.nodes {
+        let [name, role, admin, peer] = [&node.name, &node.role, &node.admin, &node.peer].map(String::clone);
+        let state = format!("{}{}", node.state, if node.draining { ", draining" } else { "" });
+        // A newer build can use its own format only once all nodes support it.
+        let format = match node.format {
+            Some(supported) if supported > cluster.format => format!("{} of {supported}", cluster.format),
+            supported => or_dash(&supported),
+        };
+        let (lag, config, build) = (or_dash(&node.lag), or_dash(&node.config_version), or_dash(&node.build));
+        table.row([node.id.to_string(), name, role, state, admin, peer, lag, config, build, format]);
     }
     table
 }
 
 /// What it means that there is no leader.
-fn leaderless(value: &Value) -> String {
-    let nodes = value["nodes"].as_array().into_iter().flatten();
-    let voters: Vec<_> = nodes.filter(|node| node["role"] == "voter").collect();
-    let responding = voters.iter().filter(|node| node["state"] != "unreachable").count();
+fn leaderless(cluster: &api::Cluster) -> String {
+    let voters: Vec<_> = cluster.nodes.iter().filter(|node| node.role == "voter").collect();
+    let responding = voters.iter().filter(|node| node.state != "unreachable").count();
     let needed = voters.len() / 2 + 1;
     let next = if responding < needed {
         "start one of the others, or confirm a moved one with `gogate cluster add ADDRESS`; if they are lost for good, see `gogate cluster recover --help`"
@@ -245,33 +244,33 @@ fn leaderless(value: &Value) -> String {
     )
 }
 
-fn members(member: &Value) -> Table {
+fn members(member: &api::Member) -> Table {
     let mut table = Table::new(&["ID", "NAME", "ROLE", "PEER"]);
-    table.row(["id", "name", "role", "peer"].map(|key| cell(&member[key])));
+    table.row([member.id.to_string(), or_dash(&member.name), or_dash(&member.role), or_dash(&member.peer)]);
     table
 }
 
 async fn add(client: &Client, output: Format, address: &str, learner: bool) -> Result<(), CliError> {
     let wanted = if learner { "learner" } else { "voter" };
     let path = format!("/v1/cluster/members?timeout={CHANGE}");
-    let call =
-        Call::new(Method::POST, path).json(&json!({ "address": address, "role": wanted })).repeatable();
-    let mut member = change(client, call).await?;
-    let mut told = Value::Null;
-    while member["role"] != wanted {
-        let status = client.call(&Call::get("/v1/cluster")).await?.json()?;
-        let nodes = status["nodes"].as_array();
-        let Some(node) = nodes.into_iter().flatten().find(|node| node["id"] == member["id"]) else {
-            return Err(CliError::Failed(format!("node {} is no longer a member", member["id"])));
+    let body = json!(api::NewMember { address: address.into(), role: Some(wanted.into()) });
+    let call = Call::new(Method::POST, path).json(&body).repeatable();
+    let (mut member, mut value) = change::<api::Member>(client, call).await?;
+    let mut reported_lag = None;
+    while member.role.as_deref() != Some(wanted) {
+        let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
+        let Some(node) = nodes.into_iter().find(|node| node.id == member.id) else {
+            return Err(CliError::Failed(format!("node {} is no longer a member", member.id)));
         };
-        if told != node["lag"] {
-            told = node["lag"].clone();
-            eprintln!("node {} is catching up, {} entries behind", member["id"], cell(&told));
+        if reported_lag != node.lag {
+            reported_lag = node.lag;
+            eprintln!("node {} is catching up, {} entries behind", member.id, or_dash(&node.lag));
         }
-        member["role"] = node["role"].clone();
+        value["role"] = node.role.as_str().into();
+        member.role = Some(node.role);
         tokio::time::sleep(PROGRESS_PERIOD).await;
     }
-    show(output, &member, || members(&member))
+    show(output, &value, || members(&member))
 }
 
 async fn remove(client: &Client, id: u64) -> Result<(), CliError> {
@@ -282,16 +281,10 @@ async fn remove(client: &Client, id: u64) -> Result<(), CliError> {
 
 /// The last ones go first, as Kubernetes ends them.
 async fn scale_down(client: &Client, name: &str, replicas: u64) -> Result<(), CliError> {
-    let status = client.call(&Call::get("/v1/cluster")).await?.json()?;
-    let ordinal = |node: &Value| -> Option<u64> {
-        node["name"].as_str()?.strip_prefix(name)?.strip_prefix('-')?.parse().ok()
-    };
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    let mut beyond: Vec<_> = nodes
-        .filter_map(|node| {
-            Some((ordinal(node).filter(|ordinal| *ordinal >= replicas)?, node["id"].as_u64()?))
-        })
-        .collect();
+    let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
+    let ordinal = |node: &str| node.strip_prefix(name)?.strip_prefix('-')?.parse::<u64>().ok();
+    let mut beyond: Vec<_> = nodes.iter().filter_map(|node| Some((ordinal(&node.name)?, node.id))).collect();
+    beyond.retain(|(ordinal, _)| *ordinal >= replicas);
     beyond.sort_unstable_by(|one, other| other.cmp(one));
     for (ordinal, id) in &beyond {
         remove(client, *id).await?;
@@ -309,11 +302,11 @@ async fn drain(client: &Client) -> Result<(), CliError> {
     };
     let call = Call::new(Method::POST, "/v1/node/drain?timeout=5s").repeatable();
     loop {
-        let value = client.call(&call).await?.json()?;
-        if value["state"] == "drained" {
-            return print(&format!("{} is drained and can be stopped\n", cell(&value["node"])));
+        let (drain, _) = fetch::<api::Drain>(client, &call).await?;
+        if drain.state == "drained" {
+            return print(&format!("{} is drained and can be stopped\n", drain.node));
         }
-        eprintln!("{} at {node} is draining", cell(&value["node"]));
+        eprintln!("{} at {node} is draining", drain.node);
     }
 }
 
@@ -369,10 +362,10 @@ async fn restore(
     let mut call = Call::new(Method::POST, format!("/v1/cluster/restore?timeout={LONG}{force}{without}"));
     call.body = bytes.into();
     call.headers.push((http::header::CONTENT_TYPE, "application/octet-stream".into()));
-    let value = client.with_timeout(LONG_TIMEOUT).call(&call).await?.json()?;
+    let (api::Restored { nodes, .. }, value) = fetch(&client.with_timeout(LONG_TIMEOUT), &call).await?;
     eprintln!("{LEFT_OUT}");
-    for (node, state) in value["nodes"].as_object().into_iter().flatten() {
-        eprintln!("{node}: {}", cell(state));
+    for (node, state) in nodes {
+        eprintln!("{node}: {state}");
     }
     show(output, &value, || contents(&value))
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io::Write, path::PathBuf, process::Command, time::Duration};
 
 use clap::Subcommand;
+use gogate_api as api;
 use http::{Method, header};
 use serde_json::{Value, json};
 
@@ -10,7 +11,8 @@ use super::{
     CliError, Environment, Format,
     change::{self, Outline},
     client::{self, Call, Client},
-    output::{Table, cell, print, printable, show},
+    fetch::{self, fetch, parse},
+    output::{Table, or_dash, print, printable, show, text_or_dash},
 };
 use crate::{
     config::{
@@ -138,11 +140,12 @@ impl Config {
                 apply(client, output, file, scope, dry_run, if_version).await
             }
             Self::Parts => {
-                let value = client.call(&Call::get("/v1/config/parts")).await?.json()?;
+                let (parts, value) =
+                    fetch::<Vec<api::NamedPart>>(client, &Call::get("/v1/config/parts")).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["PART", "ENTRIES", "VERSION", "AT", "BY"]);
-                    for part in value.as_array().into_iter().flatten() {
-                        table.row(["name", "entries", "version", "at", "by"].map(|key| cell(&part[key])));
+                    for api::NamedPart { name, entries, version, at, by, .. } in parts {
+                        table.row([name, entries.to_string(), version.to_string(), at, by]);
                     }
                     table
                 })
@@ -155,27 +158,24 @@ impl Config {
             Self::Schema => print(&format!("{:#}\n", config::check::schema())),
             Self::Log { part, stale } => log(client, output, part.as_deref(), stale).await,
             Self::Status => {
-                let value = client.call(&Call::get("/v1/config/status")).await?.json()?;
+                let (status, value) =
+                    fetch::<api::DocumentStatus>(client, &Call::get("/v1/config/status")).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "STATE", "VERSION", "ERROR", "GATEWAY FILE"]);
-                    for (name, node) in value["nodes"].as_object().into_iter().flatten() {
-                        let [state, version, error, file_error] =
-                            ["state", "version", "error", "file_error"].map(|key| cell(&node[key]));
-                        table.row([name.clone(), state, version, error, file_error]);
+                    for (name, node) in status.nodes {
+                        let (version, error) = (or_dash(&node.version), or_dash(&node.error));
+                        table.row([name, node.state, version, error, text_or_dash(&node.file_error)]);
                     }
                     table
                 })?;
-                show_containers(output, &value)
+                show_containers(output, status.containers)
             }
             Self::Rollback { version: None, part } => {
                 log(client, output, part.as_deref(), false).await?;
                 Err(CliError::Usage("say which version: gogate config rollback N".into()))
             }
             Self::Rollback { version: Some(version), part } => {
-                let mut body = json!({ "version": version });
-                if let Some(part) = part {
-                    body["part"] = part.into();
-                }
+                let body = json!(api::Rollback { version, part });
                 let call = Call::new(Method::POST, "/v1/config/rollback").json(&body);
                 applied(output, &propose(client, &call, None).await?)
             }
@@ -184,18 +184,15 @@ impl Config {
 }
 
 /// A second table of `config status`; other formats have it in the first.
-fn show_containers(output: Format, status: &Value) -> Result<(), CliError> {
-    let Some(notices) = status["containers"].as_array().filter(|_| matches!(output, Format::Table)) else {
+fn show_containers(output: Format, notices: Vec<api::ContainerNotice>) -> Result<(), CliError> {
+    if output != Format::Table || notices.is_empty() {
         return Ok(());
-    };
+    }
     print("\n")?;
-    show(output, status, || {
+    show(output, &Value::Null, || {
         let mut table = Table::new(&["CONTAINER", "PROBLEM"]);
-        for notice in notices {
-            let container = notice["container"].as_str().filter(|name| !name.is_empty());
-            let container =
-                container.map_or_else(|| format!("all, at {}", cell(&notice["node"])), str::to_owned);
-            table.row([container, cell(&notice["problem"])]);
+        for api::ContainerNotice { container, node, problem, .. } in notices {
+            table.row([if container.is_empty() { format!("all, at {node}") } else { container }, problem]);
         }
         table
     })
@@ -203,13 +200,13 @@ fn show_containers(output: Format, status: &Value) -> Result<(), CliError> {
 
 async fn log(client: &Client, output: Format, part: Option<&str>, stale: bool) -> Result<(), CliError> {
     let part = part.map_or_else(String::new, |part| format!("&part={part}"));
-    let value = client.call(&Call::get(format!("/v1/config/versions?stale={stale}{part}"))).await?.json()?;
+    let (versions, value) =
+        fetch::<Vec<api::Version>>(client, &Call::get(format!("/v1/config/versions?stale={stale}{part}")))
+            .await?;
     show(output, &value, || {
         let mut table = Table::new(&["VERSION", "AT", "BY", "SIZE", "SHA256"]);
-        for version in value.as_array().into_iter().flatten() {
-            let sha256 = cell(&version["sha256"]).chars().take(12).collect();
-            let [number, at, by, size] = ["version", "at", "by", "size"].map(|key| cell(&version[key]));
-            table.row([number, at, by, size, sha256]);
+        for api::Version { version, at, by, size, sha256, .. } in versions {
+            table.row([version.to_string(), at, by, size.to_string(), sha256.chars().take(12).collect()]);
         }
         table
     })
@@ -307,14 +304,12 @@ async fn put(
 
 /// What clients of the new version may stumble over: a certificate that has expired, or soon will.
 async fn warn_of_certificates(client: &Client) {
-    let Ok(reply) = client.call(&Call::get("/v1/certificates")).await else { return };
-    for certificate in reply.json().unwrap_or_default().as_array().into_iter().flatten() {
-        let nodes = certificate["nodes"].as_object().into_iter().flatten();
-        let problem =
-            |(node, state): (&String, &Value)| Some((state["problem"].as_str()?.to_owned(), node.clone()));
-        let problems: BTreeMap<String, String> = nodes.filter_map(problem).collect();
+    let certificates = fetch::get::<Vec<api::Certificate>>(client, "/v1/certificates").await;
+    for certificate in certificates.unwrap_or_default() {
+        let nodes = certificate.nodes.into_iter().filter(|(_, state)| !state.problem.is_empty());
+        let problems: BTreeMap<String, String> = nodes.map(|(node, state)| (state.problem, node)).collect();
         for (problem, node) in problems {
-            let text = format!("certificate {} on {node}: {problem}", cell(&certificate["name"]));
+            let text = format!("certificate {} on {node}: {problem}", certificate.name);
             eprintln!("warning: {}", printable(&text));
         }
     }
@@ -340,8 +335,8 @@ async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Resul
 
 /// None: there is no document yet.
 async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> {
-    let versions = client.call(&Call::get("/v1/config/versions")).await?.json()?;
-    Ok(versions.get(0).and_then(|version| version["version"].as_u64()))
+    let versions: Vec<api::Version> = fetch::get(client, "/v1/config/versions").await?;
+    Ok(versions.first().map(|newest| newest.version))
 }
 
 /// Two versions are compared by the node, a file with a version here.
@@ -459,19 +454,16 @@ fn applied(output: Format, value: &Value) -> Result<(), CliError> {
     if output != Format::Table {
         return show(output, value, || Table::new(&[]));
     }
-    let version = cell(&value["version"]);
-    let changed = value["changed"].as_bool().unwrap_or(true);
-    let mut said = match (value["dry_run"].as_bool().unwrap_or(false), changed) {
-        (true, true) if version == "0" => {
-            "valid; it would be the first version; nothing was changed\n".into()
-        }
+    let api::Applied { version, dry_run, changed, nodes, .. } = parse(value)?;
+    let mut said = match (dry_run, changed) {
+        (true, true) if version == 0 => "valid; it would be the first version; nothing was changed\n".into(),
         (true, true) => format!("valid; it would replace version {version}; nothing was changed\n"),
         (true, false) => format!("valid; identical to version {version}, which runs\n"),
         (false, true) => format!("version {version} runs\n"),
         (false, false) => format!("no change: identical to version {version}, which runs\n"),
     };
-    for (node, running) in value["nodes"].as_object().into_iter().flatten() {
-        said.push_str(&format!("  {node}: {}\n", cell(running)));
+    for (node, running) in nodes {
+        said.push_str(&format!("  {node}: {running}\n"));
     }
     print(&said)
 }

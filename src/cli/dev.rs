@@ -16,6 +16,7 @@ use std::{
 };
 
 use clap::Args;
+use gogate_api as api;
 use http::StatusCode;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{process::Command, sync::mpsc, time::Instant};
@@ -23,6 +24,7 @@ use tokio::{process::Command, sync::mpsc, time::Instant};
 use super::{
     CliError, Environment,
     client::{Call, Client},
+    fetch,
     stop::Stop,
 };
 use crate::config::{check, node_file};
@@ -247,8 +249,8 @@ async fn secure_port(admin: &str) -> Option<u16> {
     let port = document.listeners.get("secure")?.address.port();
     let deadline = Instant::now() + START_DEADLINE / 3;
     while Instant::now() < deadline {
-        let all = client.call(&Call::get("/v1/certificates")).await.ok()?.json().ok()?;
-        if all.as_array()?.iter().find(|one| one["name"] == "local")?["state"] == "active" {
+        let all: Vec<api::Certificate> = fetch::get(&client, "/v1/certificates").await.ok()?;
+        if all.iter().find(|one| one.name == "local")?.state == "active" {
             return Some(port);
         }
         tokio::time::sleep(POLL).await;

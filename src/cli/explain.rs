@@ -1,12 +1,13 @@
 //! `gogate explain`: where a request would go, and why not elsewhere.
 
 use clap::Args;
-use serde_json::Value;
+use gogate_api as api;
 
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    output::{Table, cell, print, show},
+    fetch::fetch,
+    output::{Table, print, show},
 };
 
 #[derive(Args)]
@@ -43,39 +44,31 @@ impl Explain {
         self.listener.iter().for_each(|listener| add("listener", listener));
         self.version.iter().for_each(|version| add("version", &version.to_string()));
         let path = format!("/v1/explain?{}", query.join("&"));
-        let explained = client.call(&Call::get(path)).await?.json()?;
-        show(output, &explained, || outcome(&explained))?;
-        let rejected = explained["rejected"].as_array().map_or(&[][..], Vec::as_slice);
+        let (explained, value) = fetch::<api::Explanation>(client, &Call::get(path)).await?;
+        show(output, &value, || outcome(&explained))?;
+        let rejected = &explained.rejected;
         if output != Format::Table || rejected.is_empty() {
             return Ok(());
         }
         print("\n")?;
-        show(output, &explained, || others(rejected))
+        show(output, &value, || others(rejected))
     }
 }
 
 /// The way of the request, as far as it goes.
-fn outcome(explained: &Value) -> Table {
-    let list = |key: &str, item: &dyn Fn(&Value) -> String| {
-        explained[key].as_array().into_iter().flatten().map(item).collect::<Vec<_>>().join(", ")
-    };
-    let text = |key: &str| explained[key].as_str().unwrap_or_default().to_owned();
-    let service = match text("service") {
-        none if none.is_empty() => list("split", &|share| {
-            format!("{} {}%", cell(&share["service"]), share["percent"].as_f64().unwrap_or_default())
-        }),
-        service => service,
-    };
+fn outcome(explained: &api::Explanation) -> Table {
+    let split = explained.split.iter().map(|share| format!("{} {}%", share.service, share.percent));
+    let service = explained.service.clone().unwrap_or_else(|| split.collect::<Vec<_>>().join(", "));
     let mut table = Table::new(&["STEP", "RESULT"]);
     for (step, result) in [
-        ("listener", format!("{} ({})", text("listener"), text("address"))),
-        ("route", text("route")),
-        ("policies", list("steps", &step)),
-        ("of listener", list("listener_policies", &cell)),
-        ("without", list("without", &cell)),
+        ("listener", format!("{} ({})", explained.listener, explained.address)),
+        ("route", explained.route.clone().unwrap_or_default()),
+        ("policies", explained.steps.iter().map(step).collect::<Vec<_>>().join(", ")),
+        ("of listener", explained.listener_policies.join(", ")),
+        ("without", explained.without.join(", ")),
         ("service", service),
-        ("path", text("path")),
-        ("response", response(&explained["response"])),
+        ("path", explained.path.clone().unwrap_or_default()),
+        ("response", explained.response.as_ref().map(response).unwrap_or_default()),
     ] {
         if !result.is_empty() {
             table.row([step.into(), result]);
@@ -85,28 +78,25 @@ fn outcome(explained: &Value) -> Table {
 }
 
 /// `login.jwt`, or `inside.any_of(office | login)`.
-fn step(step: &Value) -> String {
-    let members: Vec<String> = step["members"].as_array().into_iter().flatten().map(cell).collect();
+fn step(api::PolicyStep { policy, kind, members, .. }: &api::PolicyStep) -> String {
     let members = if members.is_empty() { String::new() } else { format!("({})", members.join(" | ")) };
-    format!("{}.{}{members}", cell(&step["policy"]), cell(&step["kind"]))
+    format!("{policy}.{kind}{members}")
 }
 
-/// What the gateway responds itself; empty: a service responds.
-fn response(response: &Value) -> String {
-    let Some(status) = response["status"].as_u64() else { return String::new() };
-    let mut text = format!("{status}: {}", cell(&response["detail"]));
-    for (key, word) in [("allow", "allowed"), ("location", "to")] {
-        if let Some(value) = response[key].as_str() {
+fn response(response: &api::OwnResponse) -> String {
+    let mut text = format!("{}: {}", response.status, response.detail);
+    for (value, word) in [(&response.allow, "allowed"), (&response.location, "to")] {
+        if let Some(value) = value {
             text.push_str(&format!(" ({word}: {value})"));
         }
     }
     text
 }
 
-fn others(rejected: &[Value]) -> Table {
+fn others(rejected: &[api::RejectedRoute]) -> Table {
     let mut table = Table::new(&["NOT TAKEN BY", "BECAUSE"]);
     for route in rejected {
-        table.row([cell(&route["route"]), cell(&route["because"])]);
+        table.row([route.route.clone(), route.because.clone()]);
     }
     table
 }

@@ -1,12 +1,13 @@
 //! `gogate failures`: why requests were refused or failed, on any node.
 
 use clap::Args;
+use gogate_api as api;
 
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    output::{Table, printable, show},
-    responses::{Failures as Response, read},
+    fetch::fetch,
+    output::{Table, or_dash, printable, show, text_or_dash},
 };
 
 /// Which ones to show.
@@ -47,8 +48,7 @@ impl Failures {
                 path.push_str(&format!("&{name}={}", encode(value)));
             }
         }
-        let value = client.call(&Call::get(path)).await?.json()?;
-        let response: Response = read(value.clone())?;
+        let (response, value) = fetch::<api::Failures>(client, &Call::get(path)).await?;
         show(output, &value, || table(&response))?;
         if response.failures.is_empty() {
             eprintln!("no such request among the last that failed");
@@ -63,7 +63,7 @@ impl Failures {
     }
 }
 
-fn table(response: &Response) -> Table {
+fn table(response: &api::Failures) -> Table {
     let mut table = Table::new(&[
         "AT",
         "NODE",
@@ -76,21 +76,20 @@ fn table(response: &Response) -> Table {
         "CLIENT",
         "REQUEST ID",
     ]);
-    let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
     for failure in &response.failures {
         let request =
             [&failure.method, &failure.path].into_iter().flatten().cloned().collect::<Vec<_>>().join(" ");
         table.row([
             failure.at.clone(),
             failure.node.clone(),
-            failure.status.map_or_else(|| "-".into(), |status| status.to_string()),
-            or_dash(&failure.reason),
+            failure.status.to_string(),
+            text_or_dash(&failure.reason),
             if request.is_empty() { "-".into() } else { request },
             or_dash(&failure.route),
             or_dash(&failure.service),
             or_dash(&failure.endpoint),
-            or_dash(&failure.client),
-            or_dash(&failure.request_id),
+            text_or_dash(&failure.client),
+            text_or_dash(&failure.request_id),
         ]);
     }
     table

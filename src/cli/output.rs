@@ -1,6 +1,7 @@
 //! Where responses go: to a person as a table, to a program as JSON or YAML, or into a file.
 
 use std::{
+    fmt::Display,
     io::{self, IsTerminal, Write},
     path::Path,
 };
@@ -91,7 +92,17 @@ impl Table {
     }
 }
 
-/// A field of a response as a cell.
+/// Formats an optional field as a cell.
+pub(super) fn or_dash(field: &Option<impl Display>) -> String {
+    field.as_ref().map_or_else(|| "-".into(), ToString::to_string)
+}
+
+/// Formats a string as a cell. The string is empty if the response lacks the field.
+pub(super) fn text_or_dash(text: &str) -> String {
+    if text.is_empty() { "-" } else { text }.into()
+}
+
+/// Formats a JSON value as a cell.
 pub(super) fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".into(),

@@ -1,13 +1,15 @@
 //! `gogate service`: register and look up instances.
 
 use clap::{Args, Subcommand};
+use gogate_api as api;
 use http::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     CliError, Format,
     client::{Call, Client, Error, Event, Instance, Registration, encode, instance_path},
-    output::{Table, cell, print, show, tell, time_of_day, yaml},
+    fetch::fetch,
+    output::{Table, or_dash, print, show, tell, time_of_day, yaml},
     stop::Stop,
 };
 
@@ -124,26 +126,26 @@ impl Service {
                     }
                 }
                 path.push_str(if stale { "stale" } else { "stale=false" });
-                let value = client.call(&Call::get(path)).await?.json()?;
-                let instances = value.as_array().map_or(&[][..], Vec::as_slice);
+                let (instances, value) = fetch::<Vec<api::Instance<'_>>>(client, &Call::get(path)).await?;
                 let mut rows: Vec<_> = instances.iter().collect();
                 // The last row of a page is what the next one comes after.
                 if !is_page {
-                    rows.sort_by_key(|instance| expires_in(instance).unwrap_or(u64::MAX));
+                    rows.sort_by_key(|instance| instance.expires_in_ms.unwrap_or(u64::MAX));
                 }
                 show(output, &value, || table(rows))?;
                 if let Some(last) = instances.last().filter(|_| limit == Some(instances.len())) {
-                    eprintln!("more may follow: add --after {}", cell(&last["id"]));
+                    eprintln!("more may follow: add --after {}", last.id);
                 }
                 Ok(())
             }
             Self::Get { id, stale } => {
                 let path = format!("{}?stale={stale}", instance_path(&id));
-                let value = client.call(&Call::get(path)).await?.json()?;
-                show(output, &value, || table([&value]))
+                let (instance, value) = fetch::<api::Instance<'_>>(client, &Call::get(path)).await?;
+                show(output, &value, || table([&instance]))
             }
             Self::Disable { id, r#for: lasts } => {
-                let call = Call::new(Method::PUT, disabled(&id)).json(&json!({ "for": lasts })).once();
+                let body = json!(api::Disabled { r#for: lasts.clone() });
+                let call = Call::new(Method::PUT, disabled(&id)).json(&body).once();
                 client.call(&call).await?;
                 let until = lasts.map_or("until it is enabled".to_owned(), |lasts| format!("for {lasts}"));
                 print(&format!("{id} gets no new requests {until}\n"))
@@ -155,8 +157,9 @@ impl Service {
             Self::Watch { name } => watch(client, output, name.as_deref()).await,
             Self::Register(register) if register.keep => keep(client, register.instance()?).await,
             Self::Register(register) => {
-                let value = client.call(&register.instance()?.registration()).await?.json()?;
-                show(output, &value, || table([&value]))
+                let (instance, value) =
+                    fetch::<api::Instance<'_>>(client, &register.instance()?.registration()).await?;
+                show(output, &value, || table([&instance]))
             }
             Self::Deregister { id, epoch } => {
                 client.call(&of_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
@@ -164,10 +167,10 @@ impl Service {
             }
             Self::Heartbeat { id, epoch } => {
                 let call = of_epoch(Method::PUT, format!("{}/heartbeat", instance_path(&id)), epoch);
-                let value = client.call(&call.repeatable()).await?.json()?;
+                let (heartbeat, value) = fetch::<api::Heartbeat>(client, &call.repeatable()).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["EPOCH", "EXPIRES_IN_MS"]);
-                    table.row(["epoch", "expires_in_ms"].map(|key| cell(&value[key])));
+                    table.row([heartbeat.epoch.to_string(), or_dash(&heartbeat.expires_in_ms)]);
                     table
                 })
             }
@@ -292,11 +295,7 @@ fn lines(event: &Event, time: &str) -> String {
     }
 }
 
-fn expires_in(instance: &Value) -> Option<u64> {
-    instance["expires_in_ms"].as_u64()
-}
-
-fn table<'a>(instances: impl IntoIterator<Item = &'a Value>) -> Table {
+fn table<'a>(instances: impl IntoIterator<Item = &'a api::Instance<'a>>) -> Table {
     let mut table = Table::new(&[
         "ID",
         "SERVICE",
@@ -309,17 +308,26 @@ fn table<'a>(instances: impl IntoIterator<Item = &'a Value>) -> Table {
         "EXPIRES_IN_MS",
     ]);
     for instance in instances {
-        let [id, name, address, weight, ttl, tags, left_ms] =
-            ["id", "name", "address", "weight", "ttl", "tags", "expires_in_ms"]
-                .map(|key| cell(&instance[key]));
-        let left = expires_in(instance).map_or(cell(&Value::Null), |left| format!("{} s", left / 1000));
-        let held = &instance["held_back"];
-        let state = match (held["reason"].as_str(), held["until"].as_str()) {
-            (None, _) => "serving".to_owned(),
-            (Some(reason), None) => reason.to_owned(),
-            (Some(reason), Some(until)) => format!("{reason} until {until}"),
+        let api::Instance { id, name, address, weight, ttl, tags, expires_in_ms, held_back, .. } = instance;
+        let [id, name, address] = [id, name, address].map(ToString::to_string);
+        let (weight, left) =
+            (weight.to_string(), or_dash(&expires_in_ms.map(|ms| format!("{} s", ms / 1000))));
+        let state = match held_back {
+            None => "serving".to_owned(),
+            Some(api::HeldBack { reason, until: None }) => reason.clone(),
+            Some(api::HeldBack { reason, until: Some(until) }) => format!("{reason} until {until}"),
         };
-        table.row([id, name, address, weight, ttl, left, tags, state, left_ms]);
+        table.row([
+            id,
+            name,
+            address,
+            weight,
+            ttl.clone(),
+            left,
+            tags.join(","),
+            state,
+            or_dash(expires_in_ms),
+        ]);
     }
     table
 }

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use serde::de::DeserializeOwned;
+use gogate_api::Backends;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::{
@@ -29,9 +29,9 @@ use self::{
 };
 use super::{
     CliError, Environment, Format,
-    client::{self, Call, Client, encode},
+    client::{self, Client, encode},
+    fetch::get,
     output::time_of_day,
-    responses::{Backends, read},
     stop::Stop,
 };
 
@@ -121,8 +121,4 @@ async fn look(client: &Client, wait: Duration, needs: Needs) -> Result<Snapshot,
         is_refusal: matches!(error, client::Error::Refused { .. }),
         message: error.to_string(),
     })
-}
-
-async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, client::Error> {
-    read(client.call(&Call::get(path)).await?.json()?)
 }

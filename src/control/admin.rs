@@ -9,6 +9,7 @@ pub mod context;
 pub(crate) mod error;
 pub(crate) mod grpc;
 pub(crate) mod handlers;
+pub(crate) mod invocation;
 pub(crate) mod once;
 pub mod part_versions;
 pub(crate) mod query;

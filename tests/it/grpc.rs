@@ -392,3 +392,41 @@ async fn the_certificates_are_listed() {
     assert_eq!(shop.nodes["n1"].not_after, shop.not_after);
     assert!(shop.not_after.is_some() && shop.nodes["n1"].problem.is_empty(), "{shop:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_have_the_limits_of_the_http_api() {
+    let cluster = TestCluster::start(1);
+    let mut registry = client(&cluster, 0).await;
+    let mut config = ConfigClient::new(channel(cluster.admin(0)).await);
+    let mut members = ClusterClient::new(channel(cluster.admin(0)).await);
+    let too_large = "#".repeat(gogate::config::TEXT_BYTES_MAX + 1);
+    for (error, expected) in [
+        (registry.register(instance("a", "")).await.err(), "missing"),
+        (registry.enable(v1::EnableRequest::default()).await.err(), "empty"),
+        (registry.enable(v1::EnableRequest { id: "a".repeat(256) }).await.err(), "255 bytes"),
+        (
+            registry.disable(v1::DisableRequest { id: "a".into(), for_ms: Some(1 << 40) }).await.err(),
+            "for_ms",
+        ),
+        (registry.list(ListRequest { wait_ms: Some(600_001), ..Default::default() }).await.err(), "wait_ms"),
+        (registry.list(ListRequest { index: Some(u64::MAX), ..Default::default() }).await.err(), "index"),
+        (config.apply(document(&too_large)).await.err(), "exceeds the maximum"),
+        (members.add_member(v1::AddMemberRequest::default()).await.err(), "missing"),
+        (members.remove_member(v1::RemoveMemberRequest { id: 0 }).await.err(), "id of a node"),
+    ] {
+        let error = error.expect(expected);
+        assert!(error.code() == Code::InvalidArgument && error.message().contains(expected), "{error:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idempotency_key_cannot_be_reused_for_another_instance() {
+    let cluster = TestCluster::start(1);
+    let mut client = client(&cluster, 0).await;
+    client.register(instance("a", "api")).await.unwrap();
+    for (id, expected) in [("a", None), ("a", None), ("b", Some(Code::InvalidArgument))] {
+        let mut request = Request::new(DeregisterRequest { id: id.into(), epoch: None });
+        request.metadata_mut().insert("idempotency-key", "k".parse().unwrap());
+        assert_eq!(client.deregister(request).await.err().map(|error| error.code()), expected, "{id}");
+    }
+}

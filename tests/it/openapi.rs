@@ -48,3 +48,13 @@ fn a_node_serves_the_document_with_its_version_and_lists_every_call() {
         assert!(list.lines().any(is_it), "{} {} is not in\n{list}", call.method, call.path);
     }
 }
+
+/// Generated clients name their types after the schemas, so renaming a Rust type would break them.
+#[test]
+fn released_schema_names_are_preserved() {
+    let released: Value = serde_json::from_str(include_str!("../data/released/0.3.0/openapi.json")).unwrap();
+    let schemas = &describe(CALLS, "")["components"]["schemas"];
+    for name in released["components"]["schemas"].as_object().unwrap().keys() {
+        assert!(schemas[name].is_object(), "the schema {name} is missing");
+    }
+}

@@ -5,8 +5,15 @@ use std::path::{Path, PathBuf};
 use regex::Regex;
 
 /// The source directories of all packages.
-pub(crate) const PACKAGE_SOURCES: &[&str] =
-    &["src", "client/src", "cluster/src", "crates/config/src", "crates/import/src", "jepsen-lite/src"];
+pub(crate) const PACKAGE_SOURCES: &[&str] = &[
+    "src",
+    "client/src",
+    "cluster/src",
+    "crates/api/src",
+    "crates/config/src",
+    "crates/import/src",
+    "jepsen-lite/src",
+];
 
 /// A text that must not be in some files.
 struct Rule {

@@ -3,16 +3,15 @@
 //! Invariants: any size will do, what finds no room is left out; what a colour says, the text says too. Neighbour:
 //! `lists` has replaced what could move the cursor.
 
+use gogate_api::{Service, Totals};
+
 use super::{
     line::{BOLD, GAP, Line, PLAIN, REVERSED, Styles, width as columns},
     lists::{List, Snapshot, is_lost, omitted},
     row::{Column, View, milliseconds, percent, rate},
     state::{TABS, TopState},
 };
-use crate::cli::{
-    output::printable,
-    responses::{Service, Totals},
-};
+use crate::cli::output::printable;
 
 /// Of all requests, which part may fail before it counts as a problem.
 const ERROR_RATIO_MAX: f64 = 0.01;
@@ -104,7 +103,7 @@ fn facts(seen: &Snapshot) -> Vec<(String, bool)> {
     let requests: f64 = totals().map(|totals| totals.rate).sum();
     let errors: f64 = totals().map(|totals| totals.error_rate).sum();
     let ratio = if requests > 0.0 { errors / requests } else { 0.0 };
-    let p99 = |totals: &Totals| totals.latency_ms.and_then(|latency| latency.p99);
+    let p99 = |totals: &Totals| totals.latency_ms.p99;
     let p99 = totals().filter_map(p99).max_by(f64::total_cmp);
     let services = &seen.backends.services;
     let (well, count) =

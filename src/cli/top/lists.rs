@@ -4,18 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gogate_api::{
+    Backends, Cluster, ClusterNode, Endpoint, EndpointState, FailedRequest, Failures, RouteServiceStats,
+    RouteStats, Service, Stats, Totals,
+};
+
 use super::row::{
     Cell,
     Column::{self, Number, Text},
     NO_ROUTE, Row, TRAFFIC, View, milliseconds,
 };
-use crate::cli::{
-    output::printable,
-    responses::{
-        Backends, Cluster, Endpoint, EndpointState, FailedRequest, Failures, Node, RouteStats, Service,
-        ServiceStats, Stats, Totals,
-    },
-};
+use crate::cli::output::printable;
 
 /// What was seen of the cluster at one time.
 #[derive(Debug, Clone, Default)]
@@ -79,7 +78,7 @@ fn routes(stats: &Stats) -> Vec<Row> {
 
 fn route(stats: &Stats, name: &str) -> Vec<Row> {
     let services = stats.routes.iter().filter(|route| route.name == name).flat_map(|route| &route.services);
-    let row = |service: &ServiceStats| {
+    let row = |service: &RouteServiceStats| {
         let detail = View::Service(service.name.clone());
         Row::new(&service.name, [service.name.as_str().into()], Some(detail)).traffic(Some(&service.totals))
     };
@@ -135,7 +134,7 @@ pub(super) fn omitted(backends: &Backends, name: &str) -> usize {
 
 /// The worst state of an endpoint, and which nodes see it if not all do.
 fn health(endpoint: &Endpoint) -> Cell {
-    let opinions = endpoint.opinions();
+    let opinions = endpoint.state_groups();
     let Some(worst) = opinions.first() else { return Cell::none() };
     let mut text = worst.state.health();
     if let Some(breaker) = worst.state.breaker.as_ref().filter(|_| worst.state.is_breaker_open()) {
@@ -144,7 +143,7 @@ fn health(endpoint: &Endpoint) -> Cell {
     if opinions.len() > 1 {
         text = format!("{}: {text}", worst.nodes.join(","));
     }
-    Cell::from(text).bad(worst.state.is_sick())
+    Cell::from(text).bad(worst.state.is_failing())
 }
 
 fn opinions(backends: &Backends, service: &str, address: &str) -> Vec<Row> {
@@ -161,7 +160,7 @@ fn opinions(backends: &Backends, service: &str, address: &str) -> Vec<Row> {
 }
 
 fn nodes(seen: &Snapshot) -> Vec<Row> {
-    let row = |node: &Node| {
+    let row = |node: &ClusterNode| {
         let mut state = node.state.clone();
         let is_bad = is_lost(node, seen);
         if is_bad {
@@ -181,7 +180,7 @@ fn nodes(seen: &Snapshot) -> Vec<Row> {
 }
 
 /// Whether a node does not respond to the others.
-pub(super) fn is_lost(node: &Node, seen: &Snapshot) -> bool {
+pub(super) fn is_lost(node: &ClusterNode, seen: &Snapshot) -> bool {
     node.state == "unreachable" || seen.stats.missing.contains(&node.name)
 }
 
@@ -206,17 +205,15 @@ fn node(stats: &Stats, name: &str) -> Vec<Row> {
 fn failures(failures: Option<&Failures>) -> Vec<Row> {
     let row = |failure: &FailedRequest| {
         // The filter finds what stands in here, too.
-        let [request_id, endpoint] =
-            [&failure.request_id, &failure.endpoint].map(|text| text.as_deref().unwrap_or("-"));
+        let (request_id, endpoint) = (&failure.request_id, failure.endpoint.as_deref().unwrap_or("-"));
         let id = format!("{} {} {request_id} {endpoint}", failure.node, failure.at);
         let request = [&failure.method, &failure.path].map(|part| part.as_deref().unwrap_or("-")).join(" ");
         // Of 2026-12-20T22:01:02.123Z the time of day.
         let time = failure.at.get(11..19).unwrap_or(&failure.at);
-        let code = failure.status.map(|status| status.to_string());
         let cells = [
             time.into(),
-            (&code).into(),
-            (&failure.reason).into(),
+            failure.status.to_string().into(),
+            failure.reason.as_str().into(),
             request.into(),
             (&failure.route).into(),
             failure.node.as_str().into(),
@@ -230,11 +227,10 @@ fn failures(failures: Option<&Failures>) -> Vec<Row> {
 const VALUE_CHARS: usize = 60;
 
 fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
-    let number = |number: Option<u16>| number.map(|number| number.to_string());
     let fields = [
         ("time", Some(failure.at.clone())),
-        ("status", number(failure.status)),
-        ("reason", failure.reason.clone()),
+        ("status", Some(failure.status.to_string())),
+        ("reason", Some(failure.reason.clone())),
         ("method", failure.method.clone()),
         ("host", failure.host.clone()),
         ("path", failure.path.clone()),
@@ -242,9 +238,9 @@ fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
         ("service", failure.service.clone()),
         ("endpoint", failure.endpoint.clone()),
         ("duration", failure.duration_ms.map(milliseconds)),
-        ("client", failure.client.clone()),
+        ("client", Some(failure.client.clone())),
         ("node", Some(failure.node.clone())),
-        ("request id", failure.request_id.clone()),
+        ("request id", Some(failure.request_id.clone())),
     ];
     let mut rows = Vec::new();
     for (name, value) in fields {

@@ -1,9 +1,8 @@
 //! The views of `gogate top`, and the rows, columns and numbers that they list.
 
-use crate::cli::{
-    output::printable,
-    responses::{FailedRequest, Latency, Totals},
-};
+use gogate_api::{FailedRequest, Latencies, Totals};
+
+use crate::cli::output::printable;
 
 /// What is looked at.
 #[derive(Debug, Clone, PartialEq)]
@@ -120,7 +119,7 @@ impl View {
             Self::Route(name) if name.is_empty() => NO_ROUTE.into(),
             Self::Route(name) | Self::Service(name) | Self::Node(name) => printable(name),
             Self::Endpoint { address, .. } => printable(address),
-            Self::FailedRequest(failure) => printable(failure.request_id.as_deref().unwrap_or(&failure.at)),
+            Self::FailedRequest(failure) => printable(&failure.request_id),
         }
     }
 }
@@ -152,7 +151,7 @@ impl Row {
             self.cells.extend(TRAFFIC.map(|_| Cell::none()));
             return self;
         };
-        let Latency { p50, p95, p99 } = totals.latency_ms.unwrap_or_default();
+        let Latencies { p50, p95, p99 } = totals.latency_ms;
         self.sort_keys = SortKeys { rate: totals.rate, errors: totals.error_rate, p99: p99.unwrap_or(0.0) };
         let errors = Cell::from(rate(totals.error_rate)).bad(totals.error_rate > 0.0);
         self.cells.extend([rate(totals.rate).into(), errors]);

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde_json::{Map, Value};
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -21,13 +21,14 @@ use crate::{
     proxy::memory_max,
 };
 
-/// The body of a call.
-pub(crate) enum Incoming {
-    /// It comes over the connection, for as long as who sends it may.
-    Network(hyper::body::Incoming, Validity),
-    /// It was made of another call.
-    Whole(Full<Bytes>),
+/// The body of a call. Reading fails once the caller's credential is revoked.
+pub(crate) struct Incoming {
+    pub(crate) body: hyper::body::Incoming,
+    pub(crate) validity: Validity,
 }
+
+/// Maximum size of a body with only a few short fields.
+pub(crate) const SMALL_BODY_MAX: usize = 4096;
 
 /// Unknown keys of a body that are told one by one.
 const UNKNOWN_MAX: usize = 20;
@@ -42,29 +43,18 @@ impl http_body::Body for Incoming {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        match self.get_mut() {
-            Self::Network(body, validity) => {
-                let polled = ready!(Pin::new(body).poll_frame(context));
-                // The token may be revoked while the body is still on its way.
-                validity.check()?;
-                Poll::Ready(polled.map(|frame| frame.map_err(Into::into)))
-            }
-            Self::Whole(body) => Pin::new(body).poll_frame(context).map_err(|never| match never {}),
-        }
+        let Self { body, validity } = self.get_mut();
+        let polled = ready!(Pin::new(body).poll_frame(context));
+        validity.check()?;
+        Poll::Ready(polled.map(|frame| frame.map_err(Into::into)))
     }
 
     fn is_end_stream(&self) -> bool {
-        match self {
-            Self::Network(body, _) => body.is_end_stream(),
-            Self::Whole(body) => body.is_end_stream(),
-        }
+        self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self {
-            Self::Network(body, _) => body.size_hint(),
-            Self::Whole(body) => body.size_hint(),
-        }
+        self.body.size_hint()
     }
 }
 
@@ -113,6 +103,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
 }
 
 /// The fields of a body in JSON; gathers all that is wrong with them.
+#[derive(Default)]
 pub(crate) struct Fields {
     fields: Map<String, Value>,
     problems: Vec<Problem>,
@@ -123,7 +114,7 @@ pub(crate) struct Fields {
 impl Fields {
     /// Reads an object with no other keys than `known`. What is no JSON is malformed, all else is a problem.
     pub(crate) fn new(body: &[u8], known: &[&str]) -> Result<Self, ApiError> {
-        let mut fields = Self { fields: Map::new(), problems: Vec::new() };
+        let mut fields = Self::default();
         match parse(body)? {
             Value::Object(map) => fields.fields = map,
             other => fields.wrong("", format!("expected an object, not {}", kind(&other)), ""),
@@ -134,6 +125,19 @@ impl Fields {
             fields.wrong(&shown(key), "unknown key".into(), &format!("known keys: {}", known.join(", ")));
         }
         Ok(fields)
+    }
+
+    /// Starts the validation of a gRPC message, in which an empty string is a missing field.
+    pub(crate) fn requiring(required: &[(&str, &str)]) -> Self {
+        let mut fields = Self::default();
+        for (key, _) in required.iter().filter(|(_, value)| value.is_empty()) {
+            fields.wrong(key, "missing".into(), "");
+        }
+        fields
+    }
+
+    pub(crate) fn has_problem(&self, path: &str) -> bool {
+        self.problems.iter().any(|problem| problem.path == path)
     }
 
     /// Notes a problem with the field at `path`.

@@ -1,21 +1,22 @@
-//! A call of the admin API: what the table says of it, and what its handler gets.
-//!
-//! Neighbours: `calls` has the table; `openapi` describes it; the router checks the role before a handler runs.
+//! An entry in the table of calls, and the requests that its HTTP and gRPC handlers receive.
 
-use std::{borrow::Cow, pin::Pin};
+use std::{borrow::Cow, pin::Pin, time::Duration};
 
+use bytes::Bytes;
 use http::{Method, request::Parts};
+use prost::Message;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use super::{
     body::Incoming,
     context::Context,
     error::ApiError,
-    grpc::Rpc,
+    invocation::Invocation,
     query::{Parameter, Query, decode},
     response::Response,
     server::auth::Caller,
 };
-use crate::{config::tokens::Role, control::watch::Form};
+use crate::config::tokens::Role;
 
 /// Bytes of an id, a name, a tag, a key or a value of the metadata.
 pub(crate) const TEXT_MAX: usize = 255;
@@ -39,8 +40,7 @@ pub struct Call {
     pub(crate) description: &'static str,
     /// None: it ignores its query.
     pub(crate) parameters: &'static [Parameter],
-    /// Among the request bodies of the document.
-    pub(crate) body: Option<&'static str>,
+    pub(crate) body: Option<RequestBody>,
     pub(crate) responses: &'static [Success],
     /// The statuses of errors, beside those that follow from the rest of the row.
     pub(crate) errors: &'static [u16],
@@ -55,23 +55,56 @@ pub(crate) struct Success {
     pub(crate) description: &'static str,
     /// Content types; none: it has no body.
     pub(crate) kinds: &'static [&'static str],
-    /// A JSON Schema, or `Name` or `[Name]` of one that is in the document.
-    pub(crate) schema: &'static str,
+    pub(crate) schema: SchemaOf,
     /// Each header, and its name in the document.
     pub(crate) headers: &'static [(&'static str, &'static str)],
 }
 
+/// The body of a request, as the OpenAPI document describes it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestBody {
+    pub(crate) is_required: bool,
+    /// The accepted content types.
+    pub(crate) kinds: &'static [&'static str],
+    pub(crate) schema: SchemaOf,
+    /// An example in JSON.
+    pub(crate) example: Option<&'static str>,
+}
+
+/// The gRPC method of a call.
+#[derive(Debug)]
+pub(crate) struct Rpc {
+    /// The name as `Service/Method`, followed by any names from earlier releases.
+    pub(crate) names: &'static [&'static str],
+    pub(crate) handler: GrpcHandler,
+}
+
+type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+
+type GrpcHandler = for<'a> fn(GrpcRequest<'a>) -> Handled<'a>;
+
 pub(crate) type Handler = for<'a> fn(Request<'a>) -> Handled<'a>;
 type Handled<'a> = Pin<Box<dyn Future<Output = Result<Response, ApiError>> + Send + 'a>>;
 
-/// What a handler gets.
+/// An authorized HTTP request.
 pub(crate) struct Request<'a> {
     pub(crate) context: &'a Context,
     pub(crate) caller: &'a Caller,
     pub(crate) head: &'a Parts,
     pub(crate) query: Query<'a>,
     pub(crate) body: Incoming,
+    pub(crate) invocation: Invocation<'a>,
     call: &'static Call,
+}
+
+/// An authorized gRPC request.
+pub(crate) struct GrpcRequest<'a> {
+    pub(crate) context: &'a Context,
+    pub(crate) caller: &'a Caller,
+    pub(crate) head: &'a mut Parts,
+    pub(crate) call: &'static Call,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) message: Bytes,
 }
 
 pub(crate) const fn get(path: &'static str, role: Option<Role>, handler: Handler) -> Call {
@@ -94,25 +127,30 @@ pub(crate) const fn delete(path: &'static str, role: Option<Role>, handler: Hand
     Call::new("DELETE", path, role, handler)
 }
 
-pub(crate) const fn json(status: u16, description: &'static str, schema: &'static str) -> Success {
-    content(status, description, &["application/json"], schema)
+pub(crate) const fn json<T: JsonSchema>(status: u16, description: &'static str) -> Success {
+    content::<T>(status, description, &["application/json"])
 }
 
 pub(crate) const fn plain(status: u16, description: &'static str) -> Success {
-    content(status, description, &["text/plain"], r#"{ "type": "string" }"#)
+    content::<String>(status, description, &["text/plain"])
 }
 
 pub(crate) const fn empty(status: u16, description: &'static str) -> Success {
-    content(status, description, &[], "")
+    content::<()>(status, description, &[])
 }
 
-pub(crate) const fn content(
+pub(crate) const fn content<T: JsonSchema>(
     status: u16,
     description: &'static str,
     kinds: &'static [&'static str],
-    schema: &'static str,
 ) -> Success {
-    Success { status, description, kinds, schema, headers: &[] }
+    Success { status, description, kinds, schema: SchemaGenerator::subschema_for::<T>, headers: &[] }
+}
+
+/// Describes a required JSON body.
+pub(crate) const fn body<T: JsonSchema>() -> RequestBody {
+    let schema = SchemaGenerator::subschema_for::<T>;
+    RequestBody { is_required: true, kinds: &["application/json"], schema, example: None }
 }
 
 fn segments(path: &str) -> impl Iterator<Item = &str> {
@@ -153,7 +191,7 @@ impl Call {
         Self { parameters, ..self }
     }
 
-    pub(crate) const fn with_body(self, body: &'static str) -> Self {
+    pub(crate) const fn with_body(self, body: RequestBody) -> Self {
         Self { body: Some(body), ..self }
     }
 
@@ -169,13 +207,8 @@ impl Call {
         Self { is_heartbeat: true, ..self }
     }
 
-    pub(crate) const fn grpc(self, rpc: Rpc) -> Self {
-        Self { grpc: Some(rpc), ..self }
-    }
-
-    /// What stands in braces in the path, with them.
-    pub(crate) fn variable(&self) -> Option<&'static str> {
-        segments(self.path).find(|segment| segment.starts_with('{'))
+    pub(crate) const fn grpc(self, names: &'static [&'static str], handler: GrpcHandler) -> Self {
+        Self { grpc: Some(Rpc { names, handler }), ..self }
     }
 
     pub(crate) fn is_at(&self, path: &str) -> bool {
@@ -229,7 +262,9 @@ impl Call {
         body: Incoming,
     ) -> Result<Response, ApiError> {
         let query = Query::new(head.uri.query(), self.parameters)?;
-        (self.handler)(Request { context, caller, head, query, body, call: self }).await
+        let timeout = query.get("timeout")?.map(|_| query.timeout()).transpose()?;
+        let invocation = Invocation::new(context, caller, head, timeout).with_stale(query.flag("stale")?);
+        (self.handler)(Request { context, caller, head, query, body, invocation, call: self }).await
     }
 }
 
@@ -260,9 +295,31 @@ impl<'a> Request<'a> {
     pub(crate) fn is_head(&self) -> bool {
         self.head.method == Method::HEAD
     }
+}
 
-    /// How the response is to be written.
-    pub(crate) fn form(&self) -> Form {
-        self.head.extensions.get().copied().unwrap_or_default()
+// === impl GrpcRequest ===
+
+impl<'a> GrpcRequest<'a> {
+    pub(crate) fn message<M: Message + Default>(&self) -> Result<M, ApiError> {
+        M::decode(self.message.clone())
+            .map_err(|error| ApiError::Malformed(format!("the message cannot be read: {error}")))
+    }
+
+    pub(crate) fn invocation(self) -> Invocation<'a> {
+        Invocation::new(self.context, self.caller, self.head, self.timeout)
+    }
+
+    /// Returns the invocation of a call on the resource `id`. The id is inserted into the path, because the audit log and
+    /// idempotency keys identify a resource by its path.
+    pub(crate) fn invocation_on(self, id: &str) -> Result<Invocation<'a>, ApiError> {
+        let malformed = || ApiError::Malformed(format!("the id is empty or longer than {TEXT_MAX} bytes"));
+        if !(1..=TEXT_MAX).contains(&id.len()) {
+            return Err(malformed());
+        }
+        if let Some(variable) = segments(self.call.path).find(|segment| segment.starts_with('{')) {
+            let path = self.call.path.replace(variable, &gogate_client::encode(id));
+            self.head.uri = path.parse().map_err(|_| malformed())?;
+        }
+        Ok(self.invocation())
     }
 }

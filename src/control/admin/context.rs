@@ -12,7 +12,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{error::ApiError, part_versions::PartVersions, query::Query, redacted::Redacted, views::Views};
+use super::{part_versions::PartVersions, redacted::Redacted, views::Views};
 use crate::{
     control::{
         certificates::Certificates, discovery::Discovery, drain::Drain, heartbeats::Heartbeats,
@@ -118,15 +118,5 @@ impl Context {
     pub fn count_responses() -> IntCounterVec {
         let opts = Opts::new(metrics::ADMIN_REQUESTS_TOTAL, "Calls of the admin API.");
         IntCounterVec::new(opts, &["method", "code"]).expect("the names are valid")
-    }
-
-    /// Returns once a read of this node's state is linearizable, or at once if the caller asked for `stale`.
-    pub(crate) async fn consistent(&self, query: &Query<'_>) -> Result<(), ApiError> {
-        if query.flag("stale")? {
-            return Ok(());
-        }
-        let read = self.cluster.linearizable(query.timeout()?).await;
-        // Only here may the caller ask for `stale`, as the whole message advises.
-        read.map_err(|error| ApiError::Unavailable(error.to_string()))
     }
 }

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use gogate_api as api;
 use gogate_cluster::{
     ManageError, ProposeError, ReadError,
     state::{NodeId, Refusal},
 };
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::Full;
-use serde::Serialize;
 
 use super::response::{Response, json_bytes};
 use crate::{
@@ -142,23 +142,10 @@ pub enum ApiError {
     Unknown(String),
 }
 
-/// RFC 9457.
-#[derive(Serialize)]
-struct ProblemJson<'a> {
-    r#type: String,
-    title: &'static str,
-    status: u16,
-    detail: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    leader: Option<NodeId>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    current: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    nodes: Option<&'a BTreeMap<String, String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    problems: Option<&'a [Problem]>,
+fn input_problem(problem: &Problem) -> api::InputProblem {
+    let Problem { line, column, source, path, problem, suggestion, .. } = problem.clone();
+    let [line, column] = [line, column].map(|number| u32::try_from(number).ok().filter(|number| *number > 0));
+    api::InputProblem { line, column, source, path, problem, suggestion }
 }
 
 fn count(problems: usize) -> String {
@@ -220,19 +207,23 @@ impl ApiError {
     pub(crate) fn problem_json(&self, leader: Option<NodeId>) -> Vec<u8> {
         let (status, title, kind) = self.table();
         let helps = matches!(self, Self::Unavailable(_) | Self::Unknown(_));
-        json_bytes(&ProblemJson {
+        json_bytes(&api::Problem {
             r#type: format!("urn:gogate:problem:{kind}"),
-            title,
+            title: title.into(),
             status: status.as_u16(),
             detail: self.to_string(),
             leader: leader.filter(|_| helps),
             current: if let Self::Stale { current, .. } = self { Some(*current) } else { None },
             version: if let Self::NotYet { version, .. } = self { Some(*version) } else { None },
             nodes: match self {
-                Self::Conflict { nodes, .. } | Self::NotYet { nodes, .. } => Some(nodes),
+                Self::Conflict { nodes, .. } | Self::NotYet { nodes, .. } => Some(nodes.clone()),
                 _ => None,
             },
-            problems: if let Self::Invalid(problems) = self { Some(problems) } else { None },
+            problems: if let Self::Invalid(problems) = self {
+                Some(problems.iter().map(input_problem).collect())
+            } else {
+                None
+            },
         })
     }
 

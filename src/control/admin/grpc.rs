@@ -1,7 +1,6 @@
 //! Messages and statuses of gRPC.
 //!
-//! Invariants: a message is bounded; every response ends with a status. Neighbours: `grpc_calls` has gogate's own
-//! methods, `grpc_standard` those that gRPC's tools expect.
+//! Every message has a size limit, and every response ends with a status.
 
 use std::convert::Infallible;
 
@@ -12,8 +11,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Part
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
-use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
 use tonic::Code;
 
 use super::{
@@ -25,7 +22,7 @@ use super::{
 const DETAIL_MAX: usize = 2048;
 
 /// The content type of messages.
-pub(crate) const KIND: &str = "application/grpc";
+const KIND: &str = "application/grpc";
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -34,51 +31,6 @@ const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 pub(crate) fn is_grpc(head: &Parts) -> bool {
     let kind = head.headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(KIND.as_bytes()))
-}
-
-/// A method of the interface, which stands for a call of the admin API.
-#[derive(Debug)]
-pub(crate) struct Rpc {
-    /// Its service and its name.
-    pub(crate) name: &'static str,
-    /// The same in a release that had another one.
-    pub(crate) former_name: Option<&'static str>,
-    pub(crate) request: fn(Bytes) -> Result<Value, ApiError>,
-    pub(crate) reply: fn(Value) -> Result<Body, serde_json::Error>,
-    /// Whether the response is no JSON, but the text that is the reply's `content`.
-    pub(crate) is_text: bool,
-}
-
-/// The method of this name. The fields of its messages have the names that the admin API gives them.
-pub(crate) const fn rpc<Request, Reply>(name: &'static str) -> Rpc
-where
-    Request: Message + Default + Serialize,
-    Reply: Message + DeserializeOwned,
-{
-    let request = |message: Bytes| {
-        let request = Request::decode(message);
-        let request =
-            request.map_err(|error| ApiError::Malformed(format!("the message cannot be read: {error}")))?;
-        Ok(serde_json::to_value(request).expect("the keys of messages are texts"))
-    };
-    let reply = |fields: Value| Ok(whole(&serde_json::from_value::<Reply>(fields)?));
-    Rpc { name, former_name: None, request, reply, is_text: false }
-}
-
-// === impl Rpc ===
-
-impl Rpc {
-    pub(crate) const fn of_text(self) -> Self {
-        Self { is_text: true, ..self }
-    }
-
-    pub(crate) const fn formerly(self, name: &'static str) -> Self {
-        Self { former_name: Some(name), ..self }
-    }
-
-    pub(crate) fn has_name(&self, name: &str) -> bool {
-        self.name == name || self.former_name == Some(name)
-    }
 }
 
 /// The one message of a body.
@@ -105,15 +57,15 @@ pub(crate) fn framed(message: &impl Message, into: &mut BytesMut) {
 
 /// A response of one message.
 pub(crate) fn reply(message: &impl Message) -> Response {
-    with_kind(Response::new(whole(message)))
-}
-
-/// One message and the end.
-fn whole(message: &impl Message) -> Body {
     let mut bytes = BytesMut::new();
     framed(message, &mut bytes);
-    let frames = [Ok::<_, Infallible>(Frame::data(bytes.freeze())), Ok(end(None))];
-    Body::Stream(StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync())
+    unary(bytes.freeze())
+}
+
+/// Returns a response with one framed message and the status OK.
+fn unary(message: Bytes) -> Response {
+    let frames = [Ok::<_, Infallible>(Frame::data(message)), Ok(end(None))];
+    with_kind(Response::new(Body::Stream(StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync())))
 }
 
 /// A response that says what is wrong and no more.

@@ -18,7 +18,7 @@ pub(crate) mod members;
 pub(crate) mod metrics;
 pub(crate) mod named_parts;
 pub(crate) mod observed;
-mod page;
+pub(crate) mod page;
 pub(crate) mod routes;
 pub(crate) mod services;
 pub(crate) mod stats;

@@ -25,8 +25,18 @@ pub(crate) struct Once {
 // === impl Once ===
 
 impl Once {
-    /// The key of a request with this head and body; none: it has none.
+    /// Returns the key of a request with this head and body, or `None` if the request has no key.
     pub(crate) fn of(head: &Parts, body: &[u8]) -> Result<Option<Self>, ApiError> {
+        let precondition = head.headers.get(header::IF_MATCH).map_or(&b""[..], |value| value.as_bytes());
+        Self::with_precondition(head, precondition, body)
+    }
+
+    /// Like [`Once::of`], but with a precondition that replaces the `If-Match` header.
+    pub(crate) fn with_precondition(
+        head: &Parts,
+        precondition: &[u8],
+        body: &[u8],
+    ) -> Result<Option<Self>, ApiError> {
         let mut values = head.headers.get_all("idempotency-key").iter();
         let Some(value) = values.next() else { return Ok(None) };
         let key = value.to_str().unwrap_or_default().trim();
@@ -35,7 +45,7 @@ impl Once {
                 "`Idempotency-Key` must be 1 to {KEY_MAX} printable characters, such as a UUID"
             )));
         }
-        let precondition = head.headers.get(header::IF_MATCH).map_or(&b""[..], |value| value.as_bytes());
+
         let mut digest = Context::new(&SHA256);
         for part in [head.method.as_str().as_bytes(), head.uri.path().as_bytes(), precondition, body] {
             digest.update(&(part.len() as u64).to_le_bytes());

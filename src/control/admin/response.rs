@@ -107,3 +107,24 @@ pub(crate) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response {
         .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }
+
+pub(crate) fn no_content() -> Response {
+    let mut response = Response::new(Full::default().into());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}
+
+/// Adds the index of the last change that the response includes.
+pub(crate) fn with_index(mut response: Response, index: u64) -> Response {
+    response.headers_mut().insert(INDEX, HeaderValue::from(index));
+    response
+}
+
+/// Adds the version of the document, which the audit log records too.
+pub(crate) fn with_version(mut response: Response, version: u64) -> Response {
+    let etag =
+        HeaderValue::try_from(format!("\"{version}\"")).expect("digits and quotes make a header value");
+    response.headers_mut().insert(header::ETAG, etag);
+    response.headers_mut().insert(VERSION, HeaderValue::from(version));
+    response
+}

@@ -6,9 +6,11 @@ pub(crate) mod audit;
 pub mod auth;
 pub mod calls;
 pub mod connection;
+mod grpc_adapters;
 mod grpc_calls;
 mod grpc_standard;
 pub mod hosts;
+mod http_adapters;
 pub mod openapi;
 mod rate;
 mod slot;
@@ -91,7 +93,7 @@ fn while_starting(start: &Starting, mut received: ReceivedCall<'_>, is_grpc: boo
     }
 }
 
-/// Does a call. The head of one over gRPC becomes that of the call which it stands for.
+/// Authorizes and executes a call, whether it arrived over HTTP or gRPC.
 async fn respond(
     start: &Starting,
     context: &Context,
@@ -101,29 +103,26 @@ async fn respond(
 ) -> Result<Response, ApiError> {
     let standard = if is_grpc { StandardCall::find(&mut received.head) } else { None };
     let is_own = is_grpc && standard.is_none();
-    let translated = if is_own { Some(GrpcCall::find(&mut received.head)?) } else { None };
+    let grpc_call = if is_own { Some(GrpcCall::find(&mut received.head)?) } else { None };
     let (call, caller) = permit(received)?;
-    let mut body = body::Incoming::Network(body, caller.validity().clone());
+    let body = body::Incoming { body, validity: caller.validity().clone() };
     if let Some(standard) = standard {
         return standard.respond(start, body).await;
-    }
-    if let Some(translated) = translated {
-        body = translated.read(&mut received.head, body).await?;
     }
     if !call.is_about_this_node() && context.cluster.is_removed() {
         return Err(ApiError::Unavailable(
             "this node was removed from its cluster: use another node; nothing was done".into(),
         ));
     }
-    let response = call.handle(context, &caller, &received.head, body).await?;
+    let response = match grpc_call {
+        Some(grpc_call) => grpc_call.handle(context, &caller, &mut received.head, body).await?,
+        None => call.handle(context, &caller, &received.head, body).await?,
+    };
     if call.method == "GET" {
         // It may have waited long for what it tells.
         caller.validity().check()?;
     }
-    match translated {
-        Some(translated) => translated.reply(response).await,
-        None => Ok(response),
-    }
+    Ok(response)
 }
 
 /// Which call it is and who makes it, if there is such a call and they may. Nothing but its head says so.

@@ -9,8 +9,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::Bytes;
 use gogate_cluster::{Cluster, Member};
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::response::json_bytes;
 use crate::{
@@ -45,8 +44,8 @@ pub(crate) struct Nodes<T> {
     pub(crate) missing: Vec<String>,
 }
 
-/// Works out JSON beside the thread that other calls need.
-pub(crate) async fn beside(work: impl FnOnce() -> Value + Send + 'static) -> Bytes {
+/// Computes and serializes a response on a blocking thread, so that other calls are not delayed.
+pub(crate) async fn beside<T: Serialize>(work: impl FnOnce() -> T + Send + 'static) -> Bytes {
     let made = tokio::task::spawn_blocking(|| Bytes::from(json_bytes(&work()))).await;
     made.expect("it does not panic, and the runtime outlives its calls")
 }

@@ -9,8 +9,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_api as api;
 use gogate_cluster::{Cluster, state::State};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -37,17 +38,6 @@ const SELECTS_SINCE: u8 = 6;
 struct SeenByAll<'a> {
     backend: &'a SeenBackend,
     nodes: Vec<(&'a String, &'a SeenBackend)>,
-}
-
-/// A service by the word of all nodes.
-#[derive(Default)]
-struct Service<'a> {
-    total: usize,
-    failing: usize,
-    is_routed: bool,
-    /// Some node has an endpoint of it that does not fail.
-    is_available: bool,
-    endpoints: Vec<SeenByAll<'a>>,
 }
 
 /// `GET /v1/backends`
@@ -124,14 +114,14 @@ fn seen_by_all(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> Vec<SeenByAll<
     all
 }
 
-fn combined(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> Value {
-    let mut services: BTreeMap<&Arc<str>, Service<'_>> = BTreeMap::new();
+fn combined(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> api::Backends {
+    let mut services: BTreeMap<&Arc<str>, api::Service> = BTreeMap::new();
     for seen in nodes.said.iter().flat_map(|(_, said)| &said.services) {
         let service = services.entry(&seen.name).or_default();
         service.total = service.total.max(seen.total);
         service.failing = service.failing.max(seen.failing);
-        service.is_routed |= seen.is_routed;
-        service.is_available |= seen.failing < seen.total;
+        service.routed |= seen.is_routed;
+        service.available |= seen.failing < seen.total;
     }
     let endpoints = seen_by_all(nodes, limit);
     let most = |count: fn(&SelectedEndpoints) -> usize| {
@@ -141,25 +131,17 @@ fn combined(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> Value {
     let omitted_failing = most(|said| said.matching_failing).saturating_sub(count_failing(&endpoints));
     for endpoint in endpoints {
         let backend = endpoint.backend;
-        services.entry(&backend.service).or_default().endpoints.push(endpoint);
+        services.entry(&backend.service).or_default().endpoints.push(endpoint.describe());
     }
-    let mut services: Vec<_> = services.into_iter().collect();
-    for (_, service) in &mut services {
-        // Nodes may know different ones, and see different ones fail.
-        service.total = service.total.max(service.endpoints.len());
-        service.failing = service.failing.max(count_failing(&service.endpoints));
+    for (name, service) in &mut services {
+        service.name = name.to_string();
+        // Together, the nodes may report more endpoints and more failures than any single node.
+        let (up, total) = service.up();
+        (service.total, service.failing) = (total, total - up);
     }
-    services.sort_by_key(|(_, service)| (service.failing == 0, service.total == 0));
-    let service = |(name, service): &(&Arc<str>, Service<'_>)| {
-        json!({
-            "name": name, "routed": service.is_routed, "available": service.is_available,
-            "total": service.total, "failing": service.failing,
-            "endpoints": service.endpoints.iter().map(SeenByAll::json).collect::<Vec<_>>(),
-        })
-    };
-    let mut all = json!({ "omitted": omitted, "omitted_failing": omitted_failing, "missing": nodes.missing });
-    all["services"] = services.iter().map(service).collect();
-    all
+    let mut services: Vec<_> = services.into_values().collect();
+    services.sort_by_key(|service| (service.failing == 0, service.total == 0));
+    api::Backends { services, omitted, omitted_failing, missing: nodes.missing.clone() }
 }
 
 fn count_failing(endpoints: &[SeenByAll<'_>]) -> usize {
@@ -173,24 +155,24 @@ impl SeenByAll<'_> {
         self.nodes.iter().any(|(_, seen)| seen.is_failing())
     }
 
-    fn json(&self) -> Value {
+    fn describe(&self) -> api::Endpoint {
         let source = match self.backend {
             SeenBackend { is_declared: true, .. } => "static",
             SeenBackend { is_discovered: true, .. } => "discovered",
             _ => "registered",
         };
         let said = |(node, seen): &(&String, &SeenBackend)| {
-            let seen = json!({
-                "health": seen.health,
-                "breaker": seen.breaker.as_deref().map(|phase| phase.replace('-', "_")),
-                "ejected": seen.ejected,
-                "last_error": seen.last_error,
-                "last_error_at": seen.last_error_ms.map(rfc3339),
-                "since": seen.since_ms.map(rfc3339),
-            });
+            let seen = api::EndpointState {
+                health: seen.health.clone(),
+                breaker: seen.breaker.as_deref().map(|phase| phase.replace('-', "_")),
+                ejected: seen.ejected,
+                last_error: seen.last_error.clone(),
+                last_error_at: seen.last_error_ms.map(rfc3339),
+                since: seen.since_ms.map(rfc3339),
+            };
             ((*node).clone(), seen)
         };
-        let nodes: Map<String, Value> = self.nodes.iter().map(said).collect();
-        json!({ "address": self.backend.address, "source": source, "weight": self.backend.weight, "nodes": nodes })
+        let (address, nodes) = (self.backend.address.to_string(), self.nodes.iter().map(said).collect());
+        api::Endpoint { address, source: source.into(), weight: self.backend.weight, nodes }
     }
 }

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use gogate_api as api;
 use gogate_cluster::Backup;
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::Full;
-use serde_json::{Map, Value, json as value};
 use tokio::time::Instant;
 
 use super::config::runs_on;
@@ -18,6 +18,7 @@ use crate::control::{
         body::read_body,
         call::Request,
         error::ApiError,
+        invocation::Invocation,
         query::left,
         response::{INDEX, Response, json},
         work::blocking,
@@ -30,8 +31,8 @@ use crate::control::{
 const NODES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `GET /v1/cluster/backup`
-pub(crate) async fn backup(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    context.consistent(&query).await?;
+pub(crate) async fn backup(Request { context, invocation, .. }: Request<'_>) -> Result<Response, ApiError> {
+    invocation.consistent().await?;
     let taken = context.cluster.backup(wall_clock_ms());
     let index = taken.index;
     let name = format!("{}-{index}.gogate-backup", context.cluster_name);
@@ -69,19 +70,11 @@ pub(crate) async fn restore(Request { context, query, body, .. }: Request<'_>) -
     let version = context.cluster.read(|state| state.documents().current_version());
     // A backup lacks the files that its document names.
     let nodes = runs_on(context, version, deadline.min(Instant::now() + NODES_TIMEOUT)).await;
-    Ok(json(
-        StatusCode::OK,
-        &value!({ "index": index, "instances": instances, "versions": versions, "version": version, "nodes": nodes }),
-    ))
+    Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes }))
 }
 
 /// `POST /v1/cluster/snapshot`
-pub(crate) async fn snapshot(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let timeout = query.timeout()?;
-    let written = context.cluster.snapshot_all(timeout).await;
-    let nodes: Map<String, Value> = written
-        .into_iter()
-        .map(|(member, index)| (member.name, index.map_or(Value::Null, Value::from)))
-        .collect();
-    Ok(json(StatusCode::OK, &value!({ "nodes": nodes })))
+pub(crate) async fn snapshot(call: Invocation<'_>) -> api::Snapshots {
+    let written = call.context.cluster.snapshot_all(call.timeout()).await;
+    api::Snapshots { nodes: written.into_iter().map(|(member, index)| (member.name, index)).collect() }
 }

@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use gogate_api as api;
 use gogate_cluster::CertificateReport;
 use http::StatusCode;
-use serde::Serialize;
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout_at},
@@ -21,6 +21,7 @@ use crate::{
             call::Request,
             context::Context,
             error::ApiError,
+            invocation::Invocation,
             response::{Response, json, text},
             time::rfc3339,
             work::blocking,
@@ -39,33 +40,9 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 /// Of a certificate and its key, in JSON.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-#[derive(Serialize)]
-struct CertificateJson {
-    name: String,
-    domains: Vec<String>,
-    /// The earliest of the nodes'; null: none of them has it.
-    not_after: Option<String>,
-    source: &'static str,
-    state: &'static str,
-    error: Option<String>,
-    next_attempt: Option<String>,
-    directory: Option<String>,
-    nodes: BTreeMap<String, NodeJson>,
-}
-
-#[derive(Serialize)]
-struct NodeJson {
-    not_after: Option<String>,
-    /// Why clients cannot use it there, or soon will not be able to.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    problem: String,
-}
-
 /// `GET /v1/certificates`
-pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let timeout = query.timeout()?;
-    let certificates = described(context, declared(context).await?, REPORT_TIMEOUT.min(timeout)).await;
-    Ok(json(StatusCode::OK, &certificates))
+pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, ApiError> {
+    Ok(described(call.context, declared(call.context).await?, REPORT_TIMEOUT.min(call.timeout())).await)
 }
 
 /// `POST /v1/certificates`
@@ -81,16 +58,16 @@ pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) ->
         ImportError::Store(SecretError::Unknown(reason)) => ApiError::Unknown(reason),
         ImportError::Store(error) => ApiError::Unavailable(error.to_string()),
     })?;
-    let about = serde_json::json!({ "domains": imported.domains(), "not_after": date(imported.not_after()) });
+    let about =
+        api::ImportedCertificate { domains: imported.domains(), not_after: date(imported.not_after()) };
     Ok(json(StatusCode::OK, &about))
 }
 
 /// `POST /v1/certificates/{name}/renew`
-pub(crate) async fn renew(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, Request { context, query, .. }) = (request.id()?.into_owned(), request);
-    let timeout = if query.get("timeout")?.is_some() { query.timeout()? } else { RENEW_TIMEOUT };
-    let deadline = Instant::now() + timeout;
-    context.cluster.linearizable(query.timeout()?).await?;
+pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Certificate, ApiError> {
+    let (context, deadline) =
+        (call.context, Instant::now() + call.requested_timeout.unwrap_or(RENEW_TIMEOUT));
+    context.cluster.linearizable(call.timeout()).await?;
     let Some(certificate) = declared(context).await?.remove(&name) else {
         return Err(ApiError::NotFound(format!(
             "the gateway document has no certificate `{}`",
@@ -123,7 +100,7 @@ pub(crate) async fn renew(request: Request<'_>) -> Result<Response, ApiError> {
         )));
     }
     let renewed = described(context, BTreeMap::from([(name, certificate)]), REPORT_TIMEOUT).await;
-    Ok(json(StatusCode::OK, &renewed.first()))
+    Ok(renewed.into_iter().next().unwrap_or_default())
 }
 
 /// `GET /v1/internal-ca`
@@ -140,7 +117,7 @@ async fn described(
     context: &Context,
     certificates: BTreeMap<String, Certificate>,
     timeout: Duration,
-) -> Vec<CertificateJson> {
+) -> Vec<api::Certificate> {
     let names: Vec<String> = certificates.keys().cloned().collect();
     let nodes = context.cluster.member_certificates(&names, timeout).await;
     let mut described = Vec::new();
@@ -167,7 +144,8 @@ async fn described(
                 domains = report.domains;
             }
             not_after = [not_after, report.not_after].into_iter().flatten().min();
-            let node = NodeJson { not_after: report.not_after.map(date), problem: report.problem };
+            let node =
+                api::NodeCertificate { not_after: report.not_after.map(date), problem: report.problem };
             seen.insert(member.name.clone(), node);
         }
         let has_ended = not_after.is_some_and(|end| end < ::time::OffsetDateTime::now_utc().unix_timestamp());
@@ -178,12 +156,12 @@ async fn described(
             Some(_) | None => "active",
         };
         let Progress { issuer, error, next_attempt, .. } = progress.unwrap_or_default();
-        described.push(CertificateJson {
+        described.push(api::Certificate {
             name,
             domains,
             not_after: not_after.map(date),
-            source,
-            state,
+            source: source.into(),
+            state: state.into(),
             error,
             next_attempt: next_attempt.map(date),
             directory: issuer,

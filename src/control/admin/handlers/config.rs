@@ -7,31 +7,27 @@
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use gogate_api as api;
 use gogate_cluster::{
     Member, MemberReport,
     state::{Command, Fate, NewDocument, Outcome, Refusal, Version},
 };
-use http::{HeaderMap, HeaderValue, StatusCode, header};
-use http_body_util::Full;
-use serde::Serialize;
+use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{
-    containers,
-    dry_run::{self, Applied},
-    services::unexpected,
-};
+use super::{containers, dry_run, services::unexpected};
 use crate::{
     config::{self, Problem, named_parts::keep_parts},
     control::{
         admin::{
-            body::{parse, read_body},
+            body::parse,
             call::Request,
             context::Context,
             error::ApiError,
+            invocation::Invocation,
             once::Once,
             query::left,
-            response::{Response, VERSION, json, text},
+            response::{Response, json, with_version},
             server::{audit::Subject, auth::Caller},
             time::rfc3339,
             work::{blocking, checked_in_time},
@@ -51,34 +47,11 @@ const POLL: Duration = Duration::from_millis(10);
 /// How long a node may take to say what it runs before it counts as unreachable.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1000);
 
-#[derive(Serialize)]
-struct VersionJson {
-    version: u64,
-    at: String,
-    by: String,
-    size: usize,
-    /// Of what the caller may see: a short secret could be guessed from the hash of the whole text and the rest of it.
-    sha256: Arc<str>,
-    current: bool,
-}
-
-#[derive(Serialize)]
-struct StatusJson {
-    version: u64,
-    nodes: BTreeMap<String, NodeJson>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    containers: Vec<containers::NoticeJson>,
-}
-
-#[derive(Serialize)]
-struct NodeJson {
-    state: &'static str,
-    version: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-    /// Why the node's own `gateway.file` is refused.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    file_error: String,
+/// The text of the document, or of one part.
+pub(crate) struct DocumentText {
+    pub(crate) content: Bytes,
+    pub(crate) version: u64,
+    pub(crate) has_secrets: bool,
 }
 
 /// What one node makes of a version, and of its own gateway file.
@@ -101,13 +74,16 @@ enum Running {
 }
 
 /// `GET /v1/config`
-pub(crate) async fn get(Request { context, caller, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let wanted = query.number("version")?;
-    let secrets = query.flag("secrets")?;
+pub(crate) async fn get(
+    call: Invocation<'_>,
+    wanted: Option<u64>,
+    secrets: bool,
+) -> Result<DocumentText, ApiError> {
+    let Invocation { context, caller, .. } = call;
     if secrets {
         caller.check_secrets()?;
     }
-    context.consistent(&query).await?;
+    call.consistent().await?;
     let found = context.cluster.read(|state| match wanted {
         Some(version) => state.documents().get(version).cloned(),
         None => state.documents().current().cloned(),
@@ -121,21 +97,7 @@ pub(crate) async fn get(Request { context, caller, query, .. }: Request<'_>) -> 
     } else {
         context.redacted.text(&document).await?
     };
-    Ok(document_response(content, document.version, secrets))
-}
-
-/// The text of a document, or of a part of it.
-pub(crate) fn document_response(content: Bytes, version: u64, secrets: bool) -> Response {
-    let json = content.trim_ascii_start().starts_with(b"{");
-    let mut response = Response::new(Full::new(content).into());
-    if secrets {
-        response.extensions_mut().insert(Subject("the document with its secrets".into()));
-    }
-    let headers = response.headers_mut();
-    let kind = if json { "application/json" } else { "application/yaml" };
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    tag(headers, version);
-    response
+    Ok(DocumentText { content, version: document.version, has_secrets: secrets })
 }
 
 /// `GET /v1/config/schema`
@@ -146,15 +108,11 @@ pub(crate) async fn schema(_: Request<'_>) -> Result<Response, ApiError> {
 }
 
 /// `PUT /v1/config`
-pub(crate) async fn put(
-    Request { context, caller, head, query, body, .. }: Request<'_>,
-) -> Result<Response, ApiError> {
-    let deadline = query.deadline()?;
-    let expected = expected(&head.headers)?;
-    let body = read_body(body, BODY_MAX, deadline).await?;
-    let content: Arc<str> = config::text(&body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into();
-    let once = Once::of(head, &body)?;
-    let dry_run = query.flag("dry_run")?;
+pub(crate) async fn put(call: Invocation<'_>, body: &[u8], dry_run: bool) -> Result<api::Applied, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    let expected = call.expected_version()?;
+    let content: Arc<str> = config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into();
+    let once = call.once(body)?;
     if content.contains(config::MARK) {
         let whole = move |current: &str| Ok(config::keep_secrets(&content, current).into_owned());
         return change(context, caller, expected, once, dry_run, deadline, whole).await;
@@ -177,7 +135,7 @@ async fn put_document(
     new: New,
     dry_run: bool,
     deadline: Instant,
-) -> Result<Response, ApiError> {
+) -> Result<api::Applied, ApiError> {
     const FAILED: &str = "the document could not be checked";
     let New { content, expected, once, changes } = new;
     let check = move |content: &str| match &changes {
@@ -219,18 +177,19 @@ pub(crate) fn not_kept(version: u64) -> ApiError {
 /// `PATCH /v1/config`: a JSON merge patch (RFC 7396) on the current version. Without `If-Match` a change that came in
 /// between is merged with, too.
 pub(crate) async fn patch(
-    Request { context, caller, head, query, body, .. }: Request<'_>,
-) -> Result<Response, ApiError> {
-    let deadline = query.deadline()?;
-    let given = expected(&head.headers)?;
-    let body = read_body(body, BODY_MAX, deadline).await?;
-    let patch = parse(&body)?;
-    let once = Once::of(head, &body)?;
+    call: Invocation<'_>,
+    body: &[u8],
+    dry_run: bool,
+) -> Result<api::Applied, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    let given = call.expected_version()?;
+    let patch = parse(body)?;
+    let once = call.once(body)?;
     let merged = move |current: &str| {
         let merged = config::merge(current, &patch)?;
         Ok(config::keep_secrets(&merged, current).into_owned())
     };
-    change(context, caller, given, once, query.flag("dry_run")?, deadline, merged).await
+    change(context, caller, given, once, dry_run, deadline, merged).await
 }
 
 /// Applies what `make` makes of the current version, again if another change came in between and `given` does not
@@ -243,7 +202,7 @@ async fn change(
     dry_run: bool,
     deadline: Instant,
     make: impl Fn(&str) -> Result<String, Problem> + Send + Sync + 'static,
-) -> Result<Response, ApiError> {
+) -> Result<api::Applied, ApiError> {
     let make = Arc::new(make);
     loop {
         context.cluster.linearizable(left(deadline)).await?;
@@ -271,12 +230,15 @@ async fn change(
 }
 
 /// `GET /v1/config/diff`
-pub(crate) async fn diff(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn diff(
+    call: Invocation<'_>,
+    from: Option<u64>,
+    to: Option<u64>,
+) -> Result<String, ApiError> {
     /// Reads are not counted: however many ask, they take one core from the proxy.
     static TURN: Semaphore = Semaphore::const_new(1);
-    let deadline = query.deadline()?;
-    let (from, to) = (query.number("from")?, query.number("to")?);
-    context.consistent(&query).await?;
+    let Invocation { context, deadline, .. } = call;
+    call.consistent().await?;
     let found = context.cluster.read(|state| {
         let documents = state.documents();
         let to = to.unwrap_or_else(|| documents.current_version());
@@ -300,7 +262,7 @@ pub(crate) async fn diff(Request { context, query, .. }: Request<'_>) -> Result<
         let [before, after] = [&old.1, &new.1].map(|text| String::from_utf8_lossy(text));
         config::diff(&old.0, &before, &new.0, &after)
     });
-    Ok(text(StatusCode::OK, told.await?))
+    told.await
 }
 
 /// A new version with the content of the version `to`.
@@ -311,7 +273,7 @@ pub(crate) async fn roll_back_whole(
     expected: Option<u64>,
     once: Option<Once>,
     deadline: Instant,
-) -> Result<Response, ApiError> {
+) -> Result<api::Applied, ApiError> {
     let by = format!("{caller} at {}, rollback to {to}", context.node);
     let command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };
     activated(context, stage(context, Once::command(once, command), deadline).await?, deadline).await
@@ -319,34 +281,38 @@ pub(crate) async fn roll_back_whole(
 
 /// `GET /v1/config/versions`
 pub(crate) async fn versions(
-    Request { context, caller, query, .. }: Request<'_>,
-) -> Result<Response, ApiError> {
-    context.consistent(&query).await?;
+    call: Invocation<'_>,
+    part: Option<String>,
+) -> Result<Vec<api::Version>, ApiError> {
+    let Invocation { context, caller, .. } = call;
+    call.consistent().await?;
     let (current, kept) = context.cluster.read(|state| {
         let kept: Vec<Arc<Version>> = state.documents().iter().rev().cloned().collect();
         (state.documents().current_version(), kept)
     });
-    let kept = match query.text("part")? {
-        Some(part) => context.part_versions.changes(kept, part.into_owned()).await?,
+    let kept = match part {
+        Some(part) => context.part_versions.changes(kept, part).await?,
         None => kept,
     };
     let sees_secrets = caller.check_secrets().is_ok();
     let mut list = Vec::with_capacity(kept.len());
     for version in &kept {
+        // A short secret could be guessed from the redacted text and the hash of the full text.
         let sha256 = match sees_secrets {
-            true => version.sha256.as_str().into(),
-            false => context.redacted.shown(version).await?.sha256,
+            true => version.sha256.clone(),
+            false => context.redacted.shown(version).await?.sha256.to_string(),
         };
-        list.push(VersionJson::new(version, current, sha256));
+        let (at, by, size) = (rfc3339(version.at_ms), version.by.clone(), version.content.len() as u64);
+        let version = version.version;
+        list.push(api::Version { version, at, by, size, sha256, current: version == current });
     }
-    Ok(json(StatusCode::OK, &list))
+    Ok(list)
 }
 
 /// `GET /v1/config/status`
-pub(crate) async fn status(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let deadline = query.deadline()?;
-    let wait = query.number("wait")?;
-    context.consistent(&query).await?;
+pub(crate) async fn status(call: Invocation<'_>, wait: Option<u64>) -> Result<api::DocumentStatus, ApiError> {
+    let Invocation { context, deadline, .. } = call;
+    call.consistent().await?;
     let version = wait.unwrap_or_else(|| context.cluster.read(|state| state.documents().current_version()));
     // Nobody runs a version that is not in force: until it is, the nodes are not asked again and again.
     let in_force = match wait {
@@ -369,7 +335,7 @@ pub(crate) async fn status(Request { context, query, .. }: Request<'_>) -> Resul
     }
     let nodes = nodes.into_iter().map(|node| (node.name, node.running.json(node.file_error))).collect();
     let version = context.cluster.read(|state| state.documents().current_version());
-    Ok(json(StatusCode::OK, &StatusJson { version, nodes, containers }))
+    Ok(api::DocumentStatus { version, nodes, containers })
 }
 
 /// Waits until what was staged is activated and every live node runs it, or until it is refused because one cannot (P7).
@@ -377,7 +343,7 @@ pub(crate) async fn activated(
     context: &Context,
     outcome: Outcome,
     deadline: Instant,
-) -> Result<Response, ApiError> {
+) -> Result<api::Applied, ApiError> {
     let (version, staged) = match outcome {
         Outcome::Staged { version } => (version, true),
         Outcome::Documented { version, .. } => (version, false),
@@ -415,10 +381,7 @@ pub(crate) async fn activated(
         );
         return Err(ApiError::NotYet { detail, version, nodes: in_words(nodes) });
     }
-    let nodes = in_words(nodes);
-    let mut response = json(StatusCode::OK, &Applied { version, dry_run: None, changed: staged, nodes });
-    tag(response.headers_mut(), version);
-    Ok(response)
+    Ok(api::Applied { version, dry_run: false, changed: staged, nodes: in_words(nodes) })
 }
 
 /// Proposes a document once no other one is being put into force.
@@ -469,30 +432,6 @@ fn in_words(nodes: Vec<NodeState>) -> BTreeMap<String, String> {
     nodes.into_iter().map(|node| (node.name, node.running.text())).collect()
 }
 
-/// The version of `If-Match`; `*` and its absence mean any.
-pub(crate) fn expected(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
-    let mut values = headers.get_all(header::IF_MATCH).iter();
-    let Some(value) = values.next() else { return Ok(None) };
-    if values.next().is_some() {
-        return Err(ApiError::Malformed("`If-Match` is repeated".into()));
-    }
-    let text = value.to_str().unwrap_or_default().trim();
-    if text == "*" {
-        return Ok(None);
-    }
-    let version = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text).parse();
-    version.map(Some).map_err(|_| {
-        ApiError::Malformed("`If-Match` must be a version in quotes, as in `ETag`: \"3\"".into())
-    })
-}
-
-fn tag(headers: &mut HeaderMap, version: u64) {
-    let etag =
-        HeaderValue::try_from(format!("\"{version}\"")).expect("digits and quotes make a header value");
-    headers.insert(header::ETAG, etag);
-    headers.insert(VERSION, HeaderValue::from(version));
-}
-
 // === impl Running ===
 
 impl Running {
@@ -522,7 +461,7 @@ impl Running {
         }
     }
 
-    fn json(self, file_error: String) -> NodeJson {
+    fn json(self, file_error: String) -> api::NodeConfig {
         let (state, version, error) = match self {
             Self::Active(runs) => ("active", Some(runs), None),
             Self::Pending(runs) => ("pending", Some(runs), None),
@@ -530,37 +469,18 @@ impl Running {
             Self::Unreachable => ("unreachable", None, None),
             Self::Unheard => ("unknown", None, None),
         };
-        NodeJson { state, version, error, file_error }
+        api::NodeConfig { state: state.into(), version, error, file_error }
     }
 }
 
-// === impl VersionJson ===
+// === impl DocumentText ===
 
-impl VersionJson {
-    fn new(version: &Version, current: u64, sha256: Arc<str>) -> Self {
-        let Version { version, content, by, at_ms, .. } = version;
-        let (size, at) = (content.len(), rfc3339(*at_ms));
-        Self { version: *version, at, by: by.clone(), size, sha256, current: *version == current }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_if_match_that_is_no_version_is_refused() {
-        let expected = |text: &'static str| {
-            expected(&HeaderMap::from_iter([(header::IF_MATCH, HeaderValue::from_static(text))]))
-        };
-        assert_eq!(expected("\"3\""), Ok(Some(3)));
-        assert_eq!(expected("3"), Ok(Some(3)));
-        assert_eq!(expected("*"), Ok(None));
-        assert!(expected("W/\"3\"").is_err());
-        assert!(expected("").is_err());
-        let mut twice = HeaderMap::new();
-        twice.append(header::IF_MATCH, HeaderValue::from_static("*"));
-        twice.append(header::IF_MATCH, HeaderValue::from_static("\"3\""));
-        assert!(super::expected(&twice).is_err());
+impl DocumentText {
+    /// Adds the version headers. If the text includes secrets, also marks the response for the audit log.
+    pub(crate) fn annotate(&self, mut response: Response) -> Response {
+        if self.has_secrets {
+            response.extensions_mut().insert(Subject("the document with its secrets".into()));
+        }
+        with_version(response, self.version)
     }
 }

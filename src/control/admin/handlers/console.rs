@@ -4,9 +4,9 @@
 //! files open to callers without a credential, `crate::console` has them.
 
 use bytes::Bytes;
+use gogate_api as api;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header, request::Parts};
 use http_body_util::Full;
-use serde_json::json;
 
 use crate::{
     config::sha256,
@@ -88,10 +88,13 @@ fn is_known(headers: &HeaderMap, tag: &str) -> bool {
 
 /// `GET /v1/caller`
 pub(crate) async fn caller(Request { context, caller, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let told = json!({
-        "role": caller.role().word(), "name": caller.name(), "node": context.node,
-        "part": caller.part_grant().map(|grant| &grant.name),
-        "cluster": context.cluster_name, "now": rfc3339(wall_clock_ms()),
-    });
-    Ok(response::json(StatusCode::OK, &told))
+    let identity = api::Caller {
+        name: caller.name().map(String::from),
+        role: caller.role().word().into(),
+        part: caller.part_grant().map(|grant| grant.name.to_string()),
+        node: context.node.clone(),
+        cluster: context.cluster_name.clone(),
+        now: rfc3339(wall_clock_ms()),
+    };
+    Ok(response::json(StatusCode::OK, &identity))
 }

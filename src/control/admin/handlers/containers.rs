@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use gogate_api as api;
 use tokio::time::{Instant, timeout_at};
 
 use crate::control::{
@@ -10,15 +10,8 @@ use crate::control::{
     docker::status::{NOTICES, Notice},
 };
 
-#[derive(Serialize)]
-pub(crate) struct NoticeJson {
-    container: String,
-    node: String,
-    problem: String,
-}
-
 /// Of the nodes that respond in time. Those that follow one engine say the same of its containers: it is there once.
-pub(crate) async fn notices(context: &Context, deadline: Instant) -> Vec<NoticeJson> {
+pub(crate) async fn notices(context: &Context, deadline: Instant) -> Vec<api::ContainerNotice> {
     let nodes = timeout_at(deadline, Nodes::<Vec<Notice>>::ask(&context.cluster, NOTICES)).await;
     let mut all = BTreeMap::new();
     for (node, notices) in nodes.map(|nodes| nodes.said).unwrap_or_default() {
@@ -27,6 +20,7 @@ pub(crate) async fn notices(context: &Context, deadline: Instant) -> Vec<NoticeJ
             all.entry((notice, own)).or_insert_with(|| node.clone());
         }
     }
-    let json = |((Notice { container, text }, _), node)| NoticeJson { container, node, problem: text };
+    let json =
+        |((Notice { container, text }, _), node)| api::ContainerNotice { container, node, problem: text };
     all.into_iter().map(json).collect()
 }

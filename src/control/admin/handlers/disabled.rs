@@ -5,64 +5,47 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use gogate_cluster::state::{Command, HoldReason, Outcome};
-use http::{HeaderValue, StatusCode};
-use http_body_util::Full;
-use tokio::time::Instant;
 
 use super::services::{check_owner, unexpected, unknown};
 use crate::{
     config::parse_duration,
     control::{
-        admin::{
-            body::{Fields, read_body},
-            call::Request,
-            context::Context,
-            error::ApiError,
-            once::Once,
-            query::left,
-            response::{INDEX, Response},
-            server::auth::Caller,
-        },
+        admin::{body::Fields, error::ApiError, invocation::Invocation, once::Once, query::left},
         reload::wall_clock_ms,
     },
 };
 
 /// Bytes of `{"for": …}`.
-const BODY_MAX: usize = 1 << 10;
+pub(crate) const BODY_MAX: usize = 1 << 10;
 
 /// The longest time with an end: a year.
-const FOR_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(crate) const FOR_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// `PUT /v1/services/{id}/disabled`
-pub(crate) async fn disable(request: Request<'_>) -> Result<Response, ApiError> {
-    let (id, deadline) = (request.id()?, request.query.deadline()?);
-    let Request { context, caller, head, query, body, .. } = request;
-    let body = read_body(body, BODY_MAX, deadline).await?;
-    let lasts = match query.duration("for", FOR_MAX)? {
-        None => lasts(&body)?,
-        lasts => lasts,
-    };
+pub(crate) async fn disable(
+    call: Invocation<'_>,
+    id: &str,
+    lasts: Option<Duration>,
+    once: Option<Once>,
+) -> Result<u64, ApiError> {
     let command = Command::HoldBack {
-        id: (*id).into(),
+        id: id.into(),
         reason: HoldReason::Disabled,
         for_ms: lasts.map(|lasts| u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX)),
         at_ms: wall_clock_ms(),
     };
-    propose(context, caller, &id, Once::command(Once::of(head, &body)?, command), deadline).await
+    propose(call, id, Once::command(once, command)).await
 }
 
 /// `DELETE /v1/services/{id}/disabled`
-pub(crate) async fn enable(request: Request<'_>) -> Result<Response, ApiError> {
-    let (id, deadline) = (request.id()?, request.query.deadline()?);
-    let command = Command::Release { id: (*id).into(), reason: HoldReason::Disabled };
-    let command = Once::command(Once::of(request.head, &[])?, command);
-    propose(request.context, request.caller, &id, command, deadline).await
+pub(crate) async fn enable(call: Invocation<'_>, id: &str) -> Result<u64, ApiError> {
+    let command = Command::Release { id: id.into(), reason: HoldReason::Disabled };
+    propose(call, id, Once::command(call.once(&[])?, command)).await
 }
 
-/// How long it is to be disabled, as the body says; none: until it is enabled.
-fn lasts(body: &[u8]) -> Result<Option<Duration>, ApiError> {
+/// Parses the duration in a JSON body. Returns `None` if the instance is to be disabled indefinitely.
+pub(crate) fn parse_body(body: &[u8]) -> Result<Option<Duration>, ApiError> {
     if body.is_empty() {
         return Ok(None);
     }
@@ -76,25 +59,16 @@ fn lasts(body: &[u8]) -> Result<Option<Duration>, ApiError> {
     Ok(lasts)
 }
 
-async fn propose(
-    context: &Context,
-    caller: &Caller,
-    id: &str,
-    command: Command,
-    deadline: Instant,
-) -> Result<Response, ApiError> {
+/// Proposes a change to the instance `id`, and returns the index of the change.
+async fn propose(call: Invocation<'_>, id: &str, command: Command) -> Result<u64, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
     let found = check_owner(context, caller, id, left(deadline)).await?;
     if caller.is_limited() && found.is_none() {
         // Whose it was is not known.
         return Err(unknown(id));
     }
     match context.cluster.propose(command, left(deadline)).await? {
-        Outcome::Held { index } => {
-            let mut response = Response::new(Full::new(Bytes::new()).into());
-            *response.status_mut() = StatusCode::NO_CONTENT;
-            response.headers_mut().insert(INDEX, HeaderValue::from(index));
-            Ok(response)
-        }
+        Outcome::Held { index } => Ok(index),
         outcome => Err(unexpected(outcome)),
     }
 }

@@ -6,28 +6,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use gogate_api as api;
 use gogate_cluster::state::Refusal;
-use http::StatusCode;
-use serde::Serialize;
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::control::admin::{
-    context::Context,
-    error::ApiError,
-    query::left,
-    response::{Response, json},
-};
-
-/// What became of a document.
-#[derive(Serialize)]
-pub(crate) struct Applied {
-    pub(crate) version: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) dry_run: Option<bool>,
-    pub(crate) changed: bool,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) nodes: BTreeMap<String, String>,
-}
+use crate::control::admin::{context::Context, error::ApiError, query::left};
 
 /// Whether `content` could follow the current version, which is `expected` if that is said.
 pub(crate) async fn dry_run(
@@ -35,7 +18,7 @@ pub(crate) async fn dry_run(
     content: &Arc<str>,
     expected: Option<u64>,
     deadline: Instant,
-) -> Result<Response, ApiError> {
+) -> Result<api::Applied, ApiError> {
     context.cluster.linearizable(left(deadline)).await?;
     let (version, changed) = context.cluster.read(|state| {
         let current = state.documents().current();
@@ -46,7 +29,7 @@ pub(crate) async fn dry_run(
         return Err(Refusal::StaleDocument { current: version, expected }.into());
     }
     let nodes = if changed { ask(context, content, deadline).await? } else { BTreeMap::new() };
-    Ok(json(StatusCode::OK, &Applied { version, dry_run: Some(true), changed, nodes }))
+    Ok(api::Applied { version, dry_run: true, changed, nodes })
 }
 
 /// What each node says, if none refuses the document.

@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use gogate_api as api;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, request::Parts};
 use tokio::sync::Semaphore;
 
@@ -19,7 +20,7 @@ use crate::{
         response::{Response, json},
         work::blocking,
     },
-    proxy::RoutingTable,
+    proxy::{Explanation, RoutingTable},
 };
 
 /// `GET /v1/explain`
@@ -46,7 +47,41 @@ pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Resu
         let table = if version == running.version() { running } else { compiled(version, &document)? };
         proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
     });
-    Ok(json(StatusCode::OK, &explained.await??))
+    Ok(json(StatusCode::OK, &describe(explained.await??)))
+}
+
+fn describe(explanation: Explanation) -> api::Explanation {
+    let Explanation { split, steps, response, rejected, .. } = explanation;
+    let split = split.into_iter().map(|own| api::SplitShare { service: own.service, percent: own.percent });
+    let steps = steps.into_iter().map(|step| api::PolicyStep {
+        policy: step.policy,
+        kind: step.kind.into(),
+        from: step.from.into(),
+        members: step.members,
+    });
+    let rejected =
+        rejected.into_iter().map(|own| api::RejectedRoute { route: own.route, because: own.because });
+    api::Explanation {
+        version: explanation.version,
+        listener: explanation.listener,
+        route: explanation.route,
+        service: explanation.service,
+        path: explanation.path,
+        policies: explanation.policies,
+        listener_policies: explanation.listener_policies,
+        without: explanation.without,
+        address: explanation.address.to_string(),
+        split: split.collect(),
+        steps: steps.collect(),
+        rejected: rejected.collect(),
+        response: response.map(|response| api::OwnResponse {
+            status: response.status,
+            reason: response.reason.map(String::from),
+            detail: response.detail.into(),
+            allow: response.allow,
+            location: response.location,
+        }),
+    }
 }
 
 /// The table of a version that does not run here. It shares nothing with the one that does.

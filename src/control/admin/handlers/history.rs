@@ -6,8 +6,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use gogate_api as api;
 use http::StatusCode;
-use serde_json::{Value, json};
 
 use super::observed::rounded;
 use crate::control::{
@@ -37,7 +37,7 @@ pub(crate) async fn traffic(Request { context, .. }: Request<'_>) -> Result<Resp
     Ok(response::json_text(Bytes::clone(&*all.await)))
 }
 
-fn added_up(nodes: &Nodes<Vec<Sample>>) -> Value {
+fn added_up(nodes: &Nodes<Vec<Sample>>) -> api::StatsHistory {
     let length = nodes.said.iter().map(|(_, samples)| samples.len()).max().unwrap_or(0);
     let mut sums = vec![Sample::default(); length];
     let mut routes: BTreeMap<&Arc<str>, Vec<f64>> = BTreeMap::new();
@@ -57,35 +57,35 @@ fn added_up(nodes: &Nodes<Vec<Sample>>) -> Value {
     let mut routes: Vec<_> =
         routes.iter().map(|(name, rates)| (rates.iter().sum::<f64>(), name, rates)).collect();
     routes.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let routes = routes.into_iter().take(ROUTES_MAX).map(|(_, name, rates)| {
-        json!({ "name": name, "rate": rates.iter().copied().map(rounded).collect::<Vec<_>>() })
+    let routes = routes.into_iter().take(ROUTES_MAX).map(|(_, name, rates)| api::RouteHistory {
+        name: name.to_string(),
+        rate: rates.iter().copied().map(rounded).collect(),
     });
-    let series = |value: fn(&Sample) -> Value| sums.iter().map(value).collect::<Value>();
-    json!({
-        "period_ms": PERIOD.as_secs() * 1000,
-        "rate": series(|sum| rounded(sum.rate).into()),
-        "error_rate": series(|sum| rounded(sum.error_rate).into()),
-        "p95_ms": series(|sum| sum.durations.quantile(0.95).map(|seconds| rounded(seconds * 1e3)).into()),
-        "connections": series(|sum| sum.connections.into()),
-        "routes": routes.collect::<Vec<_>>(),
-        "missing": nodes.missing,
-    })
+    let p95_ms = |sum: &Sample| sum.durations.quantile(0.95).map(|seconds| rounded(seconds * 1e3));
+    api::StatsHistory {
+        period_ms: PERIOD.as_secs() * 1000,
+        rate: sums.iter().map(|sum| rounded(sum.rate)).collect(),
+        error_rate: sums.iter().map(|sum| rounded(sum.error_rate)).collect(),
+        p95_ms: sums.iter().map(p95_ms).collect(),
+        connections: sums.iter().map(|sum| sum.connections).collect(),
+        routes: routes.collect(),
+        missing: nodes.missing.clone(),
+    }
 }
 
 /// `GET /v1/events`
 pub(crate) async fn events(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let told = |event: &Arc<Event>| {
-        let mut told =
-            json!({ "index": event.index, "at": rfc3339(event.at_ms), "event": event.kind.name() });
-        if let EventKind::Config(version) = event.kind {
-            told["version"] = version.into();
-        }
-        if let Some(instance) = event.instance() {
-            told["instance"] =
-                json!({ "id": instance.id, "name": instance.name, "address": instance.address });
-        }
-        told
+    let describe = |event: &Arc<Event>| api::PastEvent {
+        index: event.index,
+        at: rfc3339(event.at_ms),
+        event: event.kind.name().into(),
+        version: if let EventKind::Config(version) = event.kind { Some(version) } else { None },
+        instance: event.instance().map(|instance| api::InstanceSummary {
+            id: instance.id.to_string(),
+            name: instance.name.to_string(),
+            address: instance.address.clone(),
+        }),
     };
-    let events: Vec<_> = context.watches.latest(EVENTS_MAX).iter().map(told).collect();
+    let events: Vec<_> = context.watches.latest(EVENTS_MAX).iter().map(describe).collect();
     Ok(response::json(StatusCode::OK, &events))
 }

@@ -3,17 +3,17 @@
 //! Invariants: all pieces are of the state at one index; a client that does not read keeps one piece and pointers to the
 //! instances, not the text of all of them. Neighbours: `services` finds the instances.
 
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
+use std::{borrow::Cow, convert::Infallible, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream;
+use gogate_api as api;
 use gogate_cluster::state::{Hold, Instance, State};
 use gogate_proto::v1;
 use http::{HeaderValue, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
-use serde::Serialize;
 
 use crate::control::admin::{
     error::ApiError,
@@ -30,36 +30,6 @@ const INSTANCES_AT_ONCE: usize = 500;
 
 /// An instance, and the milliseconds until it expires unless it is heard from; none: never.
 pub(crate) type Life = (Option<u64>, Arc<Instance>);
-
-/// An instance as responses and events show it.
-#[derive(Serialize)]
-pub(crate) struct InstanceJson<'a> {
-    id: &'a str,
-    name: &'a str,
-    address: &'a str,
-    ttl: Ttl,
-    weight: u32,
-    metadata: &'a BTreeMap<String, String>,
-    tags: &'a [String],
-    epoch: u64,
-    /// Until it expires unless it is heard from; null: never.
-    expires_in_ms: Option<u64>,
-    /// Why it gets no new requests.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    held_back: Option<HeldBackJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    index: Option<u64>,
-}
-
-#[derive(Serialize)]
-struct HeldBackJson {
-    reason: &'static str,
-    /// Null: until that is taken back.
-    until: Option<String>,
-}
-
-/// A TTL as it may be written back.
-struct Ttl(u64);
 
 /// The instances of `service`, or all.
 pub(crate) fn lives(state: &State, service: Option<&str>) -> Vec<Life> {
@@ -94,7 +64,7 @@ fn json_pieces(instances: Vec<Life>) -> impl Iterator<Item = Bytes> + Send + 'st
         for (life, instance) in rest.as_mut()? {
             piece.push(before);
             before = b',';
-            piece.extend_from_slice(&json_bytes(&InstanceJson::new(&instance, life, None)));
+            piece.extend_from_slice(&json_bytes(&describe(&instance, life, None)));
             if piece.len() >= PIECE {
                 return Some(piece.into());
             }
@@ -156,40 +126,28 @@ pub(crate) async fn rendered<T: Send + 'static>(
     rendered.expect("what is rendered has no failing impl, and the runtime outlives its calls")
 }
 
-// === impl InstanceJson ===
-
-impl<'a> InstanceJson<'a> {
-    /// `expires_in_ms`: none for one that lives for ever. `index`: of the change that is told of.
-    pub(crate) fn new(instance: &'a Instance, expires_in_ms: Option<u64>, index: Option<u64>) -> Self {
-        let Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch, held } = instance;
-        let held_back = held.map(|Hold { reason, until_ms }| HeldBackJson {
-            reason: reason.word(),
+/// Returns an instance as JSON responses and events contain it. `index` is the index of the change being reported.
+pub(crate) fn describe(
+    instance: &Instance,
+    expires_in_ms: Option<u64>,
+    index: Option<u64>,
+) -> api::Instance<'_> {
+    let Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch, held } = instance;
+    api::Instance {
+        id: Cow::Borrowed(id),
+        name: Cow::Borrowed(name),
+        address: Cow::Borrowed(address),
+        ttl: if ttl_ms % 1000 == 0 { format!("{}s", ttl_ms / 1000) } else { format!("{ttl_ms}ms") },
+        weight: *weight,
+        metadata: Cow::Borrowed(metadata),
+        tags: Cow::Borrowed(tags),
+        epoch: *epoch,
+        expires_in_ms,
+        held_back: held.map(|Hold { reason, until_ms }| api::HeldBack {
+            reason: reason.word().into(),
             until: until_ms.map(rfc3339),
-        });
-        Self {
-            id,
-            name,
-            address,
-            ttl: Ttl(*ttl_ms),
-            weight: *weight,
-            metadata,
-            tags,
-            epoch: *epoch,
-            expires_in_ms,
-            held_back,
-            index,
-        }
-    }
-}
-
-// === impl Ttl ===
-
-impl Serialize for Ttl {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.0 {
-            ms if ms % 1000 == 0 => serializer.collect_str(&format_args!("{}s", ms / 1000)),
-            ms => serializer.collect_str(&format_args!("{ms}ms")),
-        }
+        }),
+        index,
     }
 }
 

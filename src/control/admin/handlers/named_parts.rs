@@ -6,13 +6,12 @@
 
 use std::sync::Arc;
 
+use gogate_api as api;
 use gogate_cluster::state::{Command, NewDocument, Outcome, Refusal, Version};
-use http::StatusCode;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    config::{BODY_MAX, activated, document_response, expected, not_kept, roll_back_whole, stage},
+    config::{DocumentText, activated, not_kept, roll_back_whole, stage},
     dry_run::dry_run,
 };
 use crate::{
@@ -23,12 +22,10 @@ use crate::{
     },
     control::{
         admin::{
-            body::{Fields, read_body},
-            call::Request,
             context::Context,
             error::ApiError,
+            invocation::Invocation,
             once::Once,
-            response::{self, Response},
             server::auth::Caller,
             time::rfc3339,
             work::{blocking, checked_in_time},
@@ -40,6 +37,10 @@ use crate::{
 
 /// No document has this number: a command that expects it does nothing but tell what became of its key.
 const NO_VERSION: u64 = u64::MAX;
+
+/// The name of a part that the caller may change. It is a separate type, so that the permission can be checked before
+/// a large body is read.
+pub(crate) struct WritablePart(Arc<str>);
 
 /// A change of one part.
 struct Change {
@@ -61,24 +62,29 @@ enum NewText {
 }
 
 /// `GET /v1/config/parts`
-pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    context.consistent(&query).await?;
-    let parts = context.part_versions.latest(kept(context)).await?;
-    let parts = parts.iter().map(|(name, (version, entries))| {
-        json!({ "name": name, "version": version.version, "at": rfc3339(version.at_ms), "by": version.by, "entries": entries })
+pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::NamedPart>, ApiError> {
+    call.consistent().await?;
+    let parts = call.context.part_versions.latest(kept(call.context)).await?;
+    let parts = parts.into_iter().map(|(name, (version, entries))| {
+        let (at, by) = (rfc3339(version.at_ms), version.by.clone());
+        api::NamedPart { name, version: version.version, at, by, entries: entries as u64 }
     });
-    Ok(response::json(StatusCode::OK, &parts.collect::<Value>()))
+    Ok(parts.collect())
 }
 
 /// `GET /v1/config/parts/{part}`
-pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
-    let part = part_name(&request.id()?)?;
-    let Request { context, caller, query, .. } = request;
-    let (wanted, secrets) = (query.number("version")?, query.flag("secrets")?);
+pub(crate) async fn get(
+    call: Invocation<'_>,
+    part: &str,
+    wanted: Option<u64>,
+    secrets: bool,
+) -> Result<DocumentText, ApiError> {
+    let Invocation { context, caller, .. } = call;
+    let part = part_name(part)?;
     if secrets {
         caller.check_secrets()?;
     }
-    context.consistent(&query).await?;
+    call.consistent().await?;
     let mut kept = kept(context);
     if let Some(wanted) = wanted {
         kept.retain(|kept| kept.version <= wanted);
@@ -86,53 +92,51 @@ pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
     }
     let found = context.part_versions.text(kept, part.clone(), secrets).await?;
     let (version, text) = found.ok_or_else(|| no_such_part(&part))?;
-    Ok(document_response(text.into(), version, secrets))
+    Ok(DocumentText { content: text.into(), version, has_secrets: secrets })
 }
 
 /// `PUT /v1/config/parts/{part}`
-pub(crate) async fn put(request: Request<'_>) -> Result<Response, ApiError> {
-    let part = part_name(&request.id()?)?;
-    let Request { context, caller, head, query, body, .. } = request;
-    caller.check_part(Some(&part))?;
-    let (deadline, given) = (query.deadline()?, expected(&head.headers)?);
-    let body = read_body(body, BODY_MAX, deadline).await?;
+pub(crate) async fn put(
+    call: Invocation<'_>,
+    WritablePart(part): WritablePart,
+    body: &[u8],
+    is_dry_run: bool,
+) -> Result<api::Applied, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    let given = call.expected_version()?;
     let text =
-        NewText::Written(config::text(&body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
-    let (once, is_dry_run) = (Once::of(head, &body)?, query.flag("dry_run")?);
+        NewText::Written(config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
+    let once = call.once(body)?;
     Change { part, text, given, once, is_dry_run, deadline }.apply(context, caller).await
 }
 
 /// `DELETE /v1/config/parts/{part}`
-pub(crate) async fn delete(request: Request<'_>) -> Result<Response, ApiError> {
-    let part = part_name(&request.id()?)?;
-    let Request { context, caller, head, query, .. } = request;
-    caller.check_part(Some(&part))?;
+pub(crate) async fn delete(
+    call: Invocation<'_>,
+    part: &str,
+    is_dry_run: bool,
+) -> Result<api::Applied, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    let WritablePart(part) = WritablePart::new(caller, part)?;
     if &*part == DEFAULT_PART {
         return Err(ApiError::Refused(format!("the part `{DEFAULT_PART}` cannot be removed: replace it")));
     }
-    let (deadline, given) = (query.deadline()?, expected(&head.headers)?);
-    let (once, is_dry_run) = (Once::of(head, &[])?, query.flag("dry_run")?);
+    let (given, once) = (call.expected_version()?, call.once(&[])?);
     Change { part, text: NewText::Removed, given, once, is_dry_run, deadline }.apply(context, caller).await
 }
 
 /// `POST /v1/config/rollback`, of one part or of the whole.
 pub(crate) async fn rollback(
-    Request { context, caller, head, query, body, .. }: Request<'_>,
-) -> Result<Response, ApiError> {
-    let (deadline, given) = (query.deadline()?, expected(&head.headers)?);
-    let body = read_body(body, 4096, deadline).await?;
-    let once = Once::of(head, &body)?;
-    let mut fields = Fields::new(&body, &["version", "part"])?;
-    let (to, part) = (fields.number("version"), fields.text("part"));
-    if to.is_none() {
-        fields.wrong("version", "must be the number of a version".into(), "");
-    }
-    fields.checked()?;
-    let to = to.unwrap_or_default();
+    call: Invocation<'_>,
+    api::Rollback { version: to, part }: api::Rollback,
+    once: Option<Once>,
+) -> Result<api::Applied, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    let given = call.expected_version()?;
     caller.check_part(part.as_deref())?;
     let Some(part) = part else { return roll_back_whole(context, caller, to, given, once, deadline).await };
     let part = part_name(&part)?;
-    context.consistent(&query).await?;
+    call.consistent().await?;
     let old = context.cluster.read(|state| state.documents().get(to).cloned()).ok_or_else(|| not_kept(to))?;
     Change { part, text: NewText::AsIn(old), given, once, is_dry_run: false, deadline }
         .apply(context, caller)
@@ -182,12 +186,22 @@ fn api_error(error: ReplaceError) -> ApiError {
     }
 }
 
+// === impl WritablePart ===
+
+impl WritablePart {
+    pub(crate) fn new(caller: &Caller, name: &str) -> Result<Self, ApiError> {
+        let part = part_name(name)?;
+        caller.check_part(Some(&part))?;
+        Ok(Self(part))
+    }
+}
+
 // === impl Change ===
 
 impl Change {
     /// Each attempt has a key of its own, made of the caller's: the cluster remembers a refusal, too. A repeated call
     /// meets the outcomes of the same attempts in turn.
-    async fn apply(self, context: &Context, caller: &Caller) -> Result<Response, ApiError> {
+    async fn apply(self, context: &Context, caller: &Caller) -> Result<api::Applied, ApiError> {
         let deadline = self.deadline;
         let by = match &self.text {
             NewText::AsIn(old) => {

@@ -5,8 +5,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use gogate_api as api;
 use http::StatusCode;
-use serde_json::{Map, Value, json};
 
 use crate::{
     control::{
@@ -60,7 +60,7 @@ pub(crate) async fn stats(Request { context, .. }: Request<'_>) -> Result<Respon
     Ok(response::json_text(Bytes::clone(&*all.await)))
 }
 
-fn traffic_of(nodes: &Nodes<NodeTraffic>) -> Value {
+fn traffic_of(nodes: &Nodes<NodeTraffic>) -> api::Stats {
     let mut routes: BTreeMap<&Arc<str>, RouteFlows<'_>> = BTreeMap::new();
     let mut services: BTreeMap<&Arc<str>, ServiceFlows> = BTreeMap::new();
     let mut budgets: BTreeMap<&Arc<str>, BudgetFlows> = BTreeMap::new();
@@ -94,63 +94,61 @@ fn traffic_of(nodes: &Nodes<NodeTraffic>) -> Value {
             }
         }
     }
-    let node = |(name, said): &(String, NodeTraffic)| {
-        let mut row = named("name", name, &said.all);
-        row.insert(
-            "connections".into(),
-            json!({ "active": said.connections_active, "total": said.connections_total }),
-        );
-        row.insert("rejections".into(), json!(said.rejections));
-        Value::Object(row)
+    let node = |(name, said): &(String, NodeTraffic)| api::MemberStats {
+        name: name.clone(),
+        totals: totals(&said.all),
+        connections: api::Connections { active: said.connections_active, total: said.connections_total },
+        rejections: said.rejections.clone(),
     };
     let route = |(name, all): (&Arc<str>, RouteFlows<'_>)| {
-        let mut row = named("name", name, &all.flow);
-        let own = all.services.iter().map(|(service, flow)| Value::Object(named("name", service, flow)));
-        row.insert("services".into(), own.collect());
-        Value::Object(row)
+        let services = all
+            .services
+            .iter()
+            .map(|(name, flow)| api::RouteServiceStats { name: name.to_string(), totals: totals(flow) });
+        api::RouteStats { name: name.to_string(), totals: totals(&all.flow), services: services.collect() }
     };
-    let service = |(name, own): (&Arc<str>, ServiceFlows)| {
-        let mut row = named("name", name, &own.flow);
-        row.insert("retries".into(), json!(own.retries));
-        let endpoints = own.endpoints.iter();
-        let endpoints = endpoints.map(|(address, flow)| Value::Object(named("address", address, flow)));
-        row.insert("endpoints".into(), endpoints.collect());
-        Value::Object(row)
+    let service = |(name, ServiceFlows { flow, retries, endpoints }): (&Arc<str>, ServiceFlows)| {
+        let endpoints = endpoints
+            .iter()
+            .map(|(address, flow)| api::EndpointStats { address: address.to_string(), totals: totals(flow) })
+            .collect();
+        api::ServiceStats { name: name.to_string(), totals: totals(&flow), retries, endpoints }
     };
-    json!({
-        "window_ms": nodes.said.iter().map(|(_, said)| said.window_ms).max().unwrap_or(0),
-        "nodes": nodes.said.iter().map(node).collect::<Vec<_>>(),
-        "routes": routes.into_iter().map(route).collect::<Vec<_>>(),
-        "services": services.into_iter().map(service).collect::<Vec<_>>(),
-        "budgets": budgets.into_iter().map(budget).collect::<Vec<_>>(),
-        "omitted_routes": nodes.said.iter().map(|(_, said)| said.omitted_routes).max().unwrap_or(0),
-        "missing": nodes.missing,
-    })
+    api::Stats {
+        window_ms: nodes.said.iter().map(|(_, said)| said.window_ms).max().unwrap_or(0),
+        nodes: nodes.said.iter().map(node).collect(),
+        routes: routes.into_iter().map(route).collect(),
+        services: services.into_iter().map(service).collect(),
+        budgets: budgets.into_iter().map(budget).collect(),
+        omitted_routes: nodes.said.iter().map(|(_, said)| said.omitted_routes).max().unwrap_or(0),
+        missing: nodes.missing.clone(),
+    }
 }
 
-fn budget((name, flows): (&Arc<str>, BudgetFlows)) -> Value {
+fn budget((name, flows): (&Arc<str>, BudgetFlows)) -> api::BudgetStats {
     let BudgetFlows { admitted_rate, refused_rate, refusals } = flows;
     let mut keys: Vec<_> = refusals.keys.into_iter().collect();
     keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-    let keys = keys.iter().take(KEYS_MAX).map(|(key, count)| json!({ "key": key, "refused": count }));
-    json!({
-        "name": name, "admitted_rate": rounded(admitted_rate), "refused_rate": rounded(refused_rate),
-        "tolerated_rate": rounded(refusals.tolerated_rate), "tolerated": refusals.tolerated,
-        "top_keys": keys.collect::<Vec<_>>(),
-    })
+    let keys = keys.into_iter().map(|(key, refused)| api::RefusedKey { key: key.to_string(), refused });
+    api::BudgetStats {
+        name: name.to_string(),
+        admitted_rate: rounded(admitted_rate),
+        refused_rate: rounded(refused_rate),
+        tolerated_rate: rounded(refusals.tolerated_rate),
+        tolerated: refusals.tolerated,
+        top_keys: keys.take(KEYS_MAX).collect(),
+    }
 }
 
-fn named(key: &str, name: &str, flow: &Flow) -> Map<String, Value> {
+fn totals(flow: &Flow) -> api::Totals {
     let latency_ms = |share| flow.durations.quantile(share).map(|seconds| rounded(seconds * 1e3));
-    let mut row = Map::new();
-    row.insert(key.into(), name.into());
-    row.insert("requests".into(), flow.requests().into());
-    row.insert("rate".into(), rounded(flow.rate).into());
-    row.insert("error_rate".into(), rounded(flow.error_rate).into());
-    row.insert("codes".into(), json!(flow.codes));
-    let latencies = json!({ "p50": latency_ms(0.5), "p95": latency_ms(0.95), "p99": latency_ms(0.99) });
-    row.insert("latency_ms".into(), latencies);
-    row
+    api::Totals {
+        requests: flow.requests(),
+        rate: rounded(flow.rate),
+        error_rate: rounded(flow.error_rate),
+        codes: flow.codes.iter().map(|(code, count)| (code.to_string(), *count)).collect(),
+        latency_ms: api::Latencies { p50: latency_ms(0.5), p95: latency_ms(0.95), p99: latency_ms(0.99) },
+    }
 }
 
 /// To a thousandth: more digits would only look exact.
@@ -180,16 +178,22 @@ pub(crate) async fn failures(Request { context, query, .. }: Request<'_>) -> Res
     let mut found: Vec<_> = all.filter(|(name, request)| is_asked_for(name, request)).collect();
     found.sort_by_key(|(_, request)| std::cmp::Reverse(request.at_ms));
     found.truncate(limit.min(FAILURES_MAX));
-    let known = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
-    let told = |(node, request): &(&String, &FailedRequest)| {
-        json!({
-            "at": rfc3339(request.at_ms), "node": node, "request_id": request.request_id, "client": request.client,
-            "method": known(&request.method), "host": known(&request.host),
-            "path": known(&request.path), "status": request.status,
-            "reason": request.reason, "route": known(&request.route), "service": known(&request.service),
-            "endpoint": known(&request.endpoint), "duration_ms": rounded(request.duration_ms),
-        })
+    let known = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let describe = |(node, request): (&String, &FailedRequest)| api::FailedRequest {
+        at: rfc3339(request.at_ms),
+        node: node.clone(),
+        request_id: request.request_id.clone(),
+        client: request.client.clone(),
+        status: request.status,
+        reason: request.reason.clone(),
+        method: known(&request.method),
+        host: known(&request.host),
+        path: known(&request.path),
+        route: known(&request.route),
+        service: known(&request.service),
+        endpoint: known(&request.endpoint),
+        duration_ms: Some(rounded(request.duration_ms)),
     };
-    let failures: Vec<_> = found.iter().map(told).collect();
-    Ok(response::json(StatusCode::OK, &json!({ "failures": failures, "missing": nodes.missing })))
+    let failures = found.into_iter().map(describe).collect();
+    Ok(response::json(StatusCode::OK, &api::Failures { failures, missing: nodes.missing.clone() }))
 }

@@ -11,13 +11,20 @@ use gogate_cluster::state::{Instance, State};
 use super::instances::Life;
 use crate::{
     config::problem::shown,
-    control::{
-        admin::{error::ApiError, query::Query},
-        search::contains,
-    },
+    control::{admin::error::ApiError, search::contains},
 };
 
-/// What a call asks for.
+/// The filters, order and page that a caller requests.
+pub(crate) struct PageRequest {
+    pub(crate) name: Option<String>,
+    pub(crate) tag: Option<String>,
+    pub(crate) search: Option<String>,
+    pub(crate) after: Option<String>,
+    pub(crate) sort: Option<String>,
+    pub(crate) limit: Option<u64>,
+}
+
+/// A validated [`PageRequest`].
 pub(crate) struct Page {
     pub(crate) name: Option<String>,
     pub(crate) tag: Option<String>,
@@ -36,9 +43,9 @@ enum Order {
 type Instances<'a> = Box<dyn Iterator<Item = &'a Arc<Instance>> + 'a>;
 
 impl Page {
-    pub(crate) fn of(query: &Query<'_>) -> Result<Self, ApiError> {
-        let text = |name| query.text(name).map(|text| text.map(String::from));
-        let order = match (text("sort")?.as_deref(), text("after")?) {
+    pub(crate) fn new(request: PageRequest) -> Result<Self, ApiError> {
+        let PageRequest { name, tag, search, after, sort, limit } = request;
+        let order = match (sort.as_deref(), after) {
             (None | Some("id"), after) => Order::Id(after.unwrap_or_default()),
             (Some("expiry"), None) => Order::Expiry,
             (Some("expiry"), Some(_)) => {
@@ -48,9 +55,9 @@ impl Page {
                 return Err(ApiError::Malformed(format!("`sort` is id or expiry, not `{}`", shown(other))));
             }
         };
-        let limit = query.number("limit")?.and_then(|limit| usize::try_from(limit).ok());
-        let search = text("search")?.unwrap_or_default().to_lowercase();
-        Ok(Self { name: text("name")?, tag: text("tag")?, search, order, limit: limit.unwrap_or(usize::MAX) })
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok());
+        let search = search.unwrap_or_default().to_lowercase();
+        Ok(Self { name, tag, search, order, limit: limit.unwrap_or(usize::MAX) })
     }
 
     /// Its instances, and how many fit on all pages.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use gogate_api as api;
 
 use crate::{
     config::{
@@ -42,48 +42,50 @@ pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Respons
 }
 
 fn listed(version: u64, document: &Document) -> Bytes {
-    let routes: Vec<Value> = document.routes.iter().map(|own| route(own, document)).collect();
-    response::json_bytes(&json!({ "version": version, "routes": routes })).into()
+    let routes = document.routes.iter().map(|own| route(own, document)).collect();
+    response::json_bytes(&api::Routes { version, routes }).into()
 }
 
-fn route(route: &Route, document: &Document) -> Value {
+fn route(route: &Route, document: &Document) -> api::Route {
     let matches = &route.matches;
-    let names =
-        |conditions: &[(String, Wanted)]| conditions.iter().map(|(name, _)| name.as_str()).collect::<Value>();
+    let names = |conditions: &[(String, Wanted)]| conditions.iter().map(|(name, _)| name.clone()).collect();
     let listeners =
         document.listeners.iter().filter(|(name, listener)| listener.is_http() && route.is_on(name));
     let mut policies = Vec::new();
     for name in listeners.flat_map(|(_, listener)| route.policies_with(&listener.policies)) {
-        if !policies.contains(&name) {
-            policies.push(name);
+        if !policies.contains(name) {
+            policies.push(name.clone());
         }
     }
-    let mut told = json!({
-        "name": route.name, "listeners": route.listeners, "methods": matches.methods,
-        "headers": names(&matches.headers), "query": names(&matches.query), "policies": policies, "services": [],
-    });
+    let mut summary = api::Route {
+        name: route.name.clone(),
+        listeners: route.listeners.clone(),
+        one_level: matches.one_level,
+        methods: matches.methods.clone(),
+        headers: names(&matches.headers),
+        query: names(&matches.query),
+        policies,
+        ..api::Route::default()
+    };
     match &matches.host {
         HostPattern::Any => {}
-        HostPattern::Exact(host) => told["host"] = json!(host),
-        HostPattern::Wildcard(parent) => told["host"] = json!(format!("*.{parent}")),
-    }
-    if matches.one_level {
-        told["one_level"] = true.into();
+        HostPattern::Exact(host) => summary.host = Some(host.clone()),
+        HostPattern::Wildcard(parent) => summary.host = Some(format!("*.{parent}")),
     }
     match &matches.path {
         PathPattern::Any => {}
-        PathPattern::Exact(path) => told["path"] = json!(path),
-        PathPattern::Prefix(prefix) => told["path_prefix"] = json!(prefix),
-        PathPattern::Regex(regex) => told["path_regex"] = json!(regex),
+        PathPattern::Exact(path) => summary.path = Some(path.clone()),
+        PathPattern::Prefix(prefix) => summary.path_prefix = Some(prefix.clone()),
+        PathPattern::Regex(regex) => summary.path_regex = Some(regex.clone()),
     }
     match &route.action {
-        Action::Service(service) => told["services"] = json!([service]),
+        Action::Service(service) => summary.services = vec![service.clone()],
         Action::Split(shares) => {
-            told["services"] = shares.iter().map(|share| share.service.as_str()).collect();
+            summary.services = shares.iter().map(|share| share.service.clone()).collect();
         }
-        Action::Redirect(redirect) => told["status"] = redirect.status.into(),
-        Action::Respond(respond) => told["status"] = respond.status.into(),
+        Action::Redirect(redirect) => summary.status = Some(redirect.status),
+        Action::Respond(respond) => summary.status = Some(respond.status),
         Action::Unavailable => {}
     }
-    told
+    summary
 }

@@ -6,31 +6,26 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use gogate_api as api;
 use gogate_cluster::state::{Command, Instance, Outcome, Refusal, Registration, State};
-use gogate_proto::v1;
 use http::{HeaderValue, StatusCode};
-use http_body_util::Full;
-use serde::Serialize;
-use serde_json::Value;
-use tokio::time::Instant;
 
 use super::{
-    instances::{self, InstanceJson},
-    page::Page,
+    instances,
+    page::{Page, PageRequest},
 };
 use crate::{
     config::{check_name, parse_duration, problem::shown, reach},
     control::{
         admin::{
-            body::{Fields, Incoming, read_body},
+            body::Fields,
             call::{Request, TEXT_MAX},
             context::Context,
             error::ApiError,
-            grpc,
+            invocation::Invocation,
             once::Once,
-            query::{Query, left},
-            response::{INDEX, Response, json},
+            query::left,
+            response::{Response, json, with_index},
             server::{audit::Subject, auth::Caller},
             work::turn,
         },
@@ -40,7 +35,7 @@ use crate::{
 };
 
 /// Bytes of a registration.
-const BODY_MAX: usize = 64 << 10;
+pub(crate) const BODY_MAX: usize = 64 << 10;
 
 /// Tags of an instance, and entries of its metadata.
 const LABELS_MAX: usize = 64;
@@ -49,7 +44,7 @@ const LABELS_MAX: usize = 64;
 const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// The longest that it may wait.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The life without a heartbeat unless it is given.
 const TTL_DEFAULT: Duration = Duration::from_secs(30);
@@ -73,39 +68,36 @@ pub(crate) struct Owned {
     pub(crate) is_checked: bool,
 }
 
-#[derive(Serialize)]
-struct HeartbeatJson {
-    epoch: u64,
-    expires_in_ms: Option<u64>,
-    index: u64,
+/// The result of a registration.
+pub(crate) struct RegisteredInstance {
+    pub(crate) instance: Arc<Instance>,
+    pub(crate) created: bool,
+    pub(crate) expires_in_ms: Option<u64>,
 }
 
-/// `POST /v1/services`
-pub(crate) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
-    let form = request.form();
-    let Request { context, caller, head, query, body, .. } = request;
-    let deadline = query.deadline()?;
-    let body = read_body(body, BODY_MAX, deadline).await?;
-    let once = Once::of(head, &body)?;
-    let registration = registration(&body, once.as_ref())?;
+impl RegisteredInstance {
+    /// Adds the index header and the subject for the audit log.
+    pub(crate) fn annotate(&self, mut response: Response) -> Response {
+        response.extensions_mut().insert(Subject(format!("{} of {}", self.instance.id, self.instance.name)));
+        with_index(response, self.instance.epoch)
+    }
+}
+
+/// `POST /v1/services`. `fields` contains the problems that were found while decoding the request.
+pub(crate) async fn register(
+    call: Invocation<'_>,
+    request: api::Registration,
+    fields: Fields,
+    once: Option<Once>,
+) -> Result<RegisteredInstance, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    let registration = validate(request, fields, once.as_ref())?;
     caller.check_service(&registration.name)?;
     let was = check_owner(context, caller, &registration.id, left(deadline)).await?;
     let command = register_as(context, caller, registration, was)?;
     match context.cluster.propose(Once::command(once, command), left(deadline)).await? {
         Outcome::Registered { instance, created, expires_in_ms } => {
-            let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-            let index = instance.epoch;
-            let subject = Subject(format!("{} of {}", instance.id, instance.name));
-            if form == Form::Grpc {
-                let instance = Some(grpc::instance(&instance, expires_in_ms));
-                let mut response = grpc::reply(&v1::RegisterReply { instance, created, index });
-                response.extensions_mut().insert(subject);
-                return Ok(response);
-            }
-            let mut response = json(status, &InstanceJson::new(&instance, expires_in_ms, Some(index)));
-            response.headers_mut().insert(INDEX, HeaderValue::from(index));
-            response.extensions_mut().insert(subject);
-            Ok(response)
+            Ok(RegisteredInstance { instance, created, expires_in_ms })
         }
         outcome => Err(unexpected(outcome)),
     }
@@ -144,17 +136,20 @@ pub(crate) fn register_as(
     })
 }
 
-/// `GET /v1/services`
-pub(crate) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
-    let (context, query) = (request.context, &request.query);
-    let page = Page::of(query)?;
-    let known = query.number("index")?;
-    let wait = query.duration("wait", WAIT_MAX)?.unwrap_or(WAIT_DEFAULT);
-    let stale = query.flag("stale")?;
+/// `GET /v1/services`. The response is encoded here, in `form`, because a long list is streamed.
+pub(crate) async fn list(
+    call: Invocation<'_>,
+    form: Form,
+    page: PageRequest,
+    known: Option<u64>,
+    wait: Option<Duration>,
+) -> Result<Response, ApiError> {
+    let Invocation { context, stale, .. } = call;
+    let (page, wait) = (Page::new(page)?, wait.unwrap_or(WAIT_DEFAULT));
     // Before the state is looked at, so that no change comes in between.
     let watcher = known.map(|_| context.watches.join(page.name.as_deref())).transpose()?;
     let watcher = watcher.map(|watcher| watcher.stale(stale));
-    context.consistent(query).await?;
+    call.consistent().await?;
     let mut unchanged = None;
     if let Some((known, watcher)) = known.zip(watcher) {
         // An index that the leader has not given is another cluster's; one that this node may only not have
@@ -169,13 +164,12 @@ pub(crate) async fn list(request: Request<'_>) -> Result<Response, ApiError> {
     drop(turn);
     // Nothing that was asked for has changed: the same index says so.
     let index = unchanged.map_or(index, |known| known.min(index));
-    let mut response = match request.form() {
+    let mut response = match form {
         Form::Grpc => instances::message(index, total, instances).await?,
         Form::Json => instances::json(instances),
     };
     response.headers_mut().insert("x-gogate-total", HeaderValue::from(total));
-    response.headers_mut().insert(INDEX, HeaderValue::from(index));
-    Ok(response)
+    Ok(with_index(response, index))
 }
 
 /// Waits up to `wait` for something newer than `known`; also true when nobody can say that there was nothing.
@@ -205,57 +199,50 @@ async fn newer(
 /// `GET /v1/services/{id}`
 pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
     let (context, id) = (request.context, request.id()?);
-    context.consistent(&request.query).await?;
+    request.invocation.consistent().await?;
     let (index, found) = context.cluster.read(|state| {
         let found = state.registry().get(&id).cloned();
         (state.index(), found.map(|instance| (state.expires_in_ms(&id), instance)))
     });
     let (expires_in_ms, instance) = found.ok_or_else(|| unknown(&id))?;
-    let mut response = json(StatusCode::OK, &InstanceJson::new(&instance, expires_in_ms, None));
-    response.headers_mut().insert(INDEX, HeaderValue::from(index));
-    Ok(response)
+    Ok(with_index(json(StatusCode::OK, &instances::describe(&instance, expires_in_ms, None)), index))
 }
 
-/// `DELETE /v1/services/{id}`
-pub(crate) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
-    let (id, deadline) = (request.id()?, request.query.deadline()?);
-    let Request { context, caller, head, query, body, .. } = request;
-    let epoch = epoch(&query, body, deadline).await?;
-    check_owner(context, caller, &id, left(deadline)).await?;
+/// `DELETE /v1/services/{id}`. Returns the index of the change.
+pub(crate) async fn deregister(call: Invocation<'_>, id: &str, epoch: Option<u64>) -> Result<u64, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    check_owner(context, caller, id, left(deadline)).await?;
     let command = match epoch {
-        None => Command::Deregister { id: (*id).into() },
+        None => Command::Deregister { id: id.into() },
         Some(epoch) if context.cluster.read(State::format) >= EPOCHS_SINCE => {
-            Command::DeregisterEpoch { id: (*id).into(), epoch }
+            Command::DeregisterEpoch { id: id.into(), epoch }
         }
         Some(epoch) => {
             // Until all nodes are updated, a registration in this moment may still be lost.
             context.cluster.linearizable(left(deadline)).await?;
-            context.cluster.read(|state| state.registry().registration(&id, epoch).map(drop))?;
-            Command::Deregister { id: (*id).into() }
+            context.cluster.read(|state| state.registry().registration(id, epoch).map(drop))?;
+            Command::Deregister { id: id.into() }
         }
     };
     let meant = epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
-    let command = Once::command(Once::of(head, meant.as_bytes())?, command);
+    let command = Once::command(call.once(meant.as_bytes())?, command);
     match context.cluster.propose(command, left(deadline)).await? {
-        Outcome::Deregistered { index } => {
-            let mut response = Response::new(Full::new(Bytes::new()).into());
-            *response.status_mut() = StatusCode::NO_CONTENT;
-            response.headers_mut().insert(INDEX, HeaderValue::from(index));
-            Ok(response)
-        }
+        Outcome::Deregistered { index } => Ok(index),
         outcome => Err(unexpected(outcome)),
     }
 }
 
 /// `PUT /v1/services/{id}/heartbeat`
-pub(crate) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError> {
-    let (id, deadline) = (request.id()?, request.query.deadline()?);
-    let Request { context, caller, query, body, .. } = request;
-    let epoch = epoch(&query, body, deadline).await?;
+pub(crate) async fn heartbeat(
+    call: Invocation<'_>,
+    id: &str,
+    epoch: Option<u64>,
+) -> Result<api::Heartbeat, ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
     // An older registration than the caller's: this node is behind, or a backup was restored.
     let is_older = |instance: &Instance| epoch.is_some_and(|epoch| instance.epoch < epoch);
     let look = || {
-        let found = context.cluster.read(|state| Some((state.registry().get(&id)?.clone(), state.index())));
+        let found = context.cluster.read(|state| Some((state.registry().get(id)?.clone(), state.index())));
         found.filter(|(instance, _)| !is_older(instance))
     };
     let mut seen = look();
@@ -265,10 +252,10 @@ pub(crate) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError
             context.cluster.linearizable(left(deadline)).await?;
             seen = look();
         }
-        let (instance, index) = seen.ok_or_else(|| unknown(&id))?;
+        let (instance, index) = seen.ok_or_else(|| unknown(id))?;
         caller.check_service(&instance.name)?;
         if epoch.is_some_and(|epoch| instance.epoch > epoch) {
-            return Err(Refusal::Replaced { id: (*id).into(), epoch: instance.epoch }.into());
+            return Err(Refusal::Replaced { id: id.into(), epoch: instance.epoch }.into());
         }
         match context.heartbeats.renew(&instance, deadline).await? {
             Renewal::Lives => break (instance, index),
@@ -277,25 +264,7 @@ pub(crate) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError
         }
     };
     let expires_in_ms = (instance.ttl_ms > 0).then_some(instance.ttl_ms);
-    let epoch = instance.epoch;
-    Ok(json(StatusCode::OK, &HeartbeatJson { epoch, expires_in_ms, index }))
-}
-
-/// The registration that a call is about, which its query or its body may name as `epoch`; none: whichever has the id.
-async fn epoch(query: &Query<'_>, body: Incoming, deadline: Instant) -> Result<Option<u64>, ApiError> {
-    if let Some(epoch) = query.number("epoch")? {
-        return Ok(Some(epoch));
-    }
-    // Any other body says nothing: these calls need none.
-    let body = read_body(body, BODY_MAX, deadline).await?;
-    let fields = serde_json::from_slice::<Value>(&body).unwrap_or_default();
-    match fields.get("epoch") {
-        None | Some(Value::Null) => Ok(None),
-        Some(epoch) => epoch
-            .as_u64()
-            .ok_or_else(|| ApiError::Malformed("`epoch` must be a whole number".into()))
-            .map(Some),
-    }
+    Ok(api::Heartbeat { epoch: instance.epoch, expires_in_ms, held_back: None, index })
 }
 
 /// Refuses a limited caller what would replace or remove an instance of somebody else's service. Between this look
@@ -334,14 +303,31 @@ pub(crate) fn unexpected(outcome: Outcome) -> ApiError {
     }
 }
 
-/// The instance to be that `body` asks for, or everything that is wrong with it.
-fn registration(body: &[u8], once: Option<&Once>) -> Result<Registration, ApiError> {
+/// Parses a JSON registration. Fields that are missing or have the wrong type are recorded as problems.
+pub(crate) fn parse_registration(body: &[u8]) -> Result<(api::Registration, Fields), ApiError> {
     let mut fields = Fields::new(body, &["id", "name", "address", "ttl", "weight", "metadata", "tags"])?;
-    let id = fields.text("id");
-    let name = fields.needed("name");
-    let address = fields.needed("address");
-    let (weight, ttl) = (fields.number("weight").unwrap_or(1), fields.text("ttl"));
-    let (metadata, tags) = (fields.texts_by_name("metadata"), fields.texts("tags"));
+    let request = api::Registration {
+        id: fields.text("id"),
+        name: fields.needed("name").unwrap_or_default(),
+        address: fields.needed("address").unwrap_or_default(),
+        weight: fields.number("weight").map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
+        ttl: fields.text("ttl"),
+        metadata: Some(fields.texts_by_name("metadata")),
+        tags: Some(fields.texts("tags")),
+    };
+    Ok((request, fields))
+}
+
+/// Validates a registration and fills in its defaults. The error lists all problems, including those already in `fields`.
+fn validate(
+    request: api::Registration,
+    mut fields: Fields,
+    once: Option<&Once>,
+) -> Result<Registration, ApiError> {
+    let api::Registration { name, address, id, ttl, weight, metadata, tags } = request;
+    let name = (!fields.has_problem("name")).then_some(name);
+    let address = (!fields.has_problem("address")).then_some(address);
+    let (metadata, tags) = (metadata.unwrap_or_default(), tags.unwrap_or_default());
 
     if let Some(id) = &id {
         check_text(&mut fields, "id", id, false);
@@ -374,7 +360,7 @@ fn registration(body: &[u8], once: Option<&Once>) -> Result<Registration, ApiErr
             None
         }
     });
-    let weight = u32::try_from(weight).ok().filter(|weight| (1..=65535).contains(weight));
+    let weight = weight.or(Some(1)).filter(|weight| (1..=65535).contains(weight));
     if weight.is_none() {
         fields.wrong("weight", "is not a valid weight".into(), "use 1 to 65535");
     }
@@ -415,9 +401,13 @@ fn check_text(fields: &mut Fields, path: &str, value: &str, may_be_empty: bool) 
 mod tests {
     use super::*;
 
+    fn registration(body: &[u8]) -> Result<Registration, ApiError> {
+        parse_registration(body).and_then(|(request, fields)| validate(request, fields, None))
+    }
+
     #[track_caller]
     fn problems_of(body: &str) -> Vec<String> {
-        match registration(body.as_bytes(), None) {
+        match registration(body.as_bytes()) {
             Ok(_) => Vec::new(),
             Err(ApiError::Invalid(problems)) => problems.into_iter().map(|problem| problem.path).collect(),
             Err(other) => panic!("{other}"),
@@ -426,7 +416,7 @@ mod tests {
 
     #[test]
     fn an_instance_needs_a_name_and_an_address_only() {
-        let registration = registration(br#"{"name":"api","address":"10.0.0.1:80"}"#, None).unwrap();
+        let registration = registration(br#"{"name":"api","address":"10.0.0.1:80"}"#).unwrap();
         assert_eq!((registration.ttl_ms, registration.weight), (30_000, 1));
         assert!(registration.id.starts_with("api-"));
     }

@@ -4,8 +4,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use gogate_api as api;
 use http::StatusCode;
-use serde_json::{Value, json};
 
 use super::metrics::gathered;
 use crate::{
@@ -25,9 +25,9 @@ pub(crate) async fn stats(Request { context, .. }: Request<'_>) -> Result<Respon
     Ok(response::json(StatusCode::OK, &shown(&context.node, &traffic)))
 }
 
-fn shown(node: &str, traffic: &Traffic) -> Value {
+fn shown(node: &str, traffic: &Traffic) -> api::NodeStats {
     let mut all = RequestTotals { bytes: traffic.bytes, ..RequestTotals::default() };
-    let mut services: BTreeMap<&Arc<str>, (RequestTotals, Vec<Value>)> = BTreeMap::new();
+    let mut services: BTreeMap<&Arc<str>, (RequestTotals, Vec<_>)> = BTreeMap::new();
     for (service, connections) in &traffic.upstream_connections {
         let bytes = traffic.services.get(service).copied().unwrap_or_default();
         let totals = RequestTotals { connections: *connections, bytes, ..RequestTotals::default() };
@@ -48,55 +48,56 @@ fn shown(node: &str, traffic: &Traffic) -> Value {
     }
     for ((service, address), totals) in &traffic.endpoints {
         if let Some((_, endpoints)) = services.get_mut(service) {
-            endpoints.push(named("address", address, totals));
+            let (totals, connections) = (describe(totals), pool(totals));
+            endpoints.push(api::NodeEndpointStats { address: address.to_string(), totals, connections });
         }
     }
-    let services = services.into_iter().map(|(name, (totals, endpoints))| {
-        let mut service = named("name", name, &totals);
-        service["endpoints"] = endpoints.into();
-        service
+    let services = services.into_iter().map(|(name, (totals, endpoints))| api::NodeServiceStats {
+        name: name.to_string(),
+        totals: describe(&totals),
+        connections: pool(&totals),
+        endpoints,
     });
-    let services: Vec<Value> = services.collect();
     let clients = |count: fn(&Connections) -> u64| traffic.connections.values().map(count).sum::<u64>();
-    let mut stats = named("node", node, &all);
-    stats["connections"] = json!({ "active": clients(|own| own.active), "total": clients(|own| own.total) });
-    stats["stream_bytes"] =
-        json!({ "in": clients(|own| own.stream_bytes_in), "out": clients(|own| own.stream_bytes_out) });
-    stats["services"] = services.into();
-    stats
+    let (r#in, out) = (clients(|own| own.stream_bytes_in), clients(|own| own.stream_bytes_out));
+    api::NodeStats {
+        node: node.into(),
+        totals: describe(&all),
+        connections: api::Connections { active: clients(|own| own.active), total: clients(|own| own.total) },
+        stream_bytes: api::Bytes { r#in, out },
+        services: services.collect(),
+    }
 }
 
-fn named(key: &str, name: &str, totals: &RequestTotals) -> Value {
+fn pool(totals: &RequestTotals) -> api::Pool {
+    api::Pool { active: totals.connections.active, idle: totals.connections.idle }
+}
+
+fn describe(totals: &RequestTotals) -> api::NodeTotals {
     let latency_ms = |share| totals.durations.quantile(share).map(|seconds| (seconds * 1e6).round() / 1e3);
-    json!({
-        key: name,
-        "requests": totals.codes.values().sum::<u64>(),
-        "codes": totals.codes,
-        "bytes": { "in": totals.bytes.request, "out": totals.bytes.response },
-        "latency_ms": { "p50": latency_ms(0.5), "p90": latency_ms(0.9), "p99": latency_ms(0.99) },
-        "connections": { "active": totals.connections.active, "idle": totals.connections.idle },
-    })
+    api::NodeTotals {
+        requests: totals.codes.values().sum(),
+        codes: totals.codes.iter().map(|(code, count)| (code.to_string(), *count)).collect(),
+        bytes: api::Bytes { r#in: totals.bytes.request, out: totals.bytes.response },
+        latency_ms: api::NodeLatencies { p50: latency_ms(0.5), p90: latency_ms(0.9), p99: latency_ms(0.99) },
+    }
 }
 
 /// `GET /backends`
 pub(crate) async fn backends(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let _turn = turn().await;
-    let endpoint = |backend: &Backend| {
-        serde_json::json!({
-            "address": &*backend.address,
-            "weight": backend.weight,
-            "available": backend.available,
-            "health": backend.health,
-            "ejected_for_ms": backend.ejected_for.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
-            "circuit_breaker": backend.breaker,
-        })
+    let endpoint = |backend: &Backend| api::NodeEndpoint {
+        address: backend.address.to_string(),
+        weight: backend.weight,
+        available: backend.available,
+        health: backend.health.into(),
+        ejected_for_ms: backend.ejected_for.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+        circuit_breaker: backend.breaker.map(String::from),
     };
-    let service = |service: &Backends| {
-        serde_json::json!({
-            "name": &*service.service,
-            "endpoints": service.endpoints.iter().map(endpoint).collect::<Vec<_>>(),
-        })
+    let service = |service: &Backends| api::NodeService {
+        name: service.service.to_string(),
+        endpoints: service.endpoints.iter().map(endpoint).collect(),
     };
-    let services: Vec<_> = context.proxy.backends().iter().map(service).collect();
-    Ok(response::json(StatusCode::OK, &serde_json::json!({ "node": context.node, "services": services })))
+    let services = context.proxy.backends().iter().map(service).collect();
+    Ok(response::json(StatusCode::OK, &api::NodeBackends { node: context.node.clone(), services }))
 }

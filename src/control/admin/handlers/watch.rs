@@ -13,6 +13,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
+use gogate_api as api;
 use gogate_cluster::{
     Cluster,
     state::{Instance, State},
@@ -22,15 +23,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::time::Instant;
 
-use super::instances::{self, InstanceJson, Life, lives};
+use super::instances::{self, Life, lives};
 use crate::control::{
     admin::{
-        call::Request,
         error::ApiError,
         grpc,
+        invocation::Invocation,
         query::whole_number,
         response::{Body, INDEX, Response, Watching, json_bytes},
         server::auth::Validity,
@@ -50,21 +50,6 @@ const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 /// Bytes of instances in one message of a snapshot: an instance has 100 KiB at most.
 const PAGE_BYTES: usize = 1 << 20;
 
-#[derive(Serialize)]
-struct SnapshotJson<'a> {
-    index: u64,
-    /// The current version of the gateway document; for those who watch everything.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    config_version: Option<u64>,
-    instances: Vec<InstanceJson<'a>>,
-}
-
-#[derive(Serialize)]
-struct ConfigJson {
-    version: u64,
-    index: u64,
-}
-
 /// What is known of a stream under way.
 struct Sending {
     form: Form,
@@ -83,30 +68,26 @@ struct Pieces {
 }
 
 /// `GET /v1/watch`
-pub(crate) async fn watch(request: Request<'_>) -> Result<Response, ApiError> {
-    if request.is_head() {
-        // The response has no end, which HEAD would have to wait for.
-        return Err(ApiError::Method { allow: "GET".into() });
-    }
-    let form = request.form();
-    let Request { context, caller, head, query, .. } = request;
-    let name = query.text("name")?;
-    let deadline = query.deadline()?;
-    // A browser that comes back repeats the address that it began with: what it has seen since counts.
-    let since = query.number("since")?;
+pub(crate) async fn watch(
+    call: Invocation<'_>,
+    form: Form,
+    name: Option<&str>,
+    since: Option<u64>,
+) -> Result<Response, ApiError> {
+    let Invocation { context, caller, head, deadline, stale, .. } = call;
+    // `Last-Event-ID` takes precedence, because a reconnecting browser repeats its original URL.
     let since = last_event_id(&head.headers)?.or(since);
-    let stale = query.flag("stale")?;
     if context.watches.is_leaderless() && !stale {
         return Err(ApiError::leaderless());
     }
-    let watcher = context.watches.join(name.as_deref())?.stale(stale);
+    let watcher = context.watches.join(name)?.stale(stale);
     let cluster = context.cluster.clone();
     let validity = caller.validity().clone();
     let mut sending = Sending { form, cluster, watcher, validity, pieces: None, ended: false };
     let known = match since {
         // Changes that this node has not heard of yet, or another cluster's: the leader knows.
         Some(index) if index > context.cluster.read(State::index) => {
-            context.cluster.linearizable(query.timeout()?).await?;
+            context.cluster.linearizable(call.timeout()).await?;
             index <= context.cluster.read(State::index)
         }
         Some(_) => true,
@@ -115,7 +96,7 @@ pub(crate) async fn watch(request: Request<'_>) -> Result<Response, ApiError> {
     if let Some(index) = since.filter(|index| known && sending.watcher.resume(*index)) {
         return Ok(sending.response(index));
     }
-    context.consistent(&query).await?;
+    call.consistent().await?;
     let index = sending.begin_snapshot(deadline).await.ok_or_else(no_room)?;
     Ok(sending.response(index))
 }
@@ -139,13 +120,13 @@ fn rendered(event: &Event, form: Form) -> Bytes {
         .rendered(form, |event| {
             let instance = |instance: &Instance, lives: bool| {
                 let expires_in_ms = (lives && instance.ttl_ms > 0).then_some(instance.ttl_ms);
-                json_bytes(&InstanceJson::new(instance, expires_in_ms, Some(event.index)))
+                json_bytes(&instances::describe(instance, expires_in_ms, Some(event.index)))
             };
             let data = match &event.kind {
                 EventKind::Registered(now) | EventKind::Updated { now, .. } => instance(now, true),
                 EventKind::Deregistered(was) | EventKind::Expired(was) => instance(was, false),
                 EventKind::Config(version) => {
-                    json_bytes(&ConfigJson { version: *version, index: event.index })
+                    json_bytes(&api::ConfigChange { version: *version, index: event.index })
                 }
             };
             frame(Some(event.index), event.kind.name(), &data)
@@ -230,8 +211,8 @@ async fn render_snapshot(cluster: Cluster, service: Option<Arc<str>>, form: Form
             return snapshot_messages(index, config_version, &instances);
         }
         let instances =
-            instances.iter().map(|(life, instance)| InstanceJson::new(instance, *life, None)).collect();
-        let snapshot = SnapshotJson { index, config_version, instances };
+            instances.iter().map(|(life, instance)| instances::describe(instance, *life, None)).collect();
+        let snapshot = api::Snapshot { index, config_version, instances };
         frame(Some(index), "snapshot", &json_bytes(&snapshot))
     };
     (index, instances::rendered(count, render).await)

@@ -1,22 +1,25 @@
 //! Every call of the admin API, once: routing, roles, gRPC, the OpenAPI document and the list at `GET /` come from here.
 //!
-//! To add a call is to add a row here and its handler; a new schema goes to `openapi.json`, a gRPC method to
-//! `control.proto`. What is not in the table does not exist, so no handler can forget to ask who calls.
-//! Neighbours: `call` says what a row has; `query` has the parameters that calls share.
+//! To add a call, add an entry here, its handler, and its types in `gogate_api`. A gRPC method also needs an entry in
+//! `control.proto` and two adapters. Only calls in the table are served, so no handler can skip the access check.
 
-use gogate_proto::v1;
+use gogate_api::{
+    self as api,
+    schema::{AnyObject, Binary},
+};
 use http::Method;
 
-use super::openapi;
+use super::{grpc_adapters, http_adapters, openapi};
 use crate::{
     config::tokens::Role::{Admin, Read, Register, Write},
     control::admin::{
-        call::{Call, Success, content, delete, empty, get, json, patch, plain, post, put},
+        call::{
+            Call, RequestBody, Success, body, content, delete, empty, get, json, patch, plain, post, put,
+        },
         error::ApiError,
-        grpc::rpc,
         handlers::{
-            backends, backup, budgets, certificates, cluster, config, console, disabled, explain, health,
-            history, members, metrics, named_parts, observed, routes, services, stats, watch,
+            backends, backup, certificates, config, console, explain, health, history, members, metrics,
+            observed, routes, services, stats,
         },
         query::{
             DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE, TIMEOUT, duration, flag, header, in_path,
@@ -38,17 +41,22 @@ const PART: Parameter = in_path("part", "Of the document; `default` has the entr
     .of(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
 const NAME: Parameter = text("name", "Of this service only.");
 
-const STRING: &str = r#"{ "type": "string" }"#;
-const OBJECT: &str = r#"{ "type": "object" }"#;
-/// Of a call that every node does for itself.
-const HELD: &str =
-    "By the nodes' names: whether each did so. One that does not respond, or whose release cannot, did not.";
-const HELD_SCHEMA: &str = r#"{
-  "type": "object",
-  "required": ["nodes"],
-  "properties": { "nodes": { "type": "object", "additionalProperties": { "type": "boolean" } } }
-}"#;
-const BYTES: &str = r#"{ "type": "string", "format": "binary" }"#;
+const DOCUMENT: RequestBody = RequestBody {
+    kinds: &["application/yaml", "application/json"],
+    example: Some(
+        r#"{
+            "listeners": { "web": { "address": "127.0.0.1:8080" } },
+            "services": { "api": { "endpoints": [{ "address": "127.0.0.1:9000" }] } },
+            "routes": [{ "name": "api", "match": { "path_prefix": "/" }, "service": "api" }]
+        }"#,
+    ),
+    ..body::<AnyObject>()
+};
+const PATCH: RequestBody = RequestBody {
+    kinds: &["application/merge-patch+json"],
+    example: Some(r#"{ "services": { "old": null } }"#),
+    ..body::<AnyObject>()
+};
 
 const INDEXED: &[(&str, &str)] = &[("X-Gogate-Index", "Index")];
 const VERSIONED: &[(&str, &str)] = &[("ETag", "ETag"), ("X-Gogate-Version", "Version")];
@@ -79,30 +87,29 @@ pub static CALLS: &[Call] = &[
     get("/console/{file}", None, |call| Box::pin(console::file(call))),
     get("/", Some(Read), |call| Box::pin(openapi::index(call, CALLS)))
         .named("node", "listCalls", "The calls of this API, for people")
-        .responds(&[content(
+        .responds(&[content::<String>(
             200,
             "A line for each; browsers get the web console.",
             &["text/plain", "text/html"],
-            STRING,
         )]),
     // It names this build, for which there may be known holes: any token will do, but one is required.
     get("/openapi.json", Some(Read), |call| Box::pin(openapi::document(call, CALLS)))
         .named("node", "getDescription", "This document")
-        .responds(&[json(200, "An OpenAPI document.", OBJECT)]),
+        .responds(&[json::<AnyObject>(200, "An OpenAPI document.")]),
     get("/metrics", Some(Read), |call| Box::pin(metrics::metrics(call)))
         .named("node", "getMetrics", "This node's metrics for Prometheus")
         .responds(&[plain(200, "In the text format, version 0.0.4.")]),
     get("/backends", Some(Read), |call| Box::pin(stats::backends(call)))
         .named("node", "getNodeBackends", "Every endpoint as this node sees it")
-        .responds(&[json(200, "All services of the current document.", "NodeBackends")]),
+        .responds(&[json::<api::NodeBackends>(200, "All services of the current document.")]),
     get("/stats", Some(Read), |call| Box::pin(stats::stats(call)))
         .named("node", "getNodeStats", "What this node has proxied since it started")
-        .responds(&[json(200, "In total, and by service and endpoint.", "NodeStats")]),
+        .responds(&[json::<api::NodeStats>(200, "In total, and by service and endpoint.")]),
     get("/v1/caller", Some(Read), |call| Box::pin(console::caller(call)))
         .named("node", "getCaller", "Your name and role")
         .takes(&[TIMEOUT])
-        .responds(&[json(200, "As this node knows you.", "Caller")]),
-    get("/v1/services", Some(Read), |call| Box::pin(services::list(call)))
+        .responds(&[json::<api::Caller>(200, "As this node knows you.")]),
+    get("/v1/services", Some(Read), |call| Box::pin(http_adapters::list_instances(call)))
         .named("services", "listInstances", "The registered instances")
         .takes(&[
             NAME,
@@ -121,31 +128,31 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[json(200, "At the index in `X-Gogate-Index`.", "[Instance]")
+        .responds(&[json::<Vec<api::Instance>>(200, "At the index in `X-Gogate-Index`.")
             .with(&[("X-Gogate-Index", "Index"), ("X-Gogate-Total", "Total")])])
-        .grpc(rpc::<v1::ListRequest, v1::ListReply>("Registry/List")),
-    post("/v1/services", Some(Register), |call| Box::pin(services::register(call)))
+        .grpc(&["Registry/List"], |call| Box::pin(grpc_adapters::list_instances(call))),
+    post("/v1/services", Some(Register), |call| Box::pin(http_adapters::register(call)))
         .named("services", "registerInstance", "Register an instance")
         .takes(&[TIMEOUT, IDEMPOTENCY_KEY])
-        .with_body("Registration")
+        .with_body(body::<api::Registration>())
         .responds(&[
-            json(200, "It replaced the instance with this id.", "Instance").with(INDEXED),
-            json(201, "It is new.", "Instance").with(INDEXED),
+            json::<api::Instance>(200, "It replaced the instance with this id.").with(INDEXED),
+            json::<api::Instance>(201, "It is new.").with(INDEXED),
         ])
         .fails(&[422, 504])
-        .grpc(rpc::<v1::RegisterRequest, v1::RegisterReply>("Registry/Register")),
+        .grpc(&["Registry/Register"], |call| Box::pin(grpc_adapters::register(call))),
     get("/v1/services/{id}", Some(Read), |call| Box::pin(services::get(call)))
         .named("services", "getInstance", "One instance")
         .takes(&[INSTANCE_ID, STALE, TIMEOUT])
-        .responds(&[json(200, "As it is registered.", "Instance").with(INDEXED)])
+        .responds(&[json::<api::Instance>(200, "As it is registered.").with(INDEXED)])
         .fails(&[404]),
-    delete("/v1/services/{id}", Some(Register), |call| Box::pin(services::deregister(call)))
+    delete("/v1/services/{id}", Some(Register), |call| Box::pin(http_adapters::deregister(call)))
         .named("services", "deregisterInstance", "Deregister an instance")
         .takes(&[INSTANCE_ID, EPOCH, TIMEOUT, IDEMPOTENCY_KEY])
         .responds(&[empty(204, "It gets no new requests.").with(INDEXED)])
         .fails(&[404, 409, 422, 504])
-        .grpc(rpc::<v1::DeregisterRequest, v1::DeregisterReply>("Registry/Deregister")),
-    put("/v1/services/{id}/heartbeat", Some(Register), |call| Box::pin(services::heartbeat(call)))
+        .grpc(&["Registry/Deregister"], |call| Box::pin(grpc_adapters::deregister(call))),
+    put("/v1/services/{id}/heartbeat", Some(Register), |call| Box::pin(http_adapters::heartbeat(call)))
         .heartbeat()
         .named("services", "sendHeartbeat", "Renew an instance")
         .described(
@@ -153,12 +160,10 @@ pub static CALLS: &[Call] = &[
              registration has the id; continue, and register again once it is gone (404).",
         )
         .takes(&[INSTANCE_ID, EPOCH, TIMEOUT])
-        .responds(&[json(200, "It lives for another TTL.", "Heartbeat")])
+        .responds(&[json::<api::Heartbeat>(200, "It lives for another TTL.")])
         .fails(&[404, 409, 504])
-        .grpc(
-            rpc::<v1::HeartbeatRequest, v1::HeartbeatReply>("Registry/Heartbeat").formerly("Registry/Beat"),
-        ),
-    put("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(disabled::disable(call)))
+        .grpc(&["Registry/Heartbeat", "Registry/Beat"], |call| Box::pin(grpc_adapters::heartbeat(call))),
+    put("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::disable(call)))
         .named("services", "disableInstance", "Send an instance no new requests")
         .described(
             "It stays registered. This belongs to the id, through new registrations, until it is enabled \
@@ -170,17 +175,17 @@ pub static CALLS: &[Call] = &[
             TIMEOUT,
             IDEMPOTENCY_KEY,
         ])
-        .with_body("Disabled")
+        .with_body(RequestBody { is_required: false, ..body::<api::Disabled>() })
         .responds(&[empty(204, "It gets no new requests.").with(INDEXED)])
         .fails(&[404, 422, 504])
-        .grpc(rpc::<v1::DisableRequest, v1::DisableReply>("Registry/Disable")),
-    delete("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(disabled::enable(call)))
+        .grpc(&["Registry/Disable"], |call| Box::pin(grpc_adapters::disable(call))),
+    delete("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::enable(call)))
         .named("services", "enableInstance", "Send an instance new requests again")
         .takes(&[INSTANCE_ID, TIMEOUT, IDEMPOTENCY_KEY])
         .responds(&[empty(204, "It is not disabled.").with(INDEXED)])
         .fails(&[404, 422, 504])
-        .grpc(rpc::<v1::EnableRequest, v1::EnableReply>("Registry/Enable")),
-    get("/v1/config", Some(Read), |call| Box::pin(config::get(call)))
+        .grpc(&["Registry/Enable"], |call| Box::pin(grpc_adapters::enable(call))),
+    get("/v1/config", Some(Read), |call| Box::pin(http_adapters::get_document(call)))
         .named("config", "getDocument", "The gateway document")
         .takes(&[
             number("version", "This version; the current one by default."),
@@ -188,40 +193,39 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[content(
+        .responds(&[content::<AnyObject>(
             200,
             "As it was written. Secrets are `***`.",
             &["application/yaml", "application/json"],
-            OBJECT,
         )
         .with(VERSIONED)])
         .fails(&[404])
-        .grpc(rpc::<v1::GetConfigRequest, v1::Document>("Config/Get").of_text()),
-    put("/v1/config", Some(Write), |call| Box::pin(config::put(call)))
+        .grpc(&["Config/Get"], |call| Box::pin(grpc_adapters::get_document(call))),
+    put("/v1/config", Some(Write), |call| Box::pin(http_adapters::apply_document(call)))
         .named("config", "applyDocument", "Replace the gateway document")
         .described(
             "Its JSON Schema is at `/v1/config/schema`. It takes effect on all nodes or on none. A \
              secret that is `***` is kept.",
         )
         .takes(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body("Document")
-        .responds(&[json(200, "Every node that responds runs it.", "Applied").with(VERSIONED)])
+        .with_body(DOCUMENT)
+        .responds(&[json::<api::Applied>(200, "Every node that responds runs it.").with(VERSIONED)])
         .fails(&[409, 422, 504])
-        .grpc(rpc::<v1::ApplyConfigRequest, v1::ApplyConfigReply>("Config/Apply")),
-    patch("/v1/config", Some(Write), |call| Box::pin(config::patch(call)))
+        .grpc(&["Config/Apply"], |call| Box::pin(grpc_adapters::apply_document(call))),
+    patch("/v1/config", Some(Write), |call| Box::pin(http_adapters::patch_document(call)))
         .named("config", "patchDocument", "Change some keys of the gateway document")
         .described("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
         .takes(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body("Patch")
-        .responds(&[json(200, "Every node that responds runs it.", "Applied").with(VERSIONED)])
+        .with_body(PATCH)
+        .responds(&[json::<api::Applied>(200, "Every node that responds runs it.").with(VERSIONED)])
         .fails(&[409, 422, 504])
-        .grpc(rpc::<v1::PatchConfigRequest, v1::ApplyConfigReply>("Config/Patch")),
-    get("/v1/config/parts", Some(Read), |call| Box::pin(named_parts::list(call)))
+        .grpc(&["Config/Patch"], |call| Box::pin(grpc_adapters::patch_document(call))),
+    get("/v1/config/parts", Some(Read), |call| Box::pin(http_adapters::list_parts(call)))
         .named("config", "listParts", "The parts of the gateway document")
         .takes(&[STALE, TIMEOUT])
-        .responds(&[json(200, "By name.", "[NamedPart]")])
-        .grpc(rpc::<v1::ListPartsRequest, v1::ListPartsReply>("Config/ListParts")),
-    get("/v1/config/parts/{part}", Some(Read), |call| Box::pin(named_parts::get(call)))
+        .responds(&[json::<Vec<api::NamedPart>>(200, "By name.")])
+        .grpc(&["Config/ListParts"], |call| Box::pin(grpc_adapters::list_parts(call))),
+    get("/v1/config/parts/{part}", Some(Read), |call| Box::pin(http_adapters::get_part(call)))
         .named("config", "getPart", "One part of the gateway document")
         .takes(&[
             PART,
@@ -230,41 +234,40 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[content(
+        .responds(&[content::<AnyObject>(
             200,
             "Its entries, and the version since which they are so. Secrets are `***`.",
             &["application/yaml", "application/json"],
-            OBJECT,
         )
         .with(VERSIONED)])
         .fails(&[404])
-        .grpc(rpc::<v1::GetPartRequest, v1::Document>("Config/GetPart").of_text()),
-    put("/v1/config/parts/{part}", Some(Write), |call| Box::pin(named_parts::put(call)))
+        .grpc(&["Config/GetPart"], |call| Box::pin(grpc_adapters::get_part(call))),
+    put("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::apply_part(call)))
         .named("config", "applyPart", "Replace one part of the gateway document")
         .described(
             "Other parts stay as they are. `If-Match` takes any version since which this part is unchanged.",
         )
         .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body("Document")
-        .responds(&[json(200, "Every node that responds runs it.", "Applied").with(VERSIONED)])
+        .with_body(DOCUMENT)
+        .responds(&[json::<api::Applied>(200, "Every node that responds runs it.").with(VERSIONED)])
         .fails(&[409, 422, 504])
-        .grpc(rpc::<v1::ApplyPartRequest, v1::ApplyConfigReply>("Config/ApplyPart")),
-    delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(named_parts::delete(call)))
+        .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_part(call))),
+    delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::remove_part(call)))
         .named("config", "removePart", "Remove one part of the gateway document")
         .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .responds(&[json(200, "Every node that responds runs the rest.", "Applied").with(VERSIONED)])
+        .responds(&[json::<api::Applied>(200, "Every node that responds runs the rest.").with(VERSIONED)])
         .fails(&[404, 409, 422, 504])
-        .grpc(rpc::<v1::RemovePartRequest, v1::ApplyConfigReply>("Config/RemovePart")),
+        .grpc(&["Config/RemovePart"], |call| Box::pin(grpc_adapters::remove_part(call))),
     get("/v1/config/schema", Some(Read), |call| Box::pin(config::schema(call)))
         .named("config", "getDocumentSchema", "The JSON Schema of the gateway document")
         .takes(&[TIMEOUT])
-        .responds(&[content(200, "Draft 2020-12.", &["application/schema+json"], OBJECT)]),
-    get("/v1/config/versions", Some(Read), |call| Box::pin(config::versions(call)))
+        .responds(&[content::<AnyObject>(200, "Draft 2020-12.", &["application/schema+json"])]),
+    get("/v1/config/versions", Some(Read), |call| Box::pin(http_adapters::list_versions(call)))
         .named("config", "listVersions", "The versions that are kept, newest first")
         .takes(&[text("part", "Those in which this part changed."), STALE, TIMEOUT])
-        .responds(&[json(200, "Who applied them, and when.", "[Version]")])
-        .grpc(rpc::<v1::ListVersionsRequest, v1::ListVersionsReply>("Config/ListVersions")),
-    get("/v1/config/diff", Some(Read), |call| Box::pin(config::diff(call)))
+        .responds(&[json::<Vec<api::Version>>(200, "Who applied them, and when.")])
+        .grpc(&["Config/ListVersions"], |call| Box::pin(grpc_adapters::list_versions(call))),
+    get("/v1/config/diff", Some(Read), |call| Box::pin(http_adapters::diff(call)))
         .named("config", "diffVersions", "What changed between two versions")
         .takes(&[
             number("from", "The version before `to` by default."),
@@ -274,8 +277,8 @@ pub static CALLS: &[Call] = &[
         ])
         .responds(&[plain(200, "A unified diff.")])
         .fails(&[404])
-        .grpc(rpc::<v1::DiffConfigRequest, v1::DiffConfigReply>("Config/Diff").of_text()),
-    get("/v1/config/status", Some(Read), |call| Box::pin(config::status(call)))
+        .grpc(&["Config/Diff"], |call| Box::pin(grpc_adapters::diff(call))),
+    get("/v1/config/status", Some(Read), |call| Box::pin(http_adapters::document_status(call)))
         .named("config", "getDocumentStatus", "What each node runs")
         .takes(&[
             number(
@@ -286,33 +289,33 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[json(200, "By the nodes' names.", "DocumentStatus")])
+        .responds(&[json::<api::DocumentStatus>(200, "By the nodes' names.")])
         .fails(&[504])
-        .grpc(rpc::<v1::ConfigStatusRequest, v1::ConfigStatusReply>("Config/Status")),
-    post("/v1/config/rollback", Some(Write), |call| Box::pin(named_parts::rollback(call)))
+        .grpc(&["Config/Status"], |call| Box::pin(grpc_adapters::document_status(call))),
+    post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back(call)))
         .named("config", "rollBack", "Apply an earlier version again")
         .takes(&[TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body("Rollback")
-        .responds(&[json(200, "It is a new version with the old content.", "Applied").with(VERSIONED)])
+        .with_body(body::<api::Rollback>())
+        .responds(&[json::<api::Applied>(200, "It is a new version with the old content.").with(VERSIONED)])
         .fails(&[404, 409, 422, 504])
-        .grpc(rpc::<v1::RollbackConfigRequest, v1::ApplyConfigReply>("Config/Rollback")),
-    get("/v1/budgets", Some(Read), |call| Box::pin(budgets::list(call)))
+        .grpc(&["Config/Rollback"], |call| Box::pin(grpc_adapters::roll_back(call))),
+    get("/v1/budgets", Some(Read), |call| Box::pin(http_adapters::list_budgets(call)))
         .named("budgets", "listBudgets", "The cluster-wide budgets")
         .takes(&[STALE, TIMEOUT])
-        .responds(&[json(200, "With each node's share.", "[Budget]")])
-        .grpc(rpc::<v1::ListBudgetsRequest, v1::ListBudgetsReply>("Budgets/List")),
-    get("/v1/budgets/{name}", Some(Read), |call| Box::pin(budgets::get(call)))
+        .responds(&[json::<Vec<api::Budget>>(200, "With each node's share.")])
+        .grpc(&["Budgets/List"], |call| Box::pin(grpc_adapters::list_budgets(call))),
+    get("/v1/budgets/{name}", Some(Read), |call| Box::pin(http_adapters::get_budget(call)))
         .named("budgets", "getBudget", "One budget")
         .takes(&[in_path("name", ""), STALE, TIMEOUT])
-        .responds(&[json(200, "With each node's share.", "Budget")])
+        .responds(&[json::<api::Budget>(200, "With each node's share.")])
         .fails(&[404])
-        .grpc(rpc::<v1::GetBudgetRequest, v1::Budget>("Budgets/Get")),
-    get("/v1/certificates", Some(Read), |call| Box::pin(certificates::list(call)))
+        .grpc(&["Budgets/Get"], |call| Box::pin(grpc_adapters::get_budget(call))),
+    get("/v1/certificates", Some(Read), |call| Box::pin(http_adapters::list_certificates(call)))
         .named("certificates", "listCertificates", "The certificates of the gateway document")
         .takes(&[STALE, TIMEOUT])
-        .responds(&[json(200, "With their state on each node.", "[Certificate]")])
+        .responds(&[json::<Vec<api::Certificate>>(200, "With their state on each node.")])
         .fails(&[422])
-        .grpc(rpc::<v1::ListCertificatesRequest, v1::ListCertificatesReply>("Certificates/List")),
+        .grpc(&["Certificates/List"], |call| Box::pin(grpc_adapters::list_certificates(call))),
     post("/v1/certificates", Some(Write), |call| Box::pin(certificates::import(call)))
         .named(
             "certificates",
@@ -320,19 +323,21 @@ pub static CALLS: &[Call] = &[
             "Take over a certificate, to be served and renewed instead of ordered",
         )
         .takes(&[TIMEOUT])
-        .with_body("CertificateWithKey")
-        .responds(&[json(200, "It is stored, encrypted.", "ImportedCertificate")])
+        .with_body(body::<api::CertificateWithKey>())
+        .responds(&[json::<api::ImportedCertificate>(200, "It is stored, encrypted.")])
         .fails(&[422, 504]),
-    post("/v1/certificates/{name}/renew", Some(Write), |call| Box::pin(certificates::renew(call)))
-        .named("certificates", "renewCertificate", "Order a certificate anew")
-        .described(
-            "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
+    post("/v1/certificates/{name}/renew", Some(Write), |call| {
+        Box::pin(http_adapters::renew_certificate(call))
+    })
+    .named("certificates", "renewCertificate", "Order a certificate anew")
+    .described(
+        "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
              504, the cluster goes on trying.",
-        )
-        .takes(&[in_path("name", "Of a certificate."), TIMEOUT])
-        .responds(&[json(200, "Every node that responds serves the new one.", "Certificate")])
-        .fails(&[404, 409, 422, 504])
-        .grpc(rpc::<v1::RenewCertificateRequest, v1::Certificate>("Certificates/Renew")),
+    )
+    .takes(&[in_path("name", "Of a certificate."), TIMEOUT])
+    .responds(&[json::<api::Certificate>(200, "Every node that responds serves the new one.")])
+    .fails(&[404, 409, 422, 504])
+    .grpc(&["Certificates/Renew"], |call| Box::pin(grpc_adapters::renew_certificate(call))),
     get("/v1/internal-ca", Some(Read), |call| Box::pin(certificates::root(call)))
         .named("certificates", "getInternalCa", "The certificate of the cluster's own CA")
         .takes(&[TIMEOUT])
@@ -345,15 +350,15 @@ pub static CALLS: &[Call] = &[
              `window_ms` is 0, and with it the rates: ask again after a second.",
         )
         .takes(&[TIMEOUT])
-        .responds(&[json(200, "By node, route, service, endpoint and budget.", "Stats")]),
+        .responds(&[json::<api::Stats>(200, "By node, route, service, endpoint and budget.")]),
     get("/v1/stats/history", Some(Read), |call| Box::pin(history::traffic(call)))
         .named("traffic", "getStatsHistory", "The traffic of the last five minutes")
         .takes(&[TIMEOUT])
-        .responds(&[json(200, "Each list has the oldest value first.", "StatsHistory")]),
+        .responds(&[json::<api::StatsHistory>(200, "Each list has the oldest value first.")]),
     get("/v1/routes", Some(Read), |call| Box::pin(routes::list(call)))
         .named("traffic", "listRoutes", "The routes of the current document")
         .takes(&[TIMEOUT])
-        .responds(&[json(200, "In its order, as this node knows it.", "Routes")])
+        .responds(&[json::<api::Routes>(200, "In its order, as this node knows it.")])
         .fails(&[422]),
     get("/v1/failures", Some(Read), |call| Box::pin(observed::failures(call)))
         .named("traffic", "listFailures", "The last failed requests")
@@ -367,10 +372,9 @@ pub static CALLS: &[Call] = &[
             number("limit", "At most so many."),
             TIMEOUT,
         ])
-        .responds(&[json(
+        .responds(&[json::<api::Failures>(
             200,
             "Newest first: 5xx, and what the gateway refused. Each node keeps 200.",
-            "Failures",
         )]),
     get("/v1/backends", Some(Read), |call| Box::pin(backends::list(call)))
         .named("traffic", "listBackends", "Every endpoint as every node sees it")
@@ -380,7 +384,7 @@ pub static CALLS: &[Call] = &[
             number("limit", "At most so many endpoints, and never more than 10,000."),
             TIMEOUT,
         ])
-        .responds(&[json(200, "By service, failing endpoints first.", "Backends")])
+        .responds(&[json::<api::Backends>(200, "By service, failing endpoints first.")])
         .fails(&[404]),
     get("/v1/explain", Some(Read), |call| Box::pin(explain::explain(call)))
         .named("traffic", "explain", "Where a request would go, and why")
@@ -392,46 +396,48 @@ pub static CALLS: &[Call] = &[
             number("version", "By this version of the document; by default the one that this node runs."),
             TIMEOUT,
         ])
-        .responds(&[json(200, "No request is sent.", "Explanation")])
+        .responds(&[json::<api::Explanation>(200, "No request is sent.")])
         .fails(&[404, 409, 422]),
-    get("/v1/cluster", Some(Read), |call| Box::pin(cluster::status(call)))
+    get("/v1/cluster", Some(Read), |call| Box::pin(http_adapters::cluster_status(call)))
         .named("cluster", "getCluster", "The nodes and the leader")
         .takes(&[STALE, TIMEOUT])
-        .responds(&[json(200, "Also without a quorum.", "Cluster")])
-        .grpc(rpc::<v1::ClusterStatusRequest, v1::ClusterStatusReply>("Cluster/Status")),
-    post("/v1/cluster/members", Some(Admin), |call| Box::pin(members::add(call)))
+        .responds(&[json::<api::Cluster>(200, "Also without a quorum.")])
+        .grpc(&["Cluster/Status"], |call| Box::pin(grpc_adapters::cluster_status(call))),
+    post("/v1/cluster/members", Some(Admin), |call| Box::pin(http_adapters::add_member(call)))
         .named("cluster", "addMember", "Add a node that waits to join")
         .takes(&[TIMEOUT])
-        .with_body("NewMember")
-        .responds(&[json(201, "It is a member.", "Member")])
+        .with_body(body::<api::NewMember>())
+        .responds(&[json::<api::Member>(201, "It is a member.")])
         .fails(&[404, 409, 422, 504])
-        .grpc(rpc::<v1::AddMemberRequest, v1::Member>("Cluster/AddMember")),
-    delete("/v1/cluster/members/{id}", Some(Admin), |call| Box::pin(members::remove(call)))
+        .grpc(&["Cluster/AddMember"], |call| Box::pin(grpc_adapters::add_member(call))),
+    delete("/v1/cluster/members/{id}", Some(Admin), |call| Box::pin(http_adapters::remove_member(call)))
         .named("cluster", "removeMember", "Remove a node for good")
         .takes(&[NODE_ID, TIMEOUT, IDEMPOTENCY_KEY])
         .responds(&[empty(204, "It is no member any more.")])
         .fails(&[404, 409, 504])
-        .grpc(rpc::<v1::RemoveMemberRequest, v1::RemoveMemberReply>("Cluster/RemoveMember")),
-    post("/v1/cluster/members/{id}/promote", Some(Admin), |call| Box::pin(members::promote(call)))
-        .named("cluster", "promoteMember", "Promote a learner to voter")
-        .takes(&[NODE_ID, TIMEOUT])
-        .responds(&[json(200, "It votes, or will once it has caught up.", "Member")])
-        .fails(&[404, 409, 504])
-        .grpc(rpc::<v1::PromoteMemberRequest, v1::Member>("Cluster/PromoteMember")),
-    post("/v1/cluster/transfer-leader", Some(Admin), |call| Box::pin(members::transfer_leader(call)))
+        .grpc(&["Cluster/RemoveMember"], |call| Box::pin(grpc_adapters::remove_member(call))),
+    post("/v1/cluster/members/{id}/promote", Some(Admin), |call| {
+        Box::pin(http_adapters::promote_member(call))
+    })
+    .named("cluster", "promoteMember", "Promote a learner to voter")
+    .takes(&[NODE_ID, TIMEOUT])
+    .responds(&[json::<api::Member>(200, "It votes, or will once it has caught up.")])
+    .fails(&[404, 409, 504])
+    .grpc(&["Cluster/PromoteMember"], |call| Box::pin(grpc_adapters::promote_member(call))),
+    post("/v1/cluster/transfer-leader", Some(Admin), |call| Box::pin(http_adapters::transfer_leader(call)))
         .named("cluster", "transferLeader", "Hand over the leadership")
         .takes(&[TIMEOUT])
-        .with_body("NewLeader")
-        .responds(&[json(200, "Another node leads.", "Leader")])
+        .with_body(RequestBody { is_required: false, ..body::<api::NewLeader>() })
+        .responds(&[json::<api::Leader>(200, "Another node leads.")])
         .fails(&[404, 409, 422, 504])
-        .grpc(rpc::<v1::TransferLeaderRequest, v1::TransferLeaderReply>("Cluster/TransferLeader")),
+        .grpc(&["Cluster/TransferLeader"], |call| Box::pin(grpc_adapters::transfer_leader(call))),
     // It has every secret in it.
     get("/v1/cluster/backup", Some(Admin), |call| Box::pin(backup::backup(call)))
         .named("cluster", "backUp", "All instances and documents as one file")
         .takes(&[STALE, TIMEOUT])
-        .responds(
-            &[content(200, "It contains secrets.", &["application/octet-stream"], BYTES).with(INDEXED)],
-        ),
+        .responds(&[
+            content::<Binary>(200, "It contains secrets.", &["application/octet-stream"]).with(INDEXED)
+        ]),
     post("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore(call)))
         .named("cluster", "restore", "Restore a backup into an empty cluster")
         .takes(&[
@@ -442,14 +448,14 @@ pub static CALLS: &[Call] = &[
             ),
             TIMEOUT,
         ])
-        .with_body("Backup")
-        .responds(&[json(200, "It is restored.", "Restored")])
+        .with_body(RequestBody { kinds: &["application/octet-stream"], ..body::<Binary>() })
+        .responds(&[json::<api::Restored>(200, "It is restored.")])
         .fails(&[409, 504]),
-    post("/v1/cluster/snapshot", Some(Admin), |call| Box::pin(backup::snapshot(call)))
+    post("/v1/cluster/snapshot", Some(Admin), |call| Box::pin(http_adapters::snapshot(call)))
         .named("cluster", "takeSnapshots", "Have every node take a snapshot")
         .takes(&[TIMEOUT])
-        .responds(&[json(200, "By the nodes' names.", "Snapshots")])
-        .grpc(rpc::<v1::ClusterSnapshotRequest, v1::ClusterSnapshotReply>("Cluster/Snapshot")),
+        .responds(&[json::<api::Snapshots>(200, "By the nodes' names.")])
+        .grpc(&["Cluster/Snapshot"], |call| Box::pin(grpc_adapters::snapshot(call))),
     put("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::hold(call, true)))
         .named(
             "cluster",
@@ -457,12 +463,12 @@ pub static CALLS: &[Call] = &[
             "Keep the storage format during an upgrade, so that the old release can start again",
         )
         .takes(&[TIMEOUT])
-        .responds(&[json(200, HELD, HELD_SCHEMA)]),
+        .responds(&[json::<api::FormatHold>(200, "The result on each node.")]),
     delete("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::hold(call, false)))
         .named("cluster", "releaseFormat", "Let the storage format rise")
         .takes(&[TIMEOUT])
-        .responds(&[json(200, HELD, HELD_SCHEMA)]),
-    post("/v1/node/drain", Some(Admin), |call| Box::pin(members::drain(call)))
+        .responds(&[json::<api::FormatHold>(200, "The result on each node.")]),
+    post("/v1/node/drain", Some(Admin), |call| Box::pin(http_adapters::drain(call)))
         .named("node", "drain", "Drain this node")
         .described(
             "It reports not ready, finishes open requests, and hands over if it leads. It does not \
@@ -470,15 +476,15 @@ pub static CALLS: &[Call] = &[
         )
         .takes(&[TIMEOUT])
         .responds(&[
-            json(200, "It is drained: stop it.", "Drain"),
-            json(202, "It drains still: ask again.", "Drain"),
+            json::<api::Drain>(200, "It is drained: stop it."),
+            json::<api::Drain>(202, "It drains still: ask again."),
         ])
-        .grpc(rpc::<v1::DrainRequest, v1::DrainReply>("Cluster/Drain")),
+        .grpc(&["Cluster/Drain"], |call| Box::pin(grpc_adapters::drain(call))),
     get("/v1/events", Some(Read), |call| Box::pin(history::events(call)))
         .named("services", "listEvents", "The last 300 changes that this node remembers")
         .takes(&[TIMEOUT])
-        .responds(&[json(200, "Newest first.", "[PastEvent]")]),
-    get("/v1/watch", Some(Read), |call| Box::pin(watch::watch(call)))
+        .responds(&[json::<Vec<api::PastEvent>>(200, "Newest first.")]),
+    get("/v1/watch", Some(Read), |call| Box::pin(http_adapters::watch(call)))
         .named("services", "watch", "Changes as they happen")
         .takes(&[
             NAME,
@@ -490,14 +496,13 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[content(
+        .responds(&[content::<api::Event>(
             200,
             "Server-sent events, until the caller leaves.",
             &["text/event-stream"],
-            "Event",
         )
         .with(INDEXED)])
-        .grpc(rpc::<v1::WatchRequest, v1::WatchEvent>("Registry/Watch")),
+        .grpc(&["Registry/Watch"], |call| Box::pin(grpc_adapters::watch(call))),
 ];
 
 /// The call with this method and path, or why there is none.

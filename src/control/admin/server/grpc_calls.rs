@@ -1,29 +1,24 @@
-//! The methods of `proto/gogate/v1/control.proto`, translated into the calls of the admin API that they stand for.
+//! Finds the call for a method of `proto/gogate/v1/control.proto`, and reads its message.
 //!
-//! So there is one router, one check of what may be done and of what is written, and one handler, whose response is
-//! written as a message. Invariant: a message is read only of who may make the call. Neighbours: `calls` says which
-//! method stands for which call; `services` and `watch`, which may have much to tell, write messages themselves.
+//! A gRPC method shares its entry in the table with an HTTP call, so both have the same role, rate limit and audit log
+//! line. The message is read only after the caller is authorized.
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header, request::Parts};
-use http_body_util::{BodyExt, Full};
-use serde_json::{Value, json};
+use http::{HeaderMap, HeaderName, Uri, request::Parts};
 use tokio::time::Instant;
 
-use super::calls::CALLS;
+use super::{auth::Caller, calls::CALLS};
 use crate::{
     config::{self, tokens::Role},
-    control::{
-        admin::{
-            body::{Incoming, read_body},
-            call::Call,
-            error::ApiError,
-            grpc::{KIND, Rpc, unframed, with_kind},
-            query::TIMEOUT_MAX,
-            response::{Body, INDEX, Response, VERSION},
-        },
-        watch::Form,
+    control::admin::{
+        body::{Incoming, read_body},
+        call::{Call, GrpcRequest, Rpc},
+        context::Context,
+        error::ApiError,
+        grpc::unframed,
+        query::TIMEOUT_MAX,
+        response::Response,
     },
 };
 
@@ -49,121 +44,37 @@ fn all() -> impl Iterator<Item = GrpcCall> {
 // === impl GrpcCall ===
 
 impl GrpcCall {
-    /// The method that `head` names; `head` becomes that of its call.
+    /// Finds the method that `head` names. Sets the HTTP method and path of its call in `head`, because the access check
+    /// and the audit log identify calls by them.
     pub(crate) fn find(head: &mut Parts) -> Result<Self, ApiError> {
         let name = head.uri.path().strip_prefix("/gogate.v1.").unwrap_or_default();
-        let found = all().find(|found| found.rpc.has_name(name)).ok_or(ApiError::NotImplemented)?;
+        let found = all().find(|found| found.rpc.names.contains(&name)).ok_or(ApiError::NotImplemented)?;
         head.method = found.call.method.parse().expect("the table has methods");
         head.uri = Uri::from_static(found.call.path);
-        head.extensions.insert(Form::Grpc);
         Ok(found)
     }
 
-    /// Reads the call's message: puts its fields where the admin API has them, and returns the body.
-    pub(crate) async fn read(self, head: &mut Parts, body: Incoming) -> Result<Incoming, ApiError> {
+    /// Reads the message and calls the method's handler.
+    pub(crate) async fn handle(
+        self,
+        context: &Context,
+        caller: &Caller,
+        head: &mut Parts,
+        body: Incoming,
+    ) -> Result<Response, ApiError> {
         let Self { call, rpc } = self;
         let limit = if call.role >= Some(Role::Write) { DOCUMENT_MAX } else { MESSAGE_MAX };
         let message = unframed(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
-        let Value::Object(mut fields) = (rpc.request)(message)? else {
-            return Err(ApiError::NotImplemented);
-        };
-        // The body as it is; an empty one is one, too.
-        let content = fields.remove("content");
-        // What a message does not say is none or empty in it.
-        fields.retain(|_, value| !value.is_null() && *value != "");
-        let mut path = call.path.to_owned();
-        if let Some(variable) = call.variable() {
-            let id = fields.remove("id").or_else(|| fields.remove(variable.trim_matches(['{', '}'])));
-            let id = id.ok_or_else(|| ApiError::Malformed("the id is empty".into()))?;
-            path = path.replace(variable, &gogate_client::encode(&text(id)));
-        }
-        if let Some(version) = fields.remove("if_version").and_then(|version| version.as_u64()) {
-            head.headers.insert(header::IF_MATCH, HeaderValue::from(version));
-        }
-        let mut fields = fields.into_iter().map(|(name, value)| match name.strip_suffix("_ms") {
-            Some(name) => (name.to_owned(), format!("{value}ms").into()),
-            None => (name, value),
-        });
-        let body = match content {
-            None if call.method == "POST" => Value::Object(fields.by_ref().collect()).to_string(),
-            content => content.map(text).unwrap_or_default(),
-        };
-        let timeout = timeout(&head.headers)?.map(|timeout| {
-            ("timeout".to_owned(), format!("{}ms", timeout.min(TIMEOUT_MAX).as_millis().max(1)).into())
-        });
-        let query = fields.chain(timeout);
-        let query: Vec<String> =
-            query.map(|(name, value)| format!("{name}={}", gogate_client::encode(&text(value)))).collect();
-        head.uri = format!("{path}?{}", query.join("&"))
-            .parse()
-            .map_err(|error| ApiError::Malformed(format!("the call has no path: {error}")))?;
-        head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        Ok(Incoming::Whole(Full::new(body.into())))
-    }
-
-    /// `response` as a message, unless its handler wrote it as one, which those do that may have much to tell.
-    pub(crate) async fn reply(self, response: Response) -> Result<Response, ApiError> {
-        if response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == KIND) {
-            return Ok(response);
-        }
-        let (mut head, body) = response.into_parts();
-        let Ok(body) = body.collect().await;
-        let message = self.message(&head.headers, &body.to_bytes());
-        let message = message.map_err(|error| {
-            ApiError::Unknown(format!(
-                "the response of {} cannot be written as a message: {error}",
-                self.rpc.name
-            ))
-        })?;
-        head.status = StatusCode::OK;
-        Ok(with_kind(Response::from_parts(head, message)))
-    }
-
-    fn message(self, headers: &HeaderMap, body: &[u8]) -> Result<Body, serde_json::Error> {
-        let mut value = match body {
-            _ if self.rpc.is_text => json!({ "content": String::from_utf8_lossy(body) }),
-            [] => json!({}),
-            _ => without_nulls(serde_json::from_slice(body)?),
-        };
-        match &mut value {
-            Value::Object(fields) => {
-                for (name, header) in [("index", INDEX), ("version", VERSION)] {
-                    let number =
-                        headers.get(header).and_then(|number| number.to_str().ok()?.parse::<u64>().ok());
-                    fields.extend(number.map(|number| (name.to_owned(), number.into())));
-                }
-            }
-            // It is the message's first field: a message is read from the list of its fields as well.
-            list => *list = Value::Array(vec![list.take()]),
-        }
-        (self.rpc.reply)(value)
-    }
-}
-
-/// A field as paths and queries have it.
-fn text(value: Value) -> String {
-    match value {
-        Value::String(text) => text,
-        other => other.to_string(),
-    }
-}
-
-/// A message lacks what is null in JSON.
-fn without_nulls(value: Value) -> Value {
-    match value {
-        Value::Object(fields) => {
-            let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
-            fields.map(|(name, value)| (name, without_nulls(value))).collect()
-        }
-        Value::Array(items) => items.into_iter().map(without_nulls).collect(),
-        other => other,
+        let timeout =
+            timeout(&head.headers)?.map(|timeout| timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX));
+        (rpc.handler)(GrpcRequest { context, caller, head, call, timeout, message }).await
     }
 }
 
 /// Whether the interface has a service of this name, such as `gogate.v1.Registry`.
 pub(crate) fn has_service(name: &str) -> bool {
     let own = name.strip_prefix("gogate.v1.");
-    own.is_some() && all().any(|call| call.rpc.name.split('/').next() == own)
+    own.is_some() && all().any(|call| call.rpc.names.iter().any(|name| name.split('/').next() == own))
 }
 
 /// What the client gives the call.
@@ -188,6 +99,8 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use super::*;
 
     #[track_caller]
@@ -211,7 +124,7 @@ mod tests {
                 found += 1;
             }
         }
-        assert_eq!(found, all().count() + all().filter(|call| call.rpc.former_name.is_some()).count());
+        assert_eq!(found, all().map(|call| call.rpc.names.len()).sum::<usize>());
     }
 
     #[test]

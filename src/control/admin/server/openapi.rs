@@ -1,41 +1,37 @@
 //! The admin API described: for programs at `/openapi.json`, for people at `/`.
 //!
-//! Calls come from the table, schemas from `openapi.json`. Invariant: it says what the code does. The harness of the
-//! tests holds every response to it, and `.ci/openapi` makes requests of it.
+//! Operations are generated from the table of calls, and schemas from the types of `gogate_api`. The test harness
+//! validates every response against the document, and `.ci/openapi` generates requests from it.
 
 use std::sync::OnceLock;
 
 use bytes::Bytes;
+use gogate_api as api;
 use http::StatusCode;
+use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
 use crate::control::admin::{
-    call::{Call, Request, Success},
+    call::{Call, Request, RequestBody, Success},
     error::ApiError,
     query::Parameter,
     response::{Response, json_bytes, json_text, text},
 };
 
-/// All but the calls and the version.
-const COMPONENTS: &str = include_str!("openapi.json");
-
-/// Whether a call may fail with an error whatever it does.
-type MayFail = fn(&Call) -> bool;
-
-/// The status of an error, its name among the components, and the calls that may fail with it whatever they do.
-const ERRORS: [(u16, &str, MayFail); 12] = [
-    (400, "Malformed", |call| !call.parameters.is_empty()),
-    (401, "Unauthenticated", |call| call.role.is_some()),
-    (403, "NotAllowed", |call| call.role.is_some()),
-    (404, "NotFound", |_| false),
-    (409, "Conflict", |_| false),
-    (412, "Stale", |call| call.parameters.iter().any(|parameter| parameter.name == "If-Match")),
-    (413, "TooLarge", |call| call.body.is_some()),
-    (415, "MediaType", |call| call.method == "POST"),
-    (422, "Invalid", |_| false),
-    (429, "TooMany", |call| call.role.is_some()),
-    (503, "Unavailable", |call| call.role.is_some()),
-    (504, "Unknown", |_| false),
+/// The status, component name and description of each error response.
+const ERRORS: [(u16, &str, &str); 12] = [
+    (400, "Malformed", "The request is malformed."),
+    (401, "Unauthenticated", "A token or a client certificate is required."),
+    (403, "NotAllowed", "The caller's role does not permit it, or a web page of another host made the call."),
+    (404, "NotFound", "There is no such thing."),
+    (409, "Conflict", "A node cannot do it, or it would be unsafe. Nothing was changed."),
+    (412, "Stale", "The document has another version by now."),
+    (413, "TooLarge", "The body is too large."),
+    (415, "MediaType", "A web form may have sent it: use `Content-Type: application/json`."),
+    (422, "Invalid", "The body is invalid: `problems` has everything that is wrong."),
+    (429, "TooMany", "Too many changes, or wrong tokens."),
+    (503, "Unavailable", "No quorum, or this node cannot take part: try another one. Nothing was written."),
+    (504, "Unknown", "The outcome is unknown: the write may have been done, or may yet be."),
 ];
 
 /// `GET /openapi.json`
@@ -65,28 +61,96 @@ pub(crate) async fn index(request: Request<'_>, calls: &[Call]) -> Result<Respon
 /// When a schema of the table is no JSON.
 #[must_use]
 pub fn describe(calls: &[Call], version: &str) -> Value {
-    let mut document = read(COMPONENTS);
-    document["info"]["version"] = version.into();
+    let mut generator = api::schema::generator();
+    let mut paths = json!({});
     for call in calls.iter().filter(|call| !call.id.is_empty()) {
-        document["paths"][call.path][call.method.to_ascii_lowercase()] = operation(call);
+        paths[call.path][call.method.to_ascii_lowercase()] = operation(call, &mut generator);
     }
-    document
+    json!({
+        "openapi": "3.1.1",
+        "info": {
+            "title": "gogate admin API",
+            "version": version,
+            "summary": "Services, configuration, budgets and the cluster: any node takes every call.",
+            "description": "Errors are `application/problem+json` (RFC 9457). 503 means that nothing was written, \
+                504 that the outcome is unknown. An unknown query parameter is an error.",
+            "license": { "name": "Apache 2.0", "identifier": "Apache-2.0" },
+        },
+        "servers": [{ "url": "/", "description": "The node that served this document." }],
+        "tags": [
+            { "name": "traffic", "description": "The whole cluster's traffic. `missing` names unresponsive nodes." },
+            { "name": "services" }, { "name": "config" }, { "name": "budgets" }, { "name": "certificates" },
+            { "name": "cluster" }, { "name": "node", "description": "About the node that is called." },
+        ],
+        "paths": paths,
+        "components": components(generator),
+    })
+}
+
+fn components(mut generator: SchemaGenerator) -> Value {
+    let (integer, string) = (json!({ "type": "integer", "format": "int64" }), json!({ "type": "string" }));
+    let problem =
+        json!({ "application/problem+json": { "schema": generator.subschema_for::<api::Problem>() } });
+    let mut responses = json!({});
+    for (status, name, description) in ERRORS {
+        responses[name] = json!({ "description": description, "content": problem });
+        match status {
+            401 => responses[name]["headers"] = json!({ "WWW-Authenticate": { "schema": string } }),
+            429 | 503 => responses[name]["headers"] = json!({ "Retry-After": { "schema": integer } }),
+            _ => {}
+        }
+    }
+    json!({
+        "schemas": generator.take_definitions(true),
+        "responses": responses,
+        "headers": {
+            "Index": { "description": "The index of the last change that the response includes.", "schema": integer, "required": true },
+            "Total": { "description": "The number of matches, ignoring `limit` and `after`.", "schema": integer },
+            "ETag": { "description": "The version of the document, in quotes; not with `dry_run`.", "schema": string },
+            "Version": { "description": "The version of the document; not with `dry_run`.", "schema": integer },
+        },
+        "securitySchemes": {
+            "token": {
+                "type": "http",
+                "scheme": "bearer",
+                "description": "A token of `admin.tokens_file`. Each call names the least role: read, register, write, \
+                    admin. Without that file no credential is required. Behind a proxy that uses `Authorization` \
+                    itself, send it as `X-Gogate-Token`.",
+            },
+            "certificate": { "type": "mutualTLS", "description": "A client certificate of the CA in `admin.tls.client_ca`." },
+        },
+    })
+}
+
+/// Returns whether a call can fail with `status`, either in the server or in its handler.
+fn can_fail(call: &Call, status: u16) -> bool {
+    match status {
+        _ if call.errors.contains(&status) => true,
+        400 => !call.parameters.is_empty(),
+        401 | 403 | 429 | 503 => call.role.is_some(),
+        412 => call.parameters.iter().any(|parameter| parameter.name == "If-Match"),
+        413 => call.body.is_some(),
+        415 => call.method == "POST",
+        _ => false,
+    }
 }
 
 fn read(json: &str) -> Value {
     serde_json::from_str(json).expect("the API's own schemas are JSON")
 }
 
-fn operation(call: &Call) -> Value {
+fn operation(call: &Call, generator: &mut SchemaGenerator) -> Value {
     let role = call.role.map(|role| role.word());
     let security = role.map_or(json!([]), |role| json!([{ "token": [role] }, { "certificate": [role] }]));
     let mut responses = Map::new();
-    for (status, name, always) in ERRORS {
-        if always(call) || call.errors.contains(&status) {
+    for (status, name, _) in ERRORS {
+        if can_fail(call, status) {
             responses.insert(status.to_string(), reference("responses", name));
         }
     }
-    responses.extend(call.responses.iter().map(|response| (response.status.to_string(), success(response))));
+    responses.extend(
+        call.responses.iter().map(|response| (response.status.to_string(), success(response, generator))),
+    );
     let mut operation = json!({
         "operationId": call.id, "tags": [call.tag], "summary": call.summary, "security": security, "responses": responses,
     });
@@ -97,7 +161,7 @@ fn operation(call: &Call) -> Value {
         operation["parameters"] = call.parameters.iter().map(parameter).collect();
     }
     if let Some(body) = call.body {
-        operation["requestBody"] = reference("requestBodies", body);
+        operation["requestBody"] = request_body(&body, generator);
     }
     operation
 }
@@ -114,17 +178,21 @@ fn parameter(parameter: &Parameter) -> Value {
     shown
 }
 
-fn success(response: &Success) -> Value {
+fn request_body(body: &RequestBody, generator: &mut SchemaGenerator) -> Value {
+    let mut shown = json!({ "required": body.is_required });
+    for kind in body.kinds {
+        shown["content"][kind]["schema"] = (body.schema)(generator).into();
+        if let Some(example) = body.example {
+            shown["content"][kind]["example"] = read(example);
+        }
+    }
+    shown
+}
+
+fn success(response: &Success, generator: &mut SchemaGenerator) -> Value {
     let mut shown = json!({ "description": response.description });
-    let schema = response.schema;
     for kind in response.kinds {
-        shown["content"][kind]["schema"] = match schema.strip_prefix('[') {
-            _ if schema.starts_with('{') => read(schema),
-            Some(items) => {
-                json!({ "type": "array", "items": reference("schemas", items.trim_end_matches(']')) })
-            }
-            None => reference("schemas", schema),
-        };
+        shown["content"][kind]["schema"] = (response.schema)(generator).into();
     }
     for (name, header) in response.headers {
         shown["headers"][name] = reference("headers", header);

@@ -1,0 +1,165 @@
+//! The state of every endpoint on every node: `/v1/backends`.
+
+use std::collections::BTreeMap;
+
+use crate::macros::responses;
+
+responses! {
+    pub struct Backends {
+        pub services: Vec<Service>,
+        /// The number of matching endpoints that are not listed because of the limit.
+        pub omitted: usize,
+        /// The number of omitted endpoints that are failing.
+        pub omitted_failing: usize,
+        /// The nodes that did not respond.
+        pub missing: Vec<String>,
+    }
+
+    pub struct Service {
+        pub name: String,
+        /// Whether a route or a listener uses the service.
+        pub routed: bool,
+        /// Whether some node has an endpoint of the service that is not failing.
+        pub available: bool,
+        /// The number of endpoints, including omitted endpoints.
+        pub total: usize,
+        /// The number of endpoints that are unhealthy, ejected, or have a breaker that is not closed on some node.
+        pub failing: usize,
+        pub endpoints: Vec<Endpoint>,
+    }
+
+    pub struct Endpoint {
+        pub address: String,
+        /// `static`, `registered`, …
+        pub source: String,
+        pub weight: u32,
+        pub nodes: BTreeMap<String, EndpointState>,
+    }
+
+    /// The state of an endpoint on one node.
+    pub struct EndpointState {
+        #[schemars(extend("enum" = ["healthy", "unhealthy", "unknown"]))]
+        pub health: String,
+        /// Null if the service has no circuit breaker.
+        #[schemars(extend("enum" = ["closed", "half_open", "open", null]))]
+        pub breaker: Option<String>,
+        pub ejected: bool,
+        pub last_error: Option<String>,
+        #[schemars(extend("format" = "date-time"))]
+        pub last_error_at: Option<String>,
+        /// The time at which the endpoint entered this state. Null if the state is unchanged since the node started.
+        #[schemars(extend("format" = "date-time"))]
+        pub since: Option<String>,
+    }
+}
+
+/// The nodes that report the same state for an endpoint.
+#[derive(Debug, PartialEq)]
+pub struct StateGroup<'a> {
+    pub nodes: Vec<&'a str>,
+    /// The state on the first node, with the earliest `since` of the group.
+    pub state: EndpointState,
+}
+
+// === impl Service ===
+
+impl Service {
+    /// Returns the number of working endpoints and the total. Nodes up to 0.2.0 send only the list, without counts.
+    pub fn up(&self) -> (usize, usize) {
+        let failing =
+            self.endpoints.iter().filter(|endpoint| endpoint.is_failing()).count().max(self.failing);
+        let total = self.total.max(self.endpoints.len());
+        (total.saturating_sub(failing), total)
+    }
+
+    /// Returns whether requests are routed to the service although it has no endpoint.
+    pub fn lacks_endpoints(&self) -> bool {
+        self.routed && self.total == 0
+    }
+}
+
+// === impl Endpoint ===
+
+impl Endpoint {
+    /// Groups the nodes by the state that they report, failing states first.
+    pub fn state_groups(&self) -> Vec<StateGroup<'_>> {
+        let mut groups: Vec<StateGroup<'_>> = Vec::new();
+        for (node, state) in &self.nodes {
+            match groups.iter_mut().find(|group| group.state.agrees_with(state)) {
+                Some(group) => {
+                    group.nodes.push(node);
+                    let known = &mut group.state;
+                    known.last_error = known.last_error.take().or_else(|| state.last_error.clone());
+                    known.last_error_at = known.last_error_at.take().max(state.last_error_at.clone());
+                    // `None` sorts first, and RFC 3339 timestamps in UTC sort chronologically.
+                    known.since = known.since.take().min(state.since.clone());
+                }
+                None => groups.push(StateGroup { nodes: vec![node], state: state.clone() }),
+            }
+        }
+        groups.sort_by_key(|group| !group.state.is_failing());
+        groups
+    }
+
+    pub fn is_failing(&self) -> bool {
+        self.nodes.values().any(EndpointState::is_failing)
+    }
+}
+
+// === impl EndpointState ===
+
+impl EndpointState {
+    /// Returns whether the endpoint receives fewer requests than its share, or none.
+    pub fn is_failing(&self) -> bool {
+        self.health == "unhealthy" || self.ejected || self.is_breaker_open()
+    }
+
+    /// Returns whether the circuit breaker is open or half open.
+    pub fn is_breaker_open(&self) -> bool {
+        self.breaker.as_deref().is_some_and(|breaker| breaker != "closed")
+    }
+
+    /// Formats the health, including an ejection.
+    pub fn health(&self) -> String {
+        let health = if self.health.is_empty() { "unknown" } else { &self.health };
+        if self.ejected { format!("{health}, ejected") } else { health.to_owned() }
+    }
+
+    /// Compares two states, ignoring the last error of an endpoint that has recovered.
+    fn agrees_with(&self, other: &Self) -> bool {
+        let key = |state: &Self| (state.health.clone(), state.breaker.clone(), state.ejected);
+        key(self) == key(other) && (!self.is_failing() || self.last_error == other.last_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_are_grouped_by_state_with_failing_states_first() {
+        let state = |health: &str, error: Option<&str>, since: Option<&str>| EndpointState {
+            health: health.into(),
+            breaker: Some("closed".into()),
+            last_error: error.map(str::to_owned),
+            since: since.map(str::to_owned),
+            ..EndpointState::default()
+        };
+        let nodes = [
+            ("n1", state("healthy", None, Some("2026-12-20T22:00:01Z"))),
+            ("n2", state("unhealthy", Some("refused"), Some("2026-12-20T22:00:02Z"))),
+            ("n3", state("healthy", Some("reset"), None)),
+            ("n4", state("unhealthy", Some("refused"), Some("2026-12-20T22:00:01Z"))),
+        ];
+        let nodes = nodes.map(|(name, state)| (name.to_owned(), state)).into();
+        let endpoint = Endpoint { nodes, ..Endpoint::default() };
+        let expected = [
+            StateGroup {
+                nodes: vec!["n2", "n4"],
+                state: state("unhealthy", Some("refused"), Some("2026-12-20T22:00:01Z")),
+            },
+            StateGroup { nodes: vec!["n1", "n3"], state: state("healthy", Some("reset"), None) },
+        ];
+        assert_eq!(endpoint.state_groups(), expected);
+    }
+}

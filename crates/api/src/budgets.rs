@@ -1,0 +1,37 @@
+//! Cluster-wide rate limits: `/v1/budgets`.
+
+use crate::{macros::responses, schema::Id};
+
+responses! {
+    /// A cluster-wide rate limit.
+    pub struct Budget => v1::Budget {
+        pub name: String,
+        /// The number of requests per `per_ms`.
+        pub rate: u64,
+        pub per_ms: u64,
+        pub burst: u64,
+        /// A limit on concurrent requests, instead of a rate. `lease` and `demand` then count concurrent requests too.
+        pub in_flight: Option<u64>,
+        pub key: String,
+        #[schemars(extend("enum" = ["floor", "allow", "deny"]))]
+        pub on_partition: String,
+        /// If false, requests above the limit are counted but admitted.
+        pub enforce: bool,
+        pub nodes: Vec<BudgetShare>,
+    }
+
+    /// One node's share of a budget. The numbers are null if the node does not respond.
+    pub struct BudgetShare => v1::BudgetShare {
+        #[schemars(with = "Id")]
+        pub id: u64,
+        pub node: String,
+        /// The requests per second that the node may admit.
+        pub lease: Option<f64>,
+        /// The requests per second that recently arrived at the node.
+        pub demand: Option<f64>,
+        pub admitted: Option<u64>,
+        pub refused: Option<u64>,
+        /// The time for which the node has been limited to its floor.
+        pub floor_ms: Option<u64>,
+    }
+}

@@ -1,0 +1,113 @@
+//! Membership, leadership and backups: `/v1/cluster`.
+
+use std::collections::BTreeMap;
+
+use gogate_proto::v1;
+
+use crate::{
+    macros::{requests, responses},
+    proto::IntoProto,
+    schema::Id,
+};
+
+requests! {
+    /// A node to add to the cluster.
+    pub struct NewMember {
+        /// The address of the node's peer port.
+        pub address: String,
+        /// `voter` by default.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(extend("enum" = ["voter", "learner", null]))]
+        pub role: Option<String>,
+    }
+
+    /// A request to transfer leadership.
+    pub struct NewLeader {
+        /// The id of the new leader. By default the most up-to-date node is chosen.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(range(min = 1))]
+        pub to: Option<u64>,
+    }
+}
+
+responses! {
+    pub struct Cluster => v1::ClusterStatusReply {
+        /// The name of the cluster.
+        pub cluster: String,
+        /// The id of the leader. Null if there is no leader.
+        pub leader: Option<u64>,
+        pub term: u64,
+        pub applied: u64,
+        /// The storage format that the cluster writes.
+        pub format: u8,
+        pub nodes: Vec<ClusterNode>,
+    }
+
+    pub struct ClusterNode {
+        #[schemars(with = "Id")]
+        pub id: u64,
+        pub name: String,
+        #[schemars(extend("enum" = ["voter", "learner"]))]
+        pub role: String,
+        pub admin: String,
+        pub peer: String,
+        /// `leader`, `follower`, …, or `unreachable`.
+        pub state: String,
+        pub draining: bool,
+        /// The number of log entries that the node is behind. Null if the node does not respond.
+        pub lag: Option<u64>,
+        pub config_version: Option<u64>,
+        /// The parts of the current document that the node cannot run, and why.
+        pub config_error: Option<String>,
+        pub build: Option<String>,
+        /// The newest storage format that the node supports.
+        pub format: Option<u8>,
+        /// Describes how the node's state diverged from the majority since it started, and where that state is saved.
+        pub difference: Option<String>,
+    }
+
+    /// A node that was added or promoted.
+    pub struct Member => v1::Member {
+        #[schemars(with = "Id")]
+        pub id: u64,
+        pub name: Option<String>,
+        #[schemars(extend("enum" = ["voter", "learner", null]))]
+        pub role: Option<String>,
+        pub peer: Option<String>,
+    }
+
+    pub struct Leader => v1::TransferLeaderReply {
+        #[schemars(with = "Id")]
+        pub leader: u64,
+    }
+
+    pub struct Snapshots {
+        /// The index of each node's snapshot, or null if the node took none.
+        pub nodes: BTreeMap<String, Option<u64>>,
+    }
+
+    pub struct FormatHold {
+        /// Whether each node made the change. False if the node does not respond, or its release lacks the call.
+        pub nodes: BTreeMap<String, bool>,
+    }
+
+    /// The contents of a restored backup.
+    pub struct Restored {
+        pub index: u64,
+        pub instances: usize,
+        pub versions: usize,
+        /// The current version of the document.
+        pub version: u64,
+        /// The state of the document on each node. A backup lacks the files that the document names.
+        pub nodes: BTreeMap<String, String>,
+    }
+}
+
+/// The gRPC message lacks `config_error` and `difference`.
+impl IntoProto<v1::ClusterNode> for ClusterNode {
+    fn into_proto(self) -> v1::ClusterNode {
+        let Self { id, name, role, admin, peer, state, draining, lag, config_version, build, .. } = self;
+        let format = self.format.into_proto();
+        v1::ClusterNode { id, name, role, admin, peer, state, draining, lag, config_version, build, format }
+    }
+}

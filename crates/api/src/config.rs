@@ -1,0 +1,87 @@
+//! Versions and parts of the gateway document: `/v1/config`.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    macros::{requests, responses},
+    schema::NAME_PATTERN,
+};
+
+requests! {
+    /// A request to apply an earlier version again.
+    pub struct Rollback {
+        pub version: u64,
+        /// Rolls back only this part and leaves the others unchanged.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "String", extend("pattern" = NAME_PATTERN))]
+        pub part: Option<String>,
+    }
+}
+
+responses! {
+    /// The result of applying a document.
+    pub struct Applied => v1::ApplyConfigReply {
+        pub version: u64,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub dry_run: bool,
+        /// False if the document equals the current version.
+        pub changed: bool,
+        /// The state of the document on each node.
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        pub nodes: BTreeMap<String, String>,
+    }
+
+    /// A stored version of the document.
+    pub struct Version => v1::ConfigVersion {
+        pub version: u64,
+        #[schemars(extend("format" = "date-time"))]
+        pub at: String,
+        pub by: String,
+        /// The size in bytes.
+        pub size: u64,
+        /// The hash of the text that the caller may see.
+        pub sha256: String,
+        pub current: bool,
+    }
+
+    /// A part of the document.
+    pub struct NamedPart => v1::NamedPart {
+        pub name: String,
+        /// The version in which the part last changed, or the oldest stored version.
+        pub version: u64,
+        #[schemars(extend("format" = "date-time"))]
+        pub at: String,
+        pub by: String,
+        pub entries: u64,
+    }
+
+    /// The current version, and its state on each node.
+    pub struct DocumentStatus => v1::ConfigStatusReply {
+        pub version: u64,
+        pub nodes: BTreeMap<String, NodeConfig>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub containers: Vec<ContainerNotice>,
+    }
+
+    pub struct NodeConfig => v1::NodeConfig {
+        #[schemars(extend("enum" = ["active", "pending", "failed", "unreachable", "unknown"]))]
+        pub state: String,
+        /// The version that the node runs.
+        pub version: Option<u64>,
+        /// The reason why the node cannot run the current version.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub error: Option<String>,
+        /// The reason why the node's own `gateway.file` is refused.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub file_error: String,
+    }
+
+    /// A problem that prevents a container from being served as its labels specify.
+    pub struct ContainerNotice => v1::ContainerNotice {
+        /// The name of the container. It is empty if the problem affects all containers.
+        pub container: String,
+        /// The node that reports the problem.
+        pub node: String,
+        pub problem: String,
+    }
+}

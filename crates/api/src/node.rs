@@ -1,0 +1,103 @@
+//! Responses about the node that is called: `/v1/caller`, `/v1/node/drain`, `/stats` and `/backends`.
+
+use std::collections::BTreeMap;
+
+use crate::{macros::responses, schema::Codes, traffic::Connections};
+
+responses! {
+    /// The caller's identity.
+    pub struct Caller {
+        /// Null if no credential is required.
+        pub name: Option<String>,
+        #[schemars(extend("enum" = ["read", "register", "write", "admin"]))]
+        pub role: String,
+        /// The only part of the document that the caller may change.
+        pub part: Option<String>,
+        pub node: String,
+        pub cluster: String,
+        /// The time on this node's clock.
+        #[schemars(extend("format" = "date-time"))]
+        pub now: String,
+    }
+
+    pub struct Drain => v1::DrainReply {
+        pub node: String,
+        #[schemars(extend("enum" = ["draining", "drained"]))]
+        pub state: String,
+    }
+
+    /// The traffic of one node since it started.
+    pub struct NodeStats {
+        pub node: String,
+        #[serde(flatten)]
+        pub totals: NodeTotals,
+        pub connections: Connections,
+        /// The bytes of TCP and TLS passthrough.
+        pub stream_bytes: Bytes,
+        pub services: Vec<NodeServiceStats>,
+    }
+
+    pub struct NodeServiceStats {
+        pub name: String,
+        #[serde(flatten)]
+        pub totals: NodeTotals,
+        pub connections: Pool,
+        pub endpoints: Vec<NodeEndpointStats>,
+    }
+
+    pub struct NodeEndpointStats {
+        pub address: String,
+        #[serde(flatten)]
+        pub totals: NodeTotals,
+        pub connections: Pool,
+    }
+
+    pub struct NodeTotals {
+        pub requests: u64,
+        #[schemars(with = "Codes")]
+        pub codes: BTreeMap<String, u64>,
+        pub bytes: Bytes,
+        pub latency_ms: NodeLatencies,
+    }
+
+    /// Latency percentiles since the node started. They are null if there were no requests.
+    pub struct NodeLatencies {
+        pub p50: Option<f64>,
+        pub p90: Option<f64>,
+        pub p99: Option<f64>,
+    }
+
+    /// Connections to endpoints.
+    pub struct Pool {
+        pub active: u64,
+        pub idle: u64,
+    }
+
+    pub struct Bytes {
+        pub r#in: u64,
+        pub out: u64,
+    }
+
+    /// The state of every endpoint on one node.
+    pub struct NodeBackends {
+        pub node: String,
+        pub services: Vec<NodeService>,
+    }
+
+    pub struct NodeService {
+        pub name: String,
+        pub endpoints: Vec<NodeEndpoint>,
+    }
+
+    pub struct NodeEndpoint {
+        pub address: String,
+        pub weight: u32,
+        /// Whether the endpoint receives requests.
+        pub available: bool,
+        #[schemars(extend("enum" = ["healthy", "unhealthy", "unknown"]))]
+        pub health: String,
+        pub ejected_for_ms: Option<u64>,
+        #[schemars(extend("enum" = ["closed", "half-open", "open", null]))]
+        pub circuit_breaker: Option<String>,
+    }
+}

@@ -1,0 +1,97 @@
+//! Routes and routing decisions: `/v1/routes` and `/v1/explain`.
+
+use crate::macros::responses;
+
+responses! {
+    pub struct Routes {
+        /// The version of the document, or 0 if there is no document.
+        pub version: u64,
+        pub routes: Vec<Route>,
+    }
+
+    pub struct Route {
+        pub name: String,
+        /// Empty if the route is on all HTTP listeners.
+        pub listeners: Vec<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub host: Option<String>,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub one_level: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub path: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub path_prefix: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub path_regex: Option<String>,
+        pub methods: Vec<String>,
+        /// The names of the headers that the route matches on.
+        pub headers: Vec<String>,
+        /// The names of the query parameters that the route matches on.
+        pub query: Vec<String>,
+        /// The route's own policies and the policies that it inherits from its listeners.
+        pub policies: Vec<String>,
+        pub services: Vec<String>,
+        /// The status of the route's redirect or fixed response.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub status: Option<u16>,
+    }
+
+    /// The routing decision for a hypothetical request.
+    pub struct Explanation {
+        /// The version of the document.
+        pub version: u64,
+        pub listener: String,
+        /// The address of the listener on this node.
+        pub address: String,
+        /// Null if no route matches.
+        pub route: Option<String>,
+        /// Null if the gateway responds itself, or if the service is chosen from `split`.
+        pub service: Option<String>,
+        pub split: Vec<SplitShare>,
+        /// The path that the service receives.
+        pub path: Option<String>,
+        pub policies: Vec<String>,
+        /// The steps of the policies, in execution order.
+        pub steps: Vec<PolicyStep>,
+        /// The entries of `policies` that the listener names.
+        pub listener_policies: Vec<String>,
+        /// The listener's policies that the route excludes.
+        pub without: Vec<String>,
+        pub response: Option<OwnResponse>,
+        /// The routes that come closest to matching.
+        pub rejected: Vec<RejectedRoute>,
+    }
+
+    pub struct SplitShare {
+        pub service: String,
+        pub percent: f64,
+    }
+
+    pub struct PolicyStep {
+        pub policy: String,
+        pub kind: String,
+        /// Whether the listener or the route names the policy.
+        #[schemars(extend("enum" = ["listener", "route"]))]
+        pub from: String,
+        /// The policies of `any_of`.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub members: Vec<String>,
+    }
+
+    /// A response that the gateway generates itself.
+    #[schemars(inline)]
+    pub struct OwnResponse {
+        pub status: u16,
+        pub reason: Option<String>,
+        pub detail: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub allow: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub location: Option<String>,
+    }
+
+    pub struct RejectedRoute {
+        pub route: String,
+        pub because: String,
+    }
+}

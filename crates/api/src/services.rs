@@ -1,0 +1,154 @@
+//! Registered instances and their changes: `/v1/services`, `/v1/watch` and `/v1/events`.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+
+use crate::{
+    macros::{requests, responses},
+    problem::Problem,
+    schema::{DURATION_PATTERN, Duration, NAME_PATTERN},
+};
+
+requests! {
+    /// An instance to register.
+    #[schemars(extend("examples" = [{ "name": "api", "address": "10.0.0.5:9000", "id": "api-1", "ttl": "10s" }]))]
+    pub struct Registration {
+        /// The name of the service.
+        #[schemars(extend("pattern" = NAME_PATTERN))]
+        pub name: String,
+        /// The address, as `host:port`.
+        pub address: String,
+        /// By default the id is generated, so a repeated call registers another instance.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(length(min = 1, max = 255))]
+        pub id: Option<String>,
+        /// The instance expires after this time without a heartbeat: 1s to 24h, 30s by default. `0s` disables expiry.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(extend("pattern" = DURATION_PATTERN))]
+        pub ttl: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(range(min = 1, max = 65535))]
+        pub weight: Option<u32>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(extend("maxProperties" = 64))]
+        pub metadata: Option<BTreeMap<String, String>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(length(max = 64))]
+        pub tags: Option<Vec<String>>,
+    }
+
+    /// A request to disable an instance.
+    pub struct Disabled {
+        /// By default the instance stays disabled until it is enabled.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "Duration")]
+        pub r#for: Option<String>,
+    }
+}
+
+responses! {
+    /// A registered instance of a service.
+    pub struct Instance<'a> {
+        pub id: Cow<'a, str>,
+        /// The name of the service.
+        pub name: Cow<'a, str>,
+        pub address: Cow<'a, str>,
+        #[schemars(with = "Duration")]
+        pub ttl: String,
+        pub weight: u32,
+        pub metadata: Cow<'a, BTreeMap<String, String>>,
+        pub tags: Cow<'a, [String]>,
+        /// The index of the registration.
+        pub epoch: u64,
+        /// Null if the instance never expires.
+        pub expires_in_ms: Option<u64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub held_back: Option<HeldBack>,
+        /// The index of the change that the response reports.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub index: Option<u64>,
+    }
+
+    /// The reason why an instance receives no new requests.
+    #[schemars(inline)]
+    pub struct HeldBack {
+        #[schemars(extend("enum" = ["disabled", "address taken", "check failed"]))]
+        pub reason: String,
+        /// Null if the instance is held back indefinitely.
+        #[schemars(extend("format" = "date-time"))]
+        pub until: Option<String>,
+    }
+
+    /// The acknowledgement of a heartbeat.
+    pub struct Heartbeat {
+        /// The index of the registration.
+        pub epoch: u64,
+        /// Null if the instance never expires.
+        pub expires_in_ms: Option<u64>,
+        /// Reserved. Nodes do not send this field.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub held_back: Option<HeldBack>,
+        pub index: u64,
+    }
+
+    /// All watched instances at one index.
+    pub struct Snapshot<'a> {
+        pub index: u64,
+        /// The current version of the document, if all services are watched.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub config_version: Option<u64>,
+        pub instances: Vec<Instance<'a>>,
+    }
+
+    /// The activation of a version of the document.
+    pub struct ConfigChange {
+        pub version: u64,
+        pub index: u64,
+    }
+
+    /// A recent change of the registry or the document.
+    pub struct PastEvent {
+        pub index: u64,
+        /// The time at which this node applied the change.
+        #[schemars(extend("format" = "date-time"))]
+        pub at: String,
+        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config"]))]
+        pub event: String,
+        /// The version of the document, if the event is `config`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub version: Option<u64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub instance: Option<InstanceSummary>,
+    }
+
+    #[schemars(inline)]
+    pub struct InstanceSummary {
+        pub id: String,
+        pub name: String,
+        pub address: String,
+    }
+}
+
+/// A server-sent event of `/v1/watch`.
+#[derive(JsonSchema)]
+pub struct Event {
+    /// The index of the event, after which a watcher can resume.
+    #[schemars(with = "String", skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    #[schemars(extend("enum" = ["snapshot", "registered", "updated", "deregistered", "expired", "config", "end"]))]
+    pub event: String,
+    /// A `Snapshot` for `snapshot`, a `ConfigChange` for `config`, a `Problem` for `end`, and otherwise an `Instance`.
+    #[schemars(schema_with = "event_data")]
+    pub data: String,
+}
+
+fn event_data(generator: &mut SchemaGenerator) -> Schema {
+    let kinds = [
+        generator.subschema_for::<Snapshot<'_>>(),
+        generator.subschema_for::<Instance<'_>>(),
+        generator.subschema_for::<ConfigChange>(),
+        generator.subschema_for::<Problem>(),
+    ];
+    json_schema!({ "type": "string", "contentMediaType": "application/json", "contentSchema": { "anyOf": kinds } })
+}

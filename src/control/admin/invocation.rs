@@ -1,0 +1,111 @@
+//! The part of a call that typed handlers receive from both HTTP and gRPC.
+
+use std::time::Duration;
+
+use http::{HeaderMap, header, request::Parts};
+use tokio::time::Instant;
+
+use super::{context::Context, error::ApiError, once::Once, query::TIMEOUT_DEFAULT, server::auth::Caller};
+
+/// An authorized call, with the options that many calls share.
+#[derive(Clone, Copy)]
+pub(crate) struct Invocation<'a> {
+    pub(crate) context: &'a Context,
+    pub(crate) caller: &'a Caller,
+    /// The headers or gRPC metadata, and the method and path that identify the call in the table.
+    pub(crate) head: &'a Parts,
+    /// The timeout that the caller specified, if any.
+    pub(crate) requested_timeout: Option<Duration>,
+    pub(crate) deadline: Instant,
+    /// Whether the caller accepts this node's state without a quorum.
+    pub(crate) stale: bool,
+    /// The precondition of a gRPC message, which takes precedence over `If-Match`.
+    pub(crate) if_version: Option<u64>,
+}
+
+impl<'a> Invocation<'a> {
+    pub(crate) fn new(
+        context: &'a Context,
+        caller: &'a Caller,
+        head: &'a Parts,
+        requested_timeout: Option<Duration>,
+    ) -> Self {
+        let deadline = Instant::now() + requested_timeout.unwrap_or(TIMEOUT_DEFAULT);
+        Self { context, caller, head, requested_timeout, deadline, stale: false, if_version: None }
+    }
+
+    pub(crate) fn with_stale(self, stale: bool) -> Self {
+        Self { stale, ..self }
+    }
+
+    pub(crate) fn with_if_version(self, if_version: Option<u64>) -> Self {
+        Self { if_version, ..self }
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.requested_timeout.unwrap_or(TIMEOUT_DEFAULT)
+    }
+
+    /// Waits until a read of this node's state is linearizable, unless the caller accepts stale data.
+    pub(crate) async fn consistent(&self) -> Result<(), ApiError> {
+        if self.stale {
+            return Ok(());
+        }
+        let read = self.context.cluster.linearizable(self.timeout()).await;
+        // Use the full message, because its advice to request `stale` applies here.
+        read.map_err(|error| ApiError::Unavailable(error.to_string()))
+    }
+
+    /// Returns the version of the document that the caller expects, or `None` if any version is acceptable.
+    pub(crate) fn expected_version(&self) -> Result<Option<u64>, ApiError> {
+        if self.if_version.is_some() { Ok(self.if_version) } else { if_match(&self.head.headers) }
+    }
+
+    /// Returns the call's idempotency key, if it has one. A retry must have the same `content`.
+    pub(crate) fn once(&self, content: &[u8]) -> Result<Option<Once>, ApiError> {
+        match self.if_version {
+            Some(version) => Once::with_precondition(self.head, version.to_string().as_bytes(), content),
+            None => Once::of(self.head, content),
+        }
+    }
+}
+
+/// Parses `If-Match`. Returns `None` if the header is absent or `*`.
+fn if_match(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+    let mut values = headers.get_all(header::IF_MATCH).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    if values.next().is_some() {
+        return Err(ApiError::Malformed("`If-Match` is repeated".into()));
+    }
+    let text = value.to_str().unwrap_or_default().trim();
+    if text == "*" {
+        return Ok(None);
+    }
+    let version = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text).parse();
+    version.map(Some).map_err(|_| {
+        ApiError::Malformed("`If-Match` must be a version in quotes, as in `ETag`: \"3\"".into())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn an_if_match_that_is_no_version_is_refused() {
+        let expected = |text: &'static str| {
+            if_match(&HeaderMap::from_iter([(header::IF_MATCH, HeaderValue::from_static(text))]))
+        };
+        assert_eq!(expected("\"3\""), Ok(Some(3)));
+        assert_eq!(expected("3"), Ok(Some(3)));
+        assert_eq!(expected("*"), Ok(None));
+        assert!(expected("W/\"3\"").is_err());
+        assert!(expected("").is_err());
+        let mut twice = HeaderMap::new();
+        twice.append(header::IF_MATCH, HeaderValue::from_static("*"));
+        twice.append(header::IF_MATCH, HeaderValue::from_static("\"3\""));
+        assert!(if_match(&twice).is_err());
+    }
+}

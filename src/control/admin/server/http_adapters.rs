@@ -1,0 +1,229 @@
+//! One HTTP adapter for each call that also has a gRPC method. An adapter parses the path, query and body, calls the
+//! typed handler and encodes the response. The handlers of HTTP-only calls need no adapter.
+
+use gogate_api as api;
+use gogate_cluster::state::NodeId;
+use http::{HeaderValue, StatusCode, header};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::control::{
+    admin::{
+        body::{Fields, SMALL_BODY_MAX, read_body},
+        call::Request,
+        error::ApiError,
+        handlers::{
+            backup, budgets, certificates, cluster,
+            config::{self, DocumentText},
+            disabled, instances, members,
+            named_parts::{self, WritablePart},
+            page::PageRequest,
+            services, watch,
+        },
+        response::{Response, json, no_content, text, with_index, with_version},
+    },
+    watch::Form,
+};
+
+pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
+    let call = request.invocation;
+    let body = read_body(request.body, services::BODY_MAX, call.deadline).await?;
+    let once = call.once(&body)?;
+    let (registration, fields) = services::parse_registration(&body)?;
+    let done = services::register(call, registration, fields, once).await?;
+    let status = if done.created { StatusCode::CREATED } else { StatusCode::OK };
+    let instance = instances::describe(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
+    Ok(done.annotate(json(status, &instance)))
+}
+
+pub(super) async fn list_instances(request: Request<'_>) -> Result<Response, ApiError> {
+    let query = request.query;
+    let text = |name| query.text(name).map(|text| text.map(String::from));
+    let (name, tag, search) = (text("name")?, text("tag")?, text("search")?);
+    let (after, sort) = (text("after")?, text("sort")?);
+    let page = PageRequest { name, tag, search, after, sort, limit: query.number("limit")? };
+    let (known, wait) = (query.number("index")?, query.duration("wait", services::WAIT_MAX)?);
+    services::list(request.invocation, Form::Json, page, known, wait).await
+}
+
+pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, id) = (request.invocation, request.id()?);
+    Ok(with_index(no_content(), services::deregister(call, &id, epoch(request).await?).await?))
+}
+
+pub(super) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, id) = (request.invocation, request.id()?);
+    ok(&services::heartbeat(call, &id, epoch(request).await?).await?)
+}
+
+pub(super) async fn disable(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, id) = (request.invocation, request.id()?);
+    let body = read_body(request.body, disabled::BODY_MAX, call.deadline).await?;
+    let duration = match request.query.duration("for", disabled::FOR_MAX)? {
+        None => disabled::parse_body(&body)?,
+        duration => duration,
+    };
+    Ok(with_index(no_content(), disabled::disable(call, &id, duration, call.once(&body)?).await?))
+}
+
+pub(super) async fn enable(request: Request<'_>) -> Result<Response, ApiError> {
+    Ok(with_index(no_content(), disabled::enable(request.invocation, &request.id()?).await?))
+}
+
+pub(super) async fn watch(request: Request<'_>) -> Result<Response, ApiError> {
+    if request.is_head() {
+        // HEAD would have to wait for the end of an endless response.
+        return Err(ApiError::Method { allow: "GET".into() });
+    }
+    let (name, since) = (request.query.text("name")?, request.query.number("since")?);
+    watch::watch(request.invocation, Form::Json, name.as_deref(), since).await
+}
+
+pub(super) async fn get_document(request: Request<'_>) -> Result<Response, ApiError> {
+    let (version, secrets) = (request.query.number("version")?, request.query.flag("secrets")?);
+    Ok(document(&config::get(request.invocation, version, secrets).await?))
+}
+
+pub(super) async fn apply_document(request: Request<'_>) -> Result<Response, ApiError> {
+    let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
+    applied(&config::put(request.invocation, &content, request.query.flag("dry_run")?).await?)
+}
+
+pub(super) async fn patch_document(request: Request<'_>) -> Result<Response, ApiError> {
+    let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
+    applied(&config::patch(request.invocation, &content, request.query.flag("dry_run")?).await?)
+}
+
+pub(super) async fn list_parts(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&named_parts::list(request.invocation).await?)
+}
+
+pub(super) async fn get_part(request: Request<'_>) -> Result<Response, ApiError> {
+    let (version, secrets) = (request.query.number("version")?, request.query.flag("secrets")?);
+    Ok(document(&named_parts::get(request.invocation, &request.id()?, version, secrets).await?))
+}
+
+pub(super) async fn apply_part(request: Request<'_>) -> Result<Response, ApiError> {
+    let part = WritablePart::new(request.caller, &request.id()?)?;
+    let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
+    applied(&named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?).await?)
+}
+
+pub(super) async fn remove_part(request: Request<'_>) -> Result<Response, ApiError> {
+    applied(&named_parts::delete(request.invocation, &request.id()?, request.query.flag("dry_run")?).await?)
+}
+
+pub(super) async fn list_versions(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&config::versions(request.invocation, request.query.text("part")?.map(String::from)).await?)
+}
+
+pub(super) async fn diff(request: Request<'_>) -> Result<Response, ApiError> {
+    let (from, to) = (request.query.number("from")?, request.query.number("to")?);
+    Ok(text(StatusCode::OK, config::diff(request.invocation, from, to).await?))
+}
+
+pub(super) async fn document_status(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&config::status(request.invocation, request.query.number("wait")?).await?)
+}
+
+pub(super) async fn roll_back(request: Request<'_>) -> Result<Response, ApiError> {
+    let call = request.invocation;
+    let body = read_body(request.body, SMALL_BODY_MAX, call.deadline).await?;
+    let once = call.once(&body)?;
+    let mut fields = Fields::new(&body, &["version", "part"])?;
+    let (version, part) = (fields.number("version"), fields.text("part"));
+    if version.is_none() {
+        fields.wrong("version", "must be the number of a version".into(), "");
+    }
+    fields.checked()?;
+    let rollback = api::Rollback { version: version.unwrap_or_default(), part };
+    applied(&named_parts::rollback(call, rollback, once).await?)
+}
+
+pub(super) async fn list_budgets(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&budgets::list(request.invocation).await)
+}
+
+pub(super) async fn get_budget(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&budgets::get(request.invocation, &request.id()?).await?)
+}
+
+pub(super) async fn list_certificates(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&certificates::list(request.invocation).await?)
+}
+
+pub(super) async fn renew_certificate(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&certificates::renew(request.invocation, request.id()?.into_owned()).await?)
+}
+
+pub(super) async fn cluster_status(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&cluster::status(request.invocation).await)
+}
+
+pub(super) async fn add_member(request: Request<'_>) -> Result<Response, ApiError> {
+    let body = read_body(request.body, SMALL_BODY_MAX, request.invocation.deadline).await?;
+    let mut fields = Fields::new(&body, &["address", "role"])?;
+    let member =
+        api::NewMember { address: fields.needed("address").unwrap_or_default(), role: fields.text("role") };
+    Ok(json(StatusCode::CREATED, &members::add(request.invocation, member, fields).await?))
+}
+
+pub(super) async fn remove_member(request: Request<'_>) -> Result<Response, ApiError> {
+    members::remove(request.invocation, node_id(&request)?).await.map(|()| no_content())
+}
+
+pub(super) async fn promote_member(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&members::promote(request.invocation, node_id(&request)?).await?)
+}
+
+pub(super) async fn transfer_leader(request: Request<'_>) -> Result<Response, ApiError> {
+    let body = read_body(request.body, SMALL_BODY_MAX, request.invocation.deadline).await?;
+    let mut fields = if body.is_empty() { Fields::default() } else { Fields::new(&body, &["to"])? };
+    let leader = api::NewLeader { to: fields.number("to") };
+    ok(&members::transfer_leader(request.invocation, leader, fields).await?)
+}
+
+pub(super) async fn snapshot(request: Request<'_>) -> Result<Response, ApiError> {
+    ok(&backup::snapshot(request.invocation).await)
+}
+
+pub(super) async fn drain(request: Request<'_>) -> Result<Response, ApiError> {
+    let drain = members::drain(request.invocation).await;
+    Ok(json(if drain.state == "drained" { StatusCode::OK } else { StatusCode::ACCEPTED }, &drain))
+}
+
+fn ok(body: &impl Serialize) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, body))
+}
+
+fn document(document: &DocumentText) -> Response {
+    let is_json = document.content.trim_ascii_start().starts_with(b"{");
+    let kind = if is_json { "application/json" } else { "application/yaml" };
+    let mut response = text(StatusCode::OK, document.content.clone());
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    document.annotate(response)
+}
+
+fn applied(applied: &api::Applied) -> Result<Response, ApiError> {
+    ok(applied)
+        .map(|response| if applied.dry_run { response } else { with_version(response, applied.version) })
+}
+
+/// Returns the `epoch` from the query or, if it is absent there, from the body.
+async fn epoch(Request { query, body, invocation, .. }: Request<'_>) -> Result<Option<u64>, ApiError> {
+    if let Some(epoch) = query.number("epoch")? {
+        return Ok(Some(epoch));
+    }
+    // A body that is not JSON is ignored, because these calls require no body.
+    let body = read_body(body, services::BODY_MAX, invocation.deadline).await?;
+    match &serde_json::from_slice::<Value>(&body).unwrap_or_default()["epoch"] {
+        Value::Null => Ok(None),
+        epoch if epoch.is_u64() => Ok(epoch.as_u64()),
+        _ => Err(ApiError::Malformed("`epoch` must be a whole number".into())),
+    }
+}
+
+fn node_id(request: &Request<'_>) -> Result<NodeId, ApiError> {
+    let segment = request.id()?;
+    segment.parse().ok().filter(|id| *id > 0).ok_or_else(|| members::invalid_id(&segment))
+}
