@@ -38,10 +38,10 @@ use std::{
     time::Instant,
 };
 
-use http::{HeaderMap, StatusCode, Uri, Version, header, request::Parts};
+use http::{HeaderMap, StatusCode, Uri, header, request::Parts};
 
 use crate::{
-    config::document::{Balance, ServiceProtocol},
+    config::document::Balance,
     proxy::{
         exchange::{
             admission::admit,
@@ -60,6 +60,7 @@ use crate::{
         head::{
             grpc,
             headers::{self, ClientFields, is_https},
+            protocol::Capabilities,
         },
         policy::recovery,
         routing::{
@@ -201,7 +202,7 @@ fn forward_options<'a>(
     let timeouts = &service.timeouts;
     // Between two messages of a call there may be any time, and before the first one, too. That it is one, its client
     // says: what does not take calls is not to wait for them.
-    let takes_time = context.is_grpc && service.protocol == ServiceProtocol::Http2;
+    let takes_time = context.is_grpc && Capabilities::of_service(service.protocol).carries_grpc;
     let (request_time, idle) =
         if takes_time { (timeouts.stream, timeouts.stream) } else { (timeouts.request, timeouts.idle) };
     let retries = route.retries.as_ref();
@@ -238,7 +239,8 @@ fn begin_upload(
     options: &ForwardOptions<'_>,
     context: &RequestContext,
 ) -> Rc<Upload> {
-    let takes_time = options.is_grpc && upstream.plan.service.protocol == ServiceProtocol::Http2;
+    let protocol = Capabilities::of_service(upstream.plan.service.protocol);
+    let takes_time = options.is_grpc && protocol.carries_grpc;
     let pace = (!takes_time).then_some(&*view.table.routing.limits);
     let upload = Upload::new(
         body,
@@ -255,7 +257,7 @@ fn begin_upload(
         upload.decode_base64();
     }
     // An endpoint may refuse a stream after it has received some of the body.
-    if upstream.plan.service.protocol == ServiceProtocol::Http2 {
+    if protocol.can_refuse_streams {
         upload.keep_for_retry();
     }
     upload
@@ -303,7 +305,7 @@ fn outgoing(
     let fields = request.is_plain.then_some(fields);
     let outgoing =
         Outgoing::new(parts.method.clone(), &request.uri, &parts.headers, fields, body, scratch, transport);
-    Outgoing { keeps_lines: request.is_plain && parts.version != Version::HTTP_2, ..outgoing }
+    Outgoing { keeps_lines: request.is_plain && Capabilities::of(parts.version).has_header_lines, ..outgoing }
 }
 
 /// What a redirect may repeat; `headers` are as the endpoint would see them, so that the scheme is a trusted

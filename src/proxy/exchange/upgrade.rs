@@ -11,13 +11,14 @@ use std::{rc::Rc, time::Duration};
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, StatusCode, Version, header, request::Parts, response};
+use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts, response};
 
 use crate::proxy::{
     exchange::{
         client::Client, forward::UpstreamExchange, record::Record, stream::ClientStream,
         stream_tunnel::StreamRelay,
     },
+    head::protocol::{Capabilities, TunnelMechanism},
     net::{
         io::Io,
         relay::{Carried, Relay},
@@ -73,13 +74,14 @@ pub(crate) fn ask_for_websocket(headers: &mut HeaderMap) {
 
 /// Whether the client waits for a WebSocket on a stream of HTTP/2, which itself has no `Upgrade`.
 pub(crate) fn is_on_stream(parts: &Parts) -> bool {
-    parts.version == Version::HTTP_2 && parts.headers.contains_key(header::UPGRADE)
+    Capabilities::of(parts.version).tunnels == Some(TunnelMechanism::ExtendedConnect)
+        && parts.headers.contains_key(header::UPGRADE)
 }
 
 /// The upgrade that is requested of the endpoint. None: the request is as any other.
 pub(crate) fn asked(parts: &Parts) -> Option<UpgradeRequest> {
     // Nearly always it is not there.
-    if !parts.headers.contains_key(header::UPGRADE) || parts.version < Version::HTTP_11 {
+    if !parts.headers.contains_key(header::UPGRADE) || Capabilities::of(parts.version).tunnels.is_none() {
         return None;
     }
     let connection = parts.headers.get_all(header::CONNECTION);
@@ -93,7 +95,7 @@ pub(crate) fn asked(parts: &Parts) -> Option<UpgradeRequest> {
         return None;
     }
     let protocols = HeaderValue::from_bytes(&kept.join(&b", "[..])).ok()?;
-    let own_key = parts.headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| parts.version == Version::HTTP_2);
+    let own_key = parts.headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_on_stream(parts));
     Some(UpgradeRequest { protocols, accept: own_key.and_then(accepted) })
 }
 
@@ -196,7 +198,7 @@ fn is_http(protocol: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use http::Request;
+    use http::{Request, Version};
 
     use super::*;
 

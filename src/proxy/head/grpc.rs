@@ -4,9 +4,12 @@
 
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header, request::Parts};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request::Parts};
 
-use crate::proxy::worker::error::{GRPC_MESSAGE, GRPC_STATUS};
+use crate::proxy::{
+    head::protocol::Capabilities,
+    worker::error::{GRPC_MESSAGE, GRPC_STATUS},
+};
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -37,7 +40,7 @@ const SERVICE_CLOCK_ERROR: Duration = Duration::from_millis(5);
 
 /// Whether it is a gRPC call.
 pub(crate) fn is_call(parts: &Parts) -> bool {
-    parts.version == Version::HTTP_2
+    Capabilities::of(parts.version).carries_grpc
         && parts.method == Method::POST
         && parts.headers.get(header::CONTENT_TYPE).is_some_and(|kind| {
             let rest = kind.as_bytes().strip_prefix(b"application/grpc");

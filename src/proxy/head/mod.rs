@@ -10,5 +10,6 @@ pub(super) mod headers;
 pub(super) mod networks;
 pub(super) mod origin;
 pub(super) mod path;
+pub(super) mod protocol;
 pub(super) mod query;
 pub(super) mod trace_context;

@@ -1,0 +1,51 @@
+//! The capabilities of each HTTP version, so that the request pipeline does not compare versions.
+
+use http::Version;
+
+use crate::config::document::ServiceProtocol;
+
+/// The features of the protocol that a client or a service speaks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Capabilities {
+    pub(crate) carries_grpc: bool,
+    /// Whether headers are text lines, which can be copied from an HTTP/1.1 response without a header map.
+    pub(crate) has_header_lines: bool,
+    /// Whether a server can reject a request as unprocessed after it has received some of the body.
+    pub(crate) can_refuse_streams: bool,
+    /// The way in which a client opens a WebSocket or another tunnel, if the protocol has any.
+    pub(crate) tunnels: Option<TunnelMechanism>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TunnelMechanism {
+    /// An `Upgrade` header and a 101 response switch the whole connection.
+    Upgrade,
+    /// A `CONNECT` request with `:protocol` and a 2xx response switch one stream (RFC 8441).
+    ExtendedConnect,
+}
+
+impl Capabilities {
+    const HTTP_10: Self =
+        Self { carries_grpc: false, has_header_lines: true, can_refuse_streams: false, tunnels: None };
+    const HTTP_11: Self = Self { tunnels: Some(TunnelMechanism::Upgrade), ..Self::HTTP_10 };
+    const HTTP_2: Self = Self {
+        carries_grpc: true,
+        has_header_lines: false,
+        can_refuse_streams: true,
+        tunnels: Some(TunnelMechanism::ExtendedConnect),
+    };
+
+    #[inline]
+    pub(crate) fn of(version: Version) -> Self {
+        match version {
+            Version::HTTP_2 => Self::HTTP_2,
+            Version::HTTP_11 => Self::HTTP_11,
+            _ => Self::HTTP_10,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn of_service(protocol: ServiceProtocol) -> Self {
+        if protocol == ServiceProtocol::Http2 { Self::HTTP_2 } else { Self::HTTP_11 }
+    }
+}
