@@ -17,8 +17,8 @@
 //! 3. [`exchange::find_route`]: [`head::path`] says what the path may mean, [`routing::route_match`] finds the route,
 //!    or 404, or 405. [`exchange::explain`] tells the same of a request that nobody sent.
 //! 4. [`head::headers`] makes the client's head the endpoint's; the route's policies run, in [`policy`]'s order.
-//! 5. The route sends it to a service, to one of several in turns ([`routing::split`]), or responds itself
-//!    ([`routing::fixed`]); a copy may go to another service ([`exchange::mirror`]).
+//! 5. The route sends it to a service, to one of several in turns, or responds itself
+//!    ([`routing::action`]); a copy may go to another service ([`exchange::mirror`]).
 //! 6. [`upstream`] chooses the endpoint, by [`upstream::balance`] and [`upstream::sticky`], among those that
 //!    [`upstream::endpoint`] has nothing against; [`upstream::pool`] lends a connection or opens one;
 //!    [`exchange::forward`] sends, and decides whether to send again, by the rules of [`upstream::retry`].

@@ -637,3 +637,30 @@ fn browsers_see_a_page_and_programs_read_json() {
         assert_eq!(response.field("content-type"), Some("application/problem+json"));
     }
 }
+
+#[test]
+fn a_large_error_page_is_streamed_completely_over_both_protocols() {
+    let directory = tempfile::tempdir().unwrap();
+    let page = directory.path().join("large.html");
+    // The first placeholder crosses the end of a chunk, and the last literal is longer than a chunk.
+    let template =
+        ["a".repeat(16_380), "{{{status}}é{{x}}{{title}}".repeat(1_000), "b".repeat(20_000)].concat();
+    std::fs::write(&page, &template).unwrap();
+    let expected = template.replace("{{status}}", "403").replace("{{title}}", "Forbidden");
+    let pages = format!("{{ '403': {{ file: '{}' }} }}", page.display());
+    let (gateway, _upstream) = gateway(&format!("{{ ip_deny: [127.0.0.1], error_pages: {pages} }}"), "");
+    let mut client = gateway.client();
+    for _ in 0..2 {
+        let response = ask(&mut client, "/", "Accept: text/html\r\n");
+        assert_eq!(response.field("content-length"), Some(&*expected.len().to_string()));
+        assert_eq!(response.text(), expected);
+    }
+    let mut client = crate::http2::Client::connect(gateway.address());
+    for (method, expected_body) in [("GET", &*expected), ("HEAD", "")] {
+        let request = http::Request::builder().method(method).uri("http://gate.example/");
+        let response = client.send(request.header("accept", "text/html"), "");
+        let (head, body, _) = client.read(response).unwrap();
+        assert_eq!(head.headers()["content-length"], expected.len().to_string());
+        assert_eq!(body, expected_body);
+    }
+}

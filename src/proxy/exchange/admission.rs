@@ -20,14 +20,14 @@ use crate::proxy::{
         automatic_https::to_https,
         client::Client,
         context::RequestContext,
-        find_route::{PreflightDoubt, without_port},
+        find_route::PreflightDoubt,
         forward::{ForwardOptions, UpstreamExchange, UpstreamResponse, forward},
         record::Record,
         response::{EndpointResponse, Outcome},
         routed::RoutedRequest,
     },
-    framing::response::Part,
-    head::headers::is_https,
+    framing::{local_body::LocalBody, response::Part},
+    head::headers::{host_name, is_https},
     policy::{Denied, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::Outgoing, pool::PooledConnection},
@@ -59,8 +59,9 @@ pub(super) async fn admit(
     let address = record.client_address(&parts.headers, &view.table.routing.trusted_proxies);
     let response_policies = response_policies.insert(ResponsePolicies::new(policies, parts, &request_id.id));
     if policies.is_https_only() && !is_https(&parts.headers) {
-        let host = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        return Ok(Some(Outcome::Fixed(to_https(without_port(host.unwrap_or("")), None, parts))));
+        return Ok(Some(Outcome::Local(
+            to_https(host_name(&parts.headers), None, parts).map(LocalBody::Full),
+        )));
     }
     let mut input = PolicyInput {
         parts,
@@ -82,7 +83,7 @@ pub(super) async fn admit(
         if request.doubt == Some(PreflightDoubt::NotToBeKept) {
             response.headers_mut().insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("0"));
         }
-        return Ok(Some(Outcome::Fixed(response)));
+        return Ok(Some(Outcome::Local(response.map(LocalBody::Full))));
     }
     // Boxed, both: requests that nobody is asked about have no room for it in their tasks.
     if policies.asks_owners() {

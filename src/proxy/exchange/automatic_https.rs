@@ -11,7 +11,8 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use crate::proxy::{
-    exchange::find_route::{Target, host_of, without_port},
+    exchange::find_route::{Target, host_of},
+    head::headers::without_port,
     routing::table::RoutingTable,
 };
 

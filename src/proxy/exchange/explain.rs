@@ -25,18 +25,16 @@ use crate::{
         exchange::{
             automatic_https,
             find_listener::At,
-            find_route::{Routed, Target, host_of, preflight_method, without_port},
+            find_route::{Routed, Target, host_of, preflight_method},
         },
         framing::request::RequestFraming,
         head::headers,
         policy::{PolicyStep, in_order},
         routing::{
-            action::{Action, Branch, CompiledRoute},
-            fixed::{FixedResponse, Repeatable},
+            action::{Action, CompiledRoute, local::ActionRequest, service::Branch},
             rejected::{Rejected, rejected},
             table::{Destination, RoutingTable},
         },
-        upstream::sticky,
         worker::error::ProxyError,
     },
 };
@@ -204,10 +202,9 @@ impl Explanation {
                 self.policies.push(step.policy.clone());
             }
         }
-        let host = host.as_ref().and_then(|host| host.to_str().ok()).map_or("", without_port);
         let scheme = request.uri.scheme_str().unwrap_or("http");
         if policies.is_some_and(|policies| policies.is_https_only()) && scheme != "https" {
-            let response = automatic_https::to_https(host, None, &parts);
+            let response = automatic_https::to_https(headers::host_name(&parts.headers), None, &parts);
             let location = text(response.headers(), &header::LOCATION);
             self.response =
                 Some(OwnResponse { location, ..OwnResponse::new(&response, "https_only redirects it") });
@@ -222,7 +219,7 @@ impl Explanation {
         if let Some(policies) = policies {
             policies.rewrite(&mut uri, &readings, &mut HeaderMap::new())?;
         }
-        self.act(table, route, &parts.headers, &Repeatable { host, uri: &uri, scheme })
+        self.act(table, route, &ActionRequest { headers: &parts.headers, uri: &uri, scheme })
     }
 
     /// Says what the route does with the request.
@@ -230,19 +227,20 @@ impl Explanation {
         &mut self,
         table: &RoutingTable,
         route: &CompiledRoute,
-        headers: &HeaderMap,
-        request: &Repeatable<'_>,
+        request: &ActionRequest<'_>,
     ) -> Result<(), ProxyError> {
         let service = |branch: &Branch| table.upstreams[branch.upstream].name.to_string();
         match &route.action {
             Action::Send(branch) => self.service = Some(service(branch)),
             Action::Split(split) => {
-                let upstreams = split.branches.iter().map(|branch| &*table.upstreams[branch.upstream]);
-                let stuck = sticky::owner(upstreams, headers);
-                self.service = stuck.map(|place| service(&split.branches[place]));
+                self.service = split.pinned(&table.upstreams, request.headers).map(service);
             }
-            Action::Respond(fixed) => {
-                self.response = Some(OwnResponse::fixed(fixed, request)?);
+            Action::Local(action) => {
+                let response = action.respond(request)?;
+                let location = text(response.headers(), &header::LOCATION).filter(|_| action.is_redirect());
+                let detail =
+                    if action.is_redirect() { "the route redirects" } else { "the route responds itself" };
+                self.response = Some(OwnResponse { location, ..OwnResponse::new(&response, detail) });
                 return Ok(());
             }
         }
@@ -287,7 +285,7 @@ fn shares(action: &document::Action) -> Vec<Share> {
 // === impl OwnResponse ===
 
 impl OwnResponse {
-    fn new(response: &Response<Bytes>, detail: &'static str) -> Self {
+    fn new<B>(response: &Response<B>, detail: &'static str) -> Self {
         Self { status: response.status().as_u16(), reason: None, detail, allow: None, location: None }
     }
 
@@ -295,19 +293,6 @@ impl OwnResponse {
         let (row, response) = (error.row(), error.response(&HeaderValue::from_static("")));
         let allow = text(response.headers(), &header::ALLOW);
         Self { reason: Some(row.reason), allow, ..Self::new(&response, row.detail) }
-    }
-
-    fn fixed(fixed: &FixedResponse, request: &Repeatable<'_>) -> Result<Self, ProxyError> {
-        let response = fixed.response(request)?;
-        Ok(match fixed {
-            FixedResponse::Redirect { .. } => {
-                let location = text(response.headers(), &header::LOCATION);
-                Self { location, ..Self::new(&response, "the route redirects") }
-            }
-            FixedResponse::Respond { .. } | FixedResponse::Unavailable => {
-                Self::new(&response, "the route responds itself")
-            }
-        })
     }
 }
 

@@ -10,7 +10,10 @@ use std::borrow::Cow;
 use http::{HeaderValue, Method, Uri, header, request::Parts};
 
 use crate::proxy::{
-    head::path::{self, Readings},
+    head::{
+        headers::without_port,
+        path::{self, Readings},
+    },
     policy,
     routing::{
         action::Action,
@@ -103,7 +106,7 @@ impl<'a> Target<'a> {
         if is_judged && splits_names && self.encoded_slash {
             return Err(AMBIGUOUS_PATH);
         }
-        let is_rewritten = is_judged || route.is_some_and(|route| matches!(route.action, Action::Respond(_)));
+        let is_rewritten = is_judged || route.is_some_and(|route| matches!(route.action, Action::Local(_)));
         let as_written = readings(written)?;
         if as_written.all(written, is_same) {
             let place = found?;
@@ -170,14 +173,6 @@ pub(super) fn host_of(parts: &Parts) -> Option<HeaderValue> {
     match parts.uri.authority() {
         Some(authority) => HeaderValue::try_from(authority.as_str()).ok(),
         None => parts.headers.get(header::HOST).cloned(),
-    }
-}
-
-pub(super) fn without_port(host: &str) -> &str {
-    match host.rfind(':') {
-        // An IPv6 address keeps its colons.
-        Some(colon) if !host[colon..].contains(']') => &host[..colon],
-        _ => host,
     }
 }
 

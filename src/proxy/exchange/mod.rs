@@ -38,7 +38,7 @@ use std::{
     time::Instant,
 };
 
-use http::{HeaderMap, StatusCode, Uri, header, request::Parts};
+use http::{StatusCode, request::Parts};
 
 use crate::{
     config::document::Balance,
@@ -47,7 +47,6 @@ use crate::{
             admission::admit,
             client::Client,
             context::RequestContext,
-            find_route::without_port,
             forward::{ForwardOptions, UpstreamResponse, forward},
             grpc_web::GrpcWeb,
             mirror::Copy,
@@ -57,6 +56,7 @@ use crate::{
             routed::RoutedRequest,
             upload::Upload,
         },
+        framing::local_body::LocalBody,
         head::{
             grpc,
             headers::{self, ClientFields, is_https},
@@ -64,8 +64,7 @@ use crate::{
         },
         policy::recovery,
         routing::{
-            action::{Action, Branch, Split},
-            fixed::Repeatable,
+            action::{Action, local::ActionRequest},
             view::View,
         },
         upstream::{
@@ -111,7 +110,7 @@ async fn exchange(
         return Err(ProxyError::OutOfMemory);
     }
     if let Some(response) = automatic_https::response(&view.table, client.listener.id, parts) {
-        return Ok(Outcome::Fixed(response));
+        return Ok(Outcome::Local(response.map(LocalBody::Full)));
     }
     let mut request = RoutedRequest::find(client, view, parts, body.as_ref(), context)?;
     request.prepare_head(client, view, parts, context)?;
@@ -124,11 +123,17 @@ async fn exchange(
         upgrade::ask(&mut parts.headers, upgrade.protocols.clone());
     }
     let branch = match &request.route.action {
-        Action::Respond(fixed) => {
-            return fixed.response(&repeatable(&parts.headers, &request.uri)).map(Outcome::Fixed);
+        Action::Local(action) => {
+            let scheme = if is_https(&parts.headers) { "https" } else { "http" };
+            let request = ActionRequest { headers: &parts.headers, uri: &request.uri, scheme };
+            return action.respond(&request).map(Outcome::Local);
         }
         Action::Send(branch) => branch,
-        Action::Split(split) => choose_branch(split, view, parts, context),
+        Action::Split(split) => {
+            let branch = split.select(&view.table.upstreams, &parts.headers);
+            context.record.metrics = Rc::clone(&view.metrics[branch.counted]);
+            branch
+        }
     };
     let upstream = &view.upstreams[branch.upstream];
     let mut options = forward_options(view, upstream, parts, &request, context);
@@ -174,20 +179,6 @@ async fn exchange(
     let idle = idle.unwrap_or(upstream.plan.service.timeouts.stream);
     let opened = upgrade::open(upgrade, &head.headers, exchange, idle);
     Ok(Outcome::Upgraded(head, opened.ok_or(ProxyError::UpstreamMalformed)?))
-}
-
-/// The service of a route that has several: the one that the client's cookie names, or whose turn it is.
-fn choose_branch<'a>(
-    split: &'a Split,
-    view: &View,
-    parts: &Parts,
-    context: &mut RequestContext,
-) -> &'a Branch {
-    let upstreams = split.branches.iter().map(|branch| &*view.upstreams[branch.upstream].plan);
-    let stuck = sticky::owner(upstreams, &parts.headers);
-    let branch = &split.branches[stuck.unwrap_or_else(|| split.turns.take())];
-    context.record.metrics = Rc::clone(&view.metrics[branch.counted]);
-    branch
 }
 
 /// How a request of this route is to be sent to this service.
@@ -306,12 +297,4 @@ fn outgoing(
     let outgoing =
         Outgoing::new(parts.method.clone(), &request.uri, &parts.headers, fields, body, scratch, transport);
     Outgoing { keeps_lines: request.is_plain && Capabilities::of(parts.version).has_header_lines, ..outgoing }
-}
-
-/// What a redirect may repeat; `headers` are as the endpoint would see them, so that the scheme is a trusted
-/// proxy's or this connection's.
-fn repeatable<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Repeatable<'a> {
-    let host = headers.get(header::HOST).and_then(|value| value.to_str().ok()).unwrap_or("");
-    let scheme = if is_https(headers) { "https" } else { "http" };
-    Repeatable { host: without_port(host), uri, scheme }
 }

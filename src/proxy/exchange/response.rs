@@ -4,9 +4,8 @@
 //! that the client understands. Invariant: a route's policies finish every head. Neighbours: `exchange` calls,
 //! `worker::error` words failures, `http1` and `http2` write what is made here.
 
-use std::{mem, rc::Rc};
+use std::rc::Rc;
 
-use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header, request, response};
 
 use crate::proxy::{
@@ -19,7 +18,10 @@ use crate::proxy::{
         upgrade::{self, Opened, Tunnel},
         upload::Upload,
     },
-    framing::field_lines::FieldLines,
+    framing::{
+        field_lines::FieldLines,
+        local_body::{LocalBody, LocalResponse},
+    },
     head::headers::{self, X_REQUEST_ID},
     upstream::connection::Connection,
     worker::{
@@ -37,7 +39,7 @@ pub(super) enum Outcome {
     /// Another protocol follows this head.
     Upgraded(response::Parts, Opened),
     /// The route's own, or a policy's.
-    Fixed(Response<Bytes>),
+    Local(LocalResponse),
 }
 
 /// An endpoint's response, its body still to come.
@@ -61,7 +63,7 @@ impl Outcome {
         match self {
             Self::Endpoint(endpoint) => endpoint.head.status,
             Self::Upgraded(head, _) => head.status,
-            Self::Fixed(response) => response.status(),
+            Self::Local(response) => response.status(),
         }
     }
 }
@@ -84,7 +86,7 @@ impl RequestContext {
                 self.pass_on(client, endpoint)
             }
             Ok(Outcome::Upgraded(head, opened)) => return self.switch_protocols(client, head, opened),
-            Ok(Outcome::Fixed(response)) => self.respond_by_route(client, response),
+            Ok(Outcome::Local(response)) => self.respond_by_route(client, response),
             Err(error) => self.refuse(client, &error, request),
         };
         if close {
@@ -127,7 +129,7 @@ impl RequestContext {
         upgrade::grant(&mut head.headers, &opened);
         self.record.begin_stream();
         let tunnel = Tunnel { opened, record: self.record, policies: self.policies };
-        (Response::from_parts(head, ResponseBody::nothing(client)), Some(Box::new(tunnel)))
+        (Response::from_parts(head, ResponseBody::empty(client)), Some(Box::new(tunnel)))
     }
 
     fn finish_endpoints_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {
@@ -153,7 +155,7 @@ impl RequestContext {
     fn respond_by_route(
         mut self,
         client: &Rc<Client>,
-        mut response: Response<Bytes>,
+        mut response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
         self.record.responded_by_route(response.status());
         response.headers_mut().entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
@@ -181,15 +183,15 @@ impl RequestContext {
     ) -> Response<Box<ResponseBody>> {
         self.count_failure(client, error, request);
         let mut response = if self.is_grpc {
-            error.grpc_response(self.id())
+            error.grpc_response(self.id()).map(LocalBody::Full)
         } else if self.wants_page {
-            let mut page = error.page(self.id());
+            let mut page = error.page(self.id()).map(LocalBody::Full);
             if let Some(policies) = &self.policies {
                 policies.put_page(&mut page, error, self.id());
             }
             page
         } else {
-            error.response(self.id())
+            error.response(self.id()).map(LocalBody::Full)
         };
         self.record.grpc_said(response.headers());
         if let Some(web) = self.web.take() {
@@ -201,12 +203,11 @@ impl RequestContext {
     fn respond_ourselves(
         self,
         client: &Rc<Client>,
-        mut response: Response<Bytes>,
+        mut response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
         if let Some(policies) = &self.policies {
             policies.finish(response.headers_mut());
         }
-        let content = mem::take(response.body_mut());
-        response.map(|_| ResponseBody::own(content, client, self))
+        response.map(|body| ResponseBody::local(body, client, self))
     }
 }

@@ -14,6 +14,7 @@ use std::{
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
+use http_body_util::combinators::UnsyncBoxBody;
 
 use crate::proxy::{
     exchange::{
@@ -24,7 +25,7 @@ use crate::proxy::{
         record::{self, Record},
         upload::Upload,
     },
-    framing::{field_lines::FieldLines, response::Part},
+    framing::{field_lines::FieldLines, local_body::LocalBody, response::Part},
     head::{grpc, headers},
     policy::{Compressor, ResponsePolicies, recovery},
     upstream::outgoing::ResponseError,
@@ -55,7 +56,8 @@ pub(crate) struct ResponseBody {
 
 #[derive(Debug)]
 enum Content {
-    Own(Option<Bytes>),
+    Full(Option<Bytes>),
+    Stream(UnsyncBoxBody<Bytes, std::io::Error>),
     /// Without an exchange it is whole.
     Endpoint {
         exchange: Option<UpstreamExchange>,
@@ -73,32 +75,38 @@ enum Content {
 // === impl ResponseBody ===
 
 impl ResponseBody {
-    /// The gateway's own words.
-    pub(crate) fn own(content: Bytes, client: &Rc<Client>, context: RequestContext) -> Box<Self> {
+    #[inline]
+    fn new(
+        content: Content,
+        client: &Rc<Client>,
+        record: Option<Record>,
+        policies: Option<Box<ResponsePolicies>>,
+    ) -> Box<Self> {
+        let client = Rc::clone(client);
         Box::new(Self {
             lines: None,
-            content: Content::Own(Some(content)),
-            client: Rc::clone(client),
+            content,
+            client,
             is_grpc: false,
             web: None,
             compressor: None,
-            record: Some(context.record),
-            _policies: context.policies,
+            record,
+            _policies: policies,
         })
     }
 
-    /// Nothing, for a response after which something else than HTTP follows.
-    pub(crate) fn nothing(client: &Rc<Client>) -> Box<Self> {
-        Box::new(Self {
-            lines: None,
-            content: Content::Own(None),
-            client: Rc::clone(client),
-            is_grpc: false,
-            web: None,
-            compressor: None,
-            record: None,
-            _policies: None,
-        })
+    /// Wraps a body that the gateway has generated.
+    pub(crate) fn local(body: LocalBody, client: &Rc<Client>, context: RequestContext) -> Box<Self> {
+        let content = match body {
+            LocalBody::Full(bytes) => Content::Full(Some(bytes)),
+            LocalBody::Stream(stream) => Content::Stream(stream),
+        };
+        Self::new(content, client, Some(context.record), context.policies)
+    }
+
+    /// Returns the empty body of a response that opens a tunnel.
+    pub(crate) fn empty(client: &Rc<Client>) -> Box<Self> {
+        Self::new(Content::Full(None), client, None, None)
     }
 
     /// An endpoint's body, which may stand still as long as `limit` says.
@@ -111,16 +119,8 @@ impl ResponseBody {
     ) -> Box<Self> {
         let wait = Wait::default();
         let content = Content::Endpoint { exchange: Some(exchange), limit, wait, upload };
-        let mut body = Box::new(Self {
-            lines: None,
-            content,
-            client: Rc::clone(client),
-            is_grpc: context.is_grpc,
-            web: None,
-            compressor: None,
-            record: Some(context.record),
-            _policies: context.policies,
-        });
+        let mut body = Self::new(content, client, Some(context.record), context.policies);
+        body.is_grpc = context.is_grpc;
         if body.is_end_stream() {
             body.end(false);
         }
@@ -143,7 +143,7 @@ impl ResponseBody {
     pub(crate) fn patience(&self) -> Limit {
         match &self.content {
             Content::Endpoint { limit, .. } => *limit,
-            Content::Own(_) | Content::Broken(_) | Content::Status(_) => self.client.keep_alive.into(),
+            _ => self.client.keep_alive.into(),
         }
     }
 
@@ -219,8 +219,14 @@ impl ResponseBody {
     fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
         let this = self;
         let (exchange, limit, wait, upload) = match &mut this.content {
-            Content::Own(content) => {
+            Content::Full(content) => {
                 return Poll::Ready(content.take().map(|bytes| Ok(Frame::data(bytes))));
+            }
+            Content::Stream(stream) => {
+                return match Pin::new(stream).poll_frame(cx) {
+                    Poll::Ready(Some(Err(error))) => this.is_cut(cx, error.kind()),
+                    frame => frame,
+                };
             }
             Content::Endpoint { exchange, limit, wait, upload } => (exchange, *limit, wait, upload),
             Content::Broken(kind) => return Poll::Ready(Some(Err((*kind).into()))),
@@ -302,7 +308,8 @@ impl Body for ResponseBody {
             return compressor.is_end();
         }
         match &self.content {
-            Content::Own(content) => content.as_ref().is_none_or(Bytes::is_empty),
+            Content::Full(content) => content.as_ref().is_none_or(Bytes::is_empty),
+            Content::Stream(stream) => stream.is_end_stream(),
             Content::Endpoint { exchange, .. } => {
                 exchange.as_ref().is_none_or(|exchange| exchange.pooled.data_left() == Some(0))
             }
@@ -316,7 +323,8 @@ impl Body for ResponseBody {
             return SizeHint::default();
         }
         match &self.content {
-            Content::Own(content) => SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64),
+            Content::Full(content) => SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64),
+            Content::Stream(stream) => stream.size_hint(),
             Content::Endpoint { exchange, .. } => {
                 let left = exchange.as_ref().map_or(Some(0), |exchange| exchange.pooled.data_left());
                 left.map_or_else(SizeHint::default, SizeHint::with_exact)

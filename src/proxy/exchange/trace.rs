@@ -21,9 +21,9 @@ use opentelemetry::{
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 
 use crate::{
-    proxy::{
-        exchange::find_route::without_port,
-        head::{headers::RequestId, trace_context::TraceContext},
+    proxy::head::{
+        headers::{RequestId, without_port},
+        trace_context::TraceContext,
     },
     telemetry::{access_log::Entry, metrics::OTHER},
 };

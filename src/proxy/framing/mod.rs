@@ -18,6 +18,7 @@ pub(crate) mod field_lines;
 mod fuzz;
 pub(crate) mod http2;
 pub(crate) mod line;
+pub(crate) mod local_body;
 pub(crate) mod request;
 pub(crate) mod response;
 mod target;

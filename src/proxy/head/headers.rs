@@ -229,6 +229,19 @@ pub(crate) fn remove_unvouched(headers: &mut HeaderMap, peer: IpAddr, trusted: &
     });
 }
 
+/// Returns the `Host` header without its port, or an empty string if the header is missing.
+pub(crate) fn host_name(headers: &HeaderMap) -> &str {
+    headers.get(header::HOST).and_then(|host| host.to_str().ok()).map_or("", without_port)
+}
+
+pub(crate) fn without_port(host: &str) -> &str {
+    match host.rfind(':') {
+        // An IPv6 address keeps its colons.
+        Some(colon) if !host[colon..].contains(']') => &host[..colon],
+        _ => host,
+    }
+}
+
 /// Whether the client speaks HTTPS, as the endpoint is told. For what [`prepare_request`] has made.
 pub(crate) fn is_https(headers: &HeaderMap) -> bool {
     headers.get(X_FORWARDED_PROTO).is_some_and(|proto| proto == "https")

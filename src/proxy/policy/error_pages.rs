@@ -3,28 +3,38 @@
 //! Job: [`ErrorPages`] has the files of one policy, kept fresh, and fills in what a page wants to say of the request.
 //! Neighbours: `auth` opens them with the other policies that have files, `exchange` asks for a page when a request fails.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{
+    io,
+    ops::RangeInclusive,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
 
-use bytes::Bytes;
-use http::{HeaderValue, Response, header};
+use bytes::{Buf, Bytes};
+use http::{HeaderValue, header};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt;
 
 use crate::{
     config::document,
     proxy::{
+        framing::local_body::{LocalBody, LocalResponse},
         policy::refresher::{Kept, Watched},
         worker::{error::ProxyError, html::escape},
     },
 };
 
-/// They are filled in for each request, and kept until its client has read them.
 const PAGE_BYTES_MAX: usize = 64 << 10;
+/// A page is rendered in chunks of about this size, so that a slow client does not hold a copy of the whole page.
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// The pages of one policy.
 #[derive(Debug)]
 pub(crate) struct ErrorPages {
     pages: Vec<(RangeInclusive<u16>, HeaderValue)>,
     /// In the same order.
-    texts: Arc<Watched<Vec<String>>>,
+    texts: Arc<Watched<Vec<Bytes>>>,
 }
 
 // === impl ErrorPages ===
@@ -37,7 +47,7 @@ impl ErrorPages {
             if texts.iter().any(|text| text.len() > PAGE_BYTES_MAX) {
                 return Err(("a page is larger than 64 KiB".to_owned(), None));
             }
-            Ok(texts.to_vec())
+            Ok(texts.iter().cloned().map(Bytes::from).collect())
         })?;
         Ok(Self { pages, texts })
     }
@@ -47,25 +57,73 @@ impl ErrorPages {
     }
 
     /// `response` with the page for its status in place of its own body, if there is one.
-    pub(crate) fn replace(
-        &self,
-        response: &mut Response<Bytes>,
-        error: &ProxyError,
-        request_id: &HeaderValue,
-    ) {
+    pub(crate) fn replace(&self, response: &mut LocalResponse, error: &ProxyError, request_id: &HeaderValue) {
         let status = response.status();
         let Some(place) = self.pages.iter().position(|(codes, _)| codes.contains(&status.as_u16())) else {
             return;
         };
-        let id = escape(request_id.to_str().unwrap_or(""));
-        let page = self.texts.value()[place]
-            .replace("{{status}}", status.as_str())
-            .replace("{{title}}", status.canonical_reason().unwrap_or("Error"))
-            .replace("{{detail}}", error.row().detail)
-            .replace("{{request_id}}", &id);
+        let values = [
+            ("{{status}}", status.as_str().to_owned()),
+            ("{{title}}", status.canonical_reason().unwrap_or("Error").to_owned()),
+            ("{{detail}}", error.row().detail.to_owned()),
+            ("{{request_id}}", escape(request_id.to_str().unwrap_or(""))),
+        ];
+        let mut page = PageBody { template: self.texts.value()[place].clone(), values, bytes_left: 0 };
+        page.bytes_left = page.segments().map(|(_, text)| text.len()).sum();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, self.pages[place].1.clone());
-        headers.insert(header::CONTENT_LENGTH, HeaderValue::from(page.len()));
-        *response.body_mut() = Bytes::from(page);
+        headers.insert(header::CONTENT_LENGTH, HeaderValue::from(page.bytes_left));
+        *response.body_mut() = LocalBody::Stream(page.boxed_unsync());
+    }
+}
+
+/// A page that is rendered while it is sent.
+struct PageBody {
+    /// The part of the template that has not been rendered yet.
+    template: Bytes,
+    /// Each placeholder with its value.
+    values: [(&'static str, String); 4],
+    bytes_left: usize,
+}
+
+impl PageBody {
+    /// Splits the template into placeholders and literal text. Yields each segment's length in the template and its output.
+    fn segments(&self) -> impl Iterator<Item = (usize, &[u8])> {
+        let mut rest = &self.template[..];
+        std::iter::from_fn(move || {
+            let literal = rest.chunks(CHUNK_BYTES).next()?.chunk_by(|_, next| *next != b'{').next()?;
+            let found = self.values.iter().find(|(name, _)| rest.starts_with(name.as_bytes()));
+            let (source, text) =
+                found.map_or((literal, literal), |(name, value)| (name.as_bytes(), value.as_bytes()));
+            rest = &rest[source.len()..];
+            Some((source.len(), text))
+        })
+    }
+}
+
+impl Body for PageBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let (mut chunk, mut consumed) = (Vec::with_capacity(self.bytes_left.min(CHUNK_BYTES)), 0);
+        for (length, text) in self.segments() {
+            if !chunk.is_empty() && chunk.len() + text.len() > CHUNK_BYTES {
+                break;
+            }
+            chunk.extend_from_slice(text);
+            consumed += length;
+        }
+        self.template.advance(consumed);
+        self.bytes_left -= chunk.len();
+        Poll::Ready((!chunk.is_empty()).then(|| Ok(Frame::data(chunk.into()))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.bytes_left == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.bytes_left as u64)
     }
 }

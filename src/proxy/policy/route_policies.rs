@@ -12,6 +12,7 @@ use http::{
 use crate::{
     config::document::{BudgetKey, Coding, Compress, HeaderEdit, RequestIdPolicy},
     proxy::{
+        framing::local_body::LocalResponse,
         head::{origin, path::Readings},
         limiter::Decision,
         policy::{
@@ -388,7 +389,7 @@ impl ResponsePolicies {
     /// Puts the route's own page in the place of what a browser would be told of a failure.
     pub(crate) fn put_page(
         &self,
-        response: &mut Response<Bytes>,
+        response: &mut LocalResponse,
         error: &ProxyError,
         request_id: &HeaderValue,
     ) {

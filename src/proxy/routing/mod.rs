@@ -2,14 +2,13 @@
 
 pub(super) mod action;
 pub(super) mod certificates;
-pub(super) mod fixed;
 pub(super) mod listener_routes;
 pub(super) mod listener_tls;
 pub(super) mod managed;
 pub(super) mod rejected;
 pub(super) mod route_match;
-pub(super) mod split;
 pub(super) mod table;
 pub(super) mod tickets;
 pub(super) mod view;
 pub(super) mod way_round;
+pub(super) mod weighted_round_robin;

@@ -533,7 +533,7 @@ impl Routing {
         for route in &self.routes {
             let split = match &route.action {
                 Action::Split(split) => Some(&split.turns),
-                Action::Send(_) | Action::Respond(_) => None,
+                Action::Send(_) | Action::Local(_) => None,
             };
             let mirror = route.mirror.as_ref().map(|mirror| &mirror.turns);
             if split.is_some() || mirror.is_some() {

@@ -1,16 +1,22 @@
-//! A route as requests use it: what it does with them, compiled.
+//! Compiles routes and their actions.
 //!
-//! Job: [`CompiledRoute`] and how it is made of the document's route. Invariant: what counts requests of the node,
-//! such as a split's turns, goes on from the table before where the document did not change it. Neighbours: `table`
-//! compiles all routes, `exchange` does what they say.
+//! Each action is a module here and an arm in [`RouteCompiler::compile`]. An action that needs no service implements
+//! [`LocalAction`]. The counters of splits and mirrors are carried over from the previous table.
+
+pub(crate) mod local;
+mod redirect;
+mod respond;
+pub(crate) mod service;
+mod split;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use http::HeaderName;
 
+use self::{local::LocalAction, service::Branch, split::Split};
 use crate::{
     config::document::{self, Retries, Route},
-    proxy::routing::{fixed::FixedResponse, split::Turns},
+    proxy::routing::weighted_round_robin::Turns,
 };
 
 /// A route as requests use it.
@@ -36,24 +42,7 @@ pub(crate) struct CompiledRoute {
 pub(crate) enum Action {
     Send(Branch),
     Split(Split),
-    Respond(FixedResponse),
-}
-
-/// A way to a service.
-#[derive(Debug)]
-pub(crate) struct Branch {
-    /// Its place in the table's upstreams.
-    pub(crate) upstream: usize,
-    /// Its place in [`Routing::counted`](crate::proxy::routing::table::Routing::counted).
-    pub(crate) counted: usize,
-}
-
-/// Several ways, in turns.
-#[derive(Debug)]
-pub(crate) struct Split {
-    pub(crate) turns: Arc<Turns>,
-    /// By the turns' shares.
-    pub(crate) branches: Box<[Branch]>,
+    Local(Box<dyn LocalAction>),
 }
 
 /// Copies of some requests.
@@ -92,26 +81,14 @@ impl RouteCompiler<'_> {
             document::Action::Service(service) => Action::Send(self.branch(&name, service)),
             document::Action::Split(shares) => {
                 self.count(&name, "".into());
-                let weights =
-                    shares.iter().map(|share| (self.service(&share.service).0, share.weight)).collect();
-                let branches = shares.iter().map(|share| self.branch(&name, &share.service)).collect();
-                Action::Split(Split { turns: Turns::new(weights, previous.split), branches })
+                Action::Split(Split::new(shares, previous.split, |share| self.branch(&name, &share.service)))
             }
-            document::Action::Redirect(redirect) => {
-                self.count(&name, "".into());
-                Action::Respond(FixedResponse::redirect(redirect))
-            }
-            document::Action::Respond(respond) => {
-                self.count(&name, "".into());
-                Action::Respond(FixedResponse::respond(respond))
-            }
-            document::Action::Unavailable => {
-                self.count(&name, "".into());
-                Action::Respond(FixedResponse::Unavailable)
-            }
+            document::Action::Redirect(redirect) => self.local(&name, redirect.clone()),
+            document::Action::Respond(respond) => self.local(&name, respond::FixedResponse::new(respond)),
+            document::Action::Unavailable => self.local(&name, local::Unavailable),
         };
         let mirror = route.mirror.as_ref().filter(|mirror| mirror.percent > 0).map(|mirror| {
-            let (service, upstream) = self.service(&mirror.service);
+            let (service, upstream) = service::resolve(self.services, &mirror.service);
             let shares = vec![(service, mirror.percent), ("".into(), 100_u32.saturating_sub(mirror.percent))];
             let turns = Turns::new(shares, previous.mirror);
             Mirror { turns, upstream, credentials: mirror.credentials }
@@ -130,7 +107,7 @@ impl RouteCompiler<'_> {
     }
 
     fn branch(&mut self, route: &Arc<str>, service: &str) -> Branch {
-        let (service, upstream) = self.service(service);
+        let (service, upstream) = service::resolve(self.services, service);
         Branch { upstream, counted: self.count(route, service) }
     }
 
@@ -139,9 +116,8 @@ impl RouteCompiler<'_> {
         self.counted.len() - 1
     }
 
-    fn service(&self, name: &str) -> (Arc<str>, usize) {
-        let known = self.services.get_key_value(name);
-        let (name, upstream) = known.expect("compile gave every routed service an upstream");
-        (Arc::clone(name), *upstream)
+    fn local(&mut self, route: &Arc<str>, action: impl LocalAction + 'static) -> Action {
+        self.count(route, "".into());
+        Action::Local(Box::new(action))
     }
 }

@@ -1,45 +1,22 @@
-//! Responses that need no endpoint: redirects, and those that are always the same.
+//! The `redirect` action.
 //!
-//! Job: a route's `redirect` or `respond`, made ready when the document is compiled. Invariant: a client's words in
-//! a redirect's place are its path and query in their normal form, and its host: the path begins with one slash and
-//! has no backslash (`path`), the document has no placeholder where another host could begin (`config::document::action`), and
-//! a field's value holds no line end. Neighbours: `action` compiles, `exchange` responds.
+//! A client must not be able to choose the target host through its path or query. The normalized path begins with one slash
+//! and has no backslash, validation allows no such placeholder where a host could begin, and a header cannot hold a line break.
 
 use std::fmt::Write;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri, header};
+use http::{HeaderValue, Response, StatusCode, header};
 
 use crate::{
-    config::document::{Part, Redirect, Respond},
-    proxy::worker::error::ProxyError,
+    config::document::{Part, Redirect},
+    proxy::{
+        framing::local_body::{LocalBody, LocalResponse},
+        head::headers::host_name,
+        routing::action::local::{ActionRequest, LocalAction},
+        worker::error::ProxyError,
+    },
 };
-
-/// A route's own response.
-#[derive(Debug)]
-pub(crate) enum FixedResponse {
-    Redirect {
-        to: Vec<Part>,
-        status: StatusCode,
-    },
-    Respond {
-        status: StatusCode,
-        headers: HeaderMap,
-        body: Bytes,
-    },
-    /// The gateway's own refusal.
-    Unavailable,
-}
-
-/// What a redirect may repeat of a request.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Repeatable<'a> {
-    /// Without its port.
-    pub(crate) host: &'a str,
-    /// Its path in the normal form.
-    pub(crate) uri: &'a Uri,
-    pub(crate) scheme: &'a str,
-}
 
 /// Where in a redirect's place a placeholder stands, by the operator's text before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,64 +41,26 @@ impl Position {
     }
 }
 
-// === impl FixedResponse ===
-
-impl FixedResponse {
-    pub(crate) fn redirect(redirect: &Redirect) -> Self {
-        Self::Redirect { to: redirect.to.clone(), status: code(redirect.status) }
+impl LocalAction for Redirect {
+    fn respond(&self, request: &ActionRequest<'_>) -> Result<LocalResponse, ProxyError> {
+        let mut response = Response::new(LocalBody::Full(Bytes::new()));
+        *response.status_mut() =
+            StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let headers = response.headers_mut();
+        headers.insert(header::LOCATION, place(&self.to, request)?);
+        headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+        Ok(response)
     }
 
-    pub(crate) fn respond(respond: &Respond) -> Self {
-        let mut headers = HeaderMap::new();
-        for (name, value) in &respond.headers {
-            // Both were checked with the document.
-            if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
-                headers.insert(name, value);
-            }
-        }
-        let body = Bytes::from(respond.body.clone());
-        if let Ok(content_type) = HeaderValue::try_from(&respond.content_type)
-            && !body.is_empty()
-        {
-            headers.insert(header::CONTENT_TYPE, content_type);
-        }
-        // RFC 9110, section 8.6: none with 204; with 304 it would speak of another response's body.
-        if !matches!(respond.status, 204 | 304) {
-            headers.insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
-        }
-        Self::Respond { status: code(respond.status), headers, body }
-    }
-
-    pub(crate) fn response(&self, request: &Repeatable<'_>) -> Result<Response<Bytes>, ProxyError> {
-        match self {
-            Self::Redirect { to, status } => {
-                let mut response = Response::new(Bytes::new());
-                *response.status_mut() = *status;
-                let headers = response.headers_mut();
-                headers.insert(header::LOCATION, place(to, request)?);
-                headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
-                Ok(response)
-            }
-            Self::Respond { status, headers, body } => {
-                let mut response = Response::new(body.clone());
-                *response.status_mut() = *status;
-                headers.clone_into(response.headers_mut());
-                Ok(response)
-            }
-            Self::Unavailable => Err(ProxyError::PartUnavailable),
-        }
+    fn is_redirect(&self) -> bool {
+        true
     }
 }
 
-/// The code was checked with the document.
-fn code(status: u16) -> StatusCode {
-    StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-}
-
-fn place(to: &[Part], request: &Repeatable<'_>) -> Result<HeaderValue, ProxyError> {
+fn place(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyError> {
     // `OPTIONS *` has no path.
     let path = if request.uri.path().starts_with('/') { request.uri.path() } else { "/" };
-    let query = request.uri.query().unwrap_or("");
+    let (host, query) = (host_name(request.headers), request.uri.query().unwrap_or(""));
     let mut place = String::with_capacity(64 + path.len() + query.len());
     let mut position = Position::BeforeQuery;
     // The `?` before an empty query is gone, and a parameter follows it.
@@ -137,10 +76,10 @@ fn place(to: &[Part], request: &Repeatable<'_>) -> Result<HeaderValue, ProxyErro
                 continue;
             }
             Part::Scheme => [request.scheme, "", ""],
-            Part::Host if request.host.is_empty() => {
+            Part::Host if host.is_empty() => {
                 return Err(ProxyError::Malformed("the redirect needs the Host header, which is missing"));
             }
-            Part::Host => [request.host, "", ""],
+            Part::Host => [host, "", ""],
             Part::Query if query.is_empty() => {
                 if place.ends_with(['?', '&']) {
                     lacks_mark = place.pop() == Some('?') && position != Position::Value;
@@ -195,11 +134,12 @@ mod tests {
             (vec![text("/in?"), Part::Query, text("&a=1")], "/", "/in?a=1"),
         ] {
             let uri = uri.parse().unwrap();
-            let request = Repeatable { host: "h.example", uri: &uri, scheme: "http" };
+            let headers = [(header::HOST, HeaderValue::from_static("h.example"))].into_iter().collect();
+            let request = ActionRequest { headers: &headers, uri: &uri, scheme: "http" };
             assert_eq!(place(&to, &request).unwrap(), expected);
         }
         let uri = "/a".parse().unwrap();
-        let request = Repeatable { host: "", uri: &uri, scheme: "http" };
+        let request = ActionRequest { headers: &http::HeaderMap::new(), uri: &uri, scheme: "http" };
         assert!(place(&[text("https://"), Part::Host], &request).is_err());
     }
 }

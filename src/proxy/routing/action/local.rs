@@ -1,0 +1,35 @@
+//! The interface of route actions that respond without a service.
+
+use http::{HeaderMap, Uri};
+
+use crate::proxy::{framing::local_body::LocalResponse, worker::error::ProxyError};
+
+/// A request that has passed the policies of its route.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ActionRequest<'a> {
+    pub(crate) headers: &'a HeaderMap,
+    /// The target after rewriting, with a normalized path.
+    pub(crate) uri: &'a Uri,
+    /// The scheme of the client's connection, or the scheme that a trusted proxy reports.
+    pub(crate) scheme: &'a str,
+}
+
+pub(crate) trait LocalAction: std::fmt::Debug + Send + Sync {
+    /// Generates the response. It must have no side effects, because requests are also explained with it.
+    fn respond(&self, request: &ActionRequest<'_>) -> Result<LocalResponse, ProxyError>;
+
+    /// Returns whether an explanation may show the `Location` header. The headers of other actions may contain secrets.
+    fn is_redirect(&self) -> bool {
+        false
+    }
+}
+
+/// Rejects every request, because the route needs something that cannot run on this node.
+#[derive(Debug)]
+pub(super) struct Unavailable;
+
+impl LocalAction for Unavailable {
+    fn respond(&self, _: &ActionRequest<'_>) -> Result<LocalResponse, ProxyError> {
+        Err(ProxyError::PartUnavailable)
+    }
+}

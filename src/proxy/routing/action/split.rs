@@ -1,0 +1,43 @@
+//! The `split` action, which distributes requests over several services by weight.
+
+use std::sync::Arc;
+
+use http::HeaderMap;
+
+use super::service::Branch;
+use crate::{
+    config::document::Share,
+    proxy::{
+        routing::weighted_round_robin::Turns,
+        upstream::{plan::Upstream, sticky},
+    },
+};
+
+#[derive(Debug)]
+pub(crate) struct Split {
+    pub(crate) turns: Arc<Turns>,
+    /// The services, in the order of their weights in `turns`.
+    branches: Box<[Branch]>,
+}
+
+impl Split {
+    pub(super) fn new(
+        shares: &[Share],
+        previous: Option<&Arc<Turns>>,
+        branch: impl FnMut(&Share) -> Branch,
+    ) -> Self {
+        let weights = shares.iter().map(|share| (share.service.as_str().into(), share.weight)).collect();
+        Self { turns: Turns::new(weights, previous), branches: shares.iter().map(branch).collect() }
+    }
+
+    /// Returns the service to which the client's sticky cookie belongs.
+    pub(crate) fn pinned(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> Option<&Branch> {
+        let upstreams = self.branches.iter().map(|branch| &*upstreams[branch.upstream]);
+        sticky::owner(upstreams, headers).map(|index| &self.branches[index])
+    }
+
+    /// Selects the service of the client's sticky cookie, or else the next service by weight.
+    pub(crate) fn select(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> &Branch {
+        self.pinned(upstreams, headers).unwrap_or_else(|| &self.branches[self.turns.take()])
+    }
+}
