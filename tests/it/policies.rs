@@ -63,6 +63,18 @@ fn only_addresses_that_are_let_in_get_a_response() {
 }
 
 #[test]
+fn a_client_must_be_in_every_allow_list_and_in_no_deny_list() {
+    let upstream = Upstream::echo();
+    let policies = "{ ip_allow: [10.0.0.0/8] }, q: { ip_allow: [10.0.0.0/16], ip_deny: [10.0.0.7] }";
+    let document = document(&upstream, policies, "trusted_proxies: [127.0.0.1]").replace("[p]", "[p, q]");
+    let gateway = Gateway::start(&yaml(&document));
+    for (address, status) in [("10.0.0.1", 200), ("10.0.0.7", 403), ("10.1.0.1", 403), ("192.0.2.1", 403)] {
+        let response = ask(&mut gateway.client(), "/", &format!("X-Forwarded-For: {address}\r\n"));
+        assert_eq!(response.status(), status, "{address}");
+    }
+}
+
+#[test]
 fn an_untrusted_peer_cannot_choose_its_address() {
     let (gateway, _upstream) = gateway("{ ip_allow: [10.0.0.0/8] }", "");
     assert_eq!(ask(&mut gateway.client(), "/", "X-Forwarded-For: 10.0.0.1\r\n").status(), 403);

@@ -13,11 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, header, request::Parts, response};
+use http::{HeaderMap, Method, request::Parts, response};
 
 use crate::proxy::{
     exchange::{
-        automatic_https::to_https,
         client::Client,
         context::RequestContext,
         find_route::PreflightDoubt,
@@ -26,8 +25,7 @@ use crate::proxy::{
         response::{EndpointResponse, Outcome},
         routed::RoutedRequest,
     },
-    framing::{local_body::LocalBody, response::Part},
-    head::headers::{host_name, is_https},
+    framing::response::Part,
     policy::{Denied, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::Outgoing, pool::PooledConnection},
@@ -58,11 +56,6 @@ pub(super) async fn admit(
     let RequestContext { request_id, record, policies: response_policies, .. } = context;
     let address = record.client_address(&parts.headers, &view.table.routing.trusted_proxies);
     let response_policies = response_policies.insert(ResponsePolicies::new(policies, parts, &request_id.id));
-    if policies.is_https_only() && !is_https(&parts.headers) {
-        return Ok(Some(Outcome::Local(
-            to_https(host_name(&parts.headers), None, parts).map(LocalBody::Full),
-        )));
-    }
     let mut input = PolicyInput {
         parts,
         uri: &mut request.uri,
@@ -70,6 +63,7 @@ pub(super) async fn admit(
         client: address,
         at: record.started,
         is_preflight: request.is_preflight,
+        may_cache_preflight: request.doubt != Some(PreflightDoubt::NotToBeKept),
         is_upgrade: request.upgrade.is_some(),
         body_bytes_min: request.body_bytes_min,
         metrics: &client.worker.metrics,
@@ -79,11 +73,8 @@ pub(super) async fn admit(
         is_anonymous: false,
         consumer: None,
     };
-    if let Some(mut response) = policies.admit(&mut input, response_policies)? {
-        if request.doubt == Some(PreflightDoubt::NotToBeKept) {
-            response.headers_mut().insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("0"));
-        }
-        return Ok(Some(Outcome::Local(response.map(LocalBody::Full))));
+    if let Some(response) = response_policies.run_before_auth(&mut input)? {
+        return Ok(Some(Outcome::Local(response)));
     }
     // Boxed, both: requests that nobody is asked about have no room for it in their tasks.
     if policies.asks_owners() {
@@ -97,8 +88,7 @@ pub(super) async fn admit(
             return refuse(denied, client, context, parts).map(Some);
         }
     }
-    policies.prepare(&mut input, response_policies)?;
-    Ok(None)
+    Ok(response_policies.run_after_auth(&mut input)?.map(Outcome::Local))
 }
 
 /// Asks who it is.

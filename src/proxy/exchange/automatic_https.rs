@@ -8,11 +8,12 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
+use http::{HeaderValue, Method, Response, header, request::Parts};
 
 use crate::proxy::{
     exchange::find_route::{Target, host_of},
     head::headers::without_port,
+    policy::to_https,
     routing::table::RoutingTable,
 };
 
@@ -57,20 +58,4 @@ fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Respon
     let is_mapped = name == written && routing.listeners.keys().all(|other| table.port_of(other) != Some(80));
     let port = table.port_of(secure).filter(|port| *port != 443 && !is_mapped);
     Some(to_https(&host, port, parts))
-}
-
-/// The redirect to the same target at this host. Without a port, it is 443.
-pub(super) fn to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response<Bytes> {
-    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-    let target = parts.uri.path_and_query().map(|target| target.as_str()).filter(|to| to.starts_with('/'));
-    let location = HeaderValue::try_from(format!("https://{host}{port}{}", target.unwrap_or("/")));
-    let mut response = Response::new(Bytes::new());
-    *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
-    response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
-    match location {
-        Ok(location) if !host.is_empty() => drop(response.headers_mut().insert(header::LOCATION, location)),
-        // Whatever it is, it is not served in clear text.
-        _ => *response.status_mut() = StatusCode::BAD_REQUEST,
-    }
-    response
 }

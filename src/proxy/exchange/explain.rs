@@ -29,7 +29,7 @@ use crate::{
         },
         framing::request::RequestFraming,
         head::headers,
-        policy::{PolicyStep, in_order},
+        policy::{PolicyStep, in_order, to_https},
         routing::{
             action::{Action, CompiledRoute, local::ActionRequest, service::Branch},
             rejected::{Rejected, rejected},
@@ -204,7 +204,7 @@ impl Explanation {
         }
         let scheme = request.uri.scheme_str().unwrap_or("http");
         if policies.is_some_and(|policies| policies.is_https_only()) && scheme != "https" {
-            let response = automatic_https::to_https(headers::host_name(&parts.headers), None, &parts);
+            let response = to_https(headers::host_name(&parts.headers), None, &parts);
             let location = text(response.headers(), &header::LOCATION);
             self.response =
                 Some(OwnResponse { location, ..OwnResponse::new(&response, "https_only redirects it") });

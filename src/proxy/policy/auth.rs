@@ -98,14 +98,11 @@ impl Auths {
         })
     }
 
-    /// The pages of the first policy that has some.
-    pub(super) fn pages_of(&self, policies: &[&str]) -> Option<Arc<ErrorPages>> {
-        policies.iter().filter_map(|policy| self.0.get(*policy)).flatten().find_map(
-            |(_, opened)| match opened {
-                Opened::Auth(_) => None,
-                Opened::Pages(pages) => Some(Arc::clone(pages)),
-            },
-        )
+    pub(super) fn pages_of(&self, policy: &str) -> Option<Arc<ErrorPages>> {
+        self.0.get(policy)?.iter().find_map(|(_, opened)| match opened {
+            Opened::Auth(_) => None,
+            Opened::Pages(pages) => Some(Arc::clone(pages)),
+        })
     }
 
     /// What must be kept fresh for all of them.

@@ -3,8 +3,12 @@
 //! A length that is told beforehand is refused here; one that turns out on the way is refused by `upload`, which
 //! has the same bound.
 
-use crate::proxy::worker::error::ProxyError;
+use crate::proxy::{policy::step::RequestStep, worker::error::ProxyError};
 
-pub(super) fn check(bytes_min: u64, bytes_max: u64) -> Result<(), ProxyError> {
-    if bytes_min > bytes_max { Err(ProxyError::BodyTooLarge) } else { Ok(()) }
+pub(super) fn step(bytes_max: u64) -> RequestStep {
+    Box::new(
+        move |request, _| {
+            if request.body_bytes_min > bytes_max { Err(ProxyError::BodyTooLarge) } else { Ok(None) }
+        },
+    )
 }

@@ -8,9 +8,8 @@ use std::{
     sync::{Arc, Weak, atomic::AtomicUsize},
 };
 
-use http::{HeaderValue, header};
+use http::header;
 use parking_lot::Mutex;
-use regex::Regex;
 
 use crate::{
     config::document::{Budget, BudgetKey, BudgetScope, Document, Listener, PolicyKind, Route},
@@ -19,15 +18,15 @@ use crate::{
         limiter::{ClusterBudget, ClusterBudgets, Limiter},
         policy::{
             auth::Auths,
-            cors::Cors,
             forward_auth::ForwardAuth,
             guard::{Guard, Way},
-            headers::Edit,
             max_in_flight::MaxInFlight,
-            order,
             rate_limit::RateLimit,
+            rewrite::Rewrite,
             route_policies::RoutePolicies,
+            step::RequestStep,
         },
+        worker::error::ProxyError,
     },
 };
 
@@ -47,8 +46,8 @@ pub(crate) struct Memory {
 
 /// Compiles the policies of a document's routes.
 pub(crate) struct Compiler<'a> {
-    document: &'a Document,
-    auths: &'a Auths,
+    pub(super) document: &'a Document,
+    pub(super) auths: &'a Auths,
     /// The services' places in the table.
     services: &'a HashMap<Arc<str>, usize>,
     previous: &'a Memory,
@@ -84,11 +83,12 @@ impl<'a> Compiler<'a> {
         Memory { cluster_budgets: Arc::new(ClusterBudgets::new(shared.collect())), ..memory }
     }
 
-    /// The policies of `route` on a listener that has `inherited`; none if it has none.
-    pub(crate) fn compile(
+    /// Compiles a route's policies with `add_steps`, unless an earlier route had the same list.
+    pub(super) fn compile_with(
         &mut self,
         route: &'a Route,
         inherited: &'a [String],
+        add_steps: fn(&mut RouteBuilder<'a, '_>),
     ) -> Option<Arc<RoutePolicies>> {
         let names: Vec<&str> = route.policies_with(inherited).map(String::as_str).collect();
         if names.is_empty() {
@@ -97,24 +97,18 @@ impl<'a> Compiler<'a> {
         if let Some(same) = self.shared.get(&names) {
             return Some(Arc::clone(same));
         }
-        let document = self.document;
-        let mut compiled =
-            RoutePolicies { error_pages: self.auths.pages_of(&names), ..RoutePolicies::default() };
-        let mut kinds = Vec::new();
+        let (mut kinds, mut is_unavailable) = (Vec::new(), false);
         for name in &names {
-            match document.policies.get(*name) {
+            match self.document.policies.get(*name) {
                 Some(policy) => kinds.extend(policy.kinds.iter().map(|kind| (*name, kind))),
-                None => compiled.is_unavailable = true,
+                None => is_unavailable = true,
             }
         }
-        // Stable: where several policies do the same, the lists have the order.
-        kinds.sort_by_key(|(_, kind)| order::place(document, kind));
-        for (name, kind) in kinds {
-            self.add(&mut compiled, route, name, kind);
-        }
-        let compiled = Arc::new(compiled);
-        let own = |limit: &RateLimit| limit.limiter.budget().key == BudgetKey::Route;
-        if !compiled.rate_limits.iter().any(own) {
+        let policies = RoutePolicies::default();
+        let mut builder = RouteBuilder { compiler: self, route, kinds: &kinds, policies, is_unavailable };
+        add_steps(&mut builder);
+        let compiled = Arc::new(builder.finish());
+        if !compiled.rate_limits.iter().any(|limit| limit.limiter.budget().key == BudgetKey::Route) {
             self.shared.insert(names, Arc::clone(&compiled));
         }
         Some(compiled)
@@ -140,67 +134,6 @@ impl<'a> Compiler<'a> {
             guard.add(kind, way);
         }
         Some(guard)
-    }
-
-    fn add(&mut self, compiled: &mut RoutePolicies, route: &Route, policy: &str, kind: &PolicyKind) {
-        match kind {
-            PolicyKind::RequestId(request_id) => compiled.request_id = Some(request_id.clone()),
-            PolicyKind::IpAllow(networks) => compiled.ip_filter.allow(networks),
-            PolicyKind::IpDeny(networks) => compiled.ip_filter.deny(networks),
-            PolicyKind::Cors(cors) => compiled.cors = Some(Cors::new(cors)),
-            PolicyKind::MaxInFlight(max) => {
-                let now = self.memory.in_flight.entry(policy.to_owned()).or_insert_with(|| {
-                    self.previous.in_flight.get(policy).map(Arc::clone).unwrap_or_default()
-                });
-                compiled.max_in_flight.push(MaxInFlight::Own(*max, Arc::clone(now)));
-            }
-            PolicyKind::InFlightOf(name) => {
-                if let Some(budget) = self.document.budgets.get(name) {
-                    let limiter = self.limiter(name, budget, &route.name);
-                    compiled.max_in_flight.push(MaxInFlight::Budget(name.as_str().into(), limiter));
-                }
-            }
-            PolicyKind::RateLimit(name) => {
-                // The check has seen that it is there.
-                if let Some(budget) = self.document.budgets.get(name) {
-                    let limiter = self.limiter(name, budget, &route.name);
-                    compiled.rate_limits.push(RateLimit::new(name, limiter));
-                }
-            }
-            PolicyKind::AnyOf(_)
-            | PolicyKind::Jwt(_)
-            | PolicyKind::ApiKey(_)
-            | PolicyKind::BasicAuth(_)
-            | PolicyKind::ForwardAuth(_) => {
-                let ways = kind.ways(policy, &self.document.policies);
-                let mut places = ways.flat_map(|(_, way)| way.credential_places());
-                compiled.reads_authorization |=
-                    places.any(|place| place.field() == Some(header::AUTHORIZATION));
-                match self.guard(policy, kind) {
-                    Some(guard) => compiled.guards.push(guard),
-                    None => compiled.is_unavailable = true,
-                }
-            }
-            // `auths` have them.
-            PolicyKind::ErrorPages(_) => {}
-            PolicyKind::BodyLimit(bytes_max) => compiled.body_bytes_max = Some(*bytes_max),
-            PolicyKind::Buffer(buffer) => compiled.buffered_max = Some(buffer.request),
-            PolicyKind::ReplacePath(replace) => {
-                // The check has compiled it as well.
-                let regex = Regex::new(&replace.regex).ok();
-                compiled.rewrite.replace = regex.map(|regex| (regex, replace.with.clone()));
-            }
-            PolicyKind::StripPrefix(prefix) => {
-                compiled.rewrite.strip =
-                    HeaderValue::from_str(prefix).ok().map(|told| (prefix.clone(), told));
-            }
-            PolicyKind::AddPrefix(prefix) => compiled.rewrite.add = Some(prefix.clone()),
-            PolicyKind::RequestHeaders(edit) => compiled.request_headers.push(Edit::new(edit)),
-            PolicyKind::ResponseHeaders(edit) => compiled.response_headers.push(Edit::new(edit)),
-            PolicyKind::Compress(compress) => compiled.compress = Some(compress.clone()),
-            PolicyKind::GrpcWeb => compiled.takes_grpc_web = true,
-            PolicyKind::HttpsOnly => compiled.is_https_only = true,
-        }
     }
 
     /// The budget that new connections of a listener spend; `key: route` has one for each listener, too.
@@ -238,6 +171,76 @@ impl<'a> Compiler<'a> {
     }
 }
 
+/// Collects the policy steps of one route.
+pub(super) struct RouteBuilder<'a, 'b> {
+    pub(super) compiler: &'b mut Compiler<'a>,
+    route: &'a Route,
+    /// The settings of all the route's policies, each with the name of its policy.
+    pub(super) kinds: &'b [(&'a str, &'a PolicyKind)],
+    pub(super) policies: RoutePolicies,
+    /// Whether a policy cannot run on this node.
+    is_unavailable: bool,
+}
+
+impl RouteBuilder<'_, '_> {
+    pub(super) fn max_in_flight(&mut self, policy: &str, kind: &PolicyKind) {
+        let compiler = &mut *self.compiler;
+        let limit = match kind {
+            PolicyKind::MaxInFlight(max) => {
+                let previous = || compiler.previous.in_flight.get(policy).cloned().unwrap_or_default();
+                let count = compiler.memory.in_flight.entry(policy.to_owned()).or_insert_with(previous);
+                Some(MaxInFlight::Own(*max, Arc::clone(count)))
+            }
+            PolicyKind::InFlightOf(name) => {
+                self.limiter(name).map(|limiter| MaxInFlight::Budget(name.as_str().into(), limiter))
+            }
+            _ => None,
+        };
+        self.policies.before_auth.extend(limit.map(MaxInFlight::step));
+    }
+
+    /// Adds a rate limit and returns its step. A small budget has no step, because the node that owns it decides.
+    pub(super) fn rate_limit(&mut self, budget: &str) -> Option<RequestStep> {
+        let limit = Arc::new(RateLimit::new(budget, self.limiter(budget)?));
+        let index = self.policies.rate_limits.len();
+        self.policies.rate_limits.push(Arc::clone(&limit));
+        (!limit.limiter.budget().is_small()).then(|| limit.step(index))
+    }
+
+    pub(super) fn authenticate(&mut self, policy: &str, kind: &PolicyKind) {
+        let ways = kind.ways(policy, &self.compiler.document.policies);
+        let mut places = ways.flat_map(|(_, way)| way.credential_places());
+        self.policies.reads_authorization |= places.any(|place| place.field() == Some(header::AUTHORIZATION));
+        match self.compiler.guard(policy, kind) {
+            Some(guard) => self.policies.guards.push(guard),
+            None => self.is_unavailable = true,
+        }
+    }
+
+    /// Adds the single step that applies all of the route's path policies, unless it exists already.
+    pub(super) fn rewrite(&mut self) {
+        if self.policies.rewrite.is_none() {
+            let rewrite = Arc::new(Rewrite::new(self.kinds.iter().map(|(_, kind)| *kind)));
+            self.policies.after_auth.push(Arc::clone(&rewrite).step());
+            self.policies.rewrite = Some(rewrite);
+        }
+    }
+
+    fn limiter(&mut self, name: &str) -> Option<Arc<Limiter>> {
+        let budget = self.compiler.document.budgets.get(name)?;
+        Some(self.compiler.limiter(name, budget, &self.route.name))
+    }
+
+    fn finish(mut self) -> RoutePolicies {
+        if self.is_unavailable {
+            // Fail closed, because the missing policy may be authentication. Only the redirect to HTTPS still runs first.
+            self.policies.before_auth.truncate(usize::from(self.policies.is_https_only));
+            self.policies.before_auth.push(Box::new(|_, _| Err(ProxyError::PartUnavailable)));
+        }
+        self.policies
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -267,18 +270,20 @@ routes:
     fn what_is_spent_stays_spent_until_its_budget_changes() {
         const BUDGET: &str = "{ rate: 1, per: 1h, scope: node }";
         let (first, memory) = compiled(&document(BUDGET), &Memory::default());
+        let counter = Arc::clone(&memory.in_flight["q"]);
         let (second, memory) = compiled(&document(BUDGET), &memory);
-        let (third, _) = compiled(&document("{ rate: 2, per: 1h, scope: node }"), &memory);
+        let (third, memory) = compiled(&document("{ rate: 2, per: 1h, scope: node }"), &memory);
         let [first, second, third] =
             [&first, &second, &third].map(|routes| Arc::clone(routes[0].as_ref().unwrap()));
         let limiter = |policies: &RoutePolicies| Arc::clone(&policies.rate_limits[0].limiter);
         assert!(Arc::ptr_eq(&limiter(&first), &limiter(&second)));
         assert!(!Arc::ptr_eq(&limiter(&second), &limiter(&third)));
-        let counter = |policies: &RoutePolicies| match &policies.max_in_flight[0] {
-            MaxInFlight::Own(_, now) => Arc::clone(now),
-            MaxInFlight::Budget(..) => panic!("it has no budget"),
-        };
-        assert!(Arc::ptr_eq(&counter(&first), &counter(&third)), "requests in flight stay counted");
+        assert!(Arc::ptr_eq(&counter, &memory.in_flight["q"]), "requests in flight stay counted");
+        assert_eq!(
+            Arc::strong_count(&counter),
+            1 + 3 + 3,
+            "the test, three memories and three steps share the counter"
+        );
     }
 
     #[test]

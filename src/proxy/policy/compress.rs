@@ -22,7 +22,7 @@ use http_body::Frame;
 
 use crate::{
     config::document::{Coding, Compress},
-    proxy::worker::memory::memory_max,
+    proxy::{policy::step::RequestStep, worker::memory::memory_max},
 };
 
 /// Enough of a piece to be sent on its own.
@@ -140,9 +140,16 @@ fn thousandths(quality: &[u8]) -> u16 {
     }
 }
 
+pub(super) fn request_step() -> RequestStep {
+    Box::new(|request, _| {
+        restore_tags(&mut request.parts.headers);
+        Ok(None)
+    })
+}
+
 /// Gives the endpoint its own strong ETags back: clients have them as weak ones, which `If-Match` never accepts (RFC 9110, section
 /// 13.1.1). One that is weak for the endpoint itself does not match either way.
-pub(super) fn restore_tags(request: &mut HeaderMap) {
+fn restore_tags(request: &mut HeaderMap) {
     let header::Entry::Occupied(mut field) = request.entry(header::IF_MATCH) else { return };
     for value in field.iter_mut() {
         let strong = value.to_str().map(|tags| tags.replace("W/\"", "\""));

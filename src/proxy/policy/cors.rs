@@ -5,11 +5,18 @@
 //! that is not allowed, gets the same response without the marks; a response that depends on the origin says so in
 //! Vary. It is no access control: a request of another origin is served, its page just cannot read it.
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
-use crate::config::document::{Cors as Settings, Origin};
+use crate::{
+    config::document::{Cors as Settings, Origin},
+    proxy::{
+        framing::local_body::LocalBody,
+        policy::step::{RequestStep, ResponseStep},
+    },
+};
 
 /// A route's rules for other origins.
 #[derive(Debug)]
@@ -59,6 +66,23 @@ impl Cors {
         }
     }
 
+    pub(super) fn preflight_step(self: Arc<Self>) -> RequestStep {
+        Box::new(move |request, _| {
+            if !request.is_preflight {
+                return Ok(None);
+            }
+            let mut response = self.preflight(&request.parts.headers);
+            if !request.may_cache_preflight {
+                response.headers_mut().insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("0"));
+            }
+            Ok(Some(response.map(LocalBody::Full)))
+        })
+    }
+
+    pub(super) fn response_step(self: Arc<Self>) -> ResponseStep {
+        Box::new(move |state, headers| self.mark(state.origin.as_ref(), headers))
+    }
+
     /// The response to a preflight; [`Cors::mark`] does the rest of it.
     pub(super) fn preflight(&self, asked: &HeaderMap) -> Response<Bytes> {
         let mut response = Response::new(Bytes::new());
@@ -82,7 +106,7 @@ impl Cors {
     }
 
     /// Marks a response for the origin that asked.
-    pub(super) fn mark(&self, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+    fn mark(&self, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
         headers.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
         headers.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
         headers.remove(header::ACCESS_CONTROL_EXPOSE_HEADERS);

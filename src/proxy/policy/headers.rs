@@ -5,19 +5,25 @@
 use http::{HeaderMap, HeaderName, HeaderValue};
 use regex::Regex;
 
-use crate::config::document::HeaderEdit;
+use crate::{
+    config::document::HeaderEdit,
+    proxy::policy::{
+        credential::remove_underscore_aliases,
+        step::{RequestStep, ResponseStep},
+    },
+};
 
 /// Changes of a head, compiled.
 #[derive(Debug)]
-pub(super) struct Edit {
-    pub(super) written: HeaderEdit,
+struct Edit {
+    written: HeaderEdit,
     replace: Vec<(HeaderName, Regex, String)>,
 }
 
 // === impl Edit ===
 
 impl Edit {
-    pub(super) fn new(written: &HeaderEdit) -> Self {
+    fn new(written: &HeaderEdit) -> Self {
         // The check has compiled them as well.
         let replace = written.replace.iter().filter_map(|(name, value)| {
             Some((name.clone(), Regex::new(&value.regex).ok()?, value.with.clone()))
@@ -26,7 +32,7 @@ impl Edit {
     }
 
     /// Removes, then replaces, then sets, then adds.
-    pub(super) fn apply(&self, headers: &mut HeaderMap) {
+    fn apply(&self, headers: &mut HeaderMap) {
         for name in &self.written.remove {
             headers.remove(name);
         }
@@ -47,6 +53,22 @@ impl Edit {
             headers.append(name.clone(), value.clone());
         }
     }
+}
+
+pub(super) fn request_step(settings: &HeaderEdit) -> RequestStep {
+    let edit = Edit::new(settings);
+    Box::new(move |request, _| {
+        let HeaderEdit { remove, set, .. } = &edit.written;
+        let names = || remove.iter().chain(set.iter().map(|(name, _)| name));
+        remove_underscore_aliases(&mut request.parts.headers, names);
+        edit.apply(&mut request.parts.headers);
+        Ok(None)
+    })
+}
+
+pub(super) fn response_step(settings: &HeaderEdit) -> ResponseStep {
+    let edit = Edit::new(settings);
+    Box::new(move |_, headers| edit.apply(headers))
 }
 
 #[cfg(test)]

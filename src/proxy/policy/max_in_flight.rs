@@ -13,6 +13,7 @@ use std::{
 
 use crate::proxy::{
     limiter::Limiter,
+    policy::step::{InFlight, RequestStep},
     worker::{error::ProxyError, metrics::WorkerMetrics},
 };
 
@@ -24,17 +25,17 @@ pub(super) enum MaxInFlight {
     Budget(Arc<str>, Arc<Limiter>),
 }
 
-/// One request being counted.
-#[derive(Debug)]
-pub(super) enum InFlight {
-    Own(Arc<AtomicUsize>),
-    Budget(Arc<Limiter>),
-}
-
-// === impl MaxInFlight, InFlight ===
+// === impl MaxInFlight ===
 
 impl MaxInFlight {
-    pub(super) fn enter(&self, at: Instant, metrics: &WorkerMetrics) -> Result<Option<InFlight>, ProxyError> {
+    pub(super) fn step(self) -> RequestStep {
+        Box::new(move |request, state| {
+            state.in_flight.extend(self.enter(request.at, request.metrics)?);
+            Ok(None)
+        })
+    }
+
+    fn enter(&self, at: Instant, metrics: &WorkerMetrics) -> Result<Option<InFlight>, ProxyError> {
         let allowed = match self {
             Self::Own(max, now) => {
                 let before = now.fetch_add(1, Ordering::Relaxed);
@@ -52,17 +53,6 @@ impl MaxInFlight {
             }
         };
         allowed.map(Some).ok_or(ProxyError::TooManyInFlight)
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        match self {
-            Self::Own(now) => {
-                now.fetch_sub(1, Ordering::Relaxed);
-            }
-            Self::Budget(limiter) => limiter.leave(),
-        }
     }
 }
 

@@ -1,25 +1,11 @@
-//! What a route does with a request beside sending it on: a file a kind, and here the order they run in.
+//! Policies, and the order in which they run.
 //!
-//! The order is fixed, whatever the order in the document:
-//! 0. `recovery` around all of it, on every route;
-//! 1. `request_id`, `https_only`;
-//! 2. `ip_filter`: `ip_deny`, then `ip_allow`;
-//! 3. `cors` responds to a preflight;
-//! 4. `max_in_flight`;
-//! 5. `rate_limit` by address, route or all together;
-//! 6. `any_of`, `jwt`, `api_key`, `basic_auth`, `forward_auth`: who it is;
-//! 7. `rate_limit` by claim or header field;
-//! 8. `body_limit`;
-//! 9. `rewrite`: `replace_path`, `strip_prefix`, `add_prefix`;
-//! 10. `request_headers`, `buffer`, and the request is sent;
-//! 11. on every response of the route, the gateway's own included: `rate_limit` tells how the client stands,
-//!     `response_headers`, `cors`; on an endpoint's, `compress` last.
+//! A policy is a module that provides steps (see [`step`]) and an entry in the `policy_order!` list below. The list is
+//! evaluated when a document is compiled, so a request runs only the steps of its own route, and a route without policies
+//! costs one branch. Steps are synchronous; only authentication and budgets that another node counts can wait.
 //!
-//! Invariants: a route without policies pays one branch; what can be decided at once is decided without an
-//! `async` function; the state of a policy is the node's, and outlives a document that does not change it.
-//! Policies see the head after hop-by-hop fields are gone (`headers::prepare_request`), so that a client cannot
-//! name away in `Connection` what a policy adds. Neighbours: `table` has them compiled by `compiler`, `exchange` calls
-//! `route_policies`.
+//! Policies see a request after its hop-by-hop headers have been removed. Otherwise a client could remove a header that a
+//! policy adds, by naming it in `Connection`.
 
 pub(super) mod refresher;
 
@@ -33,19 +19,26 @@ mod cors;
 mod credential;
 mod credentials;
 mod error_pages;
+mod explain;
 mod forward_auth;
 mod guard;
 mod headers;
+mod https_only;
 mod ip_filter;
 mod jwt;
 mod max_in_flight;
-mod order;
 mod passwords;
 mod rate_limit;
 pub(crate) mod recovery;
 mod request_id;
 mod rewrite;
 mod route_policies;
+mod step;
+
+use std::sync::Arc;
+
+use self::compiler::RouteBuilder;
+use crate::config::document::{Document, PolicyKind, Route};
 
 pub(crate) use self::{
     auth::{Auths, Unusable},
@@ -54,10 +47,110 @@ pub(crate) use self::{
     cors::is_preflight,
     credential::strip,
     credentials::Credentials,
+    explain::{PolicyStep, in_order},
     forward_auth::ForwardAuth,
     guard::{Denied, Verifiers},
-    order::{PolicyStep, in_order},
+    https_only::to_https,
     passwords::{Passwords, Verified},
     rate_limit::RateLimit,
-    route_policies::{PolicyInput, ResponsePolicies, RoutePolicies},
+    route_policies::{ResponsePolicies, RoutePolicies},
+    step::PolicyInput,
 };
+
+/// Derives both the execution order and the reported order from one list of match arms.
+///
+/// Unlike in a `match`, every matching arm applies, so a policy can act at several points. A kind without an arm does not compile.
+macro_rules! policy_order {
+    (|$document:ident, $route:ident, $name:ident, $kind:ident| $($pattern:pat $(if $guard:expr)? => $add:expr,)*) => {
+        /// Adds a route's steps in list order. Policies that match the same arm keep the order in which the route names them.
+        fn add_steps($route: &mut RouteBuilder<'_, '_>) {
+            use PolicyKind::*;
+            let $document = $route.compiler.document;
+            $(for &($name, $kind) in $route.kinds {
+                let _ = $name;
+                if let $pattern = $kind $(&& $guard)? {
+                    $add;
+                }
+            })*
+        }
+
+        /// Returns the index of the first arm that matches a policy.
+        #[expect(unused_variables, unreachable_patterns, reason = "the patterns are written for `add_steps`")]
+        fn position($document: &Document, $kind: &PolicyKind) -> Option<usize> {
+            use PolicyKind::*;
+            match $kind { $($pattern => {})* }
+            [$(matches!($kind, $pattern $(if $guard)?)),*].iter().position(|matches| *matches)
+        }
+    };
+}
+
+policy_order! { |document, route, name, kind|
+    // These settings take effect as soon as the route is found.
+    GrpcWeb => route.policies.takes_grpc_web = true,
+    RequestId(settings) => route.policies.request_id = Some(settings.clone()),
+
+    HttpsOnly => {
+        route.policies.is_https_only = true;
+        route.policies.before_auth.push(https_only::step());
+    },
+    IpDeny(networks) => route.policies.before_auth.push(ip_filter::deny(networks)),
+    IpAllow(networks) => route.policies.before_auth.push(ip_filter::allow(networks)),
+    Cors(settings) => {
+        let cors = route.policies.cors.insert(Arc::new(cors::Cors::new(settings)));
+        route.policies.before_auth.push(Arc::clone(cors).preflight_step());
+    },
+    MaxInFlight(_) | InFlightOf(_) => route.max_in_flight(name, kind),
+    RateLimit(budget) if !is_keyed_by_identity(document, budget) => {
+        let step = route.rate_limit(budget);
+        route.policies.before_auth.extend(step);
+    },
+
+    AnyOf(_) => route.authenticate(name, kind),
+    Jwt(_) => route.authenticate(name, kind),
+    ApiKey(_) => route.authenticate(name, kind),
+    BasicAuth(_) => route.authenticate(name, kind),
+    ForwardAuth(_) => route.authenticate(name, kind),
+
+    // A budget keyed by a header or a claim follows authentication, so that a client cannot spend another user's budget.
+    RateLimit(budget) if is_keyed_by_identity(document, budget) => {
+        let step = route.rate_limit(budget);
+        route.policies.after_auth.extend(step);
+    },
+    BodyLimit(bytes_max) => {
+        route.policies.body_bytes_max = Some(*bytes_max);
+        route.policies.after_auth.push(body_limit::step(*bytes_max));
+    },
+    ReplacePath(_) => route.rewrite(),
+    StripPrefix(_) => route.rewrite(),
+    AddPrefix(_) => route.rewrite(),
+    RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
+    RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
+    Buffer(buffer) => route.policies.buffered_max = Some(buffer.request),
+
+    // The route's action runs here. Its response first receives the cookies of `forward_auth` and the rate limit headers.
+    RequestId(settings) => route.policies.on_response.push(request_id::response_step(settings.header.clone())),
+    ResponseHeaders(edit) => route.policies.on_response.push(headers::response_step(edit)),
+    Cors(_) => route.policies.on_response.extend(route.policies.cors.clone().map(cors::Cors::response_step)),
+
+    // These settings apply to the response body.
+    Compress(settings) => {
+        route.policies.compress = Some(settings.clone());
+        route.policies.after_auth.push(compress::request_step());
+    },
+    ErrorPages(_) => route.policies.error_pages = route.compiler.auths.pages_of(name),
+}
+
+fn is_keyed_by_identity(document: &Document, budget: &str) -> bool {
+    document.budgets.get(budget).is_some_and(|budget| budget.key.is_identity())
+}
+
+impl<'a> Compiler<'a> {
+    /// Compiles the policies of `route` and those `inherited` from its listener. Returns `None` if there are no policies.
+    pub(crate) fn compile(
+        &mut self,
+        route: &'a Route,
+        inherited: &'a [String],
+    ) -> Option<Arc<RoutePolicies>> {
+        self.compile_with(route, inherited, add_steps)
+    }
+}

@@ -23,8 +23,8 @@ use crate::{
     proxy::{
         head::client_address::subscriber,
         limiter::{Decision, Limiter},
-        policy::jwt::Claims,
-        worker::metrics::WorkerMetrics,
+        policy::{jwt::Claims, step::RequestStep},
+        worker::{error::ProxyError, metrics::WorkerMetrics},
     },
 };
 
@@ -45,12 +45,12 @@ pub(crate) struct RateLimit {
 }
 
 /// Whose request was refused.
-pub(super) struct Refused<'a> {
-    pub(super) headers: &'a HeaderMap,
-    pub(super) client: IpAddr,
-    pub(super) claims: Option<&'a Claims>,
+struct Refused<'a> {
+    headers: &'a HeaderMap,
+    client: IpAddr,
+    claims: Option<&'a Claims>,
     /// The name of its API key, or of its user.
-    pub(super) consumer: Option<&'a [u8]>,
+    consumer: Option<&'a [u8]>,
 }
 
 /// Whom a request is counted for. The kinds are apart: no header can pass for an address.
@@ -70,26 +70,41 @@ impl RateLimit {
         Self { name: name.into(), limiter, policy, remaining: format!("\"{name}\";r=") }
     }
 
-    /// Whether it waits until it is known who asks: what anybody can write would spend the budget of somebody else.
-    pub(super) fn is_by_identity(&self) -> bool {
-        self.limiter.budget().key.is_identity()
+    /// Returns the step that spends the budget. `index` is the position of this limit among the route's limits.
+    pub(super) fn step(self: Arc<Self>, index: usize) -> RequestStep {
+        let no_headers = HeaderMap::new();
+        Box::new(move |request, state| {
+            let (budget, client, claims) = (self.limiter.budget(), request.client, request.claims.as_deref());
+            let headers = match (&budget.key, &request.credentials) {
+                _ if request.is_anonymous => &no_headers,
+                (BudgetKey::Header(name), Some(credentials)) if credentials.contains_key(name) => credentials,
+                _ => &request.parts.headers,
+            };
+            let decision = self.spend(headers, client, claims, request.at);
+            request.metrics.decide(&self.name, decision.allowed, budget.enforce);
+            if !decision.allowed {
+                let who = Refused { headers, client, claims, consumer: request.consumer.as_deref() };
+                self.count_refusal(&who, request.metrics, request.at);
+            }
+            if budget.enforce {
+                state.decisions.push((index, decision));
+                if !decision.allowed {
+                    return Err(ProxyError::RateLimited(Arc::clone(&self.name), seconds(&decision)));
+                }
+            }
+            Ok(None)
+        })
     }
 
     /// Spends one request.
-    pub(super) fn spend(
-        &self,
-        headers: &HeaderMap,
-        client: IpAddr,
-        claims: Option<&Claims>,
-        at: Instant,
-    ) -> Decision {
+    fn spend(&self, headers: &HeaderMap, client: IpAddr, claims: Option<&Claims>, at: Instant) -> Decision {
         self.limiter.spend(self.key(headers, client, claims), at)
     }
 
     /// Counts a refusal for whom operators can recognise: the consumer, else the key's hash, else the client. The value of a
     /// header or a claim may be a secret.
     #[cold]
-    pub(super) fn count_refusal(&self, who: &Refused<'_>, metrics: &WorkerMetrics, at: Instant) {
+    fn count_refusal(&self, who: &Refused<'_>, metrics: &WorkerMetrics, at: Instant) {
         let key = match self.key(who.headers, who.client, who.claims) {
             Key::Everybody => Key::Address(subscriber(who.client)),
             key => key,

@@ -2,11 +2,17 @@
 //!
 //! Without the policy every request has one as X-Request-ID, kept if it is well-formed (`head::headers`).
 
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
     config::document::{RequestIdPolicy, TrustId},
-    proxy::head::headers::{self, X_REQUEST_ID},
+    proxy::{
+        head::headers::{self, X_REQUEST_ID},
+        policy::{
+            credential::remove_underscore_aliases,
+            step::{RequestStep, ResponseStep},
+        },
+    },
 };
 
 /// The id of a request: one that came with it, or a new one.
@@ -31,10 +37,24 @@ pub(super) fn choose(
     }
 }
 
+pub(super) fn request_step(header: HeaderName) -> RequestStep {
+    Box::new(move |request, _| {
+        remove_underscore_aliases(&mut request.parts.headers, || std::iter::once(&header));
+        request.parts.headers.insert(header.clone(), request.request_id.clone());
+        Ok(None)
+    })
+}
+
+pub(super) fn response_step(header: HeaderName) -> ResponseStep {
+    Box::new(move |state, headers| {
+        if let Some(id) = &state.request_id {
+            headers.insert(header.clone(), id.clone());
+        }
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use http::HeaderName;
-
     use super::*;
 
     #[test]

@@ -5,32 +5,58 @@
 //! is a host to some services. The query stays. What was stripped is told in X-Forwarded-Prefix; the endpoint's own links
 //! (Location, cookies) are its own to make with it.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use http::{HeaderMap, HeaderValue, Uri};
 use regex::Regex;
 
-use crate::proxy::{
-    head::{
-        headers::X_FORWARDED_PREFIX,
-        path::{self as paths, Readings},
+use crate::{
+    config::document::PolicyKind,
+    proxy::{
+        head::{
+            headers::X_FORWARDED_PREFIX,
+            path::{self as paths, Readings},
+        },
+        policy::step::RequestStep,
+        worker::error::ProxyError,
     },
-    worker::error::ProxyError,
 };
 
 /// What a route does to paths.
 #[derive(Debug, Default)]
 pub(super) struct Rewrite {
-    pub(super) replace: Option<(Regex, String)>,
-    pub(super) strip: Option<(String, HeaderValue)>,
-    pub(super) add: Option<String>,
+    replace: Option<(Regex, String)>,
+    strip: Option<(String, HeaderValue)>,
+    add: Option<String>,
 }
 
 // === impl Rewrite ===
 
 impl Rewrite {
-    pub(super) fn is_empty(&self) -> bool {
-        self.replace.is_none() && self.strip.is_none() && self.add.is_none()
+    /// Combines the path policies among `kinds`, because only their joint effect shows whether a path is ambiguous.
+    pub(super) fn new<'a>(kinds: impl Iterator<Item = &'a PolicyKind>) -> Self {
+        let mut rewrite = Self::default();
+        for kind in kinds {
+            match kind {
+                // The expression was compiled successfully when the document was validated.
+                PolicyKind::ReplacePath(replace) => {
+                    rewrite.replace =
+                        Regex::new(&replace.regex).ok().map(|regex| (regex, replace.with.clone()));
+                }
+                PolicyKind::StripPrefix(prefix) => {
+                    rewrite.strip = HeaderValue::from_str(prefix).ok().map(|value| (prefix.clone(), value));
+                }
+                PolicyKind::AddPrefix(prefix) => rewrite.add = Some(prefix.clone()),
+                _ => {}
+            }
+        }
+        rewrite
+    }
+
+    pub(super) fn step(self: Arc<Self>) -> RequestStep {
+        Box::new(move |request, _| {
+            self.apply(request.uri, request.readings, &mut request.parts.headers).map(|()| None)
+        })
     }
 
     /// `readings`: of the path in `uri`.

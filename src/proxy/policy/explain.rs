@@ -1,39 +1,9 @@
-//! The order of a route's policies, told by name.
-//!
-//! Job: [`in_order`] lists what the policies of a route do, as `policy` has it in its documentation and does it.
-//! Neighbours: `exchange::explain` tells operators, `compiler` puts guards in this order.
+//! Lists a route's policies in the order in which they run, to explain a request to an operator.
 
 use serde::Serialize;
 
+use super::position;
 use crate::config::document::{Document, PolicyKind, Route};
-
-/// Kinds of policies in the order they run in. `rate_limit` is there twice: budgets that count by who asks wait until that
-/// is known.
-const ORDER: [&str; 23] = [
-    "grpc_web",
-    "request_id",
-    "https_only",
-    "ip_deny",
-    "ip_allow",
-    "cors",
-    "max_in_flight",
-    "rate_limit",
-    "any_of",
-    "jwt",
-    "api_key",
-    "basic_auth",
-    "forward_auth",
-    "rate_limit",
-    "body_limit",
-    "replace_path",
-    "strip_prefix",
-    "add_prefix",
-    "request_headers",
-    "buffer",
-    "response_headers",
-    "compress",
-    "error_pages",
-];
 
 /// One thing that a policy of a route does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -57,7 +27,7 @@ pub(crate) fn in_order(document: &Document, route: &Route, inherited: &[String])
         for kind in document.policies.get(name).into_iter().flat_map(|policy| &policy.kinds) {
             let members = if let PolicyKind::AnyOf(members) = kind { members.clone() } else { Vec::new() };
             steps.push((
-                place(document, kind),
+                position(document, kind),
                 PolicyStep { policy: name.clone(), kind: kind.name(), from, members },
             ));
         }
@@ -65,18 +35,6 @@ pub(crate) fn in_order(document: &Document, route: &Route, inherited: &[String])
     // Stable: where several policies do the same, the lists have the order.
     steps.sort_by_key(|(place, _)| *place);
     steps.into_iter().map(|(_, step)| step).collect()
-}
-
-pub(super) fn place(document: &Document, kind: &PolicyKind) -> Option<usize> {
-    let is_of_kind = |name: &&str| *name == kind.name();
-    match kind {
-        PolicyKind::RateLimit(budget)
-            if document.budgets.get(budget).is_some_and(|budget| budget.key.is_identity()) =>
-        {
-            ORDER.iter().rposition(is_of_kind)
-        }
-        _ => ORDER.iter().position(is_of_kind),
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,34 @@
+//! The `https_only` policy, which redirects plaintext requests to HTTPS.
+
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode, header, request::Parts};
+
+use super::step::RequestStep;
+use crate::proxy::{
+    framing::local_body::LocalBody,
+    head::headers::{host_name, is_https},
+};
+
+pub(super) fn step() -> RequestStep {
+    Box::new(|request, _| {
+        let headers = &request.parts.headers;
+        Ok((!is_https(headers))
+            .then(|| to_https(host_name(headers), None, request.parts).map(LocalBody::Full)))
+    })
+}
+
+/// The redirect to the same target at this host. Without a port, it is 443.
+pub(crate) fn to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response<Bytes> {
+    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+    let target = parts.uri.path_and_query().map(|target| target.as_str()).filter(|to| to.starts_with('/'));
+    let location = HeaderValue::try_from(format!("https://{host}{port}{}", target.unwrap_or("/")));
+    let mut response = Response::new(Bytes::new());
+    *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
+    response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+    match location {
+        Ok(location) if !host.is_empty() => drop(response.headers_mut().insert(header::LOCATION, location)),
+        // Whatever it is, it is not served in clear text.
+        _ => *response.status_mut() = StatusCode::BAD_REQUEST,
+    }
+    response
+}
