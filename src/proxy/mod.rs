@@ -70,8 +70,8 @@ use self::{
     },
     exchange::{
         explain::explain,
-        find_listener::{At, listener_of},
-        server::Shared,
+        find_listener::{BoundListener, listener_of},
+        server::NodeState,
     },
     policy::{Passwords, refresher::FileRefresher},
     routing::tickets::SharedKeys,
@@ -141,7 +141,7 @@ pub struct ProxyConfig {
 #[derive(Debug)]
 pub struct Proxy {
     config: ProxyConfig,
-    shared: Arc<Shared>,
+    shared: Arc<NodeState>,
     workers: Vec<WorkerHandle>,
     prober: Prober,
     open: Mutex<Vec<OpenListener>>,
@@ -201,7 +201,7 @@ struct Plan {
 impl Proxy {
     /// Starts the workers with an empty table: no listeners, and 404 everywhere.
     pub fn start(config: ProxyConfig) -> io::Result<Proxy> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(NodeState {
             table: ArcSwap::from_pointee(RoutingTable::default()),
             connections: Arc::default(),
             passwords: Passwords::default(),
@@ -494,9 +494,9 @@ impl Proxy {
         let open = self.open_listeners().clone();
         let bound = |name, address| {
             let same = open.iter().find(|open| port(&open.name, open.requested) == port(name, address));
-            At { name, address: same.map_or(address, |open| open.node.address) }
+            BoundListener { name, address: same.map_or(address, |open| open.node.address) }
         };
-        let listeners: Vec<At<'_>> =
+        let listeners: Vec<BoundListener<'_>> =
             self.listeners(table).map(|(name, address)| bound(name, address)).collect();
         let at = listener_of(document, &listeners, &request.uri, listener)?;
         Ok(explain(document, table, at, request))

@@ -162,7 +162,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         let mut respond = pin!(respond(client, parts, ClientBody::of(reader)));
         poll_fn(|cx| match respond.as_mut().poll(cx) {
             Poll::Ready(responded) => Poll::Ready(Some(responded)),
-            Poll::Pending if reader.poll_left(cx, &mut watch) => Poll::Ready(None),
+            Poll::Pending if reader.poll_disconnected(cx, &mut watch) => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         })
         .await
@@ -175,7 +175,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
     let buffers = &client.worker.buffers;
     let bytes = {
         let mut out = buffers.scratch.borrow_empty();
-        out.extend_from_slice(reader.take_unsaid());
+        out.extend_from_slice(reader.take_unsent_continue());
         write_head(&mut out, &head, body.lines.take(), &asked, end, stays, &buffers.date);
         Rc::from(&out[..])
     };
@@ -200,7 +200,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         if sending.is_blocked() && wait.is_over(&client.deadline, cx, patience) {
             return Poll::Ready(false);
         }
-        if reader.poll_left(cx, &mut watch) { Poll::Ready(false) } else { Poll::Pending }
+        if reader.poll_disconnected(cx, &mut watch) { Poll::Ready(false) } else { Poll::Pending }
     })
     .await;
     if !is_sent && end == End::Connection {

@@ -90,7 +90,7 @@ pub(super) async fn exchange(
         }
     };
     let body = if place.is_some() {
-        upgrade::ask_for_websocket(&mut parts.headers);
+        upgrade::convert_extended_connect(&mut parts.headers);
         None
     } else {
         ClientBody::of_stream(&stream)

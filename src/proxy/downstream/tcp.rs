@@ -146,7 +146,7 @@ impl Stream {
         let plan = &upstream.plan;
         let service = &*plan.service;
         if let Some(record) = &self.record {
-            record.goes_to(&plan.name);
+            record.set_service(&plan.name);
         }
         let hash = match service.balance {
             Balance::ConsistentHash(HashOn::ClientIp) => Some(hash_client(self.address)),
@@ -191,7 +191,7 @@ impl Stream {
                 record.connected(began);
             }
             let error = match connected {
-                Some(Ok(_)) if self.server.may_be_anothers(upstream, &pool.target, begun) => {
+                Some(Ok(_)) if self.server.may_have_reached_other_service(upstream, &pool.target, begun) => {
                     ProxyError::ConnectFailed
                 }
                 Some(Ok(endpoint)) => {

@@ -27,7 +27,7 @@ use crate::{
             listener,
             permit::{Listener, NodeListener},
         },
-        exchange::server::{Server, Shared},
+        exchange::server::{NodeState, Server},
         upstream::backends::SERIES_MAX,
         worker::{
             Worker, activity::Activity, deadline::TICK, gone::Gone, listener_state::ListenerState, memory,
@@ -99,7 +99,7 @@ impl WorkerHandle {
     /// Starts a worker's thread.
     pub(crate) fn start(
         number: usize,
-        shared: Arc<Shared>,
+        shared: Arc<NodeState>,
         access_log: Option<access_log::Handle>,
         traces: Option<traces::Handle>,
     ) -> io::Result<WorkerHandle> {
@@ -127,7 +127,7 @@ impl WorkerHandle {
 fn run(
     runtime: &LocalRuntime,
     worker: impl FnOnce() -> Rc<Worker>,
-    shared: Arc<Shared>,
+    shared: Arc<NodeState>,
     mut commands: mpsc::Receiver<Command>,
 ) {
     runtime.block_on(async move {

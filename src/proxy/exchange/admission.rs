@@ -1,9 +1,7 @@
-//! Whether a request may pass, by all policies of its route.
+//! Runs a route's policies on a request, including those that wait for another node or an authorization
+//! service.
 //!
-//! Job: run the policies that can tell by themselves, and ask others for those that cannot: the nodes that count small
-//! budgets, and the service of `forward_auth`, with its own endpoints, pool and time. Invariant: nobody passes unasked:
-//! where the service cannot be asked, or not in time, the request fails. Neighbours: `exchange` calls, `policy` judges,
-//! `forward` asks.
+//! If the `forward_auth` service is unreachable or times out, the request fails.
 
 use std::{
     future::poll_fn,
@@ -19,32 +17,32 @@ use crate::proxy::{
     exchange::{
         client::Client,
         context::RequestContext,
-        find_route::PreflightDoubt,
+        find_route::PreflightAmbiguity,
         forward::{ForwardOptions, UpstreamExchange, UpstreamResponse, forward},
         record::Record,
         response::{EndpointResponse, Outcome},
         routed::RoutedRequest,
     },
     framing::response::Part,
-    policy::{Denied, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
+    policy::{AuthFailure, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::Outgoing, pool::PooledConnection},
     worker::{deadline::Limit, error::ProxyError},
 };
 
-/// How much is read of a body that nobody needs, and for how long, so that its connection can carry the next question.
+/// Limits on discarding an unneeded response body in order to reuse its connection.
 const SKIPPED_BYTES_MAX: usize = 64 << 10;
-const SKIPPED_WITHIN: Duration = Duration::from_secs(1);
+const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body of an authorization service's response. Nobody waits for it unless the client gets it: some services announce one
-/// and never send it.
-struct Unread {
+/// The body of an authorization service's response. A request waits for the body only if it is sent to the
+/// client, because some services announce a body and never send it.
+struct AuthResponseBody {
     exchange: Option<UpstreamExchange>,
-    /// How long it may stand still.
+    /// The idle timeout for reading the body.
     idle: Duration,
 }
 
-/// Runs the policies of the request's route. An outcome: the request is not sent at all.
+/// Runs the policies of the request's route. Returns an outcome if a policy responds instead of the route.
 pub(super) async fn admit(
     policies: &Arc<RoutePolicies>,
     client: &Client,
@@ -63,7 +61,7 @@ pub(super) async fn admit(
         client: address,
         at: record.started,
         is_preflight: request.is_preflight,
-        may_cache_preflight: request.doubt != Some(PreflightDoubt::NotToBeKept),
+        may_cache_preflight: request.ambiguity != Some(PreflightAmbiguity::Uncacheable),
         is_upgrade: request.upgrade.is_some(),
         body_bytes_min: request.body_bytes_min,
         metrics: &client.worker.metrics,
@@ -76,12 +74,13 @@ pub(super) async fn admit(
     if let Some(response) = response_policies.run_before_auth(&mut input)? {
         return Ok(Some(Outcome::Local(response)));
     }
-    // Boxed, both: requests that nobody is asked about have no room for it in their tasks.
-    if policies.asks_owners() {
+    // Both futures are boxed so that they do not enlarge the tasks of requests that never use them.
+    if policies.has_remote_rate_limits() {
         let _span = record.begin_policy("rate_limit");
-        Box::pin(policies.ask_owners(address, &client.worker.metrics, response_policies)).await?;
+        Box::pin(policies.check_remote_rate_limits(address, &client.worker.metrics, response_policies))
+            .await?;
     }
-    if policies.authenticates() {
+    if policies.has_authentication() {
         let authenticate =
             authenticate(policies, &mut input, response_policies, client, view, record, request.until);
         if let Err(denied) = Box::pin(authenticate).await {
@@ -91,7 +90,6 @@ pub(super) async fn admit(
     Ok(response_policies.run_after_auth(&mut input)?.map(Outcome::Local))
 }
 
-/// Asks who it is.
 async fn authenticate(
     policies: &RoutePolicies,
     request: &mut PolicyInput<'_>,
@@ -100,54 +98,55 @@ async fn authenticate(
     view: &View,
     record: &Record,
     until: Option<Instant>,
-) -> Result<(), Denied<Unread>> {
+) -> Result<(), AuthFailure<AuthResponseBody>> {
     let server = &client.server;
-    let ask = async |policy: &ForwardAuth, question: HeaderMap| {
-        ask_service(policy, &question, client, view, record, until).await
+    let send_subrequest = async |policy: &ForwardAuth, subrequest: HeaderMap| {
+        call_auth_service(policy, &subrequest, client, view, record, until).await
     };
-    let verifiers = Verifiers { passwords: &server.node.passwords, verified: &server.verified, ask };
-    let called_by = |user: &[u8]| record.called_by(user);
-    policies.authenticate(request, response_policies, &verifiers, &called_by).await
+    let verifiers =
+        Verifiers { passwords: &server.node.passwords, verified: &server.verified, send_subrequest };
+    let set_user = |user: &[u8]| record.set_user(user);
+    policies.authenticate(request, response_policies, &verifiers, &set_user).await
 }
 
-/// Waits for the head of the service's response.
-async fn ask_service(
+/// Sends a subrequest to the authorization service and waits for the response head.
+async fn call_auth_service(
     policy: &ForwardAuth,
-    question: &HeaderMap,
+    subrequest: &HeaderMap,
     client: &Client,
     view: &View,
     record: &Record,
     until: Option<Instant>,
-) -> Result<(response::Parts, Unread), ProxyError> {
+) -> Result<(response::Parts, AuthResponseBody), ProxyError> {
     let _span = record.begin_policy("forward_auth");
     let upstream = &view.upstreams[policy.upstream];
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
-    let mut question =
-        Outgoing::new(Method::GET, &policy.target, question, None, RequestBody::None, scratch, transport);
+    let mut subrequest =
+        Outgoing::new(Method::GET, &policy.target, subrequest, None, RequestBody::None, scratch, transport);
     let end = Instant::now() + policy.timeout();
     let options = ForwardOptions {
         hash: None,
         pinned: None,
         retries: None,
-        response_within: policy.timeout(),
+        response_timeout: policy.timeout(),
         idle: upstream.plan.service.timeouts.idle,
         until: Some(until.map_or(end, |until| until.min(end))),
-        call_until: None,
+        grpc_deadline: None,
         is_grpc: false,
         upload: None,
     };
-    let response = forward(client, upstream, &mut question, &options, record).await;
+    let response = forward(client, upstream, &mut subrequest, &options, record).await;
     let UpstreamResponse { head, exchange } = response.map_err(|error| {
         tracing::debug!(service = %policy.service(), ?error, "the authorization service cannot be reached");
         ProxyError::AuthUnavailable("the authorization service does not respond")
     })?;
     exchange.selected.count(head.status);
-    Ok((head, Unread { exchange: Some(exchange), idle: options.idle }))
+    Ok((head, AuthResponseBody { exchange: Some(exchange), idle: options.idle }))
 }
 
-/// A service's refusal is the client's response, with a body of any length. A gRPC call is told in its own words.
+/// Passes the authorization service's rejection on to the client. A gRPC call gets a gRPC error instead.
 fn refuse(
-    Denied { error, response }: Denied<Unread>,
+    AuthFailure { error, response }: AuthFailure<AuthResponseBody>,
     client: &Client,
     context: &mut RequestContext,
     parts: &Parts,
@@ -158,19 +157,17 @@ fn refuse(
     Ok(Outcome::Endpoint(EndpointResponse { head, exchange, limit: Limit::from(body.idle), upload: None }))
 }
 
-// === impl Unread ===
-
-impl Drop for Unread {
+impl Drop for AuthResponseBody {
     fn drop(&mut self) {
         let Some(UpstreamExchange { mut pooled, .. }) = self.exchange.take() else { return };
         let mut left = SKIPPED_BYTES_MAX;
         match poll_skip(&mut pooled, &mut left, &mut Context::from_waker(Waker::noop())) {
             Poll::Ready(true) => pooled.give_back(),
             Poll::Ready(false) => {}
-            // The task holds a place in the pool, and ends within its time or with the worker.
+            // The number of these tasks is bounded, because each holds a pool slot and has a timeout.
             Poll::Pending => drop(tokio::task::spawn_local(async move {
                 let skipped = poll_fn(|cx| poll_skip(&mut pooled, &mut left, cx));
-                if tokio::time::timeout(SKIPPED_WITHIN, skipped).await == Ok(true) {
+                if tokio::time::timeout(SKIP_TIMEOUT, skipped).await == Ok(true) {
                     pooled.give_back();
                 }
             })),
@@ -178,7 +175,7 @@ impl Drop for Unread {
     }
 }
 
-/// Reads a body for nobody, at most `left` bytes of it; whether it has ended.
+/// Discards up to `left` bytes of a response body. Returns whether the body has ended.
 fn poll_skip(pooled: &mut PooledConnection, left: &mut usize, cx: &mut Context<'_>) -> Poll<bool> {
     while let Some(connection) = pooled.connection().filter(|connection| !connection.has_ended()) {
         match ready!(connection.poll_part(cx)) {

@@ -1,9 +1,7 @@
-//! What the gateway responds before any route for the sake of certificates that it orders: the answer to a CA's challenge
-//! http-01, and the redirect from clear text to HTTPS.
+//! Answers ACME http-01 challenges and redirects plaintext requests to HTTPS, before routing.
 //!
-//! Invariants: a token that is not ours takes its route, where another program may answer it; a host with a certificate of
-//! a listener's `acme` is served in clear text only by a route that names the listener. Neighbours: `exchange` and
-//! `explain` ask before they look for the route, `routing::managed` has the answers.
+//! A challenge with an unknown token is routed normally, so that another program can answer it. A host with
+//! an ACME certificate is served in plaintext only by a route that explicitly names the listener.
 
 use std::borrow::Cow;
 
@@ -17,17 +15,17 @@ use crate::proxy::{
     routing::table::RoutingTable,
 };
 
-/// RFC 8555, section 8.3.
-const CHALLENGES: &str = "/.well-known/acme-challenge/";
+/// The path prefix of http-01 challenges (RFC 8555, section 8.3).
+const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 
-/// None: the request is for the routes. `listener`: the number of the open one that it came to.
+/// Returns a challenge response or a redirect, or `None` if the request should be routed.
 pub(super) fn response(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Response<Bytes>> {
-    answer(table, parts).or_else(|| redirect(table, listener, parts))
+    challenge_response(table, parts).or_else(|| redirect(table, listener, parts))
 }
 
-/// Over TLS too, where a load balancer before the gateway may have redirected the CA.
-fn answer(table: &RoutingTable, parts: &Parts) -> Option<Response<Bytes>> {
-    let token = parts.uri.path().strip_prefix(CHALLENGES).filter(|_| parts.method == Method::GET)?;
+/// Answers a challenge, even over TLS, because a load balancer in front may have redirected the CA.
+fn challenge_response(table: &RoutingTable, parts: &Parts) -> Option<Response<Bytes>> {
+    let token = parts.uri.path().strip_prefix(CHALLENGE_PREFIX).filter(|_| parts.method == Method::GET)?;
     let answer = table.routing.certificates.answers.load().http(token)?;
     let length = answer.len();
     let mut response = Response::new(answer);
@@ -42,8 +40,8 @@ fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Respon
         return None;
     }
     let authority = host_of(parts)?;
-    let written = authority.to_str().ok()?;
-    let name = without_port(written);
+    let authority_text = authority.to_str().ok()?;
+    let name = without_port(authority_text);
     let mut host = Cow::Borrowed(name.strip_suffix('.').unwrap_or(name));
     if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
         host.to_mut().make_ascii_lowercase();
@@ -51,11 +49,12 @@ fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Respon
     let secure = routing.certificates.listener_of(&host)?;
     let routes = table.routes(listener)?;
     let routed = Target::of(parts, Some(&authority)).and_then(|to| to.route(routing, routes));
-    if routed.is_ok_and(|routed| routing.routes[routed.place].names_listeners) {
+    if routed.is_ok_and(|routed| routing.routes[routed.index].names_listeners) {
         return None;
     }
-    // A client that came by port 80, which this node does not have, came through a mapping of ports, as into a container.
-    let is_mapped = name == written && routing.listeners.keys().all(|other| table.port_of(other) != Some(80));
+    // If the client used port 80 and no listener has that port, ports are being mapped, as for a container.
+    let is_mapped =
+        name == authority_text && routing.listeners.keys().all(|other| table.port_of(other) != Some(80));
     let port = table.port_of(secure).filter(|port| *port != 443 && !is_mapped);
     Some(to_https(&host, port, parts))
 }

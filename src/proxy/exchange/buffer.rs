@@ -1,7 +1,4 @@
-//! Bodies that are read before they are sent, for services that must know their length (`buffer`).
-//!
-//! Invariant: all of a node together hold no more than a share of its memory. Neighbours: `exchange` asks for one where a route
-//! has the policy, `upload` is the body.
+//! Buffers request bodies for the `buffer` policy, because some services require `Content-Length`.
 
 use std::{
     future::poll_fn,
@@ -22,67 +19,64 @@ use crate::proxy::{
     },
 };
 
-/// The share of the memory that all of them may have.
+/// All buffered bodies together may use the node's memory limit divided by this number.
 const MEMORY_SHARE: usize = 8;
-/// Bytes that are held, by all workers.
-static HELD: AtomicUsize = AtomicUsize::new(0);
+/// The total size of the bodies that all workers have buffered.
+static BUFFERED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// A body, and its part of [`HELD`].
+/// A body whose size is counted in [`BUFFERED_BYTES`] until it is dropped.
 #[derive(Default)]
-struct Held(Vec<u8>);
+struct BufferedBody(Vec<u8>);
 
-/// The whole of a body.
 pub(super) async fn read_whole(
     client: &Client,
     upload: &Upload,
     bytes_max: u64,
     until: Option<Instant>,
 ) -> Result<Bytes, ProxyError> {
-    let (mut held, mut wait) = (Held::default(), Wait::default());
+    let (mut body, mut wait) = (BufferedBody::default(), Wait::default());
     loop {
         let frame = poll_fn(|cx| {
             if let Poll::Ready(frame) = upload.poll_frame(cx) {
                 return Poll::Ready(Some(frame));
             }
-            if upload.take_moved() {
+            if upload.take_progress() {
                 wait.restart();
             }
-            let limit = Limit { time: upload.patience(), until };
+            let limit = Limit { time: upload.timeout(), until };
             if wait.is_over(&client.deadline, cx, limit) { Poll::Ready(None) } else { Poll::Pending }
         });
         let Some(frame) = frame.await.ok_or(ProxyError::RequestTimeout)?.transpose().map_err(|_| {
             upload.failure().unwrap_or(ProxyError::Malformed("the request body is broken or ended early"))
         })?
         else {
-            return Ok(Bytes::from_owner(held));
+            return Ok(Bytes::from_owner(body));
         };
         if let Some(data) = frame.data_ref() {
-            held.take(data, bytes_max)?;
+            body.append(data, bytes_max)?;
         }
     }
 }
 
-// === impl Held ===
-
-impl Held {
-    fn take(&mut self, data: &[u8], bytes_max: u64) -> Result<(), ProxyError> {
+impl BufferedBody {
+    fn append(&mut self, data: &[u8], bytes_max: u64) -> Result<(), ProxyError> {
         if (self.0.len() + data.len()) as u64 > bytes_max {
             return Err(ProxyError::BodyTooLarge);
         }
-        let before = HELD.fetch_add(data.len(), Ordering::Relaxed);
+        let before = BUFFERED_BYTES.fetch_add(data.len(), Ordering::Relaxed);
         self.0.extend_from_slice(data);
         if before + data.len() > memory_max() / MEMORY_SHARE { Err(ProxyError::OutOfMemory) } else { Ok(()) }
     }
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for BufferedBody {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Held {
+impl Drop for BufferedBody {
     fn drop(&mut self) {
-        HELD.fetch_sub(self.0.len(), Ordering::Relaxed);
+        BUFFERED_BYTES.fetch_sub(self.0.len(), Ordering::Relaxed);
     }
 }

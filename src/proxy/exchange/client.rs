@@ -1,7 +1,4 @@
-//! A client's connection, as the exchanges on it know it.
-//!
-//! Job: [`Client`] says who asks, on which worker and listener, and whose deadline it is. Neighbours: `http1` makes one
-//! for each connection; `exchange` and everything that works for a request share it.
+//! The state of a client connection that its requests share.
 
 use std::{
     cell::RefCell,
@@ -15,19 +12,19 @@ use http::response;
 use crate::{
     config::document::Limits,
     proxy::{
-        exchange::{own_connections::OwnConnections, server::Server},
+        exchange::{private_connections::PrivateConnections, server::Server},
         framing::proxy_protocol::Addresses,
         head::headers::{self, ClientTls, Peer},
         worker::{Worker, deadline::Deadline, listener_state::ListenerState},
     },
 };
 
-/// Connections that were opened together are not replaced together: their ages differ by up to a tenth.
+/// Maximum connection ages vary by up to a tenth, so that clients do not all reconnect at once.
 const AGE_SPREAD: u32 = 10;
-/// Hints that may come at once; nobody sends more than one or two.
+/// Maximum number of queued 103 Early Hints responses. Services rarely send more than two.
 const HINTS_MAX: usize = 8;
 
-/// A client's connection, shared by everything that works for it.
+/// A client's HTTP/1 connection, or one stream of an HTTP/2 connection.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) server: Rc<Server>,
@@ -35,22 +32,21 @@ pub(crate) struct Client {
     pub(crate) deadline: Rc<Deadline>,
     pub(crate) listener: Rc<ListenerState>,
     pub(crate) address: IpAddr,
-    /// The connection's ends, as endpoints are told that ask for it.
+    /// The source and destination addresses for services that expect a PROXY protocol header.
     pub(crate) ends: Addresses,
     pub(crate) peer: Peer,
-    /// How long it is kept for the next request.
+    /// The idle timeout between requests.
     pub(crate) keep_alive: Duration,
-    /// When its client is told to open a new one. None: never.
+    /// The time at which the connection reaches `limits.connection_age`, if that is set.
     pub(crate) retires_at: Option<Instant>,
-    kept: Kept,
+    protocol: ProtocolState,
 }
 
-/// What is kept for a client, by its protocol.
 #[derive(Debug)]
-enum Kept {
-    /// Of HTTP/1, whose requests are all of one user.
-    Connections(OwnConnections),
-    /// Of a stream of HTTP/2: what the endpoint says before its response. Some clients of HTTP/1 would take it for the response.
+enum ProtocolState {
+    /// The private upstream connections of an HTTP/1 client, whose requests all come from one user.
+    Connections(PrivateConnections),
+    /// Early hints queued for an HTTP/2 stream. Some HTTP/1 clients would mistake hints for the response.
     Hints(RefCell<Vec<response::Parts>>),
 }
 
@@ -73,14 +69,14 @@ impl Client {
                 let earlier = age / AGE_SPREAD * (worker.random() % 1024) as u32 / 1024;
                 worker.deadlines.coarse_now() + age - earlier
             }),
-            kept: Kept::Connections(OwnConnections::default()),
+            protocol: ProtocolState::Connections(PrivateConnections::default()),
             listener,
             worker,
             server,
         })
     }
 
-    /// The same client for one of several exchanges at a time, with a deadline of its own.
+    /// Clones the client for one of several concurrent streams, with a separate timer.
     pub(crate) fn exchange(&self) -> Rc<Self> {
         Rc::new(Self {
             server: Rc::clone(&self.server),
@@ -92,18 +88,18 @@ impl Client {
             peer: self.peer.clone(),
             keep_alive: self.keep_alive,
             retires_at: None,
-            kept: Kept::Hints(RefCell::default()),
+            protocol: ProtocolState::Hints(RefCell::default()),
         })
     }
 
-    /// Whether the next response is the connection's last.
-    pub(crate) fn is_leaving(&self) -> bool {
+    /// Returns whether the connection should be closed after the next response.
+    pub(crate) fn should_close(&self) -> bool {
         self.worker.is_draining() || self.retires_at.is_some_and(|at| at <= self.worker.deadlines.ticked())
     }
 
-    /// Has the client told what the endpoint said before its response.
+    /// Queues an endpoint's early hints for the client.
     pub(crate) fn hint(&self, mut head: response::Parts) {
-        let Kept::Hints(hints) = &self.kept else { return };
+        let ProtocolState::Hints(hints) = &self.protocol else { return };
         let mut hints = hints.borrow_mut();
         if hints.len() < HINTS_MAX {
             headers::prepare_response(&mut head.headers, head.version);
@@ -111,13 +107,12 @@ impl Client {
         }
     }
 
-    /// What is to be told now.
     pub(crate) fn take_hints(&self) -> Vec<response::Parts> {
-        if let Kept::Hints(hints) = &self.kept { hints.take() } else { Vec::new() }
+        if let ProtocolState::Hints(hints) = &self.protocol { hints.take() } else { Vec::new() }
     }
 
-    /// None: its connection carries the requests of several users at a time, as one of HTTP/2 may.
-    pub(super) fn own_connections(&self) -> Option<&OwnConnections> {
-        if let Kept::Connections(own) = &self.kept { Some(own) } else { None }
+    /// Returns `None` for a multiplexed connection, because it may carry the requests of several users.
+    pub(super) fn private_connections(&self) -> Option<&PrivateConnections> {
+        if let ProtocolState::Connections(own) = &self.protocol { Some(own) } else { None }
     }
 }

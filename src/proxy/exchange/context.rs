@@ -1,7 +1,4 @@
-//! What is known of a request from its head to its response.
-//!
-//! Job: [`RequestContext`] has what phases find out and the response depends on. Neighbours: `exchange` makes one for
-//! each request, `response` ends with it, `record` reports.
+//! Per-request state that is collected along the pipeline and needed to build the response.
 
 use std::rc::Rc;
 
@@ -19,25 +16,20 @@ use crate::proxy::{
     worker::html::wants_page,
 };
 
-/// A request under way.
 #[derive(Debug)]
 pub(crate) struct RequestContext {
     pub(super) request_id: RequestId,
     pub(super) record: Record,
-    /// It is a gRPC call.
     pub(super) is_grpc: bool,
-    /// The call came by gRPC-Web.
+    /// The gRPC-Web encoding, if the client uses gRPC-Web.
     pub(super) web: Option<GrpcWeb>,
-    /// Somebody reads the response in a browser.
+    /// Whether errors should be rendered as HTML for a browser.
     pub(super) wants_page: bool,
-    /// None: the route has no policies.
+    /// The request's policy state, or `None` if the route has no policies.
     pub(super) policies: Option<Box<ResponsePolicies>>,
 }
 
-// === impl RequestContext ===
-
 impl RequestContext {
-    /// A request whose head is here.
     pub(super) fn new(client: &Rc<Client>, view: &View, parts: &Parts) -> Self {
         let worker = &client.worker;
         let started = worker.deadlines.now();
@@ -57,17 +49,16 @@ impl RequestContext {
         }
     }
 
-    /// What the request is called.
     pub(super) fn id(&self) -> &HeaderValue {
         &self.request_id.id
     }
 
-    pub(super) fn rename(&mut self, id: HeaderValue) {
-        self.record.renamed(&id);
+    pub(super) fn set_id(&mut self, id: HeaderValue) {
+        self.record.set_request_id(&id);
         self.request_id.id = id;
     }
 
-    /// Makes a call that came by gRPC-Web a call like any other; what is none stays as it is.
+    /// Converts a gRPC-Web request into a gRPC call. Other requests are not changed.
     pub(super) fn translate_grpc_web(&mut self, headers: &mut HeaderMap) {
         if let Some(web) = GrpcWeb::of(headers) {
             (self.web, self.is_grpc) = (Some(web), true);
@@ -75,7 +66,7 @@ impl RequestContext {
         }
     }
 
-    /// The request will be among the worker's failures.
+    /// Marks the request for the worker's list of recent failures.
     pub(super) fn note_failure(&mut self, target: Target<'_>, status: StatusCode) {
         self.record.note_failure(&self.request_id.id, target, status);
     }

@@ -1,9 +1,8 @@
-//! What would become of a request that nobody sent.
+//! Explains how the gateway would handle a request, without sending it.
 //!
-//! Job: [`explain`] takes a request the way that all others take, and stops where it would be sent. Invariants: no rule
-//! stands here twice: `framing` reads the head, `find_route` finds the route; nothing is spent or counted, no service is
-//! asked, and no policy, which may still refuse the request; of a route's own response neither body nor headers are told,
-//! for they may be secrets. Neighbours: `Proxy::explain` calls, `rejected` says why other routes do not take it.
+//! The request goes through the real parser and router. No budget is spent, no service is called and access
+//! policies are not evaluated, so the real request may still be rejected. The body and headers of a `respond`
+//! action are omitted, because they may contain secrets.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -24,8 +23,8 @@ use crate::{
     proxy::{
         exchange::{
             automatic_https,
-            find_listener::At,
-            find_route::{Routed, Target, host_of, preflight_method},
+            find_listener::BoundListener,
+            find_route::{RouteMatch, Target, host_of, preflight_method},
         },
         framing::request::RequestFraming,
         head::headers,
@@ -39,69 +38,74 @@ use crate::{
     },
 };
 
-/// What would become of a request.
+/// A description of how the gateway would handle a request.
 #[derive(Debug, Clone, Serialize)]
 pub struct Explanation {
-    /// The document's.
+    /// The version of the gateway document.
     pub version: u64,
-    /// Where the request comes in.
+    /// The name of the listener that receives the request.
     pub listener: String,
-    /// Where this node has that listener.
+    /// The address of the listener on this node.
     pub address: SocketAddr,
-    /// None: no route takes it, or the listener has none.
+    /// The name of the matching route, if there is one.
     pub route: Option<String>,
-    /// None: the gateway responds itself, or it is one of `split`.
+    /// The selected service, or `None` if the gateway responds itself or selects by weight.
     pub service: Option<String>,
     /// The services that requests of the route are distributed over.
     pub split: Vec<Share>,
-    /// As the service gets it.
+    /// The path that the service receives.
     pub path: Option<String>,
-    /// The route's policies, each where it first has something to do.
+    /// The names of the route's policies, ordered by their first step.
     pub policies: Vec<String>,
-    /// What they do, in the order they do it.
+    /// The policy steps in execution order.
     pub steps: Vec<PolicyStep>,
-    /// Those of `policies` that the listener names.
+    /// The policies that the route inherits from the listener.
     pub listener_policies: Vec<String>,
     /// The listener's policies that the route leaves out.
     pub without: Vec<String>,
-    /// What the gateway responds itself.
+    /// The response, if the gateway generates it.
     pub response: Option<OwnResponse>,
-    /// The routes that come nearest to taking it.
+    /// The routes that came closest to matching.
     pub rejected: Vec<Rejected>,
 }
 
-/// A service of a split.
+/// A service's share of a traffic split.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Share {
-    /// Its name.
+    /// The name of the service.
     pub service: String,
-    /// How many of 100 requests it gets.
+    /// The percentage of requests that the service receives.
     pub percent: f64,
 }
 
-/// A response of the gateway itself.
+/// A response that the gateway generates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OwnResponse {
-    /// Its code.
+    /// The HTTP status code.
     pub status: u16,
-    /// As metrics and logs name it; none: it is no refusal.
+    /// The reason code in metrics and logs, if the response is an error.
     pub reason: Option<&'static str>,
-    /// Why it is given.
+    /// A description of why the gateway sends this response.
     pub detail: &'static str,
-    /// With 405: the methods that would do.
+    /// The allowed methods, if the status is 405.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow: Option<String>,
-    /// Where a redirect leads.
+    /// The target of a redirect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub location: Option<String>,
 }
 
-/// The number that the listener goes by here.
+/// The listener id used in the temporary copy of the routing table.
 const LISTENER: u64 = 0;
 
-/// What would become of `request`, whose target is a URL, by a table that was made of `document`.
-pub(crate) fn explain(document: &Document, table: &RoutingTable, at: At<'_>, request: &Parts) -> Explanation {
-    let mut told = Explanation {
+/// Explains `request`, whose target is an absolute URL. `table` must have been compiled from `document`.
+pub(crate) fn explain(
+    document: &Document,
+    table: &RoutingTable,
+    at: BoundListener<'_>,
+    request: &Parts,
+) -> Explanation {
+    let mut explanation = Explanation {
         version: table.version(),
         listener: at.name.to_owned(),
         address: at.address,
@@ -118,16 +122,14 @@ pub(crate) fn explain(document: &Document, table: &RoutingTable, at: At<'_>, req
     };
     let mut table = table.clone();
     table.serve([(LISTENER, at.name)].into_iter());
-    if let Err(error) = told.accept(document, &table, request) {
-        told.response = Some(OwnResponse::refusal(&error));
+    if let Err(error) = explanation.accept(document, &table, request) {
+        explanation.response = Some(OwnResponse::refusal(&error));
     }
-    told
+    explanation
 }
 
-// === impl Explanation ===
-
 impl Explanation {
-    /// Follows a connection to its service, or else the request on it.
+    /// Finds the service of a TCP listener, or routes the request on an HTTP listener.
     fn accept(
         &mut self,
         document: &Document,
@@ -141,7 +143,7 @@ impl Explanation {
                 return Err(ProxyError::ClearText);
             }
             Destination::Routes => return self.route(document, table, request),
-            Destination::Service(place) => *place,
+            Destination::Service(index) => *index,
             Destination::Names(names) => {
                 names.find(server_name.as_deref()).ok_or(ProxyError::NoServerName)?
             }
@@ -150,7 +152,7 @@ impl Explanation {
         Ok(())
     }
 
-    /// Finds the route, and why it is none of the others.
+    /// Finds the matching route, and the reasons why other routes do not match.
     fn route(
         &mut self,
         document: &Document,
@@ -158,9 +160,9 @@ impl Explanation {
         request: &Parts,
     ) -> Result<(), ProxyError> {
         let routing = &*table.routing;
-        let mut parts = read(request, &routing.limits)?;
+        let mut parts = parse_head(request, &routing.limits)?;
         if let Some(response) = automatic_https::response(table, LISTENER, &parts) {
-            let location = text(response.headers(), &header::LOCATION);
+            let location = header_text(response.headers(), &header::LOCATION);
             let detail = match location {
                 Some(_) => {
                     "the host has a certificate by `acme`, and no route that names this listener takes the request"
@@ -175,7 +177,7 @@ impl Explanation {
         let target = Target::of(&parts, host.as_ref())?;
         let routes = table.routes(LISTENER).ok_or(ProxyError::NoRoute)?;
         let found = target.clone().route(routing, routes);
-        let handles_preflights = |found: &Routed| routes.handles_preflights(found.place);
+        let handles_preflights = |found: &RouteMatch| routes.handles_preflights(found.index);
         let preflight = preflight_method(&parts).filter(|_| found.as_ref().is_ok_and(handles_preflights));
         if let Ok(_) | Err(ProxyError::NoRoute | ProxyError::MethodNotAllowed(_)) = &found {
             let asked = target.asked(preflight.as_ref().unwrap_or(&parts.method));
@@ -183,19 +185,19 @@ impl Explanation {
                 &document.routes,
                 &self.listener,
                 &asked,
-                found.as_ref().ok().map(|found| found.place),
+                found.as_ref().ok().map(|found| found.index),
             );
         }
-        let Routed { place, mut uri, readings, .. } = found?;
-        let (route, policies) = (&routing.routes[place], routes.policies(place));
+        let RouteMatch { index, mut uri, readings, .. } = found?;
+        let (route, policies) = (&routing.routes[index], routes.policies(index));
         self.route = Some(route.name.to_string());
-        if let Some(written) = document.routes.get(place) {
+        if let Some(configured) = document.routes.get(index) {
             let inherited =
                 document.listeners.get(&self.listener).map_or(&[][..], |listener| &listener.policies);
             (self.without, self.listener_policies) =
-                inherited.iter().cloned().partition(|name| written.without.contains(name));
-            self.steps = in_order(document, written, inherited);
-            self.split = shares(&written.action);
+                inherited.iter().cloned().partition(|name| configured.without.contains(name));
+            self.steps = in_order(document, configured, inherited);
+            self.split = shares(&configured.action);
         }
         for step in &self.steps {
             if !self.policies.contains(&step.policy) {
@@ -205,7 +207,7 @@ impl Explanation {
         let scheme = request.uri.scheme_str().unwrap_or("http");
         if policies.is_some_and(|policies| policies.is_https_only()) && scheme != "https" {
             let response = to_https(headers::host_name(&parts.headers), None, &parts);
-            let location = text(response.headers(), &header::LOCATION);
+            let location = header_text(response.headers(), &header::LOCATION);
             self.response =
                 Some(OwnResponse { location, ..OwnResponse::new(&response, "https_only redirects it") });
             return Ok(());
@@ -219,11 +221,10 @@ impl Explanation {
         if let Some(policies) = policies {
             policies.rewrite(&mut uri, &readings, &mut HeaderMap::new())?;
         }
-        self.act(table, route, &ActionRequest { headers: &parts.headers, uri: &uri, scheme })
+        self.describe_action(table, route, &ActionRequest { headers: &parts.headers, uri: &uri, scheme })
     }
 
-    /// Says what the route does with the request.
-    fn act(
+    fn describe_action(
         &mut self,
         table: &RoutingTable,
         route: &CompiledRoute,
@@ -237,7 +238,8 @@ impl Explanation {
             }
             Action::Local(action) => {
                 let response = action.respond(request)?;
-                let location = text(response.headers(), &header::LOCATION).filter(|_| action.is_redirect());
+                let location =
+                    header_text(response.headers(), &header::LOCATION).filter(|_| action.is_redirect());
                 let detail =
                     if action.is_redirect() { "the route redirects" } else { "the route responds itself" };
                 self.response = Some(OwnResponse { location, ..OwnResponse::new(&response, detail) });
@@ -249,8 +251,8 @@ impl Explanation {
     }
 }
 
-/// The request as it is read off a connection, or why it is refused there.
-fn read(request: &Parts, limits: &Arc<Limits>) -> Result<Parts, ProxyError> {
+/// Passes the request through the HTTP/1.1 parser, so that it is validated like a real request.
+fn parse_head(request: &Parts, limits: &Arc<Limits>) -> Result<Parts, ProxyError> {
     let target = request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let mut head = format!("{} {target} HTTP/1.1\r\n", request.method).into_bytes();
     let mut add = |name: &HeaderName, value: &[u8]| {
@@ -261,11 +263,11 @@ fn read(request: &Parts, limits: &Arc<Limits>) -> Result<Parts, ProxyError> {
     }
     request.headers.iter().for_each(|(name, value)| add(name, value.as_bytes()));
     head.extend(b"\r\n");
-    let read = RequestFraming::new(Arc::clone(limits)).next_head(&mut Bytes::from(head))?;
-    read.map(|head| head.parts).ok_or(ProxyError::Malformed("the head of the request has no end"))
+    let parsed = RequestFraming::new(Arc::clone(limits)).next_head(&mut Bytes::from(head))?;
+    parsed.map(|head| head.parts).ok_or(ProxyError::Malformed("the head of the request has no end"))
 }
 
-/// The name that a TLS client asks for: none for an address (RFC 6066, section 3).
+/// Returns the SNI name for a URL, or `None` for an IP address (RFC 6066, section 3).
 fn server_name(url: &Uri) -> Option<String> {
     let host = url.host()?;
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
@@ -282,8 +284,6 @@ fn shares(action: &document::Action) -> Vec<Share> {
         .collect()
 }
 
-// === impl OwnResponse ===
-
 impl OwnResponse {
     fn new<B>(response: &Response<B>, detail: &'static str) -> Self {
         Self { status: response.status().as_u16(), reason: None, detail, allow: None, location: None }
@@ -291,11 +291,11 @@ impl OwnResponse {
 
     fn refusal(error: &ProxyError) -> Self {
         let (row, response) = (error.row(), error.response(&HeaderValue::from_static("")));
-        let allow = text(response.headers(), &header::ALLOW);
+        let allow = header_text(response.headers(), &header::ALLOW);
         Self { reason: Some(row.reason), allow, ..Self::new(&response, row.detail) }
     }
 }
 
-fn text(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
+fn header_text(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
 }

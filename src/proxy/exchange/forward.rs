@@ -1,11 +1,8 @@
-//! Send a request to one endpoint, and wait for the head of its response.
+//! Sends a request to an endpoint, with retries, and waits for the response head.
 //!
-//! Job: choose an endpoint, take a pooled connection or open one, send under deadlines, and decide whether a
-//! failure may be met by sending again: always where the request never left; where a reused connection turned
-//! out to be closed before any byte of a response, if the method is idempotent and nothing of a body is gone
-//! (RFC 9110, section 9.2.2; RFC 9112, section 9.3.1). So a stale pooled connection never becomes a 502.
-//! Beyond that a route's `retries` say what is tried again, and `retry` decides.
-//! Neighbours: `exchange` calls it, `pool` lends, `upload` carries the body.
+//! A request that never left the gateway can always be retried. If a reused connection closes before any
+//! response byte, the request is retried if its method is idempotent and its body can be replayed (RFC 9110,
+//! section 9.2.2; RFC 9112, section 9.3.1). All other retries follow the route's `retries` setting.
 
 use std::{
     future::poll_fn,
@@ -41,75 +38,71 @@ use crate::{
 
 /// How often a request that an endpoint has not processed is sent again, in addition to `retries`. Twice, because an endpoint may
 /// refuse a stream and then close the connection.
-const UNSENT_MAX: u32 = 2;
+const STALE_RETRIES_MAX: u32 = 2;
 
-/// How many other endpoints get a request that one took no connection for, whatever `retries` say.
-const OTHERS_MAX: u32 = 3;
+/// Maximum number of other endpoints to try after connection failures, in addition to `retries`.
+const FAILOVERS_MAX: u32 = 3;
 
-/// Why such a request is sent again: a label.
+/// The metric label for retries of requests that the endpoint did not process.
 const STALE: &str = "stale";
 
 const GRPC_OVER_HTTP1: &str = "the endpoint ended a gRPC call over HTTP/1.1: if it speaks HTTP/2, write `protocol: h2c` for its service";
 
-/// Between two tries of a request that an endpoint has no room for: at first, and at most.
-const ROOM_PAUSE_MIN: Duration = Duration::from_millis(5);
-const ROOM_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The initial and maximum backoff after an endpoint has refused an HTTP/2 stream.
+const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const REFUSED_BACKOFF_MAX: Duration = Duration::from_millis(100);
 
-/// How a request is to be sent.
 #[derive(Debug)]
 pub(crate) struct ForwardOptions<'a> {
-    /// Of what `consistent_hash` looks at.
+    /// The hash of the request's key, for `consistent_hash` balancing.
     pub(crate) hash: Option<u64>,
-    /// The endpoint that the client's cookie names.
+    /// The endpoint that the client's sticky cookie selects.
     pub(crate) pinned: Option<u64>,
     pub(crate) retries: Option<&'a Retries>,
-    /// For one attempt, from its last byte to the head of the response.
-    pub(crate) response_within: Duration,
-    /// How long a body may stand still.
+    /// The timeout of one attempt, from the last request byte to the response head.
+    pub(crate) response_timeout: Duration,
+    /// The idle timeout for request and response bodies.
     pub(crate) idle: Duration,
-    /// The end of the route's time.
+    /// The deadline for the response head, including all retries.
     pub(crate) until: Option<Instant>,
-    /// The end of the client's own patience, which says nothing of an endpoint.
-    pub(crate) call_until: Option<Instant>,
+    /// The deadline from `grpc-timeout`. Its expiry is not counted as an endpoint failure.
+    pub(crate) grpc_deadline: Option<Instant>,
     pub(crate) is_grpc: bool,
-    /// The client's body, where it has one.
     pub(crate) upload: Option<&'a Upload>,
 }
 
-/// How one attempt ended.
+/// The result of one attempt to send a request.
 enum Attempt {
     Responded(response::Parts),
-    /// The request never left, or met a connection that the endpoint had closed: it may be sent again.
+    /// The request was not sent, or the connection was stale, so a retry is safe.
     Unsent,
-    /// The endpoint had no room for the request, and has done nothing with it.
+    /// The endpoint refused the stream without processing the request.
     Refused,
     Failed(ProxyError),
 }
 
-/// A request's attempts so far.
 struct RetryState<'a> {
     client: &'a Client,
     upstream: &'a Rc<LocalUpstream>,
     options: &'a ForwardOptions<'a>,
-    /// The endpoints that failed; nothing is allocated before one did.
+    /// The ids of the endpoints that have failed.
     tried: Vec<u64>,
     retries: u32,
-    /// Endpoints that took no connection for it.
+    /// The number of failovers after a failed connection attempt.
     unreachable: u32,
-    /// How long it waits before it asks for room again.
-    room_pause: Duration,
+    /// The next backoff after a refused stream.
+    refused_backoff: Duration,
     started: Instant,
     now: Instant,
-    /// Why it is to be tried again, until it is.
+    /// The reason for a pending retry, which is counted once an endpoint has been selected.
     reason: Option<RetryReason>,
     error: Option<ProxyError>,
 }
 
-/// An endpoint's response, its body still to come.
+/// An endpoint's response whose body has not been read yet.
 #[derive(Debug)]
 pub(crate) struct UpstreamResponse {
     pub(crate) head: response::Parts,
-    /// What the body comes by.
     pub(crate) exchange: UpstreamExchange,
 }
 
@@ -133,8 +126,8 @@ pub(crate) async fn forward(
     let mut retry = RetryState::new(client, upstream, options, record.started);
     let mut unsent = 0;
     loop {
-        let own = retry.take_own_connection();
-        let (selected, own) = match own {
+        let private = retry.take_private_connection();
+        let (selected, private) = match private {
             Some((selected, pooled)) => (selected, Some(pooled)),
             None => (retry.choose()?, None),
         };
@@ -146,21 +139,21 @@ pub(crate) async fn forward(
             outgoing.continue_trace(&trace.begin_attempt(client.worker.random(), address));
         }
         let service = &*upstream.plan.service;
-        let idle = match own {
+        let idle = match private {
             None if unsent == 0 && service.send_proxy_protocol.is_none() => {
                 selected.pool().take_idle(&service.pool, retry.now, outgoing.is_repeatable())
             }
-            own => own,
+            private => private,
         };
         let connected = match idle {
             Some(pooled) => Ok(pooled),
-            // Boxed: most requests find a connection, and have no room in their tasks for opening one.
+            // Boxed so that connecting does not enlarge the tasks of requests that reuse a connection.
             None => Box::pin(open(client, upstream, selected.pool(), options.until, log)).await,
         };
         let (pooled, attempt) = match connected {
             Ok(mut pooled) => {
                 if let Some(upload) = options.upload {
-                    upload.goes_to(&selected);
+                    upload.begin_attempt(&selected);
                 }
                 let attempt = send(client, &mut pooled, outgoing, options).await;
                 (Some(pooled), attempt)
@@ -174,36 +167,39 @@ pub(crate) async fn forward(
             (Attempt::Responded(head), Some(pooled)) => {
                 let status = if options.is_grpc { grpc::status(&head.headers) } else { None };
                 let reason = status.map_or(RetryReason::Status(head.status), RetryReason::Grpc);
-                judge(&selected, reason, client.worker.deadlines.ticked());
+                report_health(&selected, reason, client.worker.deadlines.ticked());
                 if head.status.is_server_error() {
                     record.failed_at(address);
                 }
-                let pause =
-                    if retry.may_repeat(reason, outgoing) { retry.again(&selected, reason) } else { None };
+                let pause = if retry.may_repeat(reason, outgoing) {
+                    retry.schedule_retry(&selected, reason)
+                } else {
+                    None
+                };
                 let Some(pause) = pause else {
                     if let Some(upload) = options.upload {
-                        upload.is_responded_to();
+                        upload.mark_responded();
                     }
                     return Ok(UpstreamResponse { head, exchange: UpstreamExchange { pooled, selected } });
                 };
                 selected.count(head.status);
-                // A connection whose response is not read to its end cannot carry another one.
+                // The pool closes the connection if the response has not been read completely.
                 pooled.give_back();
                 pause
             }
-            (Attempt::Unsent, _) if unsent < UNSENT_MAX => {
+            (Attempt::Unsent, _) if unsent < STALE_RETRIES_MAX => {
                 upstream.metrics.retry(STALE);
                 unsent += 1;
                 continue;
             }
-            (Attempt::Refused, _) if retry.may_wait_for_room() => {
+            (Attempt::Refused, _) if retry.may_retry_refused() => {
                 upstream.metrics.retry(STALE);
-                retry.next_room_pause()
+                retry.next_refused_backoff()
             }
             (attempt, pooled) => {
                 let error = attempt.error();
                 let Some(reason) = retry.classify(&error) else { return Err(error) };
-                if grpc::is_over(options.call_until) {
+                if grpc::is_over(options.grpc_deadline) {
                     return Err(error);
                 }
                 record.failed_at(address);
@@ -211,8 +207,9 @@ pub(crate) async fn forward(
                 if pooled.is_some() && !retry.may_repeat(reason, outgoing) {
                     return Err(error);
                 }
-                let pause =
-                    retry.elsewhere(&selected, &error, reason).or_else(|| retry.again(&selected, reason));
+                let pause = retry
+                    .fail_over(&selected, &error, reason)
+                    .or_else(|| retry.schedule_retry(&selected, reason));
                 let Some(pause) = pause else { return Err(error) };
                 retry.error = Some(error);
                 pause
@@ -223,10 +220,8 @@ pub(crate) async fn forward(
     }
 }
 
-// === impl Attempt ===
-
 impl Attempt {
-    /// As a trace has it.
+    /// Returns the status or the error reason for the attempt's trace span.
     fn outcome(&self) -> Result<StatusCode, &'static str> {
         match self {
             Self::Responded(head) => Ok(head.status),
@@ -235,7 +230,7 @@ impl Attempt {
         }
     }
 
-    /// What it comes to where there is no further one.
+    /// Returns the error to report if this attempt is the last.
     fn error(self) -> ProxyError {
         match self {
             Self::Failed(error) => error,
@@ -244,8 +239,6 @@ impl Attempt {
         }
     }
 }
-
-// === impl RetryState ===
 
 impl<'a> RetryState<'a> {
     fn new(
@@ -264,7 +257,7 @@ impl<'a> RetryState<'a> {
             tried: Vec::new(),
             retries: 0,
             unreachable: 0,
-            room_pause: Duration::ZERO,
+            refused_backoff: Duration::ZERO,
             started: now,
             now,
             reason: None,
@@ -272,13 +265,13 @@ impl<'a> RetryState<'a> {
         }
     }
 
-    /// The connection that the client has logged in on, with its endpoint.
-    fn take_own_connection(&self) -> Option<(SelectedEndpoint, PooledConnection)> {
-        let (endpoint, pooled) = self.client.own_connections()?.take(self.upstream)?;
+    /// Takes the upstream connection on which this client has authenticated, if there is one.
+    fn take_private_connection(&self) -> Option<(SelectedEndpoint, PooledConnection)> {
+        let (endpoint, pooled) = self.client.private_connections()?.take(self.upstream)?;
         Some((self.upstream.select(endpoint, self.now), pooled))
     }
 
-    /// The endpoint for the next attempt: one that was not tried, if there is one.
+    /// Selects the endpoint for the next attempt, preferring endpoints that have not been tried.
     fn choose(&mut self) -> Result<SelectedEndpoint, ProxyError> {
         let ForwardOptions { hash, pinned, retries, .. } = *self.options;
         let query = EndpointQuery { hash, pinned, tried: &self.tried, now: self.now };
@@ -288,7 +281,7 @@ impl<'a> RetryState<'a> {
             }
             selected => selected,
         };
-        // What went wrong before says more than that nobody else is left.
+        // The previous attempt's error is more informative than "no endpoint available".
         let selected = selected.map_err(|error| self.error.take().unwrap_or(error))?;
         if let Some(reason) = self.reason.take() {
             self.upstream.metrics.retry(reason.label());
@@ -296,8 +289,8 @@ impl<'a> RetryState<'a> {
         Ok(selected)
     }
 
-    /// What kind of failure an error is; none if the endpoint is not to blame. A gRPC call fails with a status, if the route
-    /// retries calls with that one.
+    /// Returns the retry reason for an error, or `None` if the endpoint is not at fault. For a gRPC call, the
+    /// reason is the gRPC status if the route retries that status.
     fn classify(&self, error: &ProxyError) -> Option<RetryReason> {
         let reason = RetryReason::of(error)?;
         let status = RetryReason::Grpc(error.grpc_status());
@@ -305,19 +298,20 @@ impl<'a> RetryState<'a> {
         Some(if self.options.is_grpc && is_listed { status } else { reason })
     }
 
-    /// Whether a request that was sent may be sent again after this.
+    /// Returns whether a request that has reached an endpoint may be replayed after this failure.
     fn may_repeat(&self, reason: RetryReason, outgoing: &Outgoing) -> bool {
         let replays = |retries: &Retries| self.retries < retries.attempts && retries.on.is_after_sending();
         self.options.retries.is_some_and(replays)
             && match reason {
-                // A route that lists a status says that its calls may be made twice.
+                // By listing a gRPC status, the route declares that its calls are safe to repeat.
                 RetryReason::Grpc(_) => outgoing.body.can_begin_again(),
                 _ => outgoing.is_repeatable(),
             }
     }
 
-    /// Whether there is another attempt after this failure, and after how long.
-    fn again(&mut self, selected: &SelectedEndpoint, reason: RetryReason) -> Option<Duration> {
+    /// Schedules a retry under the route's `retries` and returns the backoff, or `None` if no retry is
+    /// allowed.
+    fn schedule_retry(&mut self, selected: &SelectedEndpoint, reason: RetryReason) -> Option<Duration> {
         let pause = match self.options.retries {
             None => return None,
             Some(retries) => {
@@ -336,17 +330,18 @@ impl<'a> RetryState<'a> {
         Some(pause)
     }
 
-    /// The same for a request that never left: it goes to an endpoint that it was not sent to yet, whatever `retries` say.
-    fn elsewhere(
+    /// Schedules an immediate attempt on an untried endpoint after a connection failure, regardless of
+    /// `retries`.
+    fn fail_over(
         &mut self,
         selected: &SelectedEndpoint,
         error: &ProxyError,
         reason: RetryReason,
     ) -> Option<Duration> {
         let may_go = RetryReason::of(error) == Some(RetryReason::Connect)
-            && self.unreachable < OTHERS_MAX
+            && self.unreachable < FAILOVERS_MAX
             && self.upstream.plan.endpoints.len() > self.tried.len() + 1
-            && Instant::now() < self.ends();
+            && Instant::now() < self.deadline();
         may_go.then(|| {
             self.unreachable += 1;
             self.tried.push(selected.id());
@@ -355,21 +350,20 @@ impl<'a> RetryState<'a> {
         })
     }
 
-    /// When nobody waits for its response any more.
-    fn ends(&self) -> Instant {
-        let end = self.started + self.options.response_within;
+    fn deadline(&self) -> Instant {
+        let end = self.started + self.options.response_timeout;
         self.options.until.map_or(end, |until| until.min(end))
     }
 
-    /// Whether a request that was refused for want of room (RFC 9113, section 8.7) still has time.
-    fn may_wait_for_room(&self) -> bool {
-        Instant::now() + self.room_pause < self.ends()
+    /// Returns whether there is time to retry a refused stream (RFC 9113, section 8.7).
+    fn may_retry_refused(&self) -> bool {
+        Instant::now() + self.refused_backoff < self.deadline()
     }
 
-    /// How long it waits; each time longer.
-    fn next_room_pause(&mut self) -> Duration {
-        let next = (self.room_pause * 2).clamp(ROOM_PAUSE_MIN, ROOM_PAUSE_MAX);
-        std::mem::replace(&mut self.room_pause, next)
+    /// Returns the current backoff and doubles it for the next refusal.
+    fn next_refused_backoff(&mut self) -> Duration {
+        let next = (self.refused_backoff * 2).clamp(REFUSED_BACKOFF_MIN, REFUSED_BACKOFF_MAX);
+        std::mem::replace(&mut self.refused_backoff, next)
     }
 
     async fn pause(&mut self, pause: Duration) {
@@ -380,8 +374,8 @@ impl<'a> RetryState<'a> {
     }
 }
 
-/// What a response's status says of its endpoint: these are a gateway's own words for one that does not work.
-fn judge(selected: &SelectedEndpoint, status: RetryReason, ticked: Instant) {
+/// Reports a response to passive health checking. Only gateway errors and UNAVAILABLE count as failures.
+fn report_health(selected: &SelectedEndpoint, status: RetryReason, ticked: Instant) {
     match status {
         RetryReason::Status(StatusCode::BAD_GATEWAY) => selected.failed("it responded with 502"),
         RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => selected.failed("it responded with 503"),
@@ -391,7 +385,7 @@ fn judge(selected: &SelectedEndpoint, status: RetryReason, ticked: Instant) {
     }
 }
 
-/// A connection that is new, or that another request just gave back.
+/// Opens a connection, or takes one that another request has just returned to the pool.
 async fn open(
     client: &Client,
     upstream: &LocalUpstream,
@@ -400,7 +394,7 @@ async fn open(
     log: Option<&LogFields>,
 ) -> Result<PooledConnection, ProxyError> {
     let service = &*upstream.plan.service;
-    // One time for all that it takes.
+    // One timeout covers both waiting for a pool slot and connecting.
     let time = service.timeouts.connect;
     let end = client.worker.deadlines.coarse_now() + time;
     let limit = Limit { time, until: Some(until.map_or(end, |until| until.min(end))) };
@@ -427,7 +421,7 @@ async fn open(
                 let replaced = client.deadline.within(limit, replaced).await;
                 pooled = replaced.ok_or(error)??;
             }
-            Ok(()) if client.server.may_be_anothers(upstream, &pool.target, begun) => {
+            Ok(()) if client.server.may_have_reached_other_service(upstream, &pool.target, begun) => {
                 return Err(ProxyError::ConnectFailed);
             }
             connected => connected?,
@@ -436,7 +430,7 @@ async fn open(
     Ok(pooled)
 }
 
-/// Sends on a connection.
+/// Makes one attempt on an open connection.
 async fn send(
     client: &Client,
     pooled: &mut PooledConnection,
@@ -450,11 +444,11 @@ async fn send(
         if let Poll::Ready(outcome) = connection.poll_head(cx, |hints| client.hint(hints)) {
             return Poll::Ready(Some(outcome));
         }
-        // Each piece of the body has a time of its own, and so has the response behind the last.
-        if upload.is_some_and(Upload::take_moved) {
+        // The timeout restarts with each body chunk, and again for the response after the last chunk.
+        if upload.is_some_and(Upload::take_progress) {
             wait.restart();
         }
-        let time = upload.map_or(options.response_within, Upload::patience);
+        let time = upload.map_or(options.response_timeout, Upload::timeout);
         if wait.is_over(&client.deadline, cx, Limit { time, until: options.until }) {
             return Poll::Ready(None);
         }
@@ -473,7 +467,7 @@ async fn send(
                 return Attempt::Failed(ProxyError::UpstreamProtocol(hint));
             }
             let is_stale = connection.is_reused() && !connection.has_received() && outgoing.is_repeatable();
-            // A body may have been read for a write that failed.
+            // A failed write may already have consumed part of the client's body.
             let never_left = !connection.has_left() && outgoing.body.can_begin_again();
             if never_left && connection.is_refused() {
                 return Attempt::Refused;
@@ -484,8 +478,8 @@ async fn send(
             match error {
                 ResponseError::TooLarge => ProxyError::UpstreamHeadTooLarge,
                 ResponseError::Malformed => ProxyError::UpstreamMalformed,
-                _ if grpc::is_over(options.call_until) => ProxyError::UpstreamTimeout,
-                // What speaks HTTP/2 only may end the connection without a word.
+                _ if grpc::is_over(options.grpc_deadline) => ProxyError::UpstreamTimeout,
+                // A server that only speaks HTTP/2 may close the connection without a response.
                 _ if options.is_grpc && outgoing.is_http1() && !connection.has_received() => {
                     ProxyError::UpstreamProtocol(GRPC_OVER_HTTP1)
                 }

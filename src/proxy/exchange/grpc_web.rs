@@ -1,8 +1,6 @@
-//! gRPC-Web: gRPC for browsers, which cannot read trailers (grpc/grpc, doc/PROTOCOL-WEB.md).
+//! Translates between gRPC and gRPC-Web, its variant for browsers (grpc/grpc, doc/PROTOCOL-WEB.md).
 //!
-//! Job: [`GrpcWeb::of`] turns a request of gRPC-Web into a gRPC call, so that all rules for calls apply to it;
-//! [`GrpcWeb::respond`] and [`GrpcWeb::frame`] translate the response. Neighbours: `exchange` uses it on routes with the policy
-//! `grpc_web`, `upload` decodes requests with [`Base64Text`], `forward` translates the body of the response.
+//! A request is converted as soon as its route is known, so that all rules for gRPC calls apply to it.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::{BufMut, Bytes};
@@ -13,28 +11,26 @@ const GRPC: &[u8] = b"application/grpc";
 const WEB: &[u8] = b"-web";
 const TEXT: &[u8] = b"-text";
 
-/// The first byte of the message that has the trailers.
+/// The flag byte that marks a gRPC-Web message as trailers.
 const TRAILERS: u8 = 0x80;
 
-/// The format of a call.
+/// The encoding of a gRPC-Web call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GrpcWeb {
     Binary,
-    /// In base64, which browsers can read before the response is complete.
+    /// Base64 encoding, which browsers can read before the response is complete.
     Text,
 }
 
-/// Decodes base64 that arrives in pieces and may be padded anywhere.
+/// Decodes base64 that arrives in chunks and may have padding in the middle.
 #[derive(Debug, Default)]
-pub(crate) struct Base64Text {
-    /// Less than a group of four.
+pub(crate) struct Base64Decoder {
+    /// Up to three characters that do not form a complete base64 group yet.
     rest: Vec<u8>,
 }
 
-// === impl GrpcWeb ===
-
 impl GrpcWeb {
-    /// Turns the head of a gRPC-Web request into that of a gRPC call. None: it is no gRPC-Web, and stays as it is.
+    /// Converts gRPC-Web request headers to gRPC. Returns `None` and changes nothing for other requests.
     pub(crate) fn of(headers: &mut HeaderMap) -> Option<Self> {
         let kind = headers.get(header::CONTENT_TYPE)?.as_bytes();
         let rest = kind.strip_prefix(GRPC)?.strip_prefix(WEB)?;
@@ -54,7 +50,7 @@ impl GrpcWeb {
         Some(web)
     }
 
-    /// Turns the head of a gRPC response into that of gRPC-Web. False: it is no gRPC, and stays as it is.
+    /// Converts gRPC response headers to gRPC-Web. Returns `false` and changes nothing for other responses.
     pub(crate) fn respond(self, headers: &mut HeaderMap) -> bool {
         let kind = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         let Some(format) = kind.and_then(|kind| kind.strip_prefix(GRPC)) else { return false };
@@ -65,11 +61,11 @@ impl GrpcWeb {
         true
     }
 
-    /// Translates a part of the response's body. The trailers become its last message.
+    /// Translates a frame of the response body. Trailers become the last message.
     pub(crate) fn frame(self, frame: Frame<Bytes>) -> Frame<Bytes> {
         let data = match frame.into_data() {
             Ok(data) => data,
-            Err(frame) => message(&frame.into_trailers().unwrap_or_default()),
+            Err(frame) => encode_trailers(&frame.into_trailers().unwrap_or_default()),
         };
         Frame::data(match self {
             Self::Binary => data,
@@ -78,12 +74,11 @@ impl GrpcWeb {
     }
 }
 
-/// Trailers as a message.
-fn message(trailers: &HeaderMap) -> Bytes {
+fn encode_trailers(trailers: &HeaderMap) -> Bytes {
     let mut fields = Vec::new();
     for (name, value) in trailers {
-        for piece in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
-            fields.extend_from_slice(piece);
+        for chunk in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
+            fields.extend_from_slice(chunk);
         }
     }
     let mut message = Vec::with_capacity(5 + fields.len());
@@ -93,22 +88,20 @@ fn message(trailers: &HeaderMap) -> Bytes {
     message.into()
 }
 
-// === impl Base64Text ===
-
-impl Base64Text {
-    /// Whether nothing is missing.
+impl Base64Decoder {
+    /// Returns whether the input so far ends on a base64 group boundary.
     pub(crate) fn is_whole(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// Decodes a piece together with what was left of the previous ones. None: it is not base64.
-    pub(crate) fn decode(&mut self, piece: &[u8]) -> Option<Bytes> {
-        self.rest.extend_from_slice(piece);
+    /// Decodes a chunk together with the remainder of earlier chunks. Returns `None` for invalid base64.
+    pub(crate) fn decode(&mut self, chunk: &[u8]) -> Option<Bytes> {
+        self.rest.extend_from_slice(chunk);
         let whole = self.rest.len() / 4 * 4;
         let mut decoded = Vec::with_capacity(whole / 4 * 3);
         let mut text = &self.rest[..whole];
         while !text.is_empty() {
-            // Up to the group that is padded.
+            // Decode up to the next padded group, because the decoder accepts padding only at the end.
             let padded = text.iter().position(|byte| *byte == b'=').map_or(text.len(), |at| at / 4 * 4 + 4);
             let (part, next) = text.split_at(padded);
             BASE64.decode_vec(part, &mut decoded).ok()?;
@@ -131,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_browsers_call_becomes_a_call_and_its_response_a_browsers() {
+    fn content_types_are_translated_in_both_directions() {
         for (kind, expected, seen) in [
             ("application/grpc-web", Some(GrpcWeb::Binary), "application/grpc"),
             ("application/grpc-web+proto", Some(GrpcWeb::Binary), "application/grpc+proto"),
@@ -150,7 +143,7 @@ mod tests {
             }
         }
         let mut page = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/html"))]);
-        assert!(!GrpcWeb::Text.respond(&mut page), "a page stays a page");
+        assert!(!GrpcWeb::Text.respond(&mut page), "an HTML response is not translated");
     }
 
     #[test]
@@ -165,11 +158,11 @@ mod tests {
     }
 
     #[test]
-    fn no_input_panics_and_text_is_read_alike_however_it_comes() {
+    fn no_input_panics_and_base64_decoding_ignores_chunk_boundaries() {
         bolero::check!().for_each(|bytes: &[u8]| {
-            let read = |pieces: &[&[u8]]| {
-                let mut decoder = Base64Text::default();
-                let decoded: Option<Vec<Bytes>> = pieces.iter().map(|piece| decoder.decode(piece)).collect();
+            let read = |chunks: &[&[u8]]| {
+                let mut decoder = Base64Decoder::default();
+                let decoded: Option<Vec<Bytes>> = chunks.iter().map(|chunk| decoder.decode(chunk)).collect();
                 decoded.map(|decoded| decoded.concat())
             };
             let (begin, end) = bytes.split_at(bytes.len() / 3);
@@ -180,15 +173,15 @@ mod tests {
     }
 
     #[test]
-    fn text_may_be_cut_and_padded_anywhere() {
+    fn base64_may_be_split_and_padded_anywhere() {
         let text = b"aGk=aGVsbG8gd29ybGQ=IQ==";
         for cut in 0..=text.len() {
-            let mut decoder = Base64Text::default();
+            let mut decoder = Base64Decoder::default();
             let (begin, end) = text.split_at(cut);
             let decoded = [decoder.decode(begin).unwrap(), decoder.decode(end).unwrap()].concat();
             assert_eq!(decoded, b"hihello world!", "{cut}");
         }
-        assert_eq!(Base64Text::default().decode(b"a*bc"), None);
-        assert_eq!(Base64Text::default().decode(b"=abc"), None);
+        assert_eq!(Base64Decoder::default().decode(b"a*bc"), None);
+        assert_eq!(Base64Decoder::default().decode(b"=abc"), None);
     }
 }

@@ -1,11 +1,8 @@
-//! Copies of requests, sent to a second service for its own good.
+//! Mirrors requests to a second service and discards its responses.
 //!
-//! Job: [`Copy`] is a request's copy from its head to the end of its response, which is read and dropped.
-//! Invariants: the request never waits for its copy and never fails by it: the copy has a task of its own, takes what
-//! the request's endpoint reads and no more, and is given up where it grows too long or too many are under way. Every
-//! copy is counted once, when it is dropped; a client's credentials are for the request's endpoint, and not copied
-//! unless the document says so. Neighbours: `exchange` begins copies, `upload` feeds them, `action` says which
-//! requests have one.
+//! A mirrored request runs in its own task, so it never delays or fails the original. It receives the body as
+//! the primary endpoint reads it. The client's credentials are removed unless the route enables
+//! `credentials`.
 
 use std::{future::poll_fn, rc::Rc, time::Instant};
 
@@ -23,39 +20,37 @@ use crate::proxy::{
     worker::error::ProxyError,
 };
 
-/// Copies under way on one worker; one more is dropped.
-const COPIES_MAX: usize = 256;
-/// Bytes of a body that are kept for a copy; a longer one has none.
+/// Maximum number of mirrored requests in flight per worker. Further requests are not mirrored.
+const IN_FLIGHT_MAX: usize = 256;
+/// Requests with a larger body are not mirrored.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a response that are read so that its connection can be used again; after more it is closed.
+/// Maximum number of response bytes to discard in order to reuse the connection.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// What became of a copy: a label.
+/// Metric labels for the result of a mirrored request.
 const SENT: &str = "sent";
 const FAILED: &str = "failed";
 const BUSY: &str = "busy";
 const BODY_TOO_LONG: &str = "body_too_long";
 const INCOMPLETE: &str = "incomplete";
 
-/// A copy on its way.
 #[derive(Debug)]
-pub(crate) struct Copy {
+pub(crate) struct MirroredRequest {
     server: Rc<Server>,
     upstream: Rc<LocalUpstream>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
-    /// The PROXY header, if the service asks for one.
-    announcement: Option<Vec<u8>>,
+    /// The PROXY protocol header, if the service expects one.
+    proxy_header: Option<Vec<u8>>,
     body: BytesMut,
-    /// Counted at the end; the request left before its body was whole, unless another is known.
+    /// The result label, which is counted on drop. It is `incomplete` until another result is known.
     result: &'static str,
 }
 
-// === impl Copy ===
-
-impl Copy {
-    /// A copy of a request without what is `hidden`, whose body is at least so many bytes long. None: it has none.
+impl MirroredRequest {
+    /// Copies a request head without the `hidden` credentials. Returns `None` if a mirroring limit is
+    /// exceeded.
     pub(crate) fn of(
         client: &Client,
         upstream: &Rc<LocalUpstream>,
@@ -65,7 +60,7 @@ impl Copy {
     ) -> Option<Self> {
         let worker = &client.worker;
         let too_much = match () {
-            () if worker.mirrors.get() >= COPIES_MAX => Some(BUSY),
+            () if worker.mirrors.get() >= IN_FLIGHT_MAX => Some(BUSY),
             () if bytes_min > BODY_BYTES_MAX as u64 => Some(BODY_TOO_LONG),
             () => None,
         };
@@ -76,8 +71,8 @@ impl Copy {
         worker.mirrors.set(worker.mirrors.get() + 1);
         let (mut uri, mut headers) = (uri.clone(), headers.clone());
         if let Some(credentials) = hidden {
-            credentials.leave_target(&mut uri);
-            credentials.leave_headers(&mut headers);
+            credentials.redact_query(&mut uri);
+            credentials.redact_headers(&mut headers);
         }
         let announced = upstream.plan.service.send_proxy_protocol;
         Some(Self {
@@ -86,14 +81,14 @@ impl Copy {
             method: method.clone(),
             uri,
             headers,
-            announcement: announced.map(|version| proxy_protocol::write(version, &client.ends)),
+            proxy_header: announced.map(|version| proxy_protocol::write(version, &client.ends)),
             body: BytesMut::new(),
             result: INCOMPLETE,
         })
     }
 
-    /// Takes more of the body; none if it is too long for a copy.
-    pub(crate) fn take(mut self, data: &Bytes) -> Option<Copy> {
+    /// Appends a body chunk. Returns `None` if the body has become too large to mirror.
+    pub(crate) fn take(mut self, data: &Bytes) -> Option<MirroredRequest> {
         if self.body.len() + data.len() > BODY_BYTES_MAX {
             self.result = BODY_TOO_LONG;
             return None;
@@ -102,9 +97,7 @@ impl Copy {
         Some(self)
     }
 
-    /// Sends the copy, its body being whole, trailers aside.
-    ///
-    /// The task ends within the service's timeouts, or with the worker.
+    /// Sends the complete request, without trailers, in a task that is bounded by the service's timeouts.
     pub(crate) fn start(self) {
         tokio::task::spawn_local(self.run());
     }
@@ -135,7 +128,7 @@ impl Copy {
             now: Instant::now(),
         })?;
         let bounds = &self.upstream.plan.service.pool;
-        // An idle connection may turn out to be closed; what is not idempotent is not sent twice.
+        // An idle connection may turn out to be closed. Only an idempotent request is retried then.
         if let Some(pooled) = selected.pool().take_idle(bounds, Instant::now(), self.method.is_idempotent()) {
             let sent = self.send(pooled, request).await;
             if sent.is_ok() {
@@ -148,7 +141,7 @@ impl Copy {
         let mut pooled = selected.pool().take(bounds).await?;
         if pooled.connection().is_none()
             && let Err(error) = pooled
-                .connect(self.announcement.as_deref(), &self.server.worker, &self.server.node.forbidden)
+                .connect(self.proxy_header.as_deref(), &self.server.worker, &self.server.node.forbidden)
                 .await
         {
             if RetryReason::of(&error).is_some() {
@@ -175,7 +168,7 @@ impl Copy {
             match part.map_err(|_| ProxyError::UpstreamReset)? {
                 Some(Part::Body(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),
                 Some(Part::Head(_) | Part::Hints(_)) => {}
-                // At the end, or where another protocol begins.
+                // The response has ended, or the connection has switched protocols.
                 None => break,
             }
             if bytes > RESPONSE_BYTES_MAX {
@@ -187,7 +180,7 @@ impl Copy {
     }
 }
 
-impl Drop for Copy {
+impl Drop for MirroredRequest {
     fn drop(&mut self) {
         self.server.worker.mirrors.set(self.server.worker.mirrors.get() - 1);
         self.upstream.metrics.mirror(self.result);

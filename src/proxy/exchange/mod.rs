@@ -1,9 +1,8 @@
-//! One HTTP request of a client's connection, from its head to its last count.
+//! The request pipeline, which is the same for every HTTP version.
 //!
-//! Job: [`respond`] is the life of a request, whatever becomes of it; [`exchange`] has its phases in their order.
-//! Invariants: a request uses one [`View`] from its beginning to its end; every failure is a [`ProxyError`]; every
-//! request is counted once, when its response's body is gone. Neighbours: `client` is the connection that it came on,
-//! `context` what is known of it, and a phase that takes more than a few lines has a file of its own.
+//! [`respond`] is the entry point, and [`exchange`] lists the phases in order. A request uses one [`View`] of
+//! the routing table throughout. Every failure is a [`ProxyError`], and every request is counted exactly
+//! once.
 
 pub(super) mod admission;
 mod automatic_https;
@@ -16,7 +15,7 @@ pub(super) mod find_route;
 pub(super) mod forward;
 pub(super) mod grpc_web;
 pub(super) mod mirror;
-pub(super) mod own_connections;
+pub(super) mod private_connections;
 pub(super) mod reader;
 pub(super) mod record;
 pub(super) mod response;
@@ -49,10 +48,10 @@ use crate::{
             context::RequestContext,
             forward::{ForwardOptions, UpstreamResponse, forward},
             grpc_web::GrpcWeb,
-            mirror::Copy,
+            mirror::MirroredRequest,
             reader::ClientBody,
             record::Target,
-            response::{EndpointResponse, Outcome, Responded},
+            response::{ClientResponse, EndpointResponse, Outcome},
             routed::RoutedRequest,
             upload::Upload,
         },
@@ -78,8 +77,12 @@ use crate::{
     },
 };
 
-/// The life of one request. Failures are responses, too.
-pub(crate) async fn respond(client: &Rc<Client>, parts: &mut Parts, body: Option<ClientBody>) -> Responded {
+/// Handles one request. Errors and panics are turned into responses.
+pub(crate) async fn respond(
+    client: &Rc<Client>,
+    parts: &mut Parts,
+    body: Option<ClientBody>,
+) -> ClientResponse {
     let view = client.server.view();
     headers::remove_unvouched(&mut parts.headers, client.address, &view.table.routing.trusted_proxies);
     let mut context = RequestContext::new(client, &view, parts);
@@ -92,13 +95,13 @@ pub(crate) async fn respond(client: &Rc<Client>, parts: &mut Parts, body: Option
         .await
     };
     if opens_websocket && outcome.as_ref().is_ok_and(|outcome| outcome.status().is_success()) {
-        // On a stream, every 2xx says that the WebSocket is open (RFC 8441, section 5), and there is none.
+        // The upgrade failed, but the client would take any 2xx for an open WebSocket (RFC 8441, section 5).
         outcome = Err(ProxyError::UpstreamMalformed);
     }
     context.respond(client, outcome, parts)
 }
 
-/// The phases of a request that can fail.
+/// Routes a request, runs its policies and performs the route's action.
 async fn exchange(
     client: &Rc<Client>,
     view: &View,
@@ -120,7 +123,7 @@ async fn exchange(
         return Ok(outcome);
     }
     if let Some(upgrade) = &request.upgrade {
-        upgrade::ask(&mut parts.headers, upgrade.protocols.clone());
+        upgrade::set_headers(&mut parts.headers, upgrade.protocols.clone());
     }
     let branch = match &request.route.action {
         Action::Local(action) => {
@@ -145,7 +148,7 @@ async fn exchange(
         (None, _) => RequestBody::None,
         (Some(upload), Some(bytes_max)) if upload.length().is_none() => {
             let whole = Box::pin(buffer::read_whole(client, upload, bytes_max, request.until)).await?;
-            upload.is_responded_to();
+            upload.mark_responded();
             RequestBody::whole(whole)
         }
         (Some(upload), _) => RequestBody::Streamed(Rc::clone(upload) as _),
@@ -156,7 +159,7 @@ async fn exchange(
             sticky::Session::of(sticky, &upstream.plan, &parts.headers, is_https(&parts.headers))
         });
     options.pinned = session.as_ref().and_then(|session| session.pinned);
-    // What a thousand requests hold while they wait is not in the processor's caches when they go on.
+    // Free the request head before waiting. Under load, it would no longer be in the CPU cache afterwards.
     let upgrade = request.upgrade.take();
     drop((request, mem::take(&mut parts.uri), mem::take(&mut parts.headers)));
     let response = forward(client, upstream, &mut outgoing, &options, &context.record).await;
@@ -171,8 +174,8 @@ async fn exchange(
         session.renew(exchange.selected.pin(), &view.table.upstreams, &mut head.headers);
     }
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
-        // A route's time is for the head, a call's for all of it.
-        let limit = Limit { time: options.idle, until: options.call_until };
+        // The route's timeout covers only the response head, but a gRPC deadline also covers the body.
+        let limit = Limit { time: options.idle, until: options.grpc_deadline };
         return Ok(Outcome::Endpoint(EndpointResponse { head, exchange, limit, upload }));
     }
     let idle = view.table.listener(client.listener.id).and_then(|listener| listener.idle);
@@ -181,7 +184,6 @@ async fn exchange(
     Ok(Outcome::Upgraded(head, opened.ok_or(ProxyError::UpstreamMalformed)?))
 }
 
-/// How a request of this route is to be sent to this service.
 fn forward_options<'a>(
     view: &View,
     upstream: &LocalUpstream,
@@ -191,16 +193,16 @@ fn forward_options<'a>(
 ) -> ForwardOptions<'a> {
     let (route, service) = (request.route, &*upstream.plan.service);
     let timeouts = &service.timeouts;
-    // Between two messages of a call there may be any time, and before the first one, too. That it is one, its client
-    // says: what does not take calls is not to wait for them.
-    let takes_time = context.is_grpc && Capabilities::of_service(service.protocol).carries_grpc;
+    // A gRPC call may pause for a long time between messages. Any client can claim to make a gRPC call, so
+    // the longer timeout applies only if the service can speak gRPC.
+    let is_grpc_stream = context.is_grpc && Capabilities::of_service(service.protocol).carries_grpc;
     let (request_time, idle) =
-        if takes_time { (timeouts.stream, timeouts.stream) } else { (timeouts.request, timeouts.idle) };
+        if is_grpc_stream { (timeouts.stream, timeouts.stream) } else { (timeouts.request, timeouts.idle) };
     let retries = route.retries.as_ref();
-    let mut response_within = route.timeout.unwrap_or(request_time);
+    let mut response_timeout = route.timeout.unwrap_or(request_time);
     if retries.is_some_and(|retries| retries.on.timeout) {
         // There must be time left for another attempt.
-        response_within = response_within.min(request_time);
+        response_timeout = response_timeout.min(request_time);
     }
     let trusted_proxies = &view.table.routing.trusted_proxies;
     let hash = match &service.balance {
@@ -213,10 +215,10 @@ fn forward_options<'a>(
         hash,
         pinned: None,
         retries,
-        response_within,
+        response_timeout,
         idle,
         until: request.until,
-        call_until: request.call_until,
+        grpc_deadline: request.grpc_deadline,
         is_grpc: context.is_grpc,
         upload: None,
     }
@@ -231,15 +233,15 @@ fn begin_upload(
     context: &RequestContext,
 ) -> Rc<Upload> {
     let protocol = Capabilities::of_service(upstream.plan.service.protocol);
-    let takes_time = options.is_grpc && protocol.carries_grpc;
-    let pace = (!takes_time).then_some(&*view.table.routing.limits);
+    let is_grpc_stream = options.is_grpc && protocol.carries_grpc;
+    let pace = (!is_grpc_stream).then_some(&*view.table.routing.limits);
     let upload = Upload::new(
         body,
         &context.record,
         request.body_bytes_max,
         pace,
         options.idle,
-        options.response_within,
+        options.response_timeout,
     );
     if request.policies.is_some() || !request.route.reserved_fields.is_empty() {
         upload.drop_trailers();
@@ -254,7 +256,7 @@ fn begin_upload(
     upload
 }
 
-/// Copies the request to another service, if the route says so and it is this one's turn.
+/// Starts mirroring the request if the route has a mirror and the request is sampled.
 fn begin_mirror(
     client: &Client,
     view: &View,
@@ -262,7 +264,7 @@ fn begin_mirror(
     request: &RoutedRequest<'_>,
     upload: Option<&Upload>,
 ) {
-    // A copy of an upgrade would be a stream that nobody speaks on.
+    // Upgrades are not mirrored, because the second tunnel would never carry data.
     let Some(mirror) = request.route.mirror.as_ref().filter(|_| request.upgrade.is_none()) else { return };
     if mirror.turns.take() != 0 {
         return;
@@ -270,7 +272,7 @@ fn begin_mirror(
     let hidden = (!mirror.credentials).then_some(&view.table.routing.credentials);
     let bytes_min = upload.map_or(0, Upload::bytes_left);
     let copied = (&parts.method, &request.uri, &parts.headers);
-    let copy = Copy::of(client, &view.upstreams[mirror.upstream], copied, hidden, bytes_min);
+    let copy = MirroredRequest::of(client, &view.upstreams[mirror.upstream], copied, hidden, bytes_min);
     match (copy, upload) {
         (Some(copy), Some(upload)) => upload.copy_to(copy),
         (Some(copy), None) => copy.start(),
@@ -278,7 +280,7 @@ fn begin_mirror(
     }
 }
 
-/// The request as its endpoint reads it.
+/// Builds the request that is sent to the endpoint.
 fn outgoing(
     client: &Client,
     upstream: &LocalUpstream,
@@ -287,7 +289,7 @@ fn outgoing(
     context: &RequestContext,
     body: RequestBody,
 ) -> Outgoing {
-    if let Some(until) = request.call_until {
+    if let Some(until) = request.grpc_deadline {
         grpc::set_timeout(&mut parts.headers, until.saturating_duration_since(Instant::now()));
     }
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);

@@ -1,10 +1,6 @@
-//! What a client sends on an HTTP/1 connection.
+//! Reads request heads and bodies from an HTTP/1 connection.
 //!
-//! Job: [`Reader`] reads heads, and bodies as fast as somebody takes them; [`ClientBody`] is the body of the request
-//! under way, for whoever sends it on. Invariants: nothing is read ahead but what came along, and a little more to
-//! notice that the client is gone; a client that wants to be told to go on is told when its body is first asked for.
-//! Neighbours: `http1` asks for heads and owns the socket's other way, `upload` takes the body, `framing` knows where
-//! things end.
+//! A body is read only as fast as it is consumed. `100 Continue` is sent when the body is first polled.
 
 use std::{
     cell::{Cell, RefCell},
@@ -30,8 +26,8 @@ use crate::{
     },
 };
 
-/// What is read of a client whose request is under way, to notice that it is gone.
-const AHEAD_MAX: usize = 4 << 10;
+/// Maximum number of bytes to read ahead during a request, in order to detect a disconnect.
+const READ_AHEAD_MAX: usize = 4 << 10;
 
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
@@ -41,18 +37,18 @@ pub(crate) struct Reader {
     pub(crate) io: Io,
     buffers: Rc<Buffers>,
     input: RefCell<Input>,
-    /// What is still to be said of [`CONTINUE`].
-    go_on: Cell<&'static [u8]>,
-    /// Nothing of the connection was understood yet.
-    is_new: Cell<bool>,
-    /// The body's reader waits for the socket, and is woken by whatever comes.
-    is_listening: Cell<bool>,
+    /// The bytes of the `100 Continue` response that have not been written yet.
+    continue_unsent: Cell<&'static [u8]>,
+    /// Whether the bytes so far could still be the HTTP/2 connection preface.
+    may_be_http2: Cell<bool>,
+    /// Whether the body's consumer is waiting on the socket, and so will notice a disconnect itself.
+    is_body_waiting: Cell<bool>,
 }
 
 #[derive(Debug)]
 struct Input {
     framing: RequestFraming,
-    /// Was read, and belongs to nothing that was given back.
+    /// Bytes that have been read but not parsed yet.
     read: Bytes,
 }
 
@@ -63,8 +59,6 @@ pub(crate) enum ClientBody {
     Http2(Rc<ClientStream>),
 }
 
-// === impl Reader ===
-
 impl Reader {
     pub(crate) fn new(io: Io, buffers: Rc<Buffers>, limits: Arc<Limits>) -> Self {
         let input = Input { framing: RequestFraming::new(limits), read: Bytes::new() };
@@ -72,21 +66,22 @@ impl Reader {
             io,
             buffers,
             input: RefCell::new(input),
-            go_on: Cell::new(b""),
-            is_new: Cell::new(true),
-            is_listening: Cell::new(false),
+            continue_unsent: Cell::new(b""),
+            may_be_http2: Cell::new(true),
+            is_body_waiting: Cell::new(false),
         }
     }
 
-    /// The next request's head. None: the client has ended, or speaks HTTP/2.
+    /// Polls for the next request head. Returns `None` if the client has closed the connection or speaks
+    /// HTTP/2.
     pub(crate) fn poll_head(&self, cx: &mut Context<'_>) -> Poll<Result<Option<RequestHead>, ProxyError>> {
         loop {
             let mut input = self.input.borrow_mut();
             let Input { framing, read } = &mut *input;
-            if self.is_new.get() && !read.is_empty() {
+            if self.may_be_http2.get() && !read.is_empty() {
                 let length = read.len().min(PREFACE.len());
                 if read[..length] != PREFACE[..length] {
-                    self.is_new.set(false);
+                    self.may_be_http2.set(false);
                 } else if length == PREFACE.len() {
                     return Poll::Ready(Ok(None));
                 } else {
@@ -101,7 +96,11 @@ impl Reader {
             if !read.is_empty()
                 && let Some(head) = framing.next_head(read)?
             {
-                self.go_on.set(if head.expects_continue && !framing.has_ended() { CONTINUE } else { b"" });
+                self.continue_unsent.set(if head.expects_continue && !framing.has_ended() {
+                    CONTINUE
+                } else {
+                    b""
+                });
                 return Poll::Ready(Ok(Some(head)));
             }
             if !matches!(ready!(self.poll_read(cx, read, usize::MAX)), Ok(1..)) {
@@ -110,18 +109,18 @@ impl Reader {
         }
     }
 
-    /// Whether the connection began as one of HTTP/2.
+    /// Returns whether the connection began with the HTTP/2 preface.
     pub(crate) fn speaks_http2(&self) -> bool {
-        self.is_new.get() && self.input.borrow().read.starts_with(PREFACE)
+        self.may_be_http2.get() && self.input.borrow().read.starts_with(PREFACE)
     }
 
-    /// Whether a head has begun and not ended.
+    /// Returns whether a request head has been received in part.
     pub(crate) fn in_head(&self) -> bool {
         let input = self.input.borrow();
-        input.framing.in_head() || (self.is_new.get() && !input.read.is_empty())
+        input.framing.in_head() || (self.may_be_http2.get() && !input.read.is_empty())
     }
 
-    /// Passes over what is here of a body that nobody takes; whether that was all of it.
+    /// Discards the buffered part of an unread body. Returns whether the body has ended.
     pub(crate) fn skip_body(&self) -> bool {
         let mut input = self.input.borrow_mut();
         let Input { framing, read } = &mut *input;
@@ -129,22 +128,22 @@ impl Reader {
         framing.has_ended()
     }
 
-    /// Whether the client has sent, or will send, what nobody reads.
+    /// Returns whether there is unread input, or an incomplete request of which more will arrive.
     pub(crate) fn has_more(&self) -> bool {
         let input = self.input.borrow();
         !input.framing.has_ended() || input.framing.in_head() || !input.read.is_empty()
     }
 
-    /// Whether the client has left while somebody works for it. It is asked after that work had its turn, which may have
-    /// waited for the client itself.
-    pub(crate) fn poll_left(&self, cx: &mut Context<'_>, watch: &mut Watch<'_>) -> bool {
-        if self.is_listening.replace(false) {
+    /// Returns whether the client has disconnected. Call this after polling the request, which may itself be
+    /// waiting on the socket.
+    pub(crate) fn poll_disconnected(&self, cx: &mut Context<'_>, watch: &mut Watch<'_>) -> bool {
+        if self.is_body_waiting.replace(false) {
             return false;
         }
         let mut input = self.input.borrow_mut();
         let Input { framing, read } = &mut *input;
         if framing.has_ended() && read.is_empty() {
-            match self.poll_read(cx, read, AHEAD_MAX) {
+            match self.poll_read(cx, read, READ_AHEAD_MAX) {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(1..)) => {}
                 Poll::Ready(_) => return true,
@@ -153,13 +152,13 @@ impl Reader {
         watch.gone(cx).is_some()
     }
 
-    /// What must leave before anything else does: half of a word was said.
-    pub(crate) fn take_unsaid(&self) -> &'static [u8] {
-        let left = self.go_on.replace(b"");
+    /// Takes the rest of a partly written `100 Continue`, which must be sent before the response.
+    pub(crate) fn take_unsent_continue(&self) -> &'static [u8] {
+        let left = self.continue_unsent.replace(b"");
         if left.len() < CONTINUE.len() || self.io.is_writing() { left } else { b"" }
     }
 
-    /// The socket, and what was read of it and belongs to no request.
+    /// Returns the connection and the bytes that were read beyond the last request.
     pub(crate) fn into_parts(self) -> (Io, Bytes) {
         (self.io, self.input.into_inner().read)
     }
@@ -168,10 +167,9 @@ impl Reader {
         self.buffers.poll_read(&self.io, cx, read, bytes_max)
     }
 
-    /// The next piece of the body under way, none at its end.
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
         const BROKEN: ProxyError = ProxyError::Malformed("the request body is broken or ended early");
-        if ready!(self.poll_go_on(cx)).is_err() {
+        if ready!(self.poll_send_continue(cx)).is_err() {
             return Poll::Ready(Some(Err(BROKEN)));
         }
         let mut input = self.input.borrow_mut();
@@ -182,36 +180,33 @@ impl Reader {
                 part => return Poll::Ready(part.transpose()),
             }
             let more = self.poll_read(cx, read, usize::MAX);
-            self.is_listening.set(more.is_pending());
+            self.is_body_waiting.set(more.is_pending());
             if !matches!(ready!(more), Ok(1..)) {
                 return Poll::Ready(Some(Err(BROKEN)));
             }
         }
     }
 
-    fn poll_go_on(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.go_on.get().is_empty() {
-            let written = ready!(self.io.poll_write(cx, self.go_on.get()))?;
-            self.go_on.set(&self.go_on.get()[written..]);
+    fn poll_send_continue(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.continue_unsent.get().is_empty() {
+            let written = ready!(self.io.poll_write(cx, self.continue_unsent.get()))?;
+            self.continue_unsent.set(&self.continue_unsent.get()[written..]);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-// === impl ClientBody ===
-
 impl ClientBody {
-    /// The body of the request whose head came last; none: it has no body.
+    /// Returns the body of the current HTTP/1 request, if it has one.
     pub(crate) fn of(reader: &Rc<Reader>) -> Option<Self> {
         (!reader.input.borrow().framing.has_ended()).then(|| Self::Http1(Rc::clone(reader)))
     }
 
-    /// The body of a stream's request; none: it has no body.
+    /// Returns the body of an HTTP/2 request, if it has one.
     pub(crate) fn of_stream(stream: &Rc<ClientStream>) -> Option<Self> {
         (!stream.has_ended()).then(|| Self::Http2(Rc::clone(stream)))
     }
 
-    /// The next piece, none at the end.
     pub(crate) fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
         match self {
             Self::Http1(reader) => reader.poll_frame(cx),
@@ -219,7 +214,7 @@ impl ClientBody {
         }
     }
 
-    /// How long what is still to come is, where that is known.
+    /// Returns the number of remaining body bytes, if it is known.
     pub(crate) fn length(&self) -> Option<u64> {
         match self {
             Self::Http1(reader) => reader.input.borrow().framing.data_left(),
@@ -227,7 +222,7 @@ impl ClientBody {
         }
     }
 
-    /// Whether all of it was given back.
+    /// Returns whether the whole body has been consumed.
     pub(crate) fn has_ended(&self) -> bool {
         match self {
             Self::Http1(reader) => reader.input.borrow().framing.has_ended(),

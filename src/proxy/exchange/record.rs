@@ -1,10 +1,8 @@
-//! What is kept of a request until its end: then it is counted, and logged if the access log is on.
+//! Collects the data of a request for metrics, the access log, traces and the list of recent failures.
 //!
-//! Job: [`Record`] lives as long as the response's body; a request that opens a stream is counted when that begins.
-//! Invariants: every request is counted once and logged at most
-//! once, whatever becomes of it; without an access log nothing is kept for it, and each note costs one branch.
-//! Neighbours: `exchange` begins it, `forward` notes the way to the endpoint in its [`LogFields`], `metrics` counts,
-//! `telemetry::access_log` takes the line.
+//! Every request is counted once and logged at most once, when its [`Record`] is dropped with the response
+//! body. A request that opens a long-lived stream is counted when the stream begins. Log fields are allocated
+//! only if the request is logged or traced.
 
 use std::{
     cell::{Cell, RefCell},
@@ -44,58 +42,56 @@ use crate::{
     },
 };
 
-/// Characters of a failed request's path that are kept.
+/// Maximum number of characters stored of a failed request's host and path.
 const PATH_MAX: usize = 256;
 
-/// What a request is counted as when its client left before the response; nginx's number, for want of a standard.
+/// The status recorded if the client disconnects before the response, as in nginx.
 const CLIENT_LEFT: u16 = 499;
 
-/// How an exchange ended that no [`ProxyError`] ended. The first one holds until another is known.
+/// Reason codes for requests that end without a [`ProxyError`]. `client_left` is the initial value.
 pub(crate) const CLIENT_LEFT_REASON: &str = "client_left";
 pub(crate) const COMPLETE: &str = "complete";
 pub(crate) const UPSTREAM_CUT: &str = "upstream_cut";
-/// It was still under way at the drain's deadline.
+/// The request was still in flight when the drain deadline passed.
 const DRAIN_CUT: &str = "drain_cut";
-/// One side of a stream was gone without an end, which the other was told.
+/// One side of a tunnel aborted its connection, and the reset was passed on to the other side.
 const RESET: &str = "reset";
 
-/// A request being counted: what it has come to is counted when this is dropped.
+/// The telemetry of one request, which is reported on drop.
 #[derive(Debug)]
 pub(crate) struct Record {
     client: Rc<Client>,
     pub(crate) metrics: Rc<RouteMetrics>,
     pub(crate) started: Instant,
     method: &'static str,
-    /// 499 until there is a response: the client went away.
+    /// The response status, or 499 while there is no response.
     status: u16,
     reason: &'static str,
     response_bytes: u64,
-    /// It is a gRPC call.
-    is_call: bool,
-    /// It opened a stream, and is counted already.
+    is_grpc: bool,
+    /// Whether the request opened a long-lived stream and has therefore been counted already.
     is_stream: bool,
     /// The status of a gRPC call, once the endpoint or the gateway has sent it.
     grpc_status: Option<u8>,
-    /// Whose response it is, and since when the request was on its way there; none: the gateway's own.
+    /// The endpoint that responded and the start of that attempt, or `None` if the gateway responded.
     served: Option<(Rc<LocalEndpoint>, Instant)>,
-    /// Whose request it is, once somebody asked.
+    /// The client's address behind trusted proxies, computed on first use.
     client_address: Option<IpAddr>,
-    /// None: there is no access log, and the request is not sampled.
+    /// Present only if the request is logged or traced.
     log: Option<Rc<LogFields>>,
-    /// The last endpoint that did not respond, or with 5xx.
+    /// The last endpoint that failed to respond or responded with 5xx.
     failed_at: RefCell<Option<Arc<str>>>,
-    /// None: it has not failed, or nobody can look at more failures.
+    /// Present if the request has failed and the list of recent failures will accept it.
     failure: Option<Box<FailureNote>>,
 }
 
-/// What a request that failed was for.
+/// The host and path of a failed request.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub(crate) host: &'a str,
     pub(crate) path: &'a str,
 }
 
-/// What is to be told of a request that failed.
 #[derive(Debug)]
 struct FailureNote {
     request_id: HeaderValue,
@@ -103,11 +99,11 @@ struct FailureNote {
     path: Box<str>,
 }
 
-/// What only the access log and a trace want to know.
+/// Request data that only the access log and traces need.
 #[derive(Debug)]
 pub(crate) struct LogFields {
     method: Method,
-    /// Without keys, which nobody may read in a log.
+    /// The request target with credentials removed from its query.
     target: Uri,
     version: Version,
     host: Option<HeaderValue>,
@@ -121,11 +117,11 @@ pub(crate) struct LogFields {
     connect: Cell<Option<Duration>>,
     first_byte: Cell<Option<Instant>>,
     request_bytes: Cell<u64>,
-    /// None: the request is not sampled.
+    /// Present only if the request is sampled for tracing.
     trace: Option<Rc<Trace>>,
 }
 
-/// A stream to be logged: when this is dropped.
+/// The access log entry of a TCP stream, which is written on drop.
 #[derive(Debug)]
 pub(crate) struct StreamRecord {
     worker: Rc<Worker>,
@@ -141,17 +137,14 @@ pub(crate) struct StreamRecord {
     pub(crate) carried: Rc<Carried>,
 }
 
-// === impl Record ===
-
 impl Record {
-    /// A request whose head is here.
     pub(crate) fn begin(
         client: &Rc<Client>,
         view: &View,
         started: Instant,
         parts: &Parts,
         request_id: &RequestId,
-        is_call: bool,
+        is_grpc: bool,
     ) -> Self {
         let mut record = Self {
             client: Rc::clone(client),
@@ -161,7 +154,7 @@ impl Record {
             status: CLIENT_LEFT,
             reason: CLIENT_LEFT_REASON,
             response_bytes: 0,
-            is_call,
+            is_grpc,
             is_stream: false,
             grpc_status: None,
             served: None,
@@ -172,7 +165,7 @@ impl Record {
         };
         let worker = &client.worker;
         let trace = worker.spans.as_ref().and_then(|spans| {
-            // Whoever is not trusted cannot have more recorded than would be without him.
+            // An untrusted client must not be able to raise the sampling rate with its trace header.
             let samples = |id| view.table.trusts(client.address) || spans.samples(id);
             Trace::begin(request_id, &parts.headers, worker.random(), samples)
         });
@@ -184,52 +177,50 @@ impl Record {
         record
     }
 
-    /// Whose request it is.
     pub(crate) fn client(&self) -> &Rc<Client> {
         &self.client
     }
 
-    /// The client's address, worked out once.
+    /// Returns the client's address behind trusted proxies, and caches it.
     pub(crate) fn client_address(&mut self, headers: &HeaderMap, trusted: &TrustedProxies) -> IpAddr {
         let peer = self.client.address;
         *self.client_address.get_or_insert_with(|| client_address(headers, peer, trusted))
     }
 
-    /// A policy has verified who called; the first one's word counts.
-    pub(crate) fn called_by(&self, user: &[u8]) {
+    /// Records the authenticated user. If several policies report a user, the first is logged.
+    pub(crate) fn set_user(&self, user: &[u8]) {
         if let Some(log) = &self.log {
             log.user.borrow_mut().get_or_insert_with(|| user.into());
         }
     }
 
-    /// The request goes by another id.
-    pub(crate) fn renamed(&mut self, id: &HeaderValue) {
+    pub(crate) fn set_request_id(&mut self, id: &HeaderValue) {
         if let Some(log) = self.log.as_mut().and_then(Rc::get_mut) {
             log.request_id = id.clone();
         }
     }
 
-    /// None: the request is neither logged nor traced.
+    /// Returns `None` if the request is neither logged nor traced.
     pub(crate) fn log_fields(&self) -> Option<&Rc<LogFields>> {
         self.log.as_ref()
     }
 
-    /// None: the request is not sampled.
+    /// Returns `None` if the request is not sampled for tracing.
     pub(crate) fn trace(&self) -> Option<&Rc<Trace>> {
         self.log.as_ref()?.trace.as_ref()
     }
 
-    /// A policy asks somebody, until what this returns is dropped.
+    /// Starts a span for a policy's remote call. The span ends when it is dropped.
     pub(crate) fn begin_policy(&self, policy: &'static str) -> Option<PolicySpan> {
         self.trace().map(|trace| trace.begin_policy(self.client.worker.random(), policy))
     }
 
-    /// The endpoint has responded: the request counts as one of its own.
+    /// Attributes the request to the metrics of the endpoint that responded.
     pub(crate) fn served_by(&mut self, selected: &SelectedEndpoint) {
         self.served = Some((Rc::clone(selected.endpoint()), selected.since()));
     }
 
-    /// The endpoint's response has begun.
+    /// Records the status and arrival time of the endpoint's response head.
     pub(crate) fn responded(&mut self, status: StatusCode) {
         self.status = status.as_u16();
         if let Some(log) = &self.log {
@@ -237,7 +228,7 @@ impl Record {
         }
     }
 
-    /// The response is the beginning of a stream: how long that lasts says nothing of how long the client waited.
+    /// Counts the request now, so that the duration of a long-lived stream does not distort latency metrics.
     pub(crate) fn begin_stream(&mut self) {
         self.count(Instant::now());
         self.is_stream = true;
@@ -250,52 +241,53 @@ impl Record {
         }
     }
 
-    /// Whether a call's response has ended well, and without the status that it needs.
+    /// Returns whether a gRPC call has HTTP status 200 but no `grpc-status` yet.
     pub(crate) fn lacks_status(&self) -> bool {
-        self.is_call && self.grpc_status.is_none() && self.status == StatusCode::OK.as_u16()
+        self.is_grpc && self.grpc_status.is_none() && self.status == StatusCode::OK.as_u16()
     }
 
-    /// It is a gRPC call, though its head did not say so at first.
+    /// Marks a translated gRPC-Web request as a gRPC call.
     pub(crate) fn mark_grpc(&mut self) {
-        self.is_call = true;
+        self.is_grpc = true;
     }
 
-    /// A response's head or its trailers may have the status of a gRPC call.
-    pub(crate) fn grpc_said(&mut self, fields: &HeaderMap) {
-        if self.is_call {
+    /// Records the `grpc-status` from response headers or trailers, if there is one.
+    pub(crate) fn record_grpc_status(&mut self, fields: &HeaderMap) {
+        if self.is_grpc {
             self.grpc_status = grpc::status(fields).or(self.grpc_status);
         }
     }
 
-    /// The route has a response of its own.
+    /// Records a response that a route action or a policy has generated.
     pub(crate) fn responded_by_route(&mut self, status: StatusCode) {
         self.status = status.as_u16();
         self.reason = COMPLETE;
     }
 
-    /// The gateway responds itself.
+    /// Records an error response of the gateway.
     pub(crate) fn failed(&mut self, row: &Row) {
         self.status = row.status.as_u16();
         self.reason = row.reason;
-        // What the endpoint responded is counted already.
+        // The endpoint's own result has been counted already.
         self.served = None;
     }
 
-    /// This endpoint did not respond, or with 5xx.
+    /// Records an endpoint that failed to respond or responded with 5xx.
     pub(crate) fn failed_at(&self, endpoint: &Arc<str>) {
         *self.failed_at.borrow_mut() = Some(Arc::clone(endpoint));
     }
 
-    /// The request will be among the worker's failures. The first path counts: it is the endpoint's, if one was asked.
+    /// Marks the request for the list of recent failures. The first call wins, so that a forwarded request is
+    /// listed with the path that the endpoint received.
     pub(crate) fn note_failure(&mut self, request_id: &HeaderValue, target: Target<'_>, status: StatusCode) {
         let worker = &self.client.worker;
         if self.failure.is_none() && worker.failures.wants(status, worker.deadlines.ticked()) {
-            let (host, path) = (beginning(target.host).into(), beginning(target.path).into());
+            let (host, path) = (truncate(target.host).into(), truncate(target.path).into());
             self.failure = Some(Box::new(FailureNote { request_id: request_id.clone(), host, path }));
         }
     }
 
-    /// So much more of the response's body went to the client.
+    /// Counts response body bytes that were sent to the client.
     pub(crate) fn sent(&mut self, bytes: usize) {
         self.response_bytes += bytes as u64;
         if let Some((endpoint, _)) = &self.served {
@@ -306,7 +298,7 @@ impl Record {
         }
     }
 
-    /// What became of the tunnel that was requested.
+    /// Records the byte counts and the result of a finished tunnel.
     pub(crate) fn carried(&mut self, carried: &Carried, ended: &Result<(), ProxyError>) {
         self.reason = reason_of(carried, ended);
         self.response_bytes += carried.down.get();
@@ -315,9 +307,9 @@ impl Record {
         }
     }
 
-    /// What went wrong, where the client is not to blame.
+    /// Returns the span's `error.type`, or `None` for a success or a client error.
     fn error(&self) -> Option<String> {
-        let is_call_failed = self.is_call && self.grpc_status.is_some_and(grpc::is_server_error);
+        let is_call_failed = self.is_grpc && self.grpc_status.is_some_and(grpc::is_server_error);
         match self.reason {
             COMPLETE if is_call_failed => self.grpc_status.map(|status| status.to_string()),
             COMPLETE => (self.status >= 500).then(|| self.status.to_string()),
@@ -327,7 +319,7 @@ impl Record {
         }
     }
 
-    /// How the endpoint's response ended. A refusal that is passed on keeps its reason.
+    /// Records how the response body ended. Completing a forwarded rejection does not overwrite its reason.
     pub(crate) fn ended(&mut self, reason: &'static str) {
         if reason != COMPLETE || self.reason == CLIENT_LEFT_REASON {
             self.reason = reason;
@@ -344,7 +336,7 @@ impl Drop for Record {
         } else {
             self.count(now);
         }
-        if self.is_call {
+        if self.is_grpc {
             let status = self.grpc_status.unwrap_or_else(|| match self.reason {
                 CLIENT_LEFT_REASON => grpc::CANCELLED,
                 _ => grpc::status_of_http(self.status),
@@ -352,18 +344,16 @@ impl Drop for Record {
             self.metrics.count_grpc(status);
         }
         if let Some(failure) = self.failure.take() {
-            self.client.worker.failures.add(failure.told(self, total));
+            self.client.worker.failures.add(failure.into_failed_request(self, total));
         }
         if let Some(log) = self.log.take() {
-            log.tell(self, total);
+            log.emit(self, total);
         }
     }
 }
 
-// === impl FailureNote ===
-
 impl FailureNote {
-    fn told(self, record: &Record, total: Duration) -> FailedRequest {
+    fn into_failed_request(self, record: &Record, total: Duration) -> FailedRequest {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (route, service) = record.metrics.names();
         let client = match record.client_address {
@@ -387,15 +377,13 @@ impl FailureNote {
     }
 }
 
-/// As much of a path as is kept.
-fn beginning(path: &str) -> &str {
+fn truncate(path: &str) -> &str {
     path.char_indices().nth(PATH_MAX).map_or(path, |(end, _)| &path[..end])
 }
 
-// === impl LogFields ===
-
 impl LogFields {
-    /// Nothing has looked at the request yet: however it ends, its keys are gone from here.
+    /// Copies the fields before any policy runs. Credentials are removed now, so that no outcome can log
+    /// them.
     fn begin(
         parts: &Parts,
         request_id: &RequestId,
@@ -403,7 +391,7 @@ impl LogFields {
         trace: Option<Rc<Trace>>,
     ) -> Self {
         let mut target = parts.uri.clone();
-        credentials.leave_target(&mut target);
+        credentials.redact_query(&mut target);
         Self {
             method: parts.method.clone(),
             target,
@@ -423,35 +411,35 @@ impl LogFields {
         }
     }
 
-    /// An endpoint is tried.
+    /// Records an attempt to reach an endpoint.
     pub(crate) fn attempt(&self, endpoint: &Arc<str>) {
         self.attempts.set(self.attempts.get().saturating_add(1));
         *self.endpoint.borrow_mut() = Some(Arc::clone(endpoint));
     }
 
-    /// It waited for a place in the pool since then.
+    /// Adds the time spent waiting for a pool slot.
     pub(crate) fn queued(&self, since: Instant) {
         add(&self.queue, since.elapsed());
     }
 
-    /// A connection was opened, or not, since then.
+    /// Adds the time spent on a connection attempt, successful or not.
     pub(crate) fn connected(&self, since: Instant) {
         add(&self.connect, since.elapsed());
     }
 
-    /// So much more of the client's body was read.
+    /// Counts request body bytes that were read from the client.
     pub(crate) fn received(&self, bytes: usize) {
         self.request_bytes.set(self.request_bytes.get() + bytes as u64);
     }
 
-    /// Says what has become of the request.
-    fn tell(&self, record: &Record, total: Duration) {
+    /// Writes the access log entry and exports the spans.
+    fn emit(&self, record: &Record, total: Duration) {
         let client = &record.client;
-        let vouched_for;
+        let forwarded_address;
         let address = match record.client_address {
             Some(address) if address != client.address => {
-                vouched_for = address.to_string();
-                vouched_for.as_bytes()
+                forwarded_address = address.to_string();
+                forwarded_address.as_bytes()
             }
             Some(_) | None => client.peer.ip.as_bytes(),
         };
@@ -497,12 +485,12 @@ impl LogFields {
             lines.add(&entry);
         }
         if let (Some(trace), Some(spans)) = (&self.trace, &client.worker.spans) {
-            spans.add(trace.spans(&trace::Ended {
-                // As metrics name it: a client may invent methods.
+            spans.add(trace.spans(&trace::FinishedRequest {
+                // Use the method's metric label, because a client can send arbitrary method names.
                 entry: &Entry { method: Some(record.method), ..entry },
                 started: record.started,
                 scheme: if client.peer.tls.is_some() { "https" } else { "http" },
-                grpc_status: record.grpc_status.filter(|_| record.is_call),
+                grpc_status: record.grpc_status.filter(|_| record.is_grpc),
                 error: record.error(),
             }));
         }
@@ -513,10 +501,8 @@ fn add(sum: &Cell<Option<Duration>>, more: Duration) {
     sum.set(Some(sum.get().unwrap_or_default() + more));
 }
 
-// === impl StreamRecord ===
-
 impl StreamRecord {
-    /// A stream that was accepted; none where there is no access log.
+    /// Starts the record of an accepted connection. Returns `None` if the access log is disabled.
     pub(crate) fn begin(
         worker: &Rc<Worker>,
         listener: &Rc<ListenerState>,
@@ -538,29 +524,28 @@ impl StreamRecord {
         }))
     }
 
-    /// The name that a TLS client requested.
+    /// Records the SNI name from the TLS handshake.
     pub(crate) fn requested(&self, name: Option<String>) {
         *self.host.borrow_mut() = name;
     }
 
-    /// Its service is known.
-    pub(crate) fn goes_to(&self, service: &Arc<str>) {
+    pub(crate) fn set_service(&self, service: &Arc<str>) {
         *self.service.borrow_mut() = Some(Arc::clone(service));
     }
 
-    /// An endpoint is tried, now.
+    /// Records an attempt to reach an endpoint and returns its start time.
     pub(crate) fn attempt(&self, endpoint: &Arc<str>) -> Instant {
         self.attempts.set(self.attempts.get().saturating_add(1));
         *self.endpoint.borrow_mut() = Some(Arc::clone(endpoint));
         Instant::now()
     }
 
-    /// A connection was opened, or not, since then.
+    /// Adds the time spent on a connection attempt, successful or not.
     pub(crate) fn connected(&self, since: Instant) {
         add(&self.connect, since.elapsed());
     }
 
-    /// What became of it.
+    /// Records the reason why the stream ended.
     pub(crate) fn ended(&self, result: &Result<(), ProxyError>) {
         self.reason.set(match result {
             Ok(()) if self.endpoint.borrow().is_none() => CLIENT_LEFT_REASON,
@@ -590,9 +575,7 @@ impl Drop for StreamRecord {
     }
 }
 
-// === streams ===
-
-/// How a stream ended.
+/// Returns the reason code for a finished tunnel or TCP stream.
 fn reason_of(carried: &Carried, ended: &Result<(), ProxyError>) -> &'static str {
     match ended {
         Err(error) => error.row().reason,
@@ -601,7 +584,7 @@ fn reason_of(carried: &Carried, ended: &Result<(), ProxyError>) -> &'static str 
     }
 }
 
-/// As the access log names it.
+/// Returns the name of an HTTP version in the access log.
 fn protocol(version: Version) -> &'static str {
     match version {
         Version::HTTP_10 => "HTTP/1.0",
@@ -610,9 +593,8 @@ fn protocol(version: Version) -> &'static str {
     }
 }
 
-// === refusals without a request ===
-
-/// Counts and logs what was refused before there was a request to respond to; the id that its client is told.
+/// Counts and logs a rejection that happens before a request is parsed. Returns a request id for the
+/// response.
 pub(crate) fn refuse(
     worker: &Worker,
     listener: &ListenerState,

@@ -1,8 +1,6 @@
-//! How a client is responded to, whoever has the response.
+//! Builds the client's response from an endpoint's response, a local response or an error.
 //!
-//! Job: turn what an exchange came to into a head and a body: an endpoint's, the route's own, or a failure in the words
-//! that the client understands. Invariant: a route's policies finish every head. Neighbours: `exchange` calls,
-//! `worker::error` words failures, `http1` and `http2` write what is made here.
+//! The route's response policies are applied in all three cases.
 
 use std::rc::Rc;
 
@@ -15,7 +13,7 @@ use crate::proxy::{
         forward::UpstreamExchange,
         record::Target,
         response_body::ResponseBody,
-        upgrade::{self, Opened, Tunnel},
+        upgrade::{self, Tunnel, UpgradedConnection},
         upload::Upload,
     },
     framing::{
@@ -30,33 +28,31 @@ use crate::proxy::{
     },
 };
 
-/// What a client is told, and what follows it instead of HTTP.
-pub(crate) type Responded = (Response<Box<ResponseBody>>, Option<Box<Tunnel>>);
+/// The response for the client, and the tunnel that follows it after an upgrade.
+pub(crate) type ClientResponse = (Response<Box<ResponseBody>>, Option<Box<Tunnel>>);
 
-/// What a request came to.
+/// The result of a request that did not fail.
 pub(super) enum Outcome {
     Endpoint(EndpointResponse),
-    /// Another protocol follows this head.
-    Upgraded(response::Parts, Opened),
-    /// The route's own, or a policy's.
+    /// The endpoint has switched to another protocol.
+    Upgraded(response::Parts, UpgradedConnection),
+    /// A route action or a policy has generated the response.
     Local(LocalResponse),
 }
 
-/// An endpoint's response, its body still to come.
+/// An endpoint's response whose body has not been read yet.
 pub(super) struct EndpointResponse {
     pub(super) head: response::Parts,
     pub(super) exchange: UpstreamExchange,
-    /// How long the body may stand still.
+    /// The idle timeout and deadline for the response body.
     pub(super) limit: Limit,
-    /// What the client still sends.
+    /// The request body, which the client may still be sending.
     pub(super) upload: Option<Rc<Upload>>,
 }
 
 fn is_event_stream(head: &response::Parts) -> bool {
     head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| headers::is_event_stream(kind.as_bytes()))
 }
-
-// === impl Outcome ===
 
 impl Outcome {
     pub(super) fn status(&self) -> StatusCode {
@@ -68,26 +64,25 @@ impl Outcome {
     }
 }
 
-// === impl RequestContext ===
-
 impl RequestContext {
-    /// Ends the exchange with a response. `request`: what failed, if nobody has said so yet.
+    /// Turns the outcome into a response. `request` supplies the host and path for the list of recent
+    /// failures.
     pub(super) fn respond(
         self,
         client: &Rc<Client>,
         outcome: Result<Outcome, ProxyError>,
         request: &request::Parts,
-    ) -> Responded {
-        let mut close = client.is_leaving();
+    ) -> ClientResponse {
+        let mut close = client.should_close();
         let mut response = match outcome {
             Ok(Outcome::Endpoint(endpoint)) => {
-                // What follows on the client's connection is not known to be a request.
+                // The connection cannot be reused while part of the request body is unread.
                 close |= endpoint.upload.as_ref().is_some_and(|upload| !upload.is_read());
-                self.pass_on(client, endpoint)
+                self.respond_from_endpoint(client, endpoint)
             }
             Ok(Outcome::Upgraded(head, opened)) => return self.switch_protocols(client, head, opened),
             Ok(Outcome::Local(response)) => self.respond_by_route(client, response),
-            Err(error) => self.refuse(client, &error, request),
+            Err(error) => self.respond_with_error(client, &error, request),
         };
         if close {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -95,23 +90,27 @@ impl RequestContext {
         (response, None)
     }
 
-    fn pass_on(mut self, client: &Rc<Client>, endpoint: EndpointResponse) -> Response<Box<ResponseBody>> {
+    fn respond_from_endpoint(
+        mut self,
+        client: &Rc<Client>,
+        endpoint: EndpointResponse,
+    ) -> Response<Box<ResponseBody>> {
         let EndpointResponse { mut head, mut exchange, limit, upload } = endpoint;
         let mut lines = exchange.pooled.connection().and_then(Connection::take_lines);
-        self.finish_endpoints_head(&mut head, lines.as_mut());
+        self.finish_endpoint_head(&mut head, lines.as_mut());
         let web = self.web.take().filter(|web| web.respond(&mut head.headers));
         let length = exchange.pooled.data_left();
         if length.is_none() && is_event_stream(&head) {
             self.record.begin_stream();
         }
-        // The messages of a gRPC call are compressed one by one, if at all.
+        // gRPC compresses individual messages, so HTTP compression does not apply.
         let compressor = match &self.policies {
             Some(policies) if length != Some(0) && !self.is_grpc => {
                 policies.compress(head.status, &mut head.headers, length)
             }
             _ => None,
         };
-        let mut body = ResponseBody::endpoint(exchange, limit, upload, client, self).for_browser(web);
+        let mut body = ResponseBody::endpoint(exchange, limit, upload, client, self).with_grpc_web(web);
         body.lines = lines;
         if let Some(compressor) = compressor {
             body = body.compressed(compressor);
@@ -123,28 +122,28 @@ impl RequestContext {
         mut self,
         client: &Rc<Client>,
         mut head: response::Parts,
-        opened: Opened,
-    ) -> Responded {
-        self.finish_endpoints_head(&mut head, None);
+        opened: UpgradedConnection,
+    ) -> ClientResponse {
+        self.finish_endpoint_head(&mut head, None);
         upgrade::grant(&mut head.headers, &opened);
         self.record.begin_stream();
         let tunnel = Tunnel { opened, record: self.record, policies: self.policies };
         (Response::from_parts(head, ResponseBody::empty(client)), Some(Box::new(tunnel)))
     }
 
-    fn finish_endpoints_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {
+    fn finish_endpoint_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {
         self.record.responded(head.status);
-        self.record.grpc_said(&head.headers);
+        self.record.record_grpc_status(&head.headers);
         match lines {
             Some(lines) => headers::prepare_response_in_lines(&mut head.headers, lines),
             None => headers::prepare_response(&mut head.headers, head.version),
         }
         if head.status == StatusCode::NO_CONTENT {
-            // RFC 9110, section 8.6. Over HTTP/2, some clients take it for a promise that is not kept.
+            // A 204 must not have a length (RFC 9110, section 8.6). Some HTTP/2 clients would expect a body.
             head.headers.remove(header::CONTENT_LENGTH);
         }
         if head.status.is_server_error() {
-            // `gogate failures` finds the request by it.
+            // The id lets an operator find the request with `gogate failures`.
             head.headers.entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
         }
         if let Some(policies) = &self.policies {
@@ -159,10 +158,11 @@ impl RequestContext {
     ) -> Response<Box<ResponseBody>> {
         self.record.responded_by_route(response.status());
         response.headers_mut().entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
-        self.respond_ourselves(client, response)
+        self.respond_locally(client, response)
     }
 
-    /// The request is refused or has failed, whoever words the response.
+    /// Records a failed or rejected request, including a rejection that an authorization service has
+    /// generated.
     pub(super) fn count_failure(&mut self, client: &Client, error: &ProxyError, request: &request::Parts) {
         let row = error.row();
         self.record.failed(&row);
@@ -175,7 +175,7 @@ impl RequestContext {
         }
     }
 
-    fn refuse(
+    fn respond_with_error(
         mut self,
         client: &Rc<Client>,
         error: &ProxyError,
@@ -187,20 +187,20 @@ impl RequestContext {
         } else if self.wants_page {
             let mut page = error.page(self.id()).map(LocalBody::Full);
             if let Some(policies) = &self.policies {
-                policies.put_page(&mut page, error, self.id());
+                policies.apply_error_page(&mut page, error, self.id());
             }
             page
         } else {
             error.response(self.id()).map(LocalBody::Full)
         };
-        self.record.grpc_said(response.headers());
+        self.record.record_grpc_status(response.headers());
         if let Some(web) = self.web.take() {
             web.respond(response.headers_mut());
         }
-        self.respond_ourselves(client, response)
+        self.respond_locally(client, response)
     }
 
-    fn respond_ourselves(
+    fn respond_locally(
         self,
         client: &Rc<Client>,
         mut response: LocalResponse,

@@ -1,8 +1,7 @@
-//! What a client is sent: an endpoint's body, or the gateway's own words.
+//! Streams, compresses and counts the response body for a client.
 //!
-//! Job: [`ResponseBody`] streams, encodes and counts. Invariants: a body is read no faster than its client takes it; what an
-//! endpoint breaks off ends as broken, but a gRPC call always ends with a status; the request is counted when this is gone.
-//! Neighbours: `exchange` makes it of what `forward` has brought, `http1` and `http2` write it.
+//! A body is read no faster than the client receives it. If the endpoint aborts the body, the client sees an
+//! error too, except that a gRPC call always ends with a status.
 
 use std::{
     io::ErrorKind,
@@ -35,22 +34,21 @@ use crate::proxy::{
     },
 };
 
-/// What the client is sent. In a box from the beginning: it goes through many hands.
+/// The body of a response. It is always boxed, because it is large and is moved often.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
-    /// Fields of the head that are not in its map; only a client of HTTP/1 has some.
+    /// Raw header lines that bypass the header map. They are used only for HTTP/1 clients.
     pub(crate) lines: Option<FieldLines>,
     content: Content,
     client: Rc<Client>,
-    /// A gRPC call ends with trailers, whatever happens.
+    /// Whether this is a gRPC response, which must end with trailers even after an error.
     is_grpc: bool,
-    /// The client is a browser: what it is sent is translated.
+    /// The encoding to which frames are translated for a gRPC-Web client.
     web: Option<GrpcWeb>,
-    /// Encodes the content on its way.
     compressor: Option<Box<Compressor>>,
-    /// Counts the request when the body is gone; none: something else does.
+    /// Reports the request when the body is dropped. After an upgrade, the tunnel owns the record instead.
     record: Option<Record>,
-    /// Holds the places of `max_in_flight` until then.
+    /// Holds the `max_in_flight` permits until the body is dropped.
     _policies: Option<Box<ResponsePolicies>>,
 }
 
@@ -58,21 +56,19 @@ pub(crate) struct ResponseBody {
 enum Content {
     Full(Option<Bytes>),
     Stream(UnsyncBoxBody<Bytes, std::io::Error>),
-    /// Without an exchange it is whole.
+    /// An endpoint's body. `exchange` becomes `None` when the body is complete.
     Endpoint {
         exchange: Option<UpstreamExchange>,
         limit: Limit,
         wait: Wait,
-        /// What the client still sends: as long as that moves, the endpoint may be silent.
+        /// The request body. Its progress restarts the idle timeout of the response.
         upload: Option<Rc<Upload>>,
     },
-    /// The body ended before its time.
+    /// The body was aborted with this error.
     Broken(ErrorKind),
-    /// The same of a gRPC call: what is left to say.
+    /// Trailers that the gateway generates for a gRPC call that ended without a status.
     Status(Option<HeaderMap>),
 }
-
-// === impl ResponseBody ===
 
 impl ResponseBody {
     #[inline]
@@ -109,7 +105,7 @@ impl ResponseBody {
         Self::new(Content::Full(None), client, None, None)
     }
 
-    /// An endpoint's body, which may stand still as long as `limit` says.
+    /// Wraps an endpoint's body, with `limit` as its idle timeout and deadline.
     pub(crate) fn endpoint(
         exchange: UpstreamExchange,
         limit: Limit,
@@ -127,19 +123,17 @@ impl ResponseBody {
         body
     }
 
-    /// The same, translated if the call came by gRPC-Web.
-    pub(crate) fn for_browser(mut self: Box<Self>, web: Option<GrpcWeb>) -> Box<Self> {
+    pub(crate) fn with_grpc_web(mut self: Box<Self>, web: Option<GrpcWeb>) -> Box<Self> {
         self.web = web;
         self
     }
 
-    /// The same, encoded.
     pub(crate) fn compressed(mut self: Box<Self>, compressor: Compressor) -> Box<Self> {
         self.compressor = Some(Box::new(compressor));
         self
     }
 
-    /// For how long the client may take none of it.
+    /// Returns how long the client may go without reading any of the body.
     pub(crate) fn patience(&self) -> Limit {
         match &self.content {
             Content::Endpoint { limit, .. } => *limit,
@@ -147,21 +141,21 @@ impl ResponseBody {
         }
     }
 
-    /// The endpoint does not end what it began.
-    fn is_cut<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
+    /// Aborts the response because its source failed or timed out.
+    fn source_failed<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
         self.ended(record::UPSTREAM_CUT);
         if let Content::Endpoint { exchange: Some(exchange), limit, .. } = &self.content {
-            // The end of the client's patience is no word against the endpoint.
+            // An expired gRPC deadline is the client's choice, so it does not count as an endpoint failure.
             if grpc::is_over(limit.until) {
-                return self.break_off(cx, ErrorKind::TimedOut);
+                return self.abort(cx, ErrorKind::TimedOut);
             }
             exchange.selected.failed("it did not end its response");
         }
-        self.break_off(cx, kind)
+        self.abort(cx, kind)
     }
 
-    /// Fails at the next poll: the head, if nothing else, is written out first.
-    fn break_off<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
+    /// Makes the next poll fail, so that the response head is written before the error.
+    fn abort<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
         self.content = if self.is_grpc {
             let error = match kind {
                 ErrorKind::TimedOut => ProxyError::UpstreamTimeout,
@@ -181,14 +175,14 @@ impl ResponseBody {
         }
     }
 
-    /// The response is whole: its connection may carry the next one. A gRPC call that has no status yet gets one, unless
-    /// trailers have ended it.
+    /// Releases the upstream connection after a complete response. Adds a status to a gRPC call that ended
+    /// without a status and without trailers.
     fn end(&mut self, has_trailers: bool) {
         self.ended(record::COMPLETE);
         if let Content::Endpoint { exchange, .. } = &mut self.content
             && let Some(UpstreamExchange { pooled, selected }) = exchange.take()
         {
-            match self.client.own_connections() {
+            match self.client.private_connections() {
                 Some(own) => {
                     if let Some(private) = pooled.keep_private() {
                         own.put(selected.endpoint(), private);
@@ -202,20 +196,20 @@ impl ResponseBody {
         }
     }
 
-    /// The next piece for the client.
-    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
+    /// Polls for the next frame, after compression.
+    fn poll_encoded(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
         let Some(mut compressor) = self.compressor.take() else { return self.poll_content(cx) };
-        if compressor.is_tired() {
+        if compressor.should_yield() {
             self.compressor = Some(compressor);
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let piece = compressor.poll_frame(|| self.poll_content(cx));
+        let polled = compressor.poll_frame(|| self.poll_content(cx));
         self.compressor = Some(compressor);
-        piece
+        polled
     }
 
-    /// The next piece as it came.
+    /// Polls for the next frame, before compression.
     fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
         let this = self;
         let (exchange, limit, wait, upload) = match &mut this.content {
@@ -224,7 +218,7 @@ impl ResponseBody {
             }
             Content::Stream(stream) => {
                 return match Pin::new(stream).poll_frame(cx) {
-                    Poll::Ready(Some(Err(error))) => this.is_cut(cx, error.kind()),
+                    Poll::Ready(Some(Err(error))) => this.source_failed(cx, error.kind()),
                     frame => frame,
                 };
             }
@@ -237,11 +231,11 @@ impl ResponseBody {
         let connection = exchange.as_mut().and_then(|exchange| exchange.pooled.connection());
         let Some(connection) = connection else { return Poll::Ready(None) };
         let Poll::Ready(part) = connection.poll_part(cx) else {
-            if upload.as_ref().is_some_and(|upload| upload.take_moved()) {
+            if upload.as_ref().is_some_and(|upload| upload.take_progress()) {
                 wait.restart();
             }
             let is_late = wait.is_over(&this.client.deadline, cx, limit);
-            return if is_late { this.is_cut(cx, ErrorKind::TimedOut) } else { Poll::Pending };
+            return if is_late { this.source_failed(cx, ErrorKind::TimedOut) } else { Poll::Pending };
         };
         wait.restart();
         let frame = match part {
@@ -251,10 +245,10 @@ impl ResponseBody {
                 }
                 Some(frame)
             }
-            // The client's own body, of which the endpoint has not taken all.
-            Err(ResponseError::Body) => return this.break_off(cx, ErrorKind::InvalidData),
+            // The client's request body failed, so the endpoint is not at fault.
+            Err(ResponseError::Body) => return this.abort(cx, ErrorKind::InvalidData),
             Ok(Some(Part::Head(_) | Part::Hints(_))) | Err(_) => {
-                return this.is_cut(cx, ErrorKind::UnexpectedEof);
+                return this.source_failed(cx, ErrorKind::UnexpectedEof);
             }
             Ok(None) => None,
         };
@@ -263,7 +257,7 @@ impl ResponseBody {
             this.end(frame.as_ref().is_some_and(Frame::is_trailers));
         }
         match (frame, &mut this.content) {
-            // There was nothing but the end.
+            // The endpoint sent no final frame, so the generated trailers are due now.
             (None, Content::Status(trailers)) => {
                 Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
             }
@@ -281,25 +275,25 @@ impl Body for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = &mut *self;
-        let Some(piece) = recovery::catch(|| this.poll_piece(cx)) else {
+        let Some(polled) = recovery::catch(|| this.poll_encoded(cx)) else {
             let reason = ProxyError::Panicked.row().reason;
             this.client.worker.metrics.reject(reason);
             this.ended(reason);
             this.content = Content::Broken(ErrorKind::Other);
             return Poll::Ready(Some(Err(ErrorKind::Other.into())));
         };
-        if let Poll::Ready(Some(Ok(frame))) = &piece
+        if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(record) = &mut this.record
         {
             match (frame.data_ref(), frame.trailers_ref()) {
                 (Some(data), _) => record.sent(data.len()),
-                (_, Some(trailers)) => record.grpc_said(trailers),
+                (_, Some(trailers)) => record.record_grpc_status(trailers),
                 (None, None) => {}
             }
         }
         match this.web {
-            Some(web) => piece.map_ok(|frame| web.frame(frame)),
-            None => piece,
+            Some(web) => polled.map_ok(|frame| web.frame(frame)),
+            None => polled,
         }
     }
 

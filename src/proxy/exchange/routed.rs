@@ -1,7 +1,4 @@
-//! A request whose route is known.
-//!
-//! Job: [`RoutedRequest`] has what the route and the client's head say of the request before any policy has a word in it.
-//! Neighbours: `find_route` has the rules, `exchange` goes on with it, `admission` judges it.
+//! A request after routing and before its policies run, with the limits and deadlines that apply to it.
 
 use std::{rc::Rc, sync::Arc, time::Instant};
 
@@ -12,7 +9,7 @@ use crate::proxy::{
     exchange::{
         client::Client,
         context::RequestContext,
-        find_route::{PreflightDoubt, Routed, Target, host_of},
+        find_route::{PreflightAmbiguity, RouteMatch, Target, host_of},
         reader::ClientBody,
         upgrade::{self, UpgradeRequest},
     },
@@ -30,32 +27,32 @@ use crate::proxy::{
     worker::error::ProxyError,
 };
 
-/// A request whose route is known.
 pub(super) struct RoutedRequest<'a> {
     pub(super) route: &'a CompiledRoute,
-    /// Those that the route has on this listener.
+    /// The route's policies, including those inherited from this listener.
     pub(super) policies: Option<&'a Arc<RoutePolicies>>,
-    pub(super) doubt: Option<PreflightDoubt>,
-    /// As the endpoint will see it.
+    pub(super) ambiguity: Option<PreflightAmbiguity>,
+    /// The target that the endpoint will receive.
     pub(super) uri: Uri,
-    /// Of its path, until a policy rewrites it.
+    /// The possible interpretations of the path, valid until a policy rewrites it.
     pub(super) readings: Readings,
     pub(super) host: Option<HeaderValue>,
-    /// Nothing looks at the fields that the gateway adds, nor at those of the response: neither need be put into a map.
+    /// Enables the fast path: no code reads the added request headers or the response headers, so they can
+    /// bypass the header map.
     pub(super) is_plain: bool,
     pub(super) body_bytes_min: u64,
     pub(super) body_bytes_max: Option<u64>,
-    /// The end of the route's time, or of the client's if that is earlier.
+    /// The earlier of the route's deadline and the gRPC deadline.
     pub(super) until: Option<Instant>,
-    /// The end of the client's own patience, which says nothing of an endpoint.
-    pub(super) call_until: Option<Instant>,
+    /// The deadline from `grpc-timeout`. Its expiry is not counted as an endpoint failure.
+    pub(super) grpc_deadline: Option<Instant>,
     pub(super) upgrade: Option<UpgradeRequest>,
-    /// A browser asks what it may ask.
+    /// Whether the request is a CORS preflight.
     pub(super) is_preflight: bool,
 }
 
 impl<'a> RoutedRequest<'a> {
-    /// Finds the route, and what it and the client have to say of the request's size and time.
+    /// Finds the route, and determines the request's body size limit and deadlines.
     pub(super) fn find(
         client: &Client,
         view: &'a View,
@@ -68,8 +65,8 @@ impl<'a> RoutedRequest<'a> {
         let host = host_of(parts);
         let target = Target::of(parts, host.as_ref())?;
         let routes = view.table.routes(client.listener.id).ok_or(ProxyError::NoRoute)?;
-        let Routed { place, uri, readings, doubt } = target.route(routing, routes)?;
-        let (route, policies) = (&routing.routes[place], routes.policies(place));
+        let RouteMatch { index, uri, readings, ambiguity } = target.route(routing, routes)?;
+        let (route, policies) = (&routing.routes[index], routes.policies(index));
         context.record.metrics = Rc::clone(&view.metrics[route.counted]);
         let body_bytes_min = body.and_then(ClientBody::length).unwrap_or(0);
         let own_bytes_max = policies.and_then(|policies| policies.body_bytes_max());
@@ -85,7 +82,7 @@ impl<'a> RoutedRequest<'a> {
         Ok(Self {
             route,
             policies,
-            doubt,
+            ambiguity,
             uri,
             readings,
             host,
@@ -93,14 +90,14 @@ impl<'a> RoutedRequest<'a> {
             body_bytes_min,
             body_bytes_max,
             until: route.timeout.into_iter().chain(call_time).min().map(after),
-            call_until: call_time.map(after),
-            // Before `Connection` can name away what made it one: the route was chosen for that.
-            upgrade: upgrade::asked(parts),
+            grpc_deadline: call_time.map(after),
+            // Classify the request now, because headers that `Connection` names are removed after routing.
+            upgrade: upgrade::requested(parts),
             is_preflight: policy::is_preflight(&parts.method, &parts.headers),
         })
     }
 
-    /// Makes the client's head the endpoint's, as far as no policy has a word in it but the one that names the request.
+    /// Selects the request id, removes hop-by-hop and reserved headers, and adds the forwarding headers.
     pub(super) fn prepare_head(
         &mut self,
         client: &Client,
@@ -112,7 +109,7 @@ impl<'a> RoutedRequest<'a> {
         if let Some(policies) = self.policies {
             let new = || RequestId::of(&HeaderMap::new(), || client.worker.random(), |_| false).id;
             if let Some(id) = policies.request_id(&parts.headers, trusted, context.id(), new) {
-                context.rename(id);
+                context.set_id(id);
             }
         }
         let trusted_proxies = &view.table.routing.trusted_proxies;
@@ -120,8 +117,10 @@ impl<'a> RoutedRequest<'a> {
         if !self.route.reserved_fields.is_empty() {
             policy::strip(&mut parts.headers, &self.route.reserved_fields);
         }
-        self.is_plain =
-            !trusted && self.policies.is_none() && self.doubt.is_none() && only_forwards(self.route, view);
+        self.is_plain = !trusted
+            && self.policies.is_none()
+            && self.ambiguity.is_none()
+            && only_forwards(self.route, view);
         if self.is_plain {
             headers::clean_request(&mut parts.headers, &context.request_id, false);
         } else {
@@ -136,18 +135,20 @@ impl<'a> RoutedRequest<'a> {
                 parts.headers.insert(header::HOST, host.clone());
             }
             Some(_) => {}
-            // HTTP/1.0 does without; HTTP/1.1, which the endpoint is spoken to in, does not.
+            // HTTP/1.0 clients may omit `Host`, but HTTP/1.1 to the endpoint requires it.
             None => drop(parts.headers.insert(header::HOST, HeaderValue::from_static(""))),
         }
-        // Only now is it known which host and scheme the client used.
-        if self.doubt == Some(PreflightDoubt::NeedsOwnOrigin) && origin::is_foreign(&parts.headers) {
+        // The origin check needs the client's host and scheme from the forwarding headers set above.
+        if self.ambiguity == Some(PreflightAmbiguity::RequiresSameOrigin)
+            && origin::is_foreign(&parts.headers)
+        {
             return Err(ProxyError::OriginDenied);
         }
         Ok(())
     }
 }
 
-/// Whether a route sends requests to one service, which chooses endpoints without a look at them.
+/// Returns whether a route forwards to one service without needing the headers for balancing or mirroring.
 fn only_forwards(route: &CompiledRoute, view: &View) -> bool {
     let Action::Send(branch) = &route.action else { return false };
     let service = &view.upstreams[branch.upstream].plan.service;

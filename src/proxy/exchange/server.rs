@@ -1,8 +1,7 @@
-//! What the requests of one worker are served by.
+//! A worker's access to the active routing table and to node-wide state.
 //!
-//! Job: [`Server`] is the table in force, as this worker sees it, and what it takes beside it to respond. Invariant: a
-//! new table costs the request that first meets it one look at a pointer, and the making of a [`View`]. Neighbours:
-//! `crate::proxy` swaps the table, `thread` makes a server for each worker, whatever serves a client uses it.
+//! Each request compares one pointer to detect a new table. The first request to see it builds a new
+//! [`View`].
 
 use std::{
     cell::RefCell,
@@ -14,19 +13,19 @@ use std::{
 use arc_swap::ArcSwap;
 
 use crate::proxy::{
-    policy::{Passwords, Verified},
+    policy::{PasswordCache, Passwords},
     routing::{table::RoutingTable, view::View},
     upstream::{LocalUpstream, forbidden::Forbidden, target::Target},
     worker::Worker,
 };
 
-/// What all workers share.
+/// The state that all workers share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct NodeState {
     pub(crate) table: ArcSwap<RoutingTable>,
-    /// Client connections of this node.
+    /// The number of open client connections on this node.
     pub(crate) connections: Arc<AtomicUsize>,
-    /// This node's threads that verify passwords.
+    /// The thread pool that verifies passwords.
     pub(crate) passwords: Passwords,
     pub(crate) forbidden: Arc<Forbidden>,
 }
@@ -34,22 +33,22 @@ pub(crate) struct Shared {
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) worker: Rc<Worker>,
-    pub(crate) node: Arc<Shared>,
-    /// Passwords that were right.
-    pub(crate) verified: Verified,
+    pub(crate) node: Arc<NodeState>,
+    /// This worker's cache of recently verified passwords.
+    pub(crate) verified: PasswordCache,
     view: RefCell<Rc<View>>,
 }
 
-/// A connection that took so long was not open at the first try: the system tries again after a second.
+/// A connect that takes this long probably needed a SYN retransmission, which happens after a second.
 const SLOW_CONNECT: Duration = Duration::from_millis(500);
 
 impl Server {
-    pub(crate) fn new(worker: Rc<Worker>, node: Arc<Shared>) -> Rc<Self> {
+    pub(crate) fn new(worker: Rc<Worker>, node: Arc<NodeState>) -> Rc<Self> {
         let view = View::new(node.table.load_full(), None, &worker);
-        Rc::new(Self { worker, node, verified: Verified::new(), view: RefCell::new(Rc::new(view)) })
+        Rc::new(Self { worker, node, verified: PasswordCache::new(), view: RefCell::new(Rc::new(view)) })
     }
 
-    /// This worker's view of the table in force.
+    /// Returns this worker's view of the active routing table.
     pub(crate) fn view(&self) -> Rc<View> {
         let table = self.node.table.load();
         let view = self.view.borrow();
@@ -62,9 +61,14 @@ impl Server {
         next
     }
 
-    /// Whether a connection that was begun then may have reached another service: a container that stops leaves its address to
-    /// the next one, which takes the system's next try.
-    pub(crate) fn may_be_anothers(&self, upstream: &LocalUpstream, target: &Target, begun: Instant) -> bool {
+    /// Returns whether a slow connect may have reached a different service. A stopped container's address can
+    /// be reassigned to a new container, which then answers the retransmitted SYN.
+    pub(crate) fn may_have_reached_other_service(
+        &self,
+        upstream: &LocalUpstream,
+        target: &Target,
+        begun: Instant,
+    ) -> bool {
         if begun.elapsed() < SLOW_CONNECT {
             return false;
         }

@@ -1,8 +1,6 @@
-//! What a client sends on an HTTP/2 stream, and what it is told there.
+//! The HTTP/2 stream of one client request.
 //!
-//! Job: [`ClientStream`] is one request's stream: its body for whoever sends it on, its other way for `http2`. Invariants:
-//! what is not taken holds up this stream and no other; a client that wants to be told to go on is told when its body is
-//! first asked for. Neighbours: `http2` makes one for each request, `reader` has the body's other form.
+//! An unread body blocks only its own stream. `100 Continue` is sent when the body is first polled.
 
 use std::{
     cell::{Cell, RefCell},
@@ -23,19 +21,16 @@ use crate::proxy::{
     worker::error::ProxyError,
 };
 
-/// One request's stream.
 #[derive(Debug)]
 pub(crate) struct ClientStream {
     session: Rc<RefCell<Session>>,
     id: u32,
-    /// What Content-Length has promised and has not been taken.
+    /// The number of bytes announced by `Content-Length` that have not been consumed yet.
     left: Cell<Option<u64>>,
-    /// The client waits for a word before it sends the body.
-    waits: Cell<bool>,
+    /// Whether the client is waiting for `100 Continue`.
+    awaits_continue: Cell<bool>,
     has_ended: Cell<bool>,
 }
-
-// === impl ClientStream ===
 
 impl ClientStream {
     pub(crate) fn new(
@@ -45,52 +40,55 @@ impl ClientStream {
         expects_continue: bool,
     ) -> Self {
         let has_ended = Cell::new(session.borrow().is_read(id));
-        Self { session, id, left: Cell::new(length), waits: Cell::new(expects_continue), has_ended }
+        Self { session, id, left: Cell::new(length), awaits_continue: Cell::new(expects_continue), has_ended }
     }
 
-    /// How much of the response's last piece is still to be sent. The task is woken when that changes, or the stream is reset.
+    /// Returns the unsent size of the last response chunk. Wakes the task when that changes or the stream is
+    /// reset.
     pub(crate) fn watch(&self, cx: &Context<'_>) -> Result<usize, Reset> {
         self.session.borrow_mut().watch(self.id, cx)
     }
 
-    /// Returns when the connection last sent response data, if this stream waits only for its turn.
+    /// Returns when the connection last sent response data, if this stream is only queued behind other
+    /// streams.
     pub(crate) fn queue_moved_at(&self) -> Option<Instant> {
         self.session.borrow().queue_moved_at(self.id)
     }
 
-    /// Whether the client has given up before all of its body was taken.
+    /// Returns whether the client cancelled the stream before its body was consumed.
     pub(crate) fn is_upload_cancelled(&self) -> bool {
         !self.has_ended.get() && self.session.borrow().is_cancelled(self.id)
     }
 
-    /// Begins the response.
-    pub(crate) fn respond(&self, head: &response::Parts, is_all: bool) -> Result<(), Reset> {
-        // Nobody is told to go on after the last word.
-        self.waits.set(false);
-        self.session.borrow_mut().send_fields(self.id, Some(head.status), &head.headers, is_all)
+    /// Sends the response head.
+    pub(crate) fn respond(&self, head: &response::Parts, ends_stream: bool) -> Result<(), Reset> {
+        // `100 Continue` must not follow the final response.
+        self.awaits_continue.set(false);
+        self.session.borrow_mut().send_fields(self.id, Some(head.status), &head.headers, ends_stream)
     }
 
-    /// Says something before the response.
+    /// Sends an informational (1xx) response.
     pub(crate) fn hint(&self, status: StatusCode, fields: &HeaderMap) {
-        // A stream that takes it no more tells by its body.
+        // A reset is ignored here, because reading the body reports it.
         let _ = self.session.borrow_mut().send_fields(self.id, Some(status), fields, false);
     }
 
-    /// Sends a piece of the response, and says how much of it has to wait. Nothing else may be sent until that is none.
+    /// Sends a response chunk and returns how many bytes remain queued. The next chunk must wait until none
+    /// remain.
     pub(crate) fn send_data(&self, data: Bytes, is_last: bool) -> Result<usize, Reset> {
         self.session.borrow_mut().send_data(self.id, data, is_last)
     }
 
-    /// Ends the response.
+    /// Ends the response, with trailers if there are any.
     pub(crate) fn send_trailers(&self, trailers: &HeaderMap) -> Result<(), Reset> {
         if trailers.is_empty() {
-            // Some clients take an empty field block for a malformed frame.
+            // Some clients treat an empty header block as a malformed frame.
             return self.send_data(Bytes::new(), true).map(drop);
         }
         self.session.borrow_mut().send_fields(self.id, None, trailers, true)
     }
 
-    /// Ends the stream without a whole response.
+    /// Aborts the stream with RST_STREAM.
     pub(crate) fn reset(&self, code: Code) {
         self.session.borrow_mut().reset(self.id, code);
     }
@@ -100,10 +98,10 @@ impl ClientStream {
         self.session.borrow_mut().report_malformed(self.id);
     }
 
-    /// The next piece of the body, none at the end.
+    /// Polls for the next frame of the request body.
     pub(crate) fn poll_frame(&self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
         const BROKEN: ProxyError = ProxyError::Malformed("the request body is broken or ended early");
-        if self.waits.replace(false) {
+        if self.awaits_continue.replace(false) {
             self.hint(StatusCode::CONTINUE, &HeaderMap::new());
         }
         if self.has_ended.get() {
@@ -117,12 +115,12 @@ impl ClientStream {
         Poll::Ready(frame.map(Ok))
     }
 
-    /// How long what is still to come of the body is, where that is known.
+    /// Returns the number of remaining body bytes, if it is known.
     pub(super) fn length(&self) -> Option<u64> {
         if self.has_ended.get() { Some(0) } else { self.left.get() }
     }
 
-    /// Whether all of the body was given back.
+    /// Returns whether the whole request body has been consumed.
     pub(crate) fn has_ended(&self) -> bool {
         self.has_ended.get()
     }

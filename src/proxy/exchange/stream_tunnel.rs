@@ -1,9 +1,7 @@
-//! A WebSocket whose client uses a stream of HTTP/2 (RFC 8441).
+//! Relays a WebSocket between an HTTP/2 stream (RFC 8441) and an endpoint's connection.
 //!
-//! Job: [`StreamRelay`] carries bytes between a stream and an endpoint's connection until both ways have ended.
-//! Invariants: each way holds one piece at most, and reads no further before that is taken; the end of one way is passed on and
-//! leaves the other alone, a reset is passed on as a reset. Neighbours: `upgrade` makes the endpoint's side, `relay` does the
-//! same between two sockets.
+//! Each direction buffers at most one chunk. A half-close is passed on without affecting the other direction,
+//! and a reset is passed on as a reset.
 
 use std::{
     future::poll_fn,
@@ -22,35 +20,32 @@ use crate::proxy::{
     worker::{deadline::Wait, error::ProxyError},
 };
 
-/// A stream, a connection, and what is on its way between them.
 pub(crate) struct StreamRelay<'a> {
     client: &'a Client,
     stream: &'a ClientStream,
     endpoint: &'a Io,
-    up: Way,
-    down: Way,
-    /// What the stream has of the last piece, and has not sent.
+    up: Direction,
+    down: Direction,
+    /// The number of bytes of the last chunk that are still queued on the stream.
     unsent: usize,
     pub(crate) carried: Rc<Carried>,
 }
 
 #[derive(Default)]
-struct Way {
-    /// Was read, and is not written yet.
-    held: Bytes,
+struct Direction {
+    /// Bytes that have been read but not written yet.
+    pending: Bytes,
     has_ended: bool,
 }
 
-// === impl StreamRelay ===
-
 impl<'a> StreamRelay<'a> {
-    /// `early`: what the endpoint has sent already.
+    /// Creates a relay. `early` holds the bytes that arrived together with the endpoint's 101 response.
     pub(crate) fn new(client: &'a Client, stream: &'a ClientStream, endpoint: &'a Io, early: Bytes) -> Self {
-        let down = Way { held: early, has_ended: false };
-        Self { client, stream, endpoint, up: Way::default(), down, unsent: 0, carried: Rc::default() }
+        let down = Direction { pending: early, has_ended: false };
+        Self { client, stream, endpoint, up: Direction::default(), down, unsent: 0, carried: Rc::default() }
     }
 
-    /// Carries until both ways have ended, or nothing moves for `idle`.
+    /// Relays until both directions have ended, or no bytes are transferred for `idle`.
     pub(crate) async fn run(mut self, idle: Duration) -> Result<(), ProxyError> {
         let mut wait = Wait::default();
         let mut watch = Watch::new(self.endpoint.tcp());
@@ -59,7 +54,7 @@ impl<'a> StreamRelay<'a> {
             if self.poll(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
-            // Only an error tells that an endpoint is gone which has ended before.
+            // After the endpoint has half-closed, only a socket error reveals that it has disconnected.
             if self.down.has_ended && watch.gone(cx).is_some() {
                 return Poll::Ready(Ok(()));
             }
@@ -73,7 +68,7 @@ impl<'a> StreamRelay<'a> {
         })
         .await;
         let Err(error) = ended else { return Ok(()) };
-        // Who is left is to know that this was no end.
+        // Reset both sides, so that neither mistakes the failure for a clean close.
         self.stream.reset(Code::Cancel);
         let _ = self.endpoint.tcp().set_zero_linger();
         if error.kind() == io::ErrorKind::TimedOut {
@@ -87,11 +82,11 @@ impl<'a> StreamRelay<'a> {
         (self.carried.up.get(), self.carried.down.get())
     }
 
-    /// Moves what can be moved; ready when both ways have ended. An error: one side is gone.
+    /// Transfers bytes until both directions have ended. Returns an error if either side has disconnected.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // First: what an endpoint sent before it closed can still be read when writing to it fails.
+        // Read from the endpoint first, because its last bytes are still readable when writing to it fails.
         let down = if self.down.has_ended { Poll::Ready(Ok(())) } else { self.poll_down(cx) };
-        // Even if that has failed: a client's last message may come with its reset.
+        // Poll the client even if sending to it failed, because its last message may arrive with its reset.
         if !self.up.has_ended {
             self.up.has_ended = self.poll_up(cx)?.is_ready();
         }
@@ -99,30 +94,30 @@ impl<'a> StreamRelay<'a> {
         if self.up.has_ended && self.down.has_ended {
             return Poll::Ready(Ok(()));
         }
-        self.stream.watch(cx).map_err(gone)?;
+        self.stream.watch(cx).map_err(reset_error)?;
         Poll::Pending
     }
 
-    /// From the client to the endpoint.
+    /// Copies from the client to the endpoint.
     fn poll_up(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            while !self.up.held.is_empty() {
-                let written = match ready!(self.endpoint.poll_write(cx, &self.up.held)) {
+            while !self.up.pending.is_empty() {
+                let written = match ready!(self.endpoint.poll_write(cx, &self.up.pending)) {
                     Ok(written) => written,
-                    // It takes no more, and may still have something to say.
+                    // The endpoint has stopped reading, but may still send data.
                     Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Poll::Ready(Ok(())),
                     Err(error) => return Poll::Ready(Err(error)),
                 };
-                self.up.held.advance(written);
+                self.up.pending.advance(written);
                 self.client.listener.bytes_in.add(written as u64);
                 self.carried.up.set(self.carried.up.get() + written as u64);
             }
             match ready!(self.stream.poll_frame(cx)) {
-                // Fields after the last byte mean nothing here.
-                Some(Ok(frame)) => self.up.held = frame.into_data().unwrap_or_default(),
+                // Trailers have no meaning in a tunnel and are dropped.
+                Some(Ok(frame)) => self.up.pending = frame.into_data().unwrap_or_default(),
                 Some(Err(_)) => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
                 None => {
-                    // An endpoint that is gone needs no end.
+                    // The shutdown can fail if the endpoint has disconnected already, which is harmless.
                     let _ = self.endpoint.end();
                     return Poll::Ready(Ok(()));
                 }
@@ -130,14 +125,14 @@ impl<'a> StreamRelay<'a> {
         }
     }
 
-    /// From the endpoint to the client.
+    /// Copies from the endpoint to the client.
     fn poll_down(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            if !self.down.held.is_empty() {
-                self.unsent = self.down.held.len();
-                self.stream.send_data(std::mem::take(&mut self.down.held), false).map_err(gone)?;
+            if !self.down.pending.is_empty() {
+                self.unsent = self.down.pending.len();
+                self.stream.send_data(std::mem::take(&mut self.down.pending), false).map_err(reset_error)?;
             }
-            let unsent = self.stream.watch(cx).map_err(gone)?;
+            let unsent = self.stream.watch(cx).map_err(reset_error)?;
             let sent = (std::mem::replace(&mut self.unsent, unsent) - unsent) as u64;
             self.client.listener.bytes_out.add(sent);
             self.carried.down.set(self.carried.down.get() + sent);
@@ -145,14 +140,14 @@ impl<'a> StreamRelay<'a> {
                 return Poll::Pending;
             }
             let buffers = &self.client.worker.buffers;
-            if ready!(buffers.poll_read(self.endpoint, cx, &mut self.down.held, usize::MAX))? == 0 {
-                self.stream.send_data(Bytes::new(), true).map_err(gone)?;
+            if ready!(buffers.poll_read(self.endpoint, cx, &mut self.down.pending, usize::MAX))? == 0 {
+                self.stream.send_data(Bytes::new(), true).map_err(reset_error)?;
                 return Poll::Ready(Ok(()));
             }
         }
     }
 }
 
-fn gone(_: Reset) -> io::Error {
+fn reset_error(_: Reset) -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }

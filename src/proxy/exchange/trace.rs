@@ -1,9 +1,7 @@
-//! A request's spans: its own, one for each attempt, and one for each policy that asks somebody.
+//! Builds the spans of a sampled request: a server span, and a child for each attempt and remote policy call.
 //!
-//! Job: [`Trace`] notes them while the request is under way and words them at its end, as OpenTelemetry's conventions for
-//! HTTP and RPC have it. Invariants: only a request that is sampled has one; each attempt's endpoint is told that attempt's
-//! span, so that a second gateway's spans hang where they belong; nothing of a query, a body or a credential is in a span.
-//! Neighbours: `record` keeps it, `forward` and `admission` note, `telemetry::traces` sends.
+//! Attributes follow OpenTelemetry's HTTP and RPC conventions, and never include a query, a body or a
+//! credential. Each endpoint receives the span id of its attempt as the parent for its own spans.
 
 use std::{
     borrow::Cow,
@@ -28,75 +26,69 @@ use crate::{
     telemetry::{access_log::Entry, metrics::OTHER},
 };
 
-/// Of what a client says so much is kept: spans wait for their collector in memory.
+/// Maximum size of a client-supplied attribute, because spans are buffered in memory until export.
 const TEXT_MAX: usize = 1 << 10;
 
-/// The trace of a request under way.
 #[derive(Debug)]
 pub(crate) struct Trace {
     context: TraceContext,
-    /// The client's span; none: the trace begins here.
+    /// The client's span id, or `None` if the trace starts at the gateway.
     parent: Option<u64>,
     began: SystemTime,
-    /// The span in which others begin now: the request's, or that of a policy.
-    inside: Cell<u64>,
+    /// The parent of new spans: the server span, or the span of a running policy.
+    current_parent: Cell<u64>,
     children: RefCell<Vec<ChildSpan>>,
 }
 
-/// A request that has ended.
 #[derive(Debug)]
-pub(crate) struct Ended<'a> {
-    /// As the access log has it.
+pub(crate) struct FinishedRequest<'a> {
     pub(crate) entry: &'a Entry<'a>,
     pub(crate) started: Instant,
     pub(crate) scheme: &'static str,
-    /// None: it was no gRPC call.
+    /// The status, if the request was a gRPC call.
     pub(crate) grpc_status: Option<u8>,
-    /// What went wrong, where the client is not to blame.
+    /// The `error.type` attribute, or `None` for a success or a client error.
     pub(crate) error: Option<String>,
 }
 
-/// A span inside the request's.
 #[derive(Debug)]
 struct ChildSpan {
     span: u64,
     parent: u64,
-    work: Work,
+    operation: Operation,
     started: Instant,
-    /// None: it is under way.
+    /// The end time, or `None` while the span is open.
     ended: Option<Instant>,
 }
 
 #[derive(Debug)]
-enum Work {
-    /// An endpoint is asked. Without an outcome, it ended with the request.
+enum Operation {
+    /// An attempt to reach an endpoint. It has no outcome if the request was cancelled first.
     Attempt { endpoint: Arc<str>, outcome: Option<Result<StatusCode, &'static str>> },
-    /// This policy asks somebody.
+    /// A remote call by the policy of this kind.
     Policy(&'static str),
 }
 
-/// A policy that asks somebody; dropped when it knows.
+/// Ends a policy's span when dropped.
 #[derive(Debug)]
 pub(crate) struct PolicySpan(Rc<Trace>);
 
-/// The parts of a span that differ.
+/// The fields that differ between the spans of one request.
 struct SpanParts {
     span: u64,
     parent: Option<u64>,
     kind: SpanKind,
     name: Cow<'static, str>,
-    /// Since the request began.
+    /// The start of the span, relative to the start of the request.
     from: Duration,
     until: Duration,
     attributes: Vec<KeyValue>,
     status: Status,
 }
 
-// === impl Trace ===
-
 impl Trace {
-    /// None: the request is not sampled. `span` is an id that nobody has; `samples` says of a client's trace whether this node
-    /// records it, too, by the last half of its id.
+    /// Starts a trace with the new id `span`, or returns `None` if the request is not sampled. `samples`
+    /// decides from the low half of a client's trace id whether this node records that trace.
     pub(crate) fn begin(
         request_id: &RequestId,
         headers: &HeaderMap,
@@ -106,8 +98,8 @@ impl Trace {
         let (context, parent) = match request_id.begun_trace() {
             Some(begun) => (begun, None),
             None => {
-                let theirs = TraceContext::of(headers).filter(|theirs| samples(theirs.last_half()))?;
-                (TraceContext { span, ..theirs }, Some(theirs.span))
+                let incoming = TraceContext::of(headers).filter(|incoming| samples(incoming.last_half()))?;
+                (TraceContext { span, ..incoming }, Some(incoming.span))
             }
         };
         context.is_sampled().then(|| {
@@ -115,80 +107,88 @@ impl Trace {
                 context,
                 parent,
                 began: SystemTime::now(),
-                inside: Cell::new(context.span),
+                current_parent: Cell::new(context.span),
                 children: RefCell::default(),
             })
         })
     }
 
-    /// An endpoint is tried; what it is to be told of the trace. `span` is an id that nobody has.
+    /// Starts an attempt's span with the new id `span`. Returns the trace context to send to the endpoint.
     pub(crate) fn begin_attempt(&self, span: u64, endpoint: &Arc<str>) -> TraceContext {
-        self.begin_child(span, Work::Attempt { endpoint: Arc::clone(endpoint), outcome: None });
+        self.begin_child(span, Operation::Attempt { endpoint: Arc::clone(endpoint), outcome: None });
         TraceContext { span, ..self.context }
     }
 
-    /// What the attempt has come to.
-    pub(crate) fn end_attempt(&self, came_to: Result<StatusCode, &'static str>) {
-        if let Some(ChildSpan { work: Work::Attempt { outcome, .. }, ended, .. }) =
+    pub(crate) fn end_attempt(&self, result: Result<StatusCode, &'static str>) {
+        if let Some(ChildSpan { operation: Operation::Attempt { outcome, .. }, ended, .. }) =
             self.children.borrow_mut().last_mut()
         {
-            (*outcome, *ended) = (Some(came_to), Some(Instant::now()));
+            (*outcome, *ended) = (Some(result), Some(Instant::now()));
         }
     }
 
-    /// A policy asks somebody. `span` is an id that nobody has.
+    /// Starts a policy's span with the new id `span`.
     pub(crate) fn begin_policy(self: &Rc<Self>, span: u64, policy: &'static str) -> PolicySpan {
-        self.begin_child(span, Work::Policy(policy));
-        self.inside.set(span);
+        self.begin_child(span, Operation::Policy(policy));
+        self.current_parent.set(span);
         PolicySpan(Rc::clone(self))
     }
 
-    fn begin_child(&self, span: u64, work: Work) {
-        let (parent, started) = (self.inside.get(), Instant::now());
-        self.children.borrow_mut().push(ChildSpan { span, parent, work, started, ended: None });
+    fn begin_child(&self, span: u64, operation: Operation) {
+        let (parent, started) = (self.current_parent.get(), Instant::now());
+        self.children.borrow_mut().push(ChildSpan { span, parent, operation, started, ended: None });
     }
 
-    /// All spans of the request.
-    pub(crate) fn spans(&self, request: &Ended<'_>) -> Vec<SpanData> {
+    /// Finishes the trace and returns all of its spans.
+    pub(crate) fn spans(&self, request: &FinishedRequest<'_>) -> Vec<SpanData> {
         let children = self.children.take();
         let method = request.entry.method.unwrap_or_default();
         let mut spans = Vec::with_capacity(children.len() + 1);
-        spans.push(self.data(self.own(request)));
+        spans.push(self.span_data(self.server_span(request)));
         let is_sending = |child: &ChildSpan| {
-            child.parent == self.context.span && matches!(child.work, Work::Attempt { .. })
+            child.parent == self.context.span && matches!(child.operation, Operation::Attempt { .. })
         };
         let last = children.iter().rposition(is_sending);
         let mut sent = 0;
-        for (place, child) in children.into_iter().enumerate() {
+        for (index, child) in children.into_iter().enumerate() {
             let since = |at: Instant| at.saturating_duration_since(request.started);
             let mut until = child.ended.map_or(request.entry.total, since);
             let resent = is_sending(&child).then_some(sent).filter(|sent| *sent > 0);
             sent += i64::from(is_sending(&child));
-            let (kind, name, attributes, status) = match child.work {
-                Work::Policy(policy) => {
+            let (kind, name, attributes, status) = match child.operation {
+                Operation::Policy(policy) => {
                     (SpanKind::Internal, Cow::Borrowed(policy), Vec::new(), Status::Unset)
                 }
-                Work::Attempt { endpoint, outcome } => {
+                Operation::Attempt { endpoint, outcome } => {
                     let outcome = outcome.unwrap_or(Err("no_response"));
-                    if outcome.is_ok() && Some(place) == last {
-                        // The response is the request's own, with its body.
+                    if outcome.is_ok() && Some(index) == last {
+                        // The last attempt supplied the response, so its span includes the transfer of the
+                        // body.
                         until = request.entry.total;
                     }
                     let is_error = outcome.map_or(true, |status| status.as_u16() >= 400);
                     let status = if is_error { Status::error("") } else { Status::Unset };
-                    let attributes = of_attempt(method, &endpoint, resent, outcome);
-                    (SpanKind::Client, Cow::Owned(in_name(method).to_owned()), attributes, status)
+                    let attributes = attempt_attributes(method, &endpoint, resent, outcome);
+                    (SpanKind::Client, Cow::Owned(method_in_span_name(method).to_owned()), attributes, status)
                 }
             };
             let (span, parent, from) = (child.span, Some(child.parent), since(child.started));
-            spans.push(self.data(SpanParts { span, parent, kind, name, from, until, attributes, status }));
+            spans.push(self.span_data(SpanParts {
+                span,
+                parent,
+                kind,
+                name,
+                from,
+                until,
+                attributes,
+                status,
+            }));
         }
         spans
     }
 
-    /// The request's own span.
-    fn own(&self, request: &Ended<'_>) -> SpanParts {
-        let Ended { entry, grpc_status, error, .. } = request;
+    fn server_span(&self, request: &FinishedRequest<'_>) -> SpanParts {
+        let FinishedRequest { entry, grpc_status, error, .. } = request;
         let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_MAX)]).into_owned();
         let method = entry.method.unwrap_or_default();
         let target = text(entry.target.unwrap_or_default());
@@ -214,8 +214,8 @@ impl Trace {
         add("gogate.request_id", entry.request_id.map(text));
         add("error.type", error.clone());
         let mut name = match entry.route {
-            Some(route) => format!("{} {route}", in_name(method)),
-            None => in_name(method).to_owned(),
+            Some(route) => format!("{} {route}", method_in_span_name(method)),
+            None => method_in_span_name(method).to_owned(),
         };
         if let Some(status) = grpc_status {
             let call = path.trim_start_matches('/');
@@ -240,7 +240,7 @@ impl Trace {
         }
     }
 
-    fn data(&self, parts: SpanParts) -> SpanData {
+    fn span_data(&self, parts: SpanParts) -> SpanData {
         let id = |span: u64| SpanId::from_bytes(span.to_be_bytes());
         let trace = TraceId::from_bytes(self.context.trace.to_be_bytes());
         let flags = TraceFlags::new(self.context.flags);
@@ -262,25 +262,21 @@ impl Trace {
     }
 }
 
-// === impl PolicySpan ===
-
 impl Drop for PolicySpan {
     fn drop(&mut self) {
-        let policy = self.0.inside.replace(self.0.context.span);
+        let policy = self.0.current_parent.replace(self.0.context.span);
         if let Some(child) = self.0.children.borrow_mut().iter_mut().find(|child| child.span == policy) {
             child.ended = Some(Instant::now());
         }
     }
 }
 
-// === words ===
-
-/// A method in a span's name, which no client may invent.
-fn in_name(method: &str) -> &str {
+/// Returns the method for a span name. Unknown methods become `HTTP`, to bound the number of names.
+fn method_in_span_name(method: &str) -> &str {
     if method == OTHER { "HTTP" } else { method }
 }
 
-fn of_attempt(
+fn attempt_attributes(
     method: &str,
     endpoint: &str,
     resent: Option<i64>,

@@ -1,8 +1,6 @@
-//! A request's body on its way to an endpoint.
+//! Streams a request body to an endpoint, and enforces its size limit, idle timeout and minimum rate.
 //!
-//! Job: stream the client's body to the endpoint's connection, within the document's bound and the service's idle
-//! time, and know whether any of it is gone: only a body that nobody has read, or that was kept, can be sent again.
-//! Neighbours: `exchange` makes it, `connection` reads it, `forward` asks why it failed.
+//! A request can be retried only if its body is still unread or fits in the replay buffer.
 
 use std::{
     cell::{Cell, RefCell},
@@ -20,8 +18,8 @@ use crate::{
     proxy::{
         exchange::{
             client::Client,
-            grpc_web::Base64Text,
-            mirror::Copy,
+            grpc_web::Base64Decoder,
+            mirror::MirroredRequest,
             reader::ClientBody,
             record::{LogFields, Record},
         },
@@ -35,12 +33,11 @@ use crate::{
     },
 };
 
-/// What is kept of a body until the endpoint responds, in case that another one has to be sent it.
-const KEPT_MAX: usize = 64 << 10;
+/// Maximum number of body bytes that are buffered for a retry until the endpoint responds.
+const REPLAY_BYTES_MAX: usize = 64 << 10;
 
 const NOT_BASE64: ProxyError = ProxyError::Malformed("the request body is not base64");
 
-/// A body under way.
 #[derive(Debug)]
 pub(crate) struct Upload {
     incoming: ClientBody,
@@ -50,59 +47,57 @@ pub(crate) struct Upload {
     log: Option<Rc<LogFields>>,
     bytes: Cell<u64>,
     bytes_max: u64,
-    /// None: a client may be as slow as `idle` allows.
-    pace: Option<Pace>,
+    /// The minimum upload rate. Without it, only the idle timeout applies.
+    min_rate: Option<MinimumRate>,
     idle: Duration,
-    /// How long the endpoint may take once it has all of it.
-    response_within: Duration,
+    /// The timeout for the response head, from the end of the body.
+    response_timeout: Duration,
     begun: Cell<bool>,
     ended: Cell<bool>,
-    /// It is the client that everyone waits for.
+    /// Whether the upload is waiting for the client rather than the endpoint.
     waits: Cell<bool>,
-    /// What is waited for has changed since [`Upload::take_moved`].
-    has_moved: Cell<bool>,
-    /// The endpoint responds: what was kept goes out, and the client may take its time.
+    /// Whether the timeout should restart, because the upload has progressed since [`Upload::take_progress`].
+    has_progressed: Cell<bool>,
+    /// Whether the endpoint has responded, which ends buffering and the minimum rate.
     is_responded: Cell<bool>,
     failure: RefCell<Option<ProxyError>>,
-    /// Policies have judged the head: no field comes after them.
     drops_trailers: Cell<bool>,
-    /// A copy that grows with it.
-    copy: RefCell<Option<Copy>>,
-    /// None: it cannot be sent again.
-    kept: RefCell<Option<Kept>>,
-    /// Decodes what the client sends; none: it is sent as it comes.
-    text: RefCell<Option<Base64Text>>,
+    /// The mirrored request, which receives a copy of each chunk.
+    copy: RefCell<Option<MirroredRequest>>,
+    /// The body so far, or `None` if it is not buffered for a retry.
+    replay: RefCell<Option<ReplayBuffer>>,
+    /// The decoder for a base64 gRPC-Web body.
+    text: RefCell<Option<Base64Decoder>>,
 }
 
-/// The beginning of a body that can be sent again. Copied: a small piece would keep all of what was read with it.
+/// The start of a body, stored for a retry. Chunks are copied, because a slice would retain its whole read
+/// buffer.
 #[derive(Debug, Default)]
-struct Kept {
+struct ReplayBuffer {
     bytes: Vec<u8>,
-    /// How much of it the current endpoint has been sent.
+    /// The number of buffered bytes that have been sent to the current endpoint.
     sent: usize,
     memory: UsedMemory,
 }
 
-/// How fast a client sends, counted only while it is the client that everyone waits for: the time that it may
-/// still be behind. Each byte buys some, never more than the document grants at first.
+/// Enforces a minimum upload rate. Waiting for the client uses up a time credit, and each received byte earns
+/// credit back, up to the configured grace period.
 #[derive(Debug)]
-struct Pace {
+struct MinimumRate {
     bytes_per_second: u64,
     credit_max: Duration,
     credit: Cell<Duration>,
     waits_since: Cell<Instant>,
 }
 
-// === impl Upload ===
-
 impl Upload {
     pub(crate) fn new(
         incoming: ClientBody,
         record: &Record,
         bytes_max: Option<u64>,
-        pace: Option<&Limits>,
+        min_rate: Option<&Limits>,
         idle: Duration,
-        response_within: Duration,
+        response_timeout: Duration,
     ) -> Rc<Self> {
         Rc::new(Self {
             incoming,
@@ -112,101 +107,100 @@ impl Upload {
             log: record.log_fields().cloned(),
             bytes: Cell::new(0),
             bytes_max: bytes_max.unwrap_or(u64::MAX),
-            pace: pace.and_then(|limits| Pace::new(limits, record.client().worker.deadlines.coarse_now())),
+            min_rate: min_rate
+                .and_then(|limits| MinimumRate::new(limits, record.client().worker.deadlines.coarse_now())),
             idle,
-            response_within,
+            response_timeout,
             begun: Cell::new(false),
             ended: Cell::new(false),
             waits: Cell::new(false),
-            has_moved: Cell::new(false),
+            has_progressed: Cell::new(false),
             is_responded: Cell::new(false),
             failure: RefCell::new(None),
             drops_trailers: Cell::new(false),
             copy: RefCell::new(None),
-            kept: RefCell::new(None),
+            replay: RefCell::new(None),
             text: RefCell::new(None),
         })
     }
 
-    /// Keeps up to [`KEPT_MAX`] of it until the endpoint responds, so that it can be sent again.
+    /// Buffers up to [`REPLAY_BYTES_MAX`] bytes until the endpoint responds, so that the request can be retried.
     pub(crate) fn keep_for_retry(&self) {
-        *self.kept.borrow_mut() = Some(Kept::default());
+        *self.replay.borrow_mut() = Some(ReplayBuffer::default());
     }
 
-    /// The client sends it in base64.
     pub(crate) fn decode_base64(&self) {
-        *self.text.borrow_mut() = Some(Base64Text::default());
+        *self.text.borrow_mut() = Some(Base64Decoder::default());
     }
 
-    /// The endpoint that it is sent to from now on, from its beginning.
-    pub(crate) fn goes_to(&self, selected: &SelectedEndpoint) {
-        if let Some(kept) = &mut *self.kept.borrow_mut() {
-            kept.sent = 0;
+    /// Rewinds the body for an attempt on this endpoint.
+    pub(crate) fn begin_attempt(&self, selected: &SelectedEndpoint) {
+        if let Some(replay) = &mut *self.replay.borrow_mut() {
+            replay.sent = 0;
         }
-        // The client is not waited for before this endpoint has taken what was kept.
+        // The buffered bytes are replayed first, so the upload is not waiting for the client.
         self.waits.set(false);
         *self.endpoint.borrow_mut() = Some(Rc::clone(selected.endpoint()));
     }
 
-    /// Whether another step has begun since the last call, with a time of its own.
-    pub(crate) fn take_moved(&self) -> bool {
-        self.has_moved.take()
+    /// Returns whether the upload has progressed since the last call, so that its timeout should restart.
+    pub(crate) fn take_progress(&self) -> bool {
+        self.has_progressed.take()
     }
 
-    /// How long the present step may take before the endpoint responds: the client's, the endpoint's, or the response
-    /// behind the last piece.
-    pub(crate) fn patience(&self) -> Duration {
-        match self.pace() {
-            _ if self.has_ended() => self.response_within,
-            Some(pace) if self.waits.get() => pace.credit.get().min(self.idle),
+    /// Returns the timeout for the current wait: for the client's data, the endpoint's reading, or the
+    /// response.
+    pub(crate) fn timeout(&self) -> Duration {
+        match self.min_rate() {
+            _ if self.has_ended() => self.response_timeout,
+            Some(min_rate) if self.waits.get() => min_rate.credit.get().min(self.idle),
             _ => self.idle,
         }
     }
 
-    /// The endpoint responds: what is still to be sent may take its time.
-    pub(crate) fn is_responded_to(&self) {
+    /// Stops buffering and lifts the minimum rate, because the endpoint has responded.
+    pub(crate) fn mark_responded(&self) {
         self.is_responded.set(true);
-        self.kept.borrow_mut().take_if(|kept| kept.is_sent());
+        self.replay.borrow_mut().take_if(|replay| replay.is_sent());
     }
 
-    /// Whether the client has sent all of it.
+    /// Returns whether the whole body has been read from the client.
     pub(crate) fn is_read(&self) -> bool {
         self.ended.get()
     }
 
-    /// Has the endpoint not see trailers: one that merges them with the head would believe what policies have taken
-    /// out of it, or set.
+    /// Discards trailers, because an endpoint that merges them into the headers would let a client forge
+    /// headers that policies have removed or set.
     pub(crate) fn drop_trailers(&self) {
         self.drops_trailers.set(true);
     }
 
-    /// Lets a copy grow with it, and be sent when it is whole.
-    pub(crate) fn copy_to(&self, copy: Copy) {
+    /// Copies the body to a mirrored request, which is sent when the body is complete.
+    pub(crate) fn copy_to(&self, copy: MirroredRequest) {
         *self.copy.borrow_mut() = Some(copy);
     }
 
-    /// At least so many bytes are still to come.
+    /// Returns a lower bound on the number of remaining body bytes.
     pub(crate) fn bytes_left(&self) -> u64 {
         self.incoming.length().unwrap_or(0)
     }
 
-    /// Whether the client is what everyone waits for.
     pub(crate) fn waits_for_client(&self) -> bool {
         self.waits.get()
     }
 
-    /// Why it could not be sent, if the client or a bound is to blame.
+    /// Returns the error if the upload failed because of the client or a limit.
     pub(crate) fn failure(&self) -> Option<ProxyError> {
         self.failure.borrow().clone()
     }
 
-    /// What another endpoint was sent already, and this one was not.
-    fn again(&self) -> Option<Bytes> {
-        let mut kept = self.kept.borrow_mut();
-        let kept = kept.as_mut().filter(|kept| !kept.is_sent())?;
-        let bytes = Bytes::copy_from_slice(&kept.bytes[kept.sent..]);
-        kept.sent = kept.bytes.len();
-        self.has_moved.set(true);
+    /// Takes the buffered bytes that the current endpoint has not received yet.
+    fn take_replay(&self) -> Option<Bytes> {
+        let mut replay = self.replay.borrow_mut();
+        let replay = replay.as_mut().filter(|replay| !replay.is_sent())?;
+        let bytes = Bytes::copy_from_slice(&replay.bytes[replay.sent..]);
+        replay.sent = replay.bytes.len();
+        self.has_progressed.set(true);
         Some(bytes)
     }
 
@@ -216,19 +210,20 @@ impl Upload {
         }
     }
 
-    /// It is the client's turn, for as long as its pace leaves it.
+    /// Starts charging waiting time to the client's credit.
     fn wait(&self) {
         if !self.waits.replace(true)
-            && let Some(pace) = self.pace()
+            && let Some(min_rate) = self.min_rate()
         {
-            pace.waits_since.set(self.client.worker.deadlines.coarse_now());
-            self.has_moved.set(true);
+            min_rate.waits_since.set(self.client.worker.deadlines.coarse_now());
+            self.has_progressed.set(true);
         }
     }
 
-    /// None: the client may take its time. So it may once the endpoint responds: the two may be talking.
-    fn pace(&self) -> Option<&Pace> {
-        self.pace.as_ref().filter(|_| !self.is_responded.get())
+    /// Returns the minimum rate, which no longer applies after the response because the stream may be
+    /// interactive.
+    fn min_rate(&self) -> Option<&MinimumRate> {
+        self.min_rate.as_ref().filter(|_| !self.is_responded.get())
     }
 
     fn fail(&self, error: ProxyError) -> Poll<Option<io::Result<Frame<Bytes>>>> {
@@ -239,17 +234,17 @@ impl Upload {
 
 impl Streamed for Upload {
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if let Some(bytes) = self.again() {
+        if let Some(bytes) = self.take_replay() {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
         let Poll::Ready(frame) = self.incoming.poll_frame(cx) else {
             self.wait();
             return Poll::Pending;
         };
-        self.has_moved.set(true);
+        self.has_progressed.set(true);
         if self.waits.replace(false)
-            && let Some(pace) = self.pace()
-            && !pace.go_on(self.client.worker.deadlines.coarse_now())
+            && let Some(min_rate) = self.min_rate()
+            && !min_rate.end_wait(self.client.worker.deadlines.coarse_now())
         {
             return self.fail(ProxyError::RequestTimeout);
         }
@@ -276,23 +271,23 @@ impl Streamed for Upload {
         };
         if let (Some(data), Some(text)) = (frame.data_ref(), &mut *self.text.borrow_mut()) {
             match text.decode(data) {
-                // The last piece may be known to be the last: nobody asks for an end then.
+                // Check for truncated base64 now, because the body is not polled again after its last chunk.
                 Some(decoded) if text.is_whole() || !self.incoming.has_ended() => {
                     frame = Frame::data(decoded);
                 }
                 _ => return self.fail(NOT_BASE64),
             }
         }
-        if let Some(kept) = self.kept.take() {
-            *self.kept.borrow_mut() = if self.is_responded.get() { None } else { kept.and(&frame) };
+        if let Some(replay) = self.replay.take() {
+            *self.replay.borrow_mut() = if self.is_responded.get() { None } else { replay.append(&frame) };
         }
         if let Some(data) = frame.data_ref() {
             self.bytes.set(self.bytes.get() + data.len() as u64);
             if self.bytes.get() > self.bytes_max {
                 return self.fail(ProxyError::BodyTooLarge);
             }
-            if let Some(pace) = &self.pace {
-                pace.earn(data.len() as u64);
+            if let Some(min_rate) = &self.min_rate {
+                min_rate.earn(data.len() as u64);
             }
             let endpoint = self.endpoint.borrow();
             let counted = [&self.client.worker.metrics.bytes, &self.route.bytes].into_iter();
@@ -319,25 +314,23 @@ impl Streamed for Upload {
     }
 
     fn has_ended(&self) -> bool {
-        self.ended.get() && self.kept.borrow().as_ref().is_none_or(Kept::is_sent)
+        self.ended.get() && self.replay.borrow().as_ref().is_none_or(ReplayBuffer::is_sent)
     }
 
     fn can_begin_again(&self) -> bool {
-        !self.begun.get() || (self.kept.borrow().is_some() && !self.is_responded.get())
+        !self.begun.get() || (self.replay.borrow().is_some() && !self.is_responded.get())
     }
 }
 
-// === impl Kept ===
-
-impl Kept {
-    /// Whether the current endpoint has been sent all of it.
+impl ReplayBuffer {
+    /// Returns whether all buffered bytes have been sent to the current endpoint.
     fn is_sent(&self) -> bool {
         self.sent == self.bytes.len()
     }
 
-    /// Adds what the current endpoint is sent next. None: it would be too long, or is not data.
-    fn and(mut self, frame: &Frame<Bytes>) -> Option<Self> {
-        let data = frame.data_ref().filter(|data| self.bytes.len() + data.len() <= KEPT_MAX)?;
+    /// Appends a frame. Returns `None` if the buffer would become too large or the frame holds trailers.
+    fn append(mut self, frame: &Frame<Bytes>) -> Option<Self> {
+        let data = frame.data_ref().filter(|data| self.bytes.len() + data.len() <= REPLAY_BYTES_MAX)?;
         self.bytes.extend_from_slice(data);
         self.sent = self.bytes.len();
         self.memory.resize(memory::counted(self.bytes.capacity()));
@@ -345,9 +338,7 @@ impl Kept {
     }
 }
 
-// === impl Pace ===
-
-impl Pace {
+impl MinimumRate {
     fn new(limits: &Limits, now: Instant) -> Option<Self> {
         (limits.body_rate_min > 0).then(|| Self {
             bytes_per_second: limits.body_rate_min,
@@ -357,8 +348,8 @@ impl Pace {
         })
     }
 
-    /// The wait is over; whether the client is still in time.
-    fn go_on(&self, now: Instant) -> bool {
+    /// Charges the waiting time to the credit, and returns whether the credit was sufficient.
+    fn end_wait(&self, now: Instant) -> bool {
         let waited = now.saturating_duration_since(self.waits_since.get());
         let left = self.credit.get().checked_sub(waited);
         self.credit.set(left.unwrap_or_default());

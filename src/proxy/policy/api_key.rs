@@ -1,8 +1,7 @@
-//! `api_key`: a key that a client sends in a field, as a bearer token, or in a query parameter.
+//! The `api_key` policy, which accepts a key in a header, as a bearer token or in a query parameter.
 //!
-//! Only SHA-256 hashes are known here: keys are random and long, so that a fast hash is as good as a slow one. The
-//! key is taken away before the endpoint sees the request; whose it was is told in a field that no client may send.
-//! Neighbours: `guard` calls, `config::document` reads files of keys.
+//! Only SHA-256 hashes are stored. A fast hash suffices, because keys are long and random. By default the key
+//! is removed from the request, and its name is forwarded in a header that clients cannot set.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -16,14 +15,16 @@ use crate::{
     },
     proxy::{
         policy::{
-            credential::{Cause, Grant, Proof, Refusal, VerifiedCredential, challenge, credential, in_query},
+            credential::{
+                Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential, in_query,
+            },
             refresher::{Kept, Watched},
         },
         worker::error::ProxyError,
     },
 };
 
-/// A longer one is nobody's.
+/// Longer keys are rejected without being hashed.
 const KEY_BYTES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -35,22 +36,20 @@ pub(super) struct ApiKey {
 
 #[derive(Debug)]
 enum Keys {
-    Fixed(Names),
-    File(Arc<Watched<Names>>),
+    Fixed(KeyIndex),
+    File(Arc<Watched<KeyIndex>>),
 }
 
-/// Whose the hashes are, in the order of the hashes.
+/// Key hashes with their names, sorted by hash.
 #[derive(Debug)]
-struct Names(Box<[([u8; 32], HeaderValue)]>);
-
-// === impl ApiKey ===
+struct KeyIndex(Box<[([u8; 32], HeaderValue)]>);
 
 impl ApiKey {
     pub(super) fn new(policy: &document::ApiKey) -> Result<ApiKey, String> {
         let keys = match &policy.keys_file {
-            None => Keys::Fixed(Names::new(&policy.keys)),
+            None => Keys::Fixed(KeyIndex::new(&policy.keys)),
             Some(path) => {
-                Keys::File(Watched::open(path, |text| parse_api_keys(text).map(|keys| Names::new(&keys)))?)
+                Keys::File(Watched::open(path, |text| parse_api_keys(text).map(|keys| KeyIndex::new(&keys)))?)
             }
         };
         let scheme = if policy.header == header::AUTHORIZATION { "Bearer" } else { "ApiKey" };
@@ -61,7 +60,6 @@ impl ApiKey {
         })
     }
 
-    /// What must be kept fresh for it.
     pub(super) fn kept(&self) -> Option<Arc<dyn Kept>> {
         match &self.keys {
             Keys::Fixed(_) => None,
@@ -69,25 +67,25 @@ impl ApiKey {
         }
     }
 
-    /// Whose key the request has. `bearer_is_free`: no other policy of the route reads Authorization, so that a key may
-    /// be there if it is nowhere else.
+    /// Verifies the request's key. If `accepts_bearer_key` is set, no other policy reads `Authorization`, and a
+    /// bearer token is accepted when there is no key in the configured location.
     pub(super) fn check(
         &self,
         headers: &HeaderMap,
         uri: &Uri,
-        bearer_is_free: bool,
+        accepts_bearer_key: bool,
     ) -> Result<Grant, Refusal> {
-        let wrong = |reason| self.refuse(Cause::WrongCredential, reason);
-        let (key, is_in_authorization) = match self.presented(headers, uri).map_err(wrong)? {
+        let wrong = |reason| self.refuse(RefusalCause::WrongCredential, reason);
+        let (key, is_in_authorization) = match self.presented_key(headers, uri).map_err(wrong)? {
             Some(key) => (key, self.policy.header == header::AUTHORIZATION),
             None => match credential(headers, "bearer") {
-                Ok(Some(key)) if bearer_is_free => (Cow::Borrowed(key.as_bytes()), true),
-                _ => return Err(self.refuse(Cause::NoCredential, "an API key is required")),
+                Ok(Some(key)) if accepts_bearer_key => (Cow::Borrowed(key.as_bytes()), true),
+                _ => return Err(self.refuse(RefusalCause::NoCredential, "an API key is required")),
             },
         };
         let name = self.name_of(&key).ok_or_else(|| wrong("the API key is unknown"))?;
         Ok(Grant {
-            proof: Proof::Credential(VerifiedCredential {
+            basis: GrantBasis::Credential(VerifiedCredential {
                 text: key.into_owned(),
                 field: self.policy.header.clone(),
                 is_in_authorization,
@@ -106,13 +104,13 @@ impl ApiKey {
     fn name_of(&self, key: &[u8]) -> Option<HeaderValue> {
         match &self.keys {
             _ if key.len() > KEY_BYTES_MAX => None,
-            Keys::Fixed(names) => names.of(key).cloned(),
-            Keys::File(file) => file.value().of(key).cloned(),
+            Keys::Fixed(names) => names.find_name(key).cloned(),
+            Keys::File(file) => file.value().find_name(key).cloned(),
         }
     }
 
-    /// The one key that was sent where the policy says.
-    fn presented<'a>(
+    /// Returns the key from the configured header or query parameter. Several keys are an error.
+    fn presented_key<'a>(
         &'a self,
         headers: &'a HeaderMap,
         uri: &'a Uri,
@@ -129,29 +127,27 @@ impl ApiKey {
         }
     }
 
-    fn refuse(&self, cause: Cause, reason: &'static str) -> Refusal {
+    fn refuse(&self, cause: RefusalCause, reason: &'static str) -> Refusal {
         Refusal { error: ProxyError::unauthorized(self.challenge.clone(), reason), cause }
     }
 }
 
-// === impl Names ===
-
-impl Names {
-    fn new(keys: &[(String, [u8; 32])]) -> Names {
+impl KeyIndex {
+    fn new(keys: &[(String, [u8; 32])]) -> KeyIndex {
         let value = |name: &String| HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static(""));
         let mut names: Vec<_> = keys.iter().map(|(name, hash)| (*hash, value(name))).collect();
         names.sort_by_key(|(hash, _)| *hash);
-        Names(names.into())
+        KeyIndex(names.into())
     }
 
-    /// The cost does not grow with the number of keys: the first bytes of the hash find the place, and tell nobody
-    /// anything who cannot choose them; the whole is compared in constant time.
-    fn of(&self, key: &[u8]) -> Option<&HeaderValue> {
+    /// Returns the name of a key. The binary search uses only a prefix of the hash, which an attacker cannot
+    /// choose, and the full hash is compared in constant time.
+    fn find_name(&self, key: &[u8]) -> Option<&HeaderValue> {
         const PREFIX: usize = 8;
         let hash = sha256(key);
-        let first = self.0.partition_point(|(known, _)| known[..PREFIX] < hash[..PREFIX]);
-        let near = self.0[first..].iter().take_while(|(known, _)| known[..PREFIX] == hash[..PREFIX]);
-        near.filter(|(known, _)| verify_slices_are_equal(known, &hash).is_ok()).map(|(_, name)| name).next()
+        let first = self.0.partition_point(|(stored, _)| stored[..PREFIX] < hash[..PREFIX]);
+        let near = self.0[first..].iter().take_while(|(stored, _)| stored[..PREFIX] == hash[..PREFIX]);
+        near.filter(|(stored, _)| verify_slices_are_equal(stored, &hash).is_ok()).map(|(_, name)| name).next()
     }
 }
 
@@ -165,10 +161,10 @@ mod tests {
             (0..1000).map(|number| (format!("k{number}"), sha256(format!("secret-{number}")))).collect();
         let mut near: [u8; 32] = keys[7].1;
         near[31] ^= 1;
-        let names = Names::new(&[&keys[..], &[("near".to_owned(), near)]].concat());
-        assert_eq!(names.of(b"secret-7").unwrap(), "k7");
-        assert_eq!(names.of(b"secret-999").unwrap(), "k999");
-        assert!(names.of(b"secret-1000").is_none());
-        assert!(Names::new(&[]).of(b"").is_none());
+        let names = KeyIndex::new(&[&keys[..], &[("near".to_owned(), near)]].concat());
+        assert_eq!(names.find_name(b"secret-7").unwrap(), "k7");
+        assert_eq!(names.find_name(b"secret-999").unwrap(), "k999");
+        assert!(names.find_name(b"secret-1000").is_none());
+        assert!(KeyIndex::new(&[]).find_name(b"").is_none());
     }
 }

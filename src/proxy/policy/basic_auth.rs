@@ -1,7 +1,6 @@
-//! `basic_auth`: a user name and a password (RFC 7617).
+//! The `basic_auth` policy (RFC 7617).
 //!
-//! Invariant: a user who is not known takes as long as one who is. Neighbours: `guard` calls, `passwords` verifies,
-//! `config::password` knows hashes.
+//! An unknown user takes as long to reject as a known user, so that timing does not reveal user names.
 
 use std::{
     collections::BTreeMap,
@@ -25,15 +24,17 @@ use crate::{
     },
     proxy::{
         policy::{
-            credential::{Cause, Grant, Proof, Refusal, VerifiedCredential, challenge, credential},
-            passwords::{Login, Passwords, Verified},
+            credential::{
+                Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential,
+            },
+            passwords::{Login, PasswordCache, Passwords},
             refresher::{Kept, Watched},
         },
         worker::error::ProxyError,
     },
 };
 
-/// Longer ones are nobody's.
+/// Longer passwords are rejected without being hashed.
 const PASSWORD_BYTES_MAX: usize = 1024;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -44,29 +45,28 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 #[derive(Debug)]
 pub(super) struct BasicAuth {
     policy: document::BasicAuth,
-    users: Known,
+    users: UserSource,
     challenge: HeaderValue,
 }
 
 type Hashes = BTreeMap<String, PasswordHash>;
 
 #[derive(Debug)]
-enum Known {
+enum UserSource {
     Fixed(Hashes),
     File(Arc<Watched<Hashes>>),
 }
 
-// === impl BasicAuth ===
-
 impl BasicAuth {
     pub(super) fn new(policy: &document::BasicAuth) -> Result<BasicAuth, String> {
         let users = match &policy.users_file {
-            None => Known::Fixed(policy.users.clone()),
+            None => UserSource::Fixed(policy.users.clone()),
             Some(path) => {
                 let (file, was_read) = (path.display().to_string(), AtomicBool::new(false));
-                let read = move |text: &str| {
-                    let users = users_of(&file, text);
-                    // Later, the last one may have been deleted.
+                let parse = move |text: &str| {
+                    let users = parse_users(&file, text);
+                    // An empty file is an error only on the first load, so that deleting the last user takes
+                    // effect.
                     if users.is_empty() && !was_read.swap(true, Ordering::Relaxed) {
                         let suggestion = "htpasswd -nB NAME prints a line for it".to_owned();
                         let problem = "there is no user in it, so nobody would be accepted";
@@ -75,7 +75,7 @@ impl BasicAuth {
                     was_read.store(true, Ordering::Relaxed);
                     Ok(users)
                 };
-                Known::File(Watched::open(path, read)?)
+                UserSource::File(Watched::open(path, parse)?)
             }
         };
         Ok(BasicAuth {
@@ -85,63 +85,63 @@ impl BasicAuth {
         })
     }
 
-    /// What must be kept fresh for it.
     pub(super) fn kept(&self) -> Option<Arc<dyn Kept>> {
         match &self.users {
-            Known::Fixed(_) => None,
-            Known::File(file) => Some(Arc::clone(file) as _),
+            UserSource::Fixed(_) => None,
+            UserSource::File(file) => Some(Arc::clone(file) as _),
         }
     }
 
-    /// The user whose password the request has.
+    /// Verifies the request's user name and password.
     pub(super) async fn check(
         &self,
         headers: &HeaderMap,
         client: IpAddr,
         passwords: &Passwords,
-        verified: &Verified,
+        verified: &PasswordCache,
     ) -> Result<Grant, Refusal> {
         const WRONG: &str = "the user or the password is wrong";
-        let wrong = |reason| self.refuse(Cause::WrongCredential, reason);
+        let wrong = |reason| self.refuse(RefusalCause::WrongCredential, reason);
         let text = credential(headers, "basic").map_err(wrong)?;
-        let text =
-            text.ok_or_else(|| self.refuse(Cause::NoCredential, "a user name and a password are required"))?;
-        let (user, password) = read(text).ok_or_else(|| wrong("the credentials are malformed"))?;
+        let text = text.ok_or_else(|| {
+            self.refuse(RefusalCause::NoCredential, "a user name and a password are required")
+        })?;
+        let (user, password) = parse(text).ok_or_else(|| wrong("the credentials are malformed"))?;
         let known = match &self.users {
-            Known::Fixed(users) => find(users, &user),
-            Known::File(file) => find(&file.value(), &user),
+            UserSource::Fixed(users) => find_hash(users, &user),
+            UserSource::File(file) => find_hash(&file.value(), &user),
         };
         let (hash, is_known) = known.ok_or_else(|| wrong(WRONG))?;
         if !passwords.verify(&user, Login { hash, is_known, password }, client, verified).await? {
             return Err(wrong(WRONG));
         }
-        let told = HeaderValue::from_str(&user).map_err(|_| wrong(WRONG))?;
+        let user_header = HeaderValue::from_str(&user).map_err(|_| wrong(WRONG))?;
         Ok(Grant {
-            proof: Proof::Credential(VerifiedCredential {
+            basis: GrantBasis::Credential(VerifiedCredential {
                 text: text.into(),
                 field: header::AUTHORIZATION,
                 is_in_authorization: true,
                 is_forwarded: self.policy.forward_credential,
             }),
             user: Some(user.into_bytes()),
-            fields: vec![(self.policy.forward_user.clone(), told)],
+            fields: vec![(self.policy.forward_user.clone(), user_header)],
         })
     }
 
-    fn refuse(&self, cause: Cause, reason: &'static str) -> Refusal {
+    fn refuse(&self, cause: RefusalCause, reason: &'static str) -> Refusal {
         Refusal { error: ProxyError::unauthorized(self.challenge.clone(), reason), cause }
     }
 }
 
-/// Each line that cannot be used is in the log, and keeps nobody else out.
-fn users_of(file: &str, text: &str) -> Hashes {
+/// Parses an htpasswd file. Invalid lines are logged and skipped, so that other users can still log in.
+fn parse_users(file: &str, text: &str) -> Hashes {
     password::htpasswd(text, |(problem, suggestion)| {
-        tracing::warn!(file, suggestion, "a line of a users file: {problem}");
+        tracing::warn!(file, suggestion, "problem in a line of a users file: {problem}");
     })
 }
 
-/// User and password of the credentials.
-fn read(text: &str) -> Option<(String, Vec<u8>)> {
+/// Decodes Basic credentials into the user name and the password.
+fn parse(text: &str) -> Option<(String, Vec<u8>)> {
     let mut bytes = BASE64.decode(text).ok()?;
     let colon = bytes.iter().position(|byte| *byte == b':')?;
     let password = bytes.split_off(colon + 1);
@@ -150,9 +150,9 @@ fn read(text: &str) -> Option<(String, Vec<u8>)> {
     String::from_utf8(bytes).ok().filter(|_| fits).map(|user| (user, password))
 }
 
-/// The hash to verify with, and whether it is the user's: any other takes as long for one who is not known. None
-/// only if there are no users at all.
-fn find(users: &Hashes, user: &str) -> Option<(PasswordHash, bool)> {
+/// Returns a hash to verify and whether the user exists. An unknown user gets another user's hash, so that
+/// verification takes equally long. Returns `None` only if there are no users.
+fn find_hash(users: &Hashes, user: &str) -> Option<(PasswordHash, bool)> {
     let known = users.get(user);
     known.or_else(|| users.values().next()).map(|hash| (hash.clone(), known.is_some()))
 }
@@ -165,21 +165,21 @@ mod tests {
 
     #[test]
     fn credentials_are_read_up_to_the_first_colon() {
-        let read = |text: &str| read(&BASE64.encode(text));
-        assert_eq!(read("ada:a:b"), Some(("ada".into(), b"a:b".to_vec())));
-        assert_eq!(read("ada:"), Some(("ada".into(), Vec::new())));
-        assert_eq!(read("ada"), None);
-        assert_eq!(crate::proxy::policy::basic_auth::read("YWRhOng"), Some(("ada".into(), b"x".to_vec())));
-        assert_eq!(crate::proxy::policy::basic_auth::read("YWRhOng=="), None);
-        assert_eq!(crate::proxy::policy::basic_auth::read("***"), None);
+        let parse = |text: &str| parse(&BASE64.encode(text));
+        assert_eq!(parse("ada:a:b"), Some(("ada".into(), b"a:b".to_vec())));
+        assert_eq!(parse("ada:"), Some(("ada".into(), Vec::new())));
+        assert_eq!(parse("ada"), None);
+        assert_eq!(crate::proxy::policy::basic_auth::parse("YWRhOng"), Some(("ada".into(), b"x".to_vec())));
+        assert_eq!(crate::proxy::policy::basic_auth::parse("YWRhOng=="), None);
+        assert_eq!(crate::proxy::policy::basic_auth::parse("***"), None);
     }
 
     #[test]
-    fn a_user_who_is_not_known_is_verified_against_another_hash() {
+    fn an_unknown_user_is_verified_against_another_hash() {
         let hash = PasswordHash::new(HASH).unwrap();
         let users = Hashes::from([("ada".to_owned(), hash.clone())]);
-        assert_eq!(find(&users, "ada"), Some((hash.clone(), true)));
-        assert_eq!(find(&users, "eve"), Some((hash, false)));
-        assert_eq!(find(&Hashes::new(), "ada"), None);
+        assert_eq!(find_hash(&users, "ada"), Some((hash.clone(), true)));
+        assert_eq!(find_hash(&users, "eve"), Some((hash, false)));
+        assert_eq!(find_hash(&Hashes::new(), "ada"), None);
     }
 }

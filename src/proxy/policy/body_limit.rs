@@ -1,7 +1,6 @@
-//! `body_limit`: the longest body of a request, in place of `limits.body_bytes`.
+//! The `body_limit` policy, which overrides `limits.body_bytes` for a route.
 //!
-//! A length that is told beforehand is refused here; one that turns out on the way is refused by `upload`, which
-//! has the same bound.
+//! This step checks `Content-Length`. A body of unknown length is checked while it is uploaded.
 
 use crate::proxy::{policy::step::RequestStep, worker::error::ProxyError};
 

@@ -1,7 +1,7 @@
-//! The policies that routes name, made ready for requests.
+//! Compiles the policies of routes into steps.
 //!
-//! Invariants: what a policy has counted outlives a document that does not change it; a route whose policy is missing on
-//! this node refuses its requests. Neighbours: `table` calls, `auth` has what was read from files.
+//! Limiters and counters survive a new document that does not change them. A route rejects all requests if
+//! one of its policies cannot run on this node.
 
 use std::{
     collections::HashMap,
@@ -17,11 +17,11 @@ use crate::{
         head::networks::Networks,
         limiter::{ClusterBudget, ClusterBudgets, Limiter},
         policy::{
-            auth::Auths,
+            authenticator::{AuthMethod, Authenticator},
             forward_auth::ForwardAuth,
-            guard::{Guard, Way},
             max_in_flight::MaxInFlight,
             rate_limit::RateLimit,
+            resources::PolicyResources,
             rewrite::Rewrite,
             route_policies::RoutePolicies,
             step::RequestStep,
@@ -30,16 +30,16 @@ use crate::{
     },
 };
 
-/// A budget, and the route where each has its own.
-type Own = (String, Option<String>);
+/// The name of a budget, and the name of the route if the budget is counted per route.
+type LimiterKey = (String, Option<String>);
 
-/// What policies remember from one request to the next, for the whole node.
+/// The node-wide limiters and counters, which are passed from one routing table to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
-    limiters: HashMap<Own, Arc<Limiter>>,
-    /// Those of tables that are compiled and not in force yet, too: one that is compiled again goes on with them.
-    made: Arc<Mutex<HashMap<Own, Weak<Limiter>>>>,
-    /// By policy and place in it.
+pub(crate) struct PolicyCounters {
+    limiters: HashMap<LimiterKey, Arc<Limiter>>,
+    /// All live limiters, including those of tables that await activation, so that recompiling reuses them.
+    live_limiters: Arc<Mutex<HashMap<LimiterKey, Weak<Limiter>>>>,
+    /// The `max_in_flight` counters, by policy name.
     in_flight: HashMap<String, Arc<AtomicUsize>>,
     pub(crate) cluster_budgets: Arc<ClusterBudgets>,
 }
@@ -47,40 +47,40 @@ pub(crate) struct Memory {
 /// Compiles the policies of a document's routes.
 pub(crate) struct Compiler<'a> {
     pub(super) document: &'a Document,
-    pub(super) auths: &'a Auths,
-    /// The services' places in the table.
+    pub(super) resources: &'a PolicyResources,
+    /// The index of each service in the table's upstreams.
     services: &'a HashMap<Arc<str>, usize>,
-    previous: &'a Memory,
-    memory: Memory,
-    /// Routes with the same list share what it compiles to.
+    previous: &'a PolicyCounters,
+    memory: PolicyCounters,
+    /// Compiled policies by their list of names, so that routes with the same list share them.
     shared: HashMap<Vec<&'a str>, Arc<RoutePolicies>>,
 }
 
-// === impl Compiler ===
-
 impl<'a> Compiler<'a> {
-    /// Carries over from `previous` what the document did not change.
     pub(crate) fn new(
         document: &'a Document,
-        auths: &'a Auths,
+        resources: &'a PolicyResources,
         services: &'a HashMap<Arc<str>, usize>,
-        previous: &'a Memory,
+        previous: &'a PolicyCounters,
     ) -> Self {
-        let memory = Memory { made: Arc::clone(&previous.made), ..Memory::default() };
-        Self { document, auths, services, previous, memory, shared: HashMap::new() }
+        let memory = PolicyCounters {
+            live_limiters: Arc::clone(&previous.live_limiters),
+            ..PolicyCounters::default()
+        };
+        Self { document, resources, services, previous, memory, shared: HashMap::new() }
     }
 
-    /// What the next document's compiler carries over.
-    pub(crate) fn into_memory(self) -> Memory {
+    /// Returns the limiters and counters to pass to the compiler of the next document.
+    pub(crate) fn into_memory(self) -> PolicyCounters {
         let memory = self.memory;
-        let mut made = memory.made.lock();
-        made.retain(|_, limiter| limiter.strong_count() > 0);
-        drop(made);
+        let mut live_limiters = memory.live_limiters.lock();
+        live_limiters.retain(|_, limiter| limiter.strong_count() > 0);
+        drop(live_limiters);
         let shared =
             memory.limiters.iter().filter(|(_, limiter)| limiter.budget().scope == BudgetScope::Cluster);
         let shared =
             shared.map(|((budget, route), limiter)| ClusterBudget::new(budget, route.as_deref(), limiter));
-        Memory { cluster_budgets: Arc::new(ClusterBudgets::new(shared.collect())), ..memory }
+        PolicyCounters { cluster_budgets: Arc::new(ClusterBudgets::new(shared.collect())), ..memory }
     }
 
     /// Compiles a route's policies with `add_steps`, unless an earlier route had the same list.
@@ -114,47 +114,48 @@ impl<'a> Compiler<'a> {
         Some(compiled)
     }
 
-    /// None: one of its ways in cannot run on this node.
-    fn guard(&self, policy: &str, kind: &PolicyKind) -> Option<Guard> {
+    /// Builds an authenticator. Returns `None` if one of its methods cannot run on this node.
+    fn authenticator(&self, policy: &str, kind: &PolicyKind) -> Option<Authenticator> {
         let policies = &self.document.policies;
         if matches!(kind, PolicyKind::AnyOf(members) if !members.iter().all(|name| policies.contains_key(name)))
         {
             return None;
         }
-        let mut guard = Guard::default();
+        let mut authenticator = Authenticator::default();
         for (name, kind) in kind.ways(policy, policies) {
-            let way = match kind {
-                PolicyKind::IpAllow(networks) => Way::Address(Networks::new(networks)),
-                PolicyKind::ForwardAuth(asked) => {
-                    let service = *self.services.get(asked.service.as_str())?;
-                    Way::Service(Box::new(ForwardAuth::new(asked, service)))
+            let method = match kind {
+                PolicyKind::IpAllow(networks) => AuthMethod::Address(Networks::new(networks)),
+                PolicyKind::ForwardAuth(settings) => {
+                    let service = *self.services.get(settings.service.as_str())?;
+                    AuthMethod::Service(Box::new(ForwardAuth::new(settings, service)))
                 }
-                _ => Way::Credential(self.auths.of(name, kind)?.clone()),
+                _ => AuthMethod::Credential(self.resources.of(name, kind)?.clone()),
             };
-            guard.add(kind, way);
+            authenticator.add(kind, method);
         }
-        Some(guard)
+        Some(authenticator)
     }
 
-    /// The budget that new connections of a listener spend; `key: route` has one for each listener, too.
+    /// Returns the rate limit for a listener's new connections. `key: route` counts each listener separately.
     pub(crate) fn of_listener(&mut self, name: &str, listener: &Listener) -> Option<RateLimit> {
         let budget = listener.budget.as_ref()?;
-        // The check has seen that it is there.
         let limiter = self.limiter(budget, self.document.budgets.get(budget)?, name);
         Some(RateLimit::new(budget, limiter))
     }
 
-    /// One for the budget, or for the route's share of it: what is spent stays spent over a change of anything else.
+    /// Returns the limiter of a budget. An existing limiter is reused, with its usage, if the budget is
+    /// unchanged.
     fn limiter(&mut self, name: &str, budget: &Budget, route: &str) -> Arc<Limiter> {
         let own = (budget.key == BudgetKey::Route).then(|| route.to_owned());
         let key = (name.to_owned(), own);
-        if let Some(known) = self.memory.limiters.get(&key) {
-            return Arc::clone(known);
+        if let Some(existing) = self.memory.limiters.get(&key) {
+            return Arc::clone(existing);
         }
-        let mut made = self.memory.made.lock();
+        let mut live_limiters = self.memory.live_limiters.lock();
         let before = self.previous.limiters.get(&key).cloned();
         let previous = before.clone().filter(|previous| previous.budget() == budget);
-        let staged = || made.get(&key).and_then(Weak::upgrade).filter(|staged| staged.budget() == budget);
+        let staged =
+            || live_limiters.get(&key).and_then(Weak::upgrade).filter(|staged| staged.budget() == budget);
         let limiter = previous.or_else(staged).unwrap_or_else(|| {
             Arc::new(match budget.key {
                 _ if budget.in_flight.is_some() => Limiter::at_a_time(budget.clone(), before.as_deref()),
@@ -164,8 +165,8 @@ impl<'a> Compiler<'a> {
                 }
             })
         });
-        made.insert(key.clone(), Arc::downgrade(&limiter));
-        drop(made);
+        live_limiters.insert(key.clone(), Arc::downgrade(&limiter));
+        drop(live_limiters);
         self.memory.limiters.insert(key, Arc::clone(&limiter));
         limiter
     }
@@ -189,7 +190,7 @@ impl RouteBuilder<'_, '_> {
             PolicyKind::MaxInFlight(max) => {
                 let previous = || compiler.previous.in_flight.get(policy).cloned().unwrap_or_default();
                 let count = compiler.memory.in_flight.entry(policy.to_owned()).or_insert_with(previous);
-                Some(MaxInFlight::Own(*max, Arc::clone(count)))
+                Some(MaxInFlight::Node(*max, Arc::clone(count)))
             }
             PolicyKind::InFlightOf(name) => {
                 self.limiter(name).map(|limiter| MaxInFlight::Budget(name.as_str().into(), limiter))
@@ -209,10 +210,10 @@ impl RouteBuilder<'_, '_> {
 
     pub(super) fn authenticate(&mut self, policy: &str, kind: &PolicyKind) {
         let ways = kind.ways(policy, &self.compiler.document.policies);
-        let mut places = ways.flat_map(|(_, way)| way.credential_places());
+        let mut places = ways.flat_map(|(_, method)| method.credential_places());
         self.policies.reads_authorization |= places.any(|place| place.field() == Some(header::AUTHORIZATION));
-        match self.compiler.guard(policy, kind) {
-            Some(guard) => self.policies.guards.push(guard),
+        match self.compiler.authenticator(policy, kind) {
+            Some(authenticator) => self.policies.authenticators.push(authenticator),
             None => self.is_unavailable = true,
         }
     }
@@ -259,17 +260,20 @@ routes:
         check::document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"))
     }
 
-    fn compiled(document: &Document, previous: &Memory) -> (Vec<Option<Arc<RoutePolicies>>>, Memory) {
-        let (auths, services) = (Auths::default(), HashMap::new());
-        let mut compiler = Compiler::new(document, &auths, &services, previous);
+    fn compiled(
+        document: &Document,
+        previous: &PolicyCounters,
+    ) -> (Vec<Option<Arc<RoutePolicies>>>, PolicyCounters) {
+        let (resources, services) = (PolicyResources::default(), HashMap::new());
+        let mut compiler = Compiler::new(document, &resources, &services, previous);
         let routes = document.routes.iter().map(|route| compiler.compile(route, &[])).collect();
         (routes, compiler.into_memory())
     }
 
     #[test]
-    fn what_is_spent_stays_spent_until_its_budget_changes() {
+    fn a_limiter_is_reused_until_its_budget_changes() {
         const BUDGET: &str = "{ rate: 1, per: 1h, scope: node }";
-        let (first, memory) = compiled(&document(BUDGET), &Memory::default());
+        let (first, memory) = compiled(&document(BUDGET), &PolicyCounters::default());
         let counter = Arc::clone(&memory.in_flight["q"]);
         let (second, memory) = compiled(&document(BUDGET), &memory);
         let (third, memory) = compiled(&document("{ rate: 2, per: 1h, scope: node }"), &memory);
@@ -287,17 +291,17 @@ routes:
     }
 
     #[test]
-    fn routes_share_what_they_have_in_common() {
+    fn routes_with_the_same_policies_share_them() {
         let document = document("{ rate: 1, per: 1h, key: global, scope: node }");
-        let (routes, _) = compiled(&document, &Memory::default());
+        let (routes, _) = compiled(&document, &PolicyCounters::default());
         assert!(Arc::ptr_eq(routes[0].as_ref().unwrap(), routes[1].as_ref().unwrap()));
         assert!(routes[2].is_none());
     }
 
     #[test]
-    fn each_route_may_have_a_budget_of_its_own() {
+    fn a_budget_keyed_by_route_has_one_limiter_per_route() {
         let document = document("{ rate: 1, per: 1h, key: route, scope: node }");
-        let (routes, _) = compiled(&document, &Memory::default());
+        let (routes, _) = compiled(&document, &PolicyCounters::default());
         let limiter = |place: usize| Arc::clone(&routes[place].as_ref().unwrap().rate_limits[0].limiter);
         assert!(!Arc::ptr_eq(&limiter(0), &limiter(1)));
     }

@@ -1,13 +1,11 @@
-//! `compress`: responses in a coding that the client takes (RFC 9110, sections 8.4 and 12.5.3).
+//! The `compress` policy, which compresses responses while they stream (RFC 9110, sections 8.4 and 12.5.3).
 //!
-//! Job: decide by the head, then encode the body as it streams. Never what is encoded already, must not be
-//! transformed (`no-transform`, a digest of its bytes), is a part (206, Content-Range), has no body, is shorter than
-//! `min_bytes`, or is of another type. The encoded response has a weak ETag, no Content-Length, and Vary; a response
-//! that would have been encoded for another client has Vary as well.
-//! Invariants: memory for a stream is bounded by the encoder's window; no more than [`TURN`] is encoded at a time,
-//! however much comes at once; whenever the endpoint has no more for now, or breaks off, what was taken in is flushed,
-//! so that a stream of events arrives event by event. Neighbours: `mod` asks when the head is there, `forward` runs the
-//! body through it.
+//! A response is left alone if it is already encoded, partial, bodiless, shorter than `min_bytes` or of
+//! another media type, or has `no-transform` or a digest. Every other response gets `Vary`, even if this
+//! client accepts no coding.
+//!
+//! Memory use is bounded by the encoder's window. The encoder is flushed whenever the endpoint pauses or
+//! fails, so that server-sent events arrive without delay.
 
 use std::{
     io::{self, Write},
@@ -25,55 +23,54 @@ use crate::{
     proxy::{policy::step::RequestStep, worker::memory::memory_max},
 };
 
-/// Enough of a piece to be sent on its own.
-const PIECE: usize = 16 << 10;
-/// What is taken in before the worker's other tasks have their turn: half a millisecond's work on JSON, two at worst.
-const TURN: usize = 4 * PIECE;
-/// What is taken in before it is flushed, if it has not come to a piece by then.
-const FLUSH: usize = 16 * PIECE;
-/// How far back an encoder looks: a window of 256 KiB, which is most of what a stream costs.
+/// Compressed output is sent once it reaches this size.
+const CHUNK_BYTES: usize = 16 << 10;
+/// Input bytes to compress before yielding to other tasks: about 0.5 ms of work for JSON, and 2 ms at worst.
+const YIELD_BYTES: usize = 4 * CHUNK_BYTES;
+/// The encoder is flushed after this much input if it has not produced a full chunk.
+const FLUSH_BYTES: usize = 16 * CHUNK_BYTES;
+/// A 256 KiB compression window, which accounts for most of a stream's memory.
 const WINDOW_LOG: u32 = 18;
-/// Levels for content made at the moment: about what nginx's and Envoy's defaults spend.
+/// Compression levels for dynamic content, with about the CPU cost of nginx's and Envoy's defaults.
 const GZIP_LEVEL: u32 = 4;
 const BROTLI_LEVEL: u32 = 4;
 const ZSTD_LEVEL: i32 = 3;
 
-/// What an encoder costs at the most, and the share of the memory that all may have: a client that does not read keeps
-/// its own.
+/// The maximum size of an encoder. Together they may use an eighth of the memory, as stalled clients retain
+/// theirs.
 const ENCODER_BYTES: usize = 3 << 20;
 const MEMORY_SHARE: usize = 8;
-/// At work, of all workers.
+/// The number of active encoders on all workers.
 static ENCODERS: AtomicUsize = AtomicUsize::new(0);
 
 const VARY_CODING: HeaderValue = HeaderValue::from_static("Accept-Encoding");
-/// Whoever made them counted the bytes as they are.
+/// Headers with a checksum of the body, which compression would invalidate.
 const DIGESTS: [HeaderName; 3] = [
     HeaderName::from_static("content-digest"),
     HeaderName::from_static("digest"),
     HeaderName::from_static("content-md5"),
 ];
 
-/// A body on its way into a coding.
+/// Compresses one response body.
 pub(crate) struct Compressor {
     encoder: Option<Encoder>,
-    /// Came with the last piece of content and is not taken in yet.
+    /// The part of the last input chunk that has not been compressed yet.
     rest: Bytes,
-    /// Something was taken in since the last flush.
+    /// Whether the encoder has received input since the last flush.
     unflushed: bool,
-    /// Taken in since something was sent.
+    /// The number of input bytes since output was last sent.
     unsent: usize,
-    /// Taken in during this turn, less than [`TURN`].
+    /// The number of input bytes since the task last yielded, which is less than [`YIELD_BYTES`].
     taken: usize,
-    /// A turn is over.
-    is_tired: bool,
-    /// Why the body ends before its time, once what came before that is on its way.
+    should_yield: bool,
+    /// An error of the source, which is returned after the flushed output.
     failure: Option<io::Error>,
     trailers: Option<HeaderMap>,
-    _place: Place,
+    _permit: EncoderPermit,
 }
 
-/// The right to one encoder.
-struct Place(());
+/// A reservation of memory for one encoder.
+struct EncoderPermit(());
 
 enum Encoder {
     Gzip(GzEncoder<Vec<u8>>),
@@ -81,9 +78,7 @@ enum Encoder {
     Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
 }
 
-// === the head ===
-
-/// The coding that the client likes best; among equals the policy's first.
+/// Selects the coding with the client's highest q-value. The policy's order breaks ties.
 pub(super) fn coding_for(policy: &Compress, request: &HeaderMap) -> Option<Coding> {
     let mut best: Option<(Coding, u16)> = None;
     for coding in &policy.codings {
@@ -95,7 +90,7 @@ pub(super) fn coding_for(policy: &Compress, request: &HeaderMap) -> Option<Codin
     best.map(|(coding, _)| coding)
 }
 
-/// In thousandths; 0: not at all.
+/// Returns a coding's q-value from `Accept-Encoding` in thousandths, or 0 if it is not acceptable.
 fn quality_of(name: &str, request: &HeaderMap) -> u16 {
     let mut any = 0;
     for value in request.get_all(header::ACCEPT_ENCODING) {
@@ -103,7 +98,7 @@ fn quality_of(name: &str, request: &HeaderMap) -> u16 {
             let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
             let coding = parts.next().unwrap_or_default();
             let quality = parts.find_map(|part| part.strip_prefix(b"q=").or(part.strip_prefix(b"Q=")));
-            let quality = quality.map_or(1_000, thousandths);
+            let quality = quality.map_or(1_000, parse_quality);
             if coding.eq_ignore_ascii_case(name.as_bytes())
                 || (name == "gzip" && coding.eq_ignore_ascii_case(b"x-gzip"))
             {
@@ -117,39 +112,39 @@ fn quality_of(name: &str, request: &HeaderMap) -> u16 {
     any
 }
 
-/// `0.5` → 500; what cannot be read is 0.
-fn thousandths(quality: &[u8]) -> u16 {
+/// Parses a q-value, so that `0.5` becomes 500. An invalid value becomes 0.
+fn parse_quality(quality: &[u8]) -> u16 {
     let (whole, fraction) = match quality {
         [b'1'] => return 1_000,
         [b'0'] => return 0,
         [whole, b'.', fraction @ ..] if fraction.len() <= 3 => (*whole, fraction),
         _ => return 0,
     };
-    let mut thousandths = 0;
-    for place in 0..3 {
-        let digit = fraction.get(place).copied().unwrap_or(b'0');
+    let mut value = 0;
+    for index in 0..3 {
+        let digit = fraction.get(index).copied().unwrap_or(b'0');
         if !digit.is_ascii_digit() {
             return 0;
         }
-        thousandths = thousandths * 10 + u16::from(digit - b'0');
+        value = value * 10 + u16::from(digit - b'0');
     }
     match whole {
-        b'1' if thousandths == 0 => 1_000,
-        b'0' => thousandths,
+        b'1' if value == 0 => 1_000,
+        b'0' => value,
         _ => 0,
     }
 }
 
 pub(super) fn request_step() -> RequestStep {
     Box::new(|request, _| {
-        restore_tags(&mut request.parts.headers);
+        restore_strong_etags(&mut request.parts.headers);
         Ok(None)
     })
 }
 
-/// Gives the endpoint its own strong ETags back: clients have them as weak ones, which `If-Match` never accepts (RFC 9110, section
-/// 13.1.1). One that is weak for the endpoint itself does not match either way.
-fn restore_tags(request: &mut HeaderMap) {
+/// Makes the ETags in `If-Match` strong again. Compression has weakened them, and `If-Match` never accepts a
+/// weak ETag (RFC 9110, section 13.1.1). An ETag that the endpoint itself made weak fails either way.
+fn restore_strong_etags(request: &mut HeaderMap) {
     let header::Entry::Occupied(mut field) = request.entry(header::IF_MATCH) else { return };
     for value in field.iter_mut() {
         let strong = value.to_str().map(|tags| tags.replace("W/\"", "\""));
@@ -159,7 +154,7 @@ fn restore_tags(request: &mut HeaderMap) {
     }
 }
 
-/// Makes the head that of an encoded response, if this is one to encode. `length`: the body's, if known.
+/// If the response should be compressed, adjusts its headers and returns the compressor for its body.
 pub(super) fn begin(
     policy: &Compress,
     coding: Option<Coding>,
@@ -167,7 +162,7 @@ pub(super) fn begin(
     headers: &mut HeaderMap,
     length: Option<u64>,
 ) -> Option<Compressor> {
-    if !is_fit(policy, status, headers, length) {
+    if !is_compressible(policy, status, headers, length) {
         return None;
     }
     headers.append(header::VARY, VARY_CODING);
@@ -183,7 +178,7 @@ pub(super) fn begin(
     Some(compressor)
 }
 
-fn is_fit(policy: &Compress, status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
+fn is_compressible(policy: &Compress, status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
     let bodiless = status.is_informational()
         || matches!(
             status,
@@ -209,12 +204,12 @@ fn is_fit(policy: &Compress, status: StatusCode, headers: &HeaderMap, length: Op
     }
     headers.get(header::CONTENT_TYPE).is_some_and(|value| {
         let media = value.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
-        policy.types.iter().any(|pattern| is_of(media, pattern.as_bytes()))
+        policy.types.iter().any(|pattern| matches_media_type(media, pattern.as_bytes()))
     })
 }
 
-/// `text/*` is every text, `*+json` everything that is written in JSON.
-fn is_of(media: &[u8], pattern: &[u8]) -> bool {
+/// Matches a media type against a pattern such as `text/*` or `*+json`.
+fn matches_media_type(media: &[u8], pattern: &[u8]) -> bool {
     if let Some(start) = pattern.strip_suffix(b"*") {
         return media.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start));
     }
@@ -225,33 +220,29 @@ fn is_of(media: &[u8], pattern: &[u8]) -> bool {
     media.eq_ignore_ascii_case(pattern)
 }
 
-// === impl Place ===
-
-impl Place {
+impl EncoderPermit {
     fn take() -> Option<Self> {
         let taken = ENCODERS.fetch_add(1, Ordering::Relaxed);
-        let place = Self(());
-        (taken < memory_max() / MEMORY_SHARE / ENCODER_BYTES).then_some(place)
+        let permit = Self(());
+        (taken < memory_max() / MEMORY_SHARE / ENCODER_BYTES).then_some(permit)
     }
 }
 
-impl Drop for Place {
+impl Drop for EncoderPermit {
     fn drop(&mut self) {
         ENCODERS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-// === impl Compressor ===
-
 impl Compressor {
-    /// None: there is no memory for one more encoder, and the response goes as it is.
+    /// Returns `None` if there is no memory for another encoder. The response is then sent uncompressed.
     fn new(coding: Coding) -> Option<Self> {
-        let place = Place::take()?;
+        let permit = EncoderPermit::take()?;
         let encoder = match coding {
             Coding::Gzip => Encoder::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
             Coding::Brotli => Encoder::Brotli(Box::new(brotli::CompressorWriter::new(
                 Vec::new(),
-                PIECE,
+                CHUNK_BYTES,
                 BROTLI_LEVEL,
                 WINDOW_LOG,
             ))),
@@ -267,14 +258,14 @@ impl Compressor {
             unflushed: false,
             unsent: 0,
             taken: 0,
-            is_tired: false,
+            should_yield: false,
             failure: None,
             trailers: None,
-            _place: place,
+            _permit: permit,
         })
     }
 
-    /// The next piece of the encoded body, an empty one at the end of a turn; `poll_content` is the body's.
+    /// Polls for the next compressed frame. The frame may be empty when the task is due to yield.
     pub(crate) fn poll_frame(
         &mut self,
         mut poll_content: impl FnMut() -> Poll<Option<io::Result<Frame<Bytes>>>>,
@@ -308,44 +299,45 @@ impl Compressor {
                     }
                 }
             }
-            let piece = self.rest.split_to(self.rest.len().min(TURN - self.taken));
-            if let Err(error) = encoder.write(&piece) {
+            let chunk = self.rest.split_to(self.rest.len().min(YIELD_BYTES - self.taken));
+            if let Err(error) = encoder.write(&chunk) {
                 return Poll::Ready(Some(Err(error)));
             }
-            self.taken += piece.len();
-            self.unsent += piece.len();
+            self.taken += chunk.len();
+            self.unsent += chunk.len();
             self.unflushed = true;
-            if self.taken == TURN {
-                (self.taken, self.is_tired) = (0, true);
+            if self.taken == YIELD_BYTES {
+                (self.taken, self.should_yield) = (0, true);
             }
-            if encoder.ready() >= PIECE {
+            if encoder.output_len() >= CHUNK_BYTES {
                 self.unsent = 0;
                 return Poll::Ready(Some(Ok(Frame::data(encoder.take()))));
             }
-            // Content that leaves nothing to send does not go on for ever.
-            if self.unsent >= FLUSH {
+            // Flush highly compressible input periodically, because otherwise the client would receive
+            // nothing.
+            if self.unsent >= FLUSH_BYTES {
                 return Poll::Ready(self.flush());
             }
-            if self.is_tired {
+            if self.should_yield {
                 return Poll::Ready(Some(Ok(Frame::data(Bytes::new()))));
             }
         }
         Poll::Ready(self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
-    /// All that was taken in.
     fn flush(&mut self) -> Option<io::Result<Frame<Bytes>>> {
         let encoder = self.encoder.as_mut()?;
         (self.unflushed, self.unsent) = (false, 0);
         Some(encoder.flush().map(|()| Frame::data(encoder.take())))
     }
 
-    /// Whether it is to pause: a fast endpoint with a fast client would keep the worker's other tasks waiting.
-    pub(crate) fn is_tired(&mut self) -> bool {
-        std::mem::take(&mut self.is_tired)
+    /// Returns and clears the request to yield, which keeps a fast stream from starving the worker's other
+    /// tasks.
+    pub(crate) fn should_yield(&mut self) -> bool {
+        std::mem::take(&mut self.should_yield)
     }
 
-    /// Whether the last piece has been taken.
+    /// Returns whether the last frame has been returned.
     pub(crate) fn is_end(&self) -> bool {
         self.encoder.is_none() && self.trailers.is_none()
     }
@@ -356,8 +348,6 @@ impl std::fmt::Debug for Compressor {
         f.debug_struct("Compressor").field("ended", &self.is_end()).finish_non_exhaustive()
     }
 }
-
-// === impl Encoder ===
 
 impl Encoder {
     fn write(&mut self, data: &[u8]) -> io::Result<()> {
@@ -384,7 +374,7 @@ impl Encoder {
         }
     }
 
-    fn ready(&mut self) -> usize {
+    fn output_len(&mut self) -> usize {
         self.output().len()
     }
 
@@ -415,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_gets_the_coding_that_it_likes_best() {
+    fn the_coding_with_the_highest_quality_is_selected() {
         use Coding::{Brotli, Gzip, Zstd};
         for (accepted, expected) in [
             ("gzip, br, zstd", Some(Zstd)),
@@ -439,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_gains_by_it_is_encoded() {
+    fn only_compressible_responses_are_compressed() {
         const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
         for (status, response, length, expected) in [
             (200, vec![TEXT], Some(5_000), true),
@@ -458,13 +448,13 @@ mod tests {
             (200, vec![TEXT, ("content-digest", "sha-256=:abc=:")], None, false),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let fit = is_fit(&Compress::default(), status, &fields(&response), length);
+            let fit = is_compressible(&Compress::default(), status, &fields(&response), length);
             assert_eq!(fit, expected, "{status} {response:?} {length:?}");
         }
     }
 
     #[test]
-    fn the_head_says_what_became_of_the_body() {
+    fn compression_updates_the_response_headers() {
         let mut headers = fields(&[
             ("content-type", "text/html"),
             ("content-length", "5000"),
@@ -488,34 +478,34 @@ mod tests {
     }
 
     #[test]
-    fn other_tasks_have_their_turn_however_fast_the_content_comes_and_in_whatever_pieces() {
-        const LENGTH: usize = 4 * FLUSH;
+    fn the_compressor_yields_regularly_for_any_chunk_size() {
+        const LENGTH: usize = 4 * FLUSH_BYTES;
         for coding in [Coding::Gzip, Coding::Brotli, Coding::Zstd] {
-            // The last ones are more than is read at once.
-            for size in [PIECE, TURN, FLUSH, LENGTH] {
+            // The largest sizes exceed a single socket read.
+            for size in [CHUNK_BYTES, YIELD_BYTES, FLUSH_BYTES, LENGTH] {
                 let mut compressor = Compressor::new(coding).unwrap();
                 let content = Bytes::from(vec![b'a'; size]);
-                let (mut left, mut turns, mut empty) = (LENGTH, 0, 0);
+                let (mut left, mut yields, mut empty) = (LENGTH, 0, 0);
                 while !compressor.is_end() {
-                    let piece = compressor.poll_frame(|| {
+                    let chunk = compressor.poll_frame(|| {
                         let frame = (left > 0).then(|| Ok(Frame::data(content.clone())));
                         left = left.saturating_sub(size);
                         Poll::Ready(frame)
                     });
-                    let Poll::Ready(Some(Ok(frame))) = piece else { panic!("{coding:?} {size}: {piece:?}") };
-                    turns += usize::from(compressor.is_tired());
+                    let Poll::Ready(Some(Ok(frame))) = chunk else { panic!("{coding:?} {size}: {chunk:?}") };
+                    yields += usize::from(compressor.should_yield());
                     empty += usize::from(frame.data_ref().is_some_and(Bytes::is_empty));
                 }
-                assert_eq!(turns, LENGTH / TURN, "{coding:?} {size}");
-                assert!(empty < turns, "{coding:?} {size}: it goes on for ever");
-                assert!(!compressor.is_tired(), "a turn is told once");
+                assert_eq!(yields, LENGTH / YIELD_BYTES, "{coding:?} {size}");
+                assert!(empty < yields, "{coding:?} {size}: the encoder was never flushed");
+                assert!(!compressor.should_yield(), "each yield is requested once");
             }
         }
     }
 
     fn decoded(coding: Coding, encoded: &[u8]) -> Vec<u8> {
         let mut plain = Vec::new();
-        // What is not finished yet decodes as far as it was flushed.
+        // An unfinished stream gives an error, but is decoded up to its last flush.
         let _ = match coding {
             Coding::Gzip => flate2::read::GzDecoder::new(encoded).read_to_end(&mut plain),
             Coding::Brotli => brotli::Decompressor::new(encoded, 4096).read_to_end(&mut plain),
@@ -525,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn every_coding_gives_back_what_went_in_and_flushes_when_nothing_comes() {
+    fn every_coding_round_trips_and_flushes_when_input_pauses() {
         for coding in [Coding::Gzip, Coding::Brotli, Coding::Zstd] {
             let mut compressor = Compressor::new(coding).unwrap();
             let long: Vec<u8> =

@@ -1,9 +1,7 @@
-//! `cors`: which pages of other origins may read responses (the Fetch standard, section 3.2).
+//! The `cors` policy, which answers preflights and sets CORS response headers (Fetch standard, section 3.2).
 //!
-//! Job: respond to preflights, and mark the route's responses, refusals included: a page must be able to read why it was
-//! refused. Invariants: the gateway's word replaces the endpoint's; whoever asks without an Origin, or with one
-//! that is not allowed, gets the same response without the marks; a response that depends on the origin says so in
-//! Vary. It is no access control: a request of another origin is served, its page just cannot read it.
+//! The headers replace those of the endpoint, and are also set on errors so that a page can read them. This
+//! is not access control: a request from a disallowed origin is served, but without CORS headers.
 
 use std::sync::Arc;
 
@@ -18,18 +16,18 @@ use crate::{
     },
 };
 
-/// A route's rules for other origins.
 #[derive(Debug)]
 pub(super) struct Cors {
     any_origin: bool,
     origins: Vec<Origin>,
     credentials: bool,
-    /// None: what the preflight asks for. So also for `*`, which to browsers is never Authorization, and with credentials only a name.
+    /// The allowed methods, or `None` to echo the preflight's, as with `headers`. A configured `*` also
+    /// echoes, because browsers take `*` literally with credentials, and never let it cover `Authorization`.
     methods: Option<HeaderValue>,
     headers: Option<HeaderValue>,
     exposed: Option<HeaderValue>,
-    /// With credentials, browsers take `*` for a name: the response's fields are listed instead.
-    lists_all_fields: bool,
+    /// Whether to expose every response header by name, because browsers take `*` literally with credentials.
+    exposes_all_headers: bool,
     max_age: Option<HeaderValue>,
 }
 
@@ -39,14 +37,11 @@ const VARY_PREFLIGHT: HeaderValue =
     HeaderValue::from_static("Access-Control-Request-Method, Access-Control-Request-Headers");
 const VARY_ORIGIN: HeaderValue = HeaderValue::from_static("Origin");
 
-/// Whether a browser asks what it may ask.
 pub(crate) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
     method == Method::OPTIONS
         && headers.contains_key(header::ORIGIN)
         && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
-
-// === impl Cors ===
 
 impl Cors {
     pub(super) fn new(settings: &Settings) -> Self {
@@ -58,10 +53,10 @@ impl Cors {
             any_origin: settings.any_origin,
             origins: settings.allowed_origins.clone(),
             credentials: settings.credentials,
-            methods: list(methods.clone()).filter(|_| !methods.clone().any(is_star)),
-            headers: list(headers.clone()).filter(|_| !headers.clone().any(is_star)),
-            exposed: list(exposed.clone()),
-            lists_all_fields: settings.credentials && exposed.clone().any(is_star),
+            methods: comma_separated(methods.clone()).filter(|_| !methods.clone().any(is_star)),
+            headers: comma_separated(headers.clone()).filter(|_| !headers.clone().any(is_star)),
+            exposed: comma_separated(exposed.clone()),
+            exposes_all_headers: settings.credentials && exposed.clone().any(is_star),
             max_age: settings.max_age.map(|age| HeaderValue::from(age.as_secs())),
         }
     }
@@ -80,20 +75,20 @@ impl Cors {
     }
 
     pub(super) fn response_step(self: Arc<Self>) -> ResponseStep {
-        Box::new(move |state, headers| self.mark(state.origin.as_ref(), headers))
+        Box::new(move |state, headers| self.set_headers(state.origin.as_ref(), headers))
     }
 
-    /// The response to a preflight; [`Cors::mark`] does the rest of it.
-    pub(super) fn preflight(&self, asked: &HeaderMap) -> Response<Bytes> {
+    /// Builds the response to a preflight. [`Cors::set_headers`] adds the origin headers afterwards.
+    pub(super) fn preflight(&self, request: &HeaderMap) -> Response<Bytes> {
         let mut response = Response::new(Bytes::new());
         *response.status_mut() = StatusCode::NO_CONTENT;
         let headers = response.headers_mut();
-        if asked.get(header::ORIGIN).is_some_and(|origin| self.allows(origin)) {
-            let methods = self.methods.as_ref().or(asked.get(header::ACCESS_CONTROL_REQUEST_METHOD));
+        if request.get(header::ORIGIN).is_some_and(|origin| self.allows(origin)) {
+            let methods = self.methods.as_ref().or(request.get(header::ACCESS_CONTROL_REQUEST_METHOD));
             if let Some(methods) = methods {
                 headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods.clone());
             }
-            let names = self.headers.as_ref().or(asked.get(header::ACCESS_CONTROL_REQUEST_HEADERS));
+            let names = self.headers.as_ref().or(request.get(header::ACCESS_CONTROL_REQUEST_HEADERS));
             if let Some(names) = names {
                 headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
             }
@@ -105,8 +100,8 @@ impl Cors {
         response
     }
 
-    /// Marks a response for the origin that asked.
-    fn mark(&self, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+    /// Sets the CORS headers of a response for the request's origin.
+    fn set_headers(&self, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
         headers.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
         headers.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
         headers.remove(header::ACCESS_CONTROL_EXPOSE_HEADERS);
@@ -114,7 +109,7 @@ impl Cors {
             headers.append(header::VARY, VARY_ORIGIN);
         }
         let Some(origin) = origin.filter(|origin| self.allows(origin)) else { return };
-        let all = self.lists_all_fields.then(|| list(headers.keys().map(HeaderName::as_str)));
+        let all = self.exposes_all_headers.then(|| comma_separated(headers.keys().map(HeaderName::as_str)));
         if let Some(exposed) = all.unwrap_or_else(|| self.exposed.clone()) {
             headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
         }
@@ -126,16 +121,16 @@ impl Cors {
     }
 
     pub(super) fn allows(&self, origin: &HeaderValue) -> bool {
-        self.any_origin || self.names(origin)
+        self.any_origin || self.allows_explicitly(origin)
     }
 
-    /// Whether it is allowed, and not just as everybody is.
-    pub(super) fn names(&self, origin: &HeaderValue) -> bool {
+    /// Returns whether an origin is allowed explicitly, rather than by `*`.
+    pub(super) fn allows_explicitly(&self, origin: &HeaderValue) -> bool {
         self.origins.iter().any(|allowed| matches(allowed, origin.as_bytes()))
     }
 }
 
-/// Browsers write origins in one form: lower case, without the scheme's own port.
+/// Compares origins bytewise, because browsers always send them in lower case and without a default port.
 fn matches(allowed: &Origin, origin: &[u8]) -> bool {
     match allowed {
         Origin::Exact(exact) => exact.as_bytes() == origin,
@@ -149,7 +144,7 @@ fn matches(allowed: &Origin, origin: &[u8]) -> bool {
     }
 }
 
-fn list<'a>(items: impl Iterator<Item = &'a str>) -> Option<HeaderValue> {
+fn comma_separated<'a>(items: impl Iterator<Item = &'a str>) -> Option<HeaderValue> {
     let text = items.collect::<Vec<_>>().join(", ");
     HeaderValue::try_from(text).ok().filter(|value| !value.is_empty())
 }
@@ -159,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wildcard_stands_for_labels_and_nothing_else() {
+    fn a_wildcard_origin_matches_only_subdomains() {
         let below = Origin::Below { scheme: "https://".into(), suffix: ".example.com".into() };
         for (origin, allowed) in [
             ("https://a.example.com", true),
@@ -178,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateways_word_replaces_the_endpoints() {
+    fn cors_headers_of_the_endpoint_are_replaced() {
         let settings = Settings {
             allowed_origins: vec![Origin::Exact("https://a.example".into())],
             any_origin: false,
@@ -191,7 +186,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, ANY);
         headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, TRUE);
-        Cors::new(&settings).mark(Some(&HeaderValue::from_static("https://b.example")), &mut headers);
+        Cors::new(&settings).set_headers(Some(&HeaderValue::from_static("https://b.example")), &mut headers);
         assert_eq!(headers.len(), 1, "{headers:?}");
         assert_eq!(headers[header::VARY], "Origin");
     }

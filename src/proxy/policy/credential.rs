@@ -1,7 +1,6 @@
-//! What the policies that ask who it is have in common: credentials in, fields out.
+//! Extraction and removal of credentials, and the result types that all authentication policies share.
 //!
-//! Invariant: a field by which an endpoint is told who it is comes from the gateway alone, under whatever name servers
-//! could read it. Neighbours: `guard`, `jwt`, `api_key`, `basic_auth`, `forward_auth`.
+//! Only the gateway may set a header that identifies the user to an endpoint, under any spelling of its name.
 
 use std::borrow::Cow;
 
@@ -18,25 +17,25 @@ use crate::{
     },
 };
 
-/// A policy accepts a request. Nothing of the request has changed yet.
+/// A successful authentication, which has not been applied to the request yet.
 #[derive(Debug)]
 pub(super) struct Grant {
-    pub(super) proof: Proof,
-    /// Whose request it is, for the log.
+    pub(super) basis: GrantBasis,
+    /// The user name for the access log.
     pub(super) user: Option<Vec<u8>>,
-    /// What the endpoint is told.
+    /// The identity headers to send to the endpoint.
     pub(super) fields: Vec<(HeaderName, HeaderValue)>,
 }
 
-/// Why a request is accepted.
+/// The basis on which a request was accepted.
 #[derive(Debug)]
-pub(super) enum Proof {
-    /// Its path needs no credential, and nothing was looked at.
+pub(super) enum GrantBasis {
+    /// The path is in `skip_paths`, so no credential was checked.
     SkippedPath,
-    /// It has no credential, and needs none.
+    /// The request has no credential, and the policy is optional.
     Optional,
     Address,
-    /// Another service says so.
+    /// The `forward_auth` service approved the request.
     Service,
     Credential(VerifiedCredential),
 }
@@ -44,55 +43,55 @@ pub(super) enum Proof {
 #[derive(Debug)]
 pub(super) struct VerifiedCredential {
     pub(super) text: Vec<u8>,
-    /// The field that budgets know it by, wherever it was sent.
+    /// The header name under which rate limits look up the credential, wherever the client sent it.
     pub(super) field: HeaderName,
     pub(super) is_in_authorization: bool,
-    /// Whether the endpoint gets it.
+    /// Whether the credential is forwarded to the endpoint.
     pub(super) is_forwarded: bool,
 }
 
-/// A policy does not accept a request.
+/// The rejection of a request by one authentication method.
 #[derive(Debug)]
 pub(super) struct Refusal {
     pub(super) error: ProxyError,
-    pub(super) cause: Cause,
+    pub(super) cause: RefusalCause,
 }
 
-/// Why it does not. Of several refusals, the client learns most from the last kind in this order.
+/// The cause of a rejection, from least to most informative. The client receives the most informative one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
+pub(super) enum RefusalCause {
     Address,
     NoCredential,
-    /// Nobody chose to send it, and a login page is the way to a new one.
+    /// A cookie is invalid. This ranks low, because a `forward_auth` login page is the way to renew it.
     Cookie,
     Service,
     WrongCredential,
-    /// The token is this policy's, by its signature.
+    /// The token's signature is valid, but its claims are not.
     Claims,
-    /// The credential may be right.
+    /// The credential could not be checked, and may be valid.
     Unavailable,
 }
 
 impl Grant {
-    /// One that says nothing of who it is.
-    pub(super) fn by(proof: Proof) -> Self {
-        Self { proof, user: None, fields: Vec::new() }
+    /// Creates a grant that identifies no user.
+    pub(super) fn by(basis: GrantBasis) -> Self {
+        Self { basis, user: None, fields: Vec::new() }
     }
 }
 
 impl From<ProxyError> for Refusal {
     fn from(error: ProxyError) -> Self {
-        Self { error, cause: Cause::Unavailable }
+        Self { error, cause: RefusalCause::Unavailable }
     }
 }
 
-/// WWW-Authenticate.
+/// Builds a `WWW-Authenticate` value.
 pub(super) fn challenge(text: &str) -> HeaderValue {
     // Realms are printable ASCII, so this cannot fail.
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("Bearer"))
 }
 
-/// Takes fields away that only the gateway may set, and their twins.
+/// Removes headers that only the gateway may set, including their underscore aliases.
 pub(crate) fn strip(headers: &mut HeaderMap, names: &[HeaderName]) {
     for name in names {
         headers.remove(name);
@@ -100,42 +99,42 @@ pub(crate) fn strip(headers: &mut HeaderMap, names: &[HeaderName]) {
     remove_underscore_aliases(headers, || names.iter());
 }
 
-/// Takes fields away whose names are these with `_` for `-`: servers that hand fields on as variables (CGI, WSGI,
-/// FastCGI) cannot tell them apart.
+/// Removes headers that spell one of `names` with `_` for `-`, because CGI, WSGI and FastCGI servers map both
+/// spellings to the same variable.
 pub(super) fn remove_underscore_aliases<'a, I: Iterator<Item = &'a HeaderName>>(
     headers: &mut HeaderMap,
     names: impl Fn() -> I,
 ) {
-    let alike = |name: &HeaderName| {
-        let same = |known: &HeaderName| {
+    let is_alias = |name: &HeaderName| {
+        let same = |candidate: &HeaderName| {
             let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };
-            known.as_str().bytes().map(dash).eq(name.as_str().bytes().map(dash))
+            candidate.as_str().bytes().map(dash).eq(name.as_str().bytes().map(dash))
         };
         names().any(same)
     };
     let has_underscore = |name: &&HeaderName| name.as_str().contains('_');
     let aliases: Vec<HeaderName> =
-        headers.keys().filter(has_underscore).filter(|name| alike(name)).cloned().collect();
-    for twin in aliases {
-        headers.remove(twin);
+        headers.keys().filter(has_underscore).filter(|name| is_alias(name)).cloned().collect();
+    for alias in aliases {
+        headers.remove(alias);
     }
 }
 
-/// The credential of a scheme in Authorization; none if the field is not there or of another scheme.
+/// Returns the credential in `Authorization`, or `None` if the header is missing or has another scheme.
 pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Option<&'a str>, &'static str> {
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(value) = fields.next() else { return Ok(None) };
     if fields.next().is_some() {
-        // One reader would take the first, another one the last.
+        // The gateway and the endpoint might otherwise use different credentials.
         return Err("there is more than one Authorization");
     }
     let text = value.to_str().map_err(|_| "Authorization is malformed")?;
-    let (known, credential) = text.split_once(' ').unwrap_or((text, ""));
-    // Some endpoints take a tab for the space after the scheme: what is no bearer token here would be one there.
-    if known.contains('\t') {
+    let (candidate, credential) = text.split_once(' ').unwrap_or((text, ""));
+    // Some endpoints accept a tab after the scheme, and would use a token that the gateway has not verified.
+    if candidate.contains('\t') {
         return Err("Authorization is malformed");
     }
-    if !known.eq_ignore_ascii_case(scheme) {
+    if !candidate.eq_ignore_ascii_case(scheme) {
         return Ok(None);
     }
     let credential = credential.trim_matches(' ');
@@ -145,48 +144,54 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
     Ok(Some(credential))
 }
 
-/// The values of a query parameter. An endpoint decodes its name before it looks.
+/// Returns the values of a query parameter. Names are percent-decoded first, as an endpoint would do.
 pub(super) fn in_query<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = Cow<'a, [u8]>> {
     let named =
         parameters(uri.query().unwrap_or_default()).filter(move |(sent, _)| decoded(sent).eq(name.bytes()));
     named.map(|(_, value)| query_value(value))
 }
 
-/// Many credentials have a `+`, and none a space, which it stands for in forms.
+/// Percent-decodes a credential. A `+` is preserved, because credentials often contain it but never a space.
 fn query_value(value: &str) -> Cow<'_, [u8]> {
     percent_encoding::percent_decode_str(value).into()
 }
 
-/// Takes a parameter away, unless its value is `kept`.
-pub(super) fn remove_parameter(uri: &mut Uri, name: &str, kept: Option<&[u8]>) {
+/// Removes a query parameter, unless its value equals `forwarded`.
+pub(super) fn remove_parameter(uri: &mut Uri, name: &str, forwarded: Option<&[u8]>) {
     leave_out(uri, |pair| {
         let (sent, value) = pair.split_once('=').unwrap_or((pair, ""));
-        decoded(sent).eq(name.bytes()) && Some(&*query_value(value)) != kept
+        decoded(sent).eq(name.bytes()) && Some(&*query_value(value)) != forwarded
     });
 }
 
-/// Takes away what stands in a place, unless it is the credential `kept`.
-pub(super) fn withdraw(place: &CredentialPlace, kept: Option<&[u8]>, headers: &mut HeaderMap, uri: &mut Uri) {
-    match place {
+/// Removes all credentials from a location in the request, except one that equals `forwarded`.
+pub(super) fn remove_credentials(
+    location: &CredentialPlace,
+    forwarded: Option<&[u8]>,
+    headers: &mut HeaderMap,
+    uri: &mut Uri,
+) {
+    match location {
         CredentialPlace::Basic if credential(headers, "basic") == Ok(None) => {}
-        // Of any scheme: services that read a token often take the second word, whatever the first one is.
+        // Remove any scheme, because services often take the second word as the token without checking the
+        // first.
         CredentialPlace::Basic | CredentialPlace::Bearer => {
-            let is_kept = |scheme| matches!(credential(headers, scheme), Ok(Some(text)) if Some(text.as_bytes()) == kept);
-            if !is_kept("bearer") && !is_kept("basic") {
+            let is_forwarded = |scheme| matches!(credential(headers, scheme), Ok(Some(text)) if Some(text.as_bytes()) == forwarded);
+            if !is_forwarded("bearer") && !is_forwarded("basic") {
                 headers.remove(header::AUTHORIZATION);
             }
         }
         CredentialPlace::Header(name) if name == header::AUTHORIZATION => {
-            withdraw(&CredentialPlace::Bearer, kept, headers, uri);
+            remove_credentials(&CredentialPlace::Bearer, forwarded, headers, uri);
         }
-        CredentialPlace::Header(name) if name == header::COOKIE => cookie::remove_all(headers, kept),
+        CredentialPlace::Header(name) if name == header::COOKIE => cookie::remove_all(headers, forwarded),
         CredentialPlace::Header(name) => {
-            let verified = headers.get(name).filter(|value| Some(value.as_bytes()) == kept).cloned();
+            let verified = headers.get(name).filter(|value| Some(value.as_bytes()) == forwarded).cloned();
             strip(headers, std::slice::from_ref(name));
             headers.extend(verified.map(|value| (name.clone(), value)));
         }
-        CredentialPlace::Cookie(name) => cookie::remove(headers, name, kept),
-        CredentialPlace::Query(name) => remove_parameter(uri, name, kept),
+        CredentialPlace::Cookie(name) => cookie::remove(headers, name, forwarded),
+        CredentialPlace::Query(name) => remove_parameter(uri, name, forwarded),
     }
 }
 
@@ -195,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_is_taken_away_under_every_name_that_looks_like_it() {
+    fn a_header_is_removed_with_its_underscore_aliases() {
         let mut headers = HeaderMap::new();
         for name in ["x-user", "x_user", "X-USER", "x-user_", "x-users"] {
             headers.append(HeaderName::from_bytes(name.as_bytes()).unwrap(), HeaderValue::from_static("eve"));
@@ -207,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parameter_goes_and_the_others_stay_as_they_are() {
+    fn removing_a_query_parameter_preserves_the_others() {
         for (target, expected) in [
             ("/a?key=1", "/a"),
             ("/a?x=%2F&key=1&y", "/a?x=%2F&y"),

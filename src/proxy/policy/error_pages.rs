@@ -1,7 +1,5 @@
-//! `error_pages`: what browsers see instead of the gateway's own pages.
-//!
-//! Job: [`ErrorPages`] has the files of one policy, kept fresh, and fills in what a page wants to say of the request.
-//! Neighbours: `auth` opens them with the other policies that have files, `exchange` asks for a page when a request fails.
+//! The `error_pages` policy, which replaces the gateway's built-in HTML error pages with templates from
+//! files.
 
 use std::{
     io,
@@ -29,37 +27,34 @@ const PAGE_BYTES_MAX: usize = 64 << 10;
 /// A page is rendered in chunks of about this size, so that a slow client does not hold a copy of the whole page.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// The pages of one policy.
 #[derive(Debug)]
 pub(crate) struct ErrorPages {
     pages: Vec<(RangeInclusive<u16>, HeaderValue)>,
-    /// In the same order.
-    texts: Arc<Watched<Vec<Bytes>>>,
+    /// The templates, in the same order as `pages`.
+    templates: Arc<Watched<Vec<Bytes>>>,
 }
-
-// === impl ErrorPages ===
 
 impl ErrorPages {
     pub(super) fn new(policy: &[document::ErrorPage]) -> Result<Self, String> {
         let files = policy.iter().map(|page| page.file.clone()).collect();
         let pages = policy.iter().map(|page| (page.codes.clone(), page.content_type.clone())).collect();
-        let texts = Watched::open_all(files, |texts| {
-            if texts.iter().any(|text| text.len() > PAGE_BYTES_MAX) {
+        let templates = Watched::open_all(files, |templates| {
+            if templates.iter().any(|text| text.len() > PAGE_BYTES_MAX) {
                 return Err(("a page is larger than 64 KiB".to_owned(), None));
             }
-            Ok(texts.iter().cloned().map(Bytes::from).collect())
+            Ok(templates.iter().cloned().map(Bytes::from).collect())
         })?;
-        Ok(Self { pages, texts })
+        Ok(Self { pages, templates })
     }
 
     pub(super) fn kept(&self) -> Arc<dyn Kept> {
-        Arc::clone(&self.texts) as Arc<dyn Kept>
+        Arc::clone(&self.templates) as Arc<dyn Kept>
     }
 
-    /// `response` with the page for its status in place of its own body, if there is one.
+    /// Replaces the body of `response` if there is a page for its status.
     pub(crate) fn replace(&self, response: &mut LocalResponse, error: &ProxyError, request_id: &HeaderValue) {
         let status = response.status();
-        let Some(place) = self.pages.iter().position(|(codes, _)| codes.contains(&status.as_u16())) else {
+        let Some(index) = self.pages.iter().position(|(codes, _)| codes.contains(&status.as_u16())) else {
             return;
         };
         let values = [
@@ -68,10 +63,10 @@ impl ErrorPages {
             ("{{detail}}", error.row().detail.to_owned()),
             ("{{request_id}}", escape(request_id.to_str().unwrap_or(""))),
         ];
-        let mut page = PageBody { template: self.texts.value()[place].clone(), values, bytes_left: 0 };
+        let mut page = PageBody { template: self.templates.value()[index].clone(), values, bytes_left: 0 };
         page.bytes_left = page.segments().map(|(_, text)| text.len()).sum();
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, self.pages[place].1.clone());
+        headers.insert(header::CONTENT_TYPE, self.pages[index].1.clone());
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(page.bytes_left));
         *response.body_mut() = LocalBody::Stream(page.boxed_unsync());
     }

@@ -5,21 +5,21 @@ use serde::Serialize;
 use super::position;
 use crate::config::document::{Document, PolicyKind, Route};
 
-/// One thing that a policy of a route does.
+/// One step of a route's policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PolicyStep {
     /// The policy's name.
     pub policy: String,
-    /// The key under which the policy has it.
+    /// The configuration key of the step, such as `jwt`.
     pub kind: &'static str,
-    /// Who names the policy: `listener` or `route`.
+    /// The origin of the policy: `listener` or `route`.
     pub from: &'static str,
     /// The policies of `any_of`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<String>,
 }
 
-/// What the policies of `route` do on a listener that has `inherited`, in the order they do it.
+/// Lists the steps of `route` and of the policies `inherited` from its listener, in execution order.
 pub(crate) fn in_order(document: &Document, route: &Route, inherited: &[String]) -> Vec<PolicyStep> {
     let mut steps = Vec::new();
     for name in route.policies_with(inherited) {
@@ -32,8 +32,8 @@ pub(crate) fn in_order(document: &Document, route: &Route, inherited: &[String])
             ));
         }
     }
-    // Stable: where several policies do the same, the lists have the order.
-    steps.sort_by_key(|(place, _)| *place);
+    // The sort is stable, so policies of the same kind stay in the order in which they are named.
+    steps.sort_by_key(|(index, _)| *index);
     steps.into_iter().map(|(_, step)| step).collect()
 }
 

@@ -1,9 +1,7 @@
-//! `forward_auth`: another service says whether the request may pass, as with Traefik's ForwardAuth.
+//! The `forward_auth` policy, which lets another service authorize each request, like Traefik's ForwardAuth.
 //!
-//! The service is one of the document's, with its own endpoints, pool and deadlines. 2xx lets the request pass; any
-//! other response goes to the client. Invariants: nobody passes unasked: where it cannot be asked, or not in time, the
-//! request fails; what the endpoint is told of the service's response no client may send. Neighbours: `guard`
-//! calls, `admission` sends the question.
+//! A 2xx response admits the request, and any other response is sent to the client. The request fails if the
+//! service is unreachable. Clients cannot set the headers that are copied from the service's response.
 
 use std::time::Duration;
 
@@ -13,7 +11,7 @@ use crate::{
     config::document::{self, CredentialPlace},
     proxy::{
         head::headers,
-        policy::credential::{Grant, Proof, strip},
+        policy::credential::{Grant, GrantBasis, strip},
         worker::error::{Denial, ProxyError},
     },
 };
@@ -21,9 +19,8 @@ use crate::{
 const X_FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const X_FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
-/// Fields that say how a body comes, which the question has not, or that are about the requested resource: of the authorization
-/// service's own one they would be wrong.
-static LEFT_OUT: [HeaderName; 13] = [
+/// Headers omitted from the subrequest, because it has no body and addresses a different resource.
+static OMITTED_HEADERS: [HeaderName; 13] = [
     header::CONTENT_LENGTH,
     header::TRANSFER_ENCODING,
     header::TE,
@@ -39,8 +36,8 @@ static LEFT_OUT: [HeaderName; 13] = [
     header::RANGE,
 ];
 
-/// What the service gets whatever `request_headers` says: all of it is the gateway's own word, and the host.
-static ALWAYS: [HeaderName; 9] = [
+/// Headers that the service receives regardless of `request_headers`: `Host` and those that the gateway sets.
+static REQUIRED_HEADERS: [HeaderName; 9] = [
     header::HOST,
     header::VIA,
     HeaderName::from_static("x-forwarded-for"),
@@ -56,50 +53,46 @@ static ALWAYS: [HeaderName; 9] = [
 pub(crate) struct ForwardAuth {
     policy: document::ForwardAuth,
     pub(crate) target: Uri,
-    /// The fields that the service gets; none: all.
-    asked_with: Option<Vec<HeaderName>>,
-    /// The service's place in the table.
+    /// The request headers to send to the service, or `None` to send all.
+    sent_headers: Option<Vec<HeaderName>>,
+    /// The index of the service in the table's upstreams.
     pub(crate) upstream: usize,
 }
 
-// === impl ForwardAuth ===
-
 impl ForwardAuth {
     pub(super) fn new(policy: &document::ForwardAuth, upstream: usize) -> ForwardAuth {
-        // `config::check` has read it as one.
+        // The path was parsed successfully when the document was validated.
         let target = policy.path.parse().unwrap_or_else(|_| Uri::from_static("/"));
-        let asked_with = policy.request_headers.as_ref().map(|names| {
-            let own = names.iter().filter(|name| !ALWAYS.contains(name));
-            ALWAYS.iter().chain(own).cloned().collect()
+        let sent_headers = policy.request_headers.as_ref().map(|names| {
+            let own = names.iter().filter(|name| !REQUIRED_HEADERS.contains(name));
+            REQUIRED_HEADERS.iter().chain(own).cloned().collect()
         });
-        ForwardAuth { policy: policy.clone(), target, asked_with, upstream }
+        ForwardAuth { policy: policy.clone(), target, sent_headers, upstream }
     }
 
-    /// How long the service may take.
     pub(crate) fn timeout(&self) -> Duration {
         self.policy.timeout
     }
 
-    /// The service's name.
     pub(crate) fn service(&self) -> &str {
         &self.policy.service
     }
 
-    /// The fields that it replaces in a request, and that clients may have a word in until it has judged.
+    /// Returns the credential headers that a client may send, and that the service's response replaces.
     pub(super) fn replaced_credentials(&self) -> impl Iterator<Item = CredentialPlace> {
         let replaced = [header::AUTHORIZATION, header::COOKIE].into_iter();
         replaced.filter(|name| self.policy.response_headers.contains(name)).map(CredentialPlace::Header)
     }
 
-    /// Judges the head of the service's response: the request passes with some of its fields, or its client gets it.
-    /// `cookies`: those that the client is to keep, a renewed session for one.
-    pub(super) fn judge(
+    /// Turns the service's response into a grant or a rejection. Cookies for the client, such as a renewed
+    /// session, are appended to `cookies`.
+    pub(super) fn evaluate(
         &self,
         head: &response::Parts,
         cookies: &mut Vec<HeaderValue>,
     ) -> Result<Grant, ProxyError> {
         if head.status.is_informational() {
-            // 101: nobody asked it to speak another protocol.
+            // A 101 response is invalid, because the subrequest did not request an upgrade.
             return Err(ProxyError::AuthUnavailable("the authorization service gave no valid response"));
         }
         if !head.status.is_success() {
@@ -107,7 +100,7 @@ impl ForwardAuth {
             headers::prepare_response(&mut headers, head.version);
             return Err(ProxyError::AuthDenied(Box::new(Denial { status: head.status, headers })));
         }
-        let mut grant = Grant::by(Proof::Service);
+        let mut grant = Grant::by(GrantBasis::Service);
         for name in &self.policy.response_headers {
             for value in head.headers.get_all(name) {
                 if *name == header::SET_COOKIE {
@@ -120,9 +113,9 @@ impl ForwardAuth {
         Ok(grant)
     }
 
-    /// What the service is told of the request.
-    pub(super) fn question(&self, parts: &Parts, uri: &Uri) -> HeaderMap {
-        let mut headers = match &self.asked_with {
+    /// Builds the headers of the subrequest.
+    pub(super) fn subrequest(&self, parts: &Parts, uri: &Uri) -> HeaderMap {
+        let mut headers = match &self.sent_headers {
             None => parts.headers.clone(),
             Some(names) => {
                 let mut chosen = HeaderMap::with_capacity(names.len());
@@ -134,7 +127,7 @@ impl ForwardAuth {
                 chosen
             }
         };
-        for name in &LEFT_OUT {
+        for name in &OMITTED_HEADERS {
             headers.remove(name);
         }
         strip(&mut headers, &[X_FORWARDED_METHOD, X_FORWARDED_URI]);

@@ -1,6 +1,6 @@
-//! `request_headers`, `response_headers`: fields that are set, added and removed, and values of which a part is replaced.
+//! The `request_headers` and `response_headers` policies.
 //!
-//! Neighbours: `config::document::policy` refuses names that frame or address the message.
+//! Validation of the document prevents edits to headers that determine the framing of a message.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use regex::Regex;
@@ -13,27 +13,25 @@ use crate::{
     },
 };
 
-/// Changes of a head, compiled.
+/// A set of header edits with its regular expressions compiled.
 #[derive(Debug)]
 struct Edit {
-    written: HeaderEdit,
+    settings: HeaderEdit,
     replace: Vec<(HeaderName, Regex, String)>,
 }
 
-// === impl Edit ===
-
 impl Edit {
-    fn new(written: &HeaderEdit) -> Self {
-        // The check has compiled them as well.
-        let replace = written.replace.iter().filter_map(|(name, value)| {
+    fn new(settings: &HeaderEdit) -> Self {
+        // The expressions were compiled successfully when the document was validated.
+        let replace = settings.replace.iter().filter_map(|(name, value)| {
             Some((name.clone(), Regex::new(&value.regex).ok()?, value.with.clone()))
         });
-        Self { replace: replace.collect(), written: written.clone() }
+        Self { replace: replace.collect(), settings: settings.clone() }
     }
 
-    /// Removes, then replaces, then sets, then adds.
+    /// Applies the edits in the order `remove`, `replace`, `set`, `add`.
     fn apply(&self, headers: &mut HeaderMap) {
-        for name in &self.written.remove {
+        for name in &self.settings.remove {
             headers.remove(name);
         }
         for (name, regex, with) in &self.replace {
@@ -46,10 +44,10 @@ impl Edit {
                 }
             }
         }
-        for (name, value) in &self.written.set {
+        for (name, value) in &self.settings.set {
             headers.insert(name.clone(), value.clone());
         }
-        for (name, value) in &self.written.add {
+        for (name, value) in &self.settings.add {
             headers.append(name.clone(), value.clone());
         }
     }
@@ -58,7 +56,7 @@ impl Edit {
 pub(super) fn request_step(settings: &HeaderEdit) -> RequestStep {
     let edit = Edit::new(settings);
     Box::new(move |request, _| {
-        let HeaderEdit { remove, set, .. } = &edit.written;
+        let HeaderEdit { remove, set, .. } = &edit.settings;
         let names = || remove.iter().chain(set.iter().map(|(name, _)| name));
         remove_underscore_aliases(&mut request.parts.headers, names);
         edit.apply(&mut request.parts.headers);
@@ -77,7 +75,7 @@ mod tests {
     use crate::config::document::ReplaceValue;
 
     #[test]
-    fn fields_are_removed_then_replaced_then_set_then_added() {
+    fn headers_are_removed_then_replaced_then_set_then_added() {
         let field = |name, value| (HeaderName::from_static(name), HeaderValue::from_static(value));
         let part = |name, regex: &str, with: &str| {
             (HeaderName::from_static(name), ReplaceValue { regex: regex.to_owned(), with: with.to_owned() })

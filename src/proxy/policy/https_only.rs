@@ -17,7 +17,7 @@ pub(super) fn step() -> RequestStep {
     })
 }
 
-/// The redirect to the same target at this host. Without a port, it is 443.
+/// Builds a redirect to the request's target over HTTPS. The port defaults to 443.
 pub(crate) fn to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response<Bytes> {
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let target = parts.uri.path_and_query().map(|target| target.as_str()).filter(|to| to.starts_with('/'));
@@ -27,7 +27,7 @@ pub(crate) fn to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response
     response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
     match location {
         Ok(location) if !host.is_empty() => drop(response.headers_mut().insert(header::LOCATION, location)),
-        // Whatever it is, it is not served in clear text.
+        // A request that cannot be redirected is rejected, so that it is never served in plaintext.
         _ => *response.status_mut() = StatusCode::BAD_REQUEST,
     }
     response

@@ -1,7 +1,6 @@
-//! `jwt`: a bearer token that the gateway verifies itself.
+//! The `jwt` policy, which verifies JSON Web Tokens in the gateway.
 //!
-//! The algorithm is the policy's, never the token's. Claims stay with the request, for limits by claim. Neighbours: `token`
-//! judges, `jwks` fetches keys, `config::jose` reads them, `guard` calls.
+//! A token must use one of the policy's algorithms. Its claims are retained for rate limits keyed by a claim.
 
 mod jwks;
 mod token;
@@ -24,7 +23,9 @@ use crate::{
     proxy::{
         head::{cookie, path::Readings},
         policy::{
-            credential::{self, Cause, Grant, Proof, Refusal, VerifiedCredential, credential, in_query},
+            credential::{
+                self, Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, credential, in_query,
+            },
             refresher::{Kept, Watched},
         },
         worker::error::ProxyError,
@@ -49,7 +50,7 @@ enum Keys {
     Fetched(Arc<Jwks>),
 }
 
-/// Where a token was sent.
+/// The part of the request that carried the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     Authorization,
@@ -57,16 +58,13 @@ enum Source {
     Cookie,
 }
 
-type Presented<'a> = (Cow<'a, [u8]>, Source);
-
-// === impl Jwt ===
+type PresentedToken<'a> = (Cow<'a, [u8]>, Source);
 
 impl Jwt {
     pub(super) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
         Ok(Jwt { keys: Keys::new(name, policy)?, policy: policy.clone() })
     }
 
-    /// What must be kept fresh for it.
     pub(super) fn kept(&self) -> Option<Arc<dyn Kept>> {
         match &self.keys {
             Keys::Fixed(_) => None,
@@ -75,59 +73,63 @@ impl Jwt {
         }
     }
 
-    /// Accepts a request by its token, or because it needs none. `cookies_count`: no page of another origin can have made
-    /// the browser send them to change something.
+    /// Accepts a request that has a valid token or needs none. A cookie is used only if `accepts_cookies` is
+    /// set.
     pub(super) async fn check(
         &self,
         headers: &HeaderMap,
         uri: &Uri,
         readings: &Readings,
-        cookies_count: bool,
+        accepts_cookies: bool,
     ) -> Result<(Grant, Option<Box<Claims>>), Refusal> {
         let is_skipped = |path: &str| self.policy.skip_paths.iter().any(|skipped| skipped.matches(path));
         if readings.all(uri.path(), is_skipped) {
-            return Ok((Grant::by(Proof::SkippedPath), None));
+            return Ok((Grant::by(GrantBasis::SkippedPath), None));
         }
-        let (text, source) = match self.presented(headers, uri) {
-            Ok(Some((text, source))) if cookies_count || source != Source::Cookie => (text, source),
-            Ok(_) if self.policy.optional => return Ok((Grant::by(Proof::Optional), None)),
-            Ok(Some(_)) => return Err(self.refuse(Cause::Cookie, None, FOREIGN_COOKIE)),
+        let (text, source) = match self.find_token(headers, uri) {
+            Ok(Some((text, source))) if accepts_cookies || source != Source::Cookie => (text, source),
+            Ok(_) if self.policy.optional => return Ok((Grant::by(GrantBasis::Optional), None)),
+            Ok(Some(_)) => return Err(self.refuse(RefusalCause::Cookie, None, FOREIGN_COOKIE)),
             Ok(None) if self.policy.cookie.is_some() => {
                 return Err(self.refuse(
-                    Cause::NoCredential,
+                    RefusalCause::NoCredential,
                     None,
                     "a token is required, as a bearer token or in a cookie",
                 ));
             }
-            Ok(None) => return Err(self.refuse(Cause::NoCredential, None, "a bearer token is required")),
-            Err(reason) => return Err(self.refuse(Cause::WrongCredential, Some("invalid_request"), reason)),
+            Ok(None) => {
+                return Err(self.refuse(RefusalCause::NoCredential, None, "a bearer token is required"));
+            }
+            Err(reason) => {
+                return Err(self.refuse(RefusalCause::WrongCredential, Some("invalid_request"), reason));
+            }
         };
         let claims = self.verify(&text, source).await?;
         let forwarded = self.policy.forward_claims.iter();
         let mut fields: Vec<_> = forwarded
-            .filter_map(|(claim, field)| Some((field.clone(), field_value(claim, &claims)?)))
+            .filter_map(|(claim, field)| Some((field.clone(), claim_header(claim, &claims)?)))
             .collect();
         if source == Source::Query && self.policy.forward_credential {
-            // No URL goes on with it.
+            // The token is removed from the URL, so forward it in `Authorization` instead.
             let bearer = HeaderValue::try_from([b"Bearer ", &*text].concat());
             fields.extend(bearer.ok().map(|bearer| (header::AUTHORIZATION, bearer)));
         }
-        let proof = Proof::Credential(VerifiedCredential {
+        let basis = GrantBasis::Credential(VerifiedCredential {
             text: text.into_owned(),
             field: header::AUTHORIZATION,
             is_in_authorization: source == Source::Authorization,
             is_forwarded: self.policy.forward_credential,
         });
         let user = claims.text("sub").map(|subject| subject.as_bytes().to_vec());
-        Ok((Grant { proof, user, fields }, Some(Box::new(claims))))
+        Ok((Grant { basis, user, fields }, Some(Box::new(claims))))
     }
 
-    /// The token in the first place that has one.
-    fn presented<'a>(
+    /// Returns the first token found in `Authorization`, the query or the cookie, in that order.
+    fn find_token<'a>(
         &'a self,
         headers: &'a HeaderMap,
         uri: &'a Uri,
-    ) -> Result<Option<Presented<'a>>, Reason> {
+    ) -> Result<Option<PresentedToken<'a>>, Reason> {
         if let Some(text) = credential(headers, "bearer")? {
             return Ok(Some((text.as_bytes().into(), Source::Authorization)));
         }
@@ -137,29 +139,31 @@ impl Jwt {
         Ok(all.into_iter().flatten().find(|(text, _)| !text.is_empty()))
     }
 
-    /// What a token says, if it is valid.
+    /// Verifies a token and returns its claims.
     async fn verify(&self, text: &[u8], source: Source) -> Result<Claims, Refusal> {
         let refuse = |cause, reason| {
-            let cause = if source == Source::Cookie { Cause::Cookie } else { cause };
+            let cause = if source == Source::Cookie { RefusalCause::Cookie } else { cause };
             self.refuse(cause, Some("invalid_token"), reason)
         };
-        let wrong = |reason| refuse(Cause::WrongCredential, reason);
+        let wrong = |reason| refuse(RefusalCause::WrongCredential, reason);
         let text = std::str::from_utf8(text).map_err(|_| wrong("the token is malformed"))?;
         let token = Token::read(text, &self.policy.algorithms).map_err(wrong)?;
-        let keys = match self.keys.at_hand(token.key_id.as_deref()) {
+        let keys = match self.keys.cached(token.key_id.as_deref()) {
             Ok(keys) => keys,
-            // Where a route has two issuers, the tokens of one do not wait for the keys of the other.
+            // On a route with two issuers, a token must not wait for the other issuer's keys to be fetched.
             Err(_) if !token.claims_to_be_from(&self.policy.issuers) => return Err(wrong(OTHER_ISSUER)),
-            Err(jwks) => jwks.fetched_for(token.key_id.as_deref()).await.ok_or(NO_KEYS)?,
+            Err(jwks) => jwks.wait_for_key(token.key_id.as_deref()).await.ok_or(NO_KEYS)?,
         };
         let claims = token.verify(&keys).map_err(wrong)?;
         let now = wall_clock();
-        claims.check(&self.policy, now.as_secs_f64()).map_err(|reason| refuse(Cause::Claims, reason))?;
+        claims
+            .check(&self.policy, now.as_secs_f64())
+            .map_err(|reason| refuse(RefusalCause::Claims, reason))?;
         Ok(claims)
     }
 
-    /// RFC 6750, section 3: without a token there is no error to name.
-    fn refuse(&self, cause: Cause, error: Option<&str>, reason: Reason) -> Refusal {
+    /// Builds a 401 rejection. It has no error code if the request had no token (RFC 6750, section 3).
+    fn refuse(&self, cause: RefusalCause, error: Option<&str>, reason: Reason) -> Refusal {
         let realm = &self.policy.realm;
         let challenge = match error {
             Some(error) => {
@@ -171,9 +175,9 @@ impl Jwt {
     }
 }
 
-/// A claim as a field, which has no spaces at its ends. None: it has control characters, which would end the field, or it
-/// is the subject, which would be somebody else without its spaces.
-fn field_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
+/// Converts a claim to a header value, trimming spaces. Returns `None` if the claim has control characters,
+/// or if trimming would change the subject into a different user.
+fn claim_header(claim: &str, claims: &Claims) -> Option<HeaderValue> {
     let text = claims.text(claim)?;
     let trimmed = text.trim_matches(' ');
     if text.bytes().any(|byte| byte.is_ascii_control()) || (claim == "sub" && trimmed != text) {
@@ -181,8 +185,6 @@ fn field_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
     }
     HeaderValue::from_bytes(trimmed.as_bytes()).ok()
 }
-
-// === impl Keys ===
 
 impl Keys {
     fn new(name: &str, policy: &document::Jwt) -> Result<Keys, String> {
@@ -199,7 +201,7 @@ impl Keys {
                 fixed(KeySet::of_secret(secret.as_bytes(), &policy.algorithms))
             }
             JwtKeys::PublicKey(pem) => fixed(KeySet::of_pem(pem, &policy.algorithms)),
-            // An editor ends a file with a line break, which is no part of a secret.
+            // Editors add a trailing newline, which is not part of the secret.
             JwtKeys::SecretFile(path) => {
                 file(path, |text, algorithms| KeySet::of_secret(text.trim_end().as_bytes(), algorithms))
             }
@@ -213,8 +215,8 @@ impl Keys {
         }
     }
 
-    /// The keys to verify a token with, or else the set that may have its key by now.
-    fn at_hand(&self, key_id: Option<&str>) -> Result<Arc<KeySet>, &Jwks> {
+    /// Returns the available keys, or the JWKS source to fetch from if the token's key is missing.
+    fn cached(&self, key_id: Option<&str>) -> Result<Arc<KeySet>, &Jwks> {
         match self {
             Self::Fixed(keys) => Ok(Arc::clone(keys)),
             Self::File(file) => Ok(Arc::clone(&file.value())),

@@ -1,7 +1,7 @@
-//! `max_in_flight`: no more requests than this at a time, on this node or, of a budget, in the cluster; others get 503 at
-//! once.
+//! The `max_in_flight` policy, which rejects requests with 503 above a concurrency limit.
 //!
-//! Invariant: a request counts from here to the last byte of its response, whatever becomes of it.
+//! The limit applies to this node, or to the cluster if it uses a budget. A request counts until its response
+//! has been sent or aborted.
 
 use std::{
     sync::{
@@ -13,19 +13,17 @@ use std::{
 
 use crate::proxy::{
     limiter::Limiter,
-    policy::step::{InFlight, RequestStep},
+    policy::step::{InFlightPermit, RequestStep},
     worker::{error::ProxyError, metrics::WorkerMetrics},
 };
 
-/// A policy's requests, counted over all routes that have it.
+/// A concurrency limit, shared by all routes that use the policy.
 #[derive(Debug)]
 pub(super) enum MaxInFlight {
-    /// So many, and how many there are now.
-    Own(usize, Arc<AtomicUsize>),
+    /// The limit for this node and the current number of requests.
+    Node(usize, Arc<AtomicUsize>),
     Budget(Arc<str>, Arc<Limiter>),
 }
-
-// === impl MaxInFlight ===
 
 impl MaxInFlight {
     pub(super) fn step(self) -> RequestStep {
@@ -35,15 +33,15 @@ impl MaxInFlight {
         })
     }
 
-    fn enter(&self, at: Instant, metrics: &WorkerMetrics) -> Result<Option<InFlight>, ProxyError> {
+    fn enter(&self, at: Instant, metrics: &WorkerMetrics) -> Result<Option<InFlightPermit>, ProxyError> {
         let allowed = match self {
-            Self::Own(max, now) => {
-                let before = now.fetch_add(1, Ordering::Relaxed);
-                let entered = InFlight::Own(Arc::clone(now));
+            Self::Node(max, count) => {
+                let before = count.fetch_add(1, Ordering::Relaxed);
+                let entered = InFlightPermit::Node(Arc::clone(count));
                 (before < *max).then_some(entered)
             }
             Self::Budget(name, limiter) => {
-                let entered = limiter.enter(at).then(|| InFlight::Budget(Arc::clone(limiter)));
+                let entered = limiter.enter(at).then(|| InFlightPermit::Budget(Arc::clone(limiter)));
                 let enforced = limiter.budget().enforce;
                 metrics.decide(name, entered.is_some(), enforced);
                 if !enforced {
@@ -62,12 +60,12 @@ mod tests {
     use crate::config::document::{Budget, BudgetKey, BudgetScope};
 
     #[test]
-    fn who_leaves_makes_room_and_who_was_refused_takes_none() {
+    fn a_finished_request_frees_its_permit_and_a_rejected_request_holds_none() {
         let budget =
             Budget { in_flight: Some(2), scope: BudgetScope::Node, ..Budget::new(1, BudgetKey::Global) };
         let metrics = WorkerMetrics::default();
         for limit in [
-            MaxInFlight::Own(2, Arc::default()),
+            MaxInFlight::Node(2, Arc::default()),
             MaxInFlight::Budget("b".into(), Arc::new(Limiter::at_a_time(budget, None))),
         ] {
             let enter = || limit.enter(Instant::now(), &metrics);

@@ -10,18 +10,16 @@
 pub(super) mod refresher;
 
 mod api_key;
-mod auth;
+mod authenticator;
 mod basic_auth;
 mod body_limit;
 mod compiler;
 mod compress;
 mod cors;
 mod credential;
-mod credentials;
 mod error_pages;
 mod explain;
 mod forward_auth;
-mod guard;
 mod headers;
 mod https_only;
 mod ip_filter;
@@ -30,7 +28,9 @@ mod max_in_flight;
 mod passwords;
 mod rate_limit;
 pub(crate) mod recovery;
+mod redaction;
 mod request_id;
+mod resources;
 mod rewrite;
 mod route_policies;
 mod step;
@@ -41,18 +41,18 @@ use self::compiler::RouteBuilder;
 use crate::config::document::{Document, PolicyKind, Route};
 
 pub(crate) use self::{
-    auth::{Auths, Unusable},
-    compiler::{Compiler, Memory},
+    authenticator::{AuthFailure, Verifiers},
+    compiler::{Compiler, PolicyCounters},
     compress::Compressor,
     cors::is_preflight,
     credential::strip,
-    credentials::Credentials,
     explain::{PolicyStep, in_order},
     forward_auth::ForwardAuth,
-    guard::{Denied, Verifiers},
     https_only::to_https,
-    passwords::{Passwords, Verified},
+    passwords::{PasswordCache, Passwords},
     rate_limit::RateLimit,
+    redaction::Credentials,
+    resources::{PolicyLoadError, PolicyResources},
     route_policies::{ResponsePolicies, RoutePolicies},
     step::PolicyInput,
 };
@@ -137,7 +137,7 @@ policy_order! { |document, route, name, kind|
         route.policies.compress = Some(settings.clone());
         route.policies.after_auth.push(compress::request_step());
     },
-    ErrorPages(_) => route.policies.error_pages = route.compiler.auths.pages_of(name),
+    ErrorPages(_) => route.policies.error_pages = route.compiler.resources.pages_of(name),
 }
 
 fn is_keyed_by_identity(document: &Document, budget: &str) -> bool {

@@ -1,10 +1,9 @@
-//! Verifies passwords, each as seldom as possible: a hash takes as long as thousands of requests.
+//! Verifies passwords on a thread pool and caches successes, because one hash costs as much as thousands of
+//! requests.
 //!
-//! Job: [`Passwords`] has threads of their own for it, a bounded number for the node. Requests with equal credentials wait
-//! for one verification, and what was right is remembered while it is used: by the node, and by each worker ([`Verified`]),
-//! so that its requests take no lock. Invariants: of those that wait, no client has so many that there is no place for
-//! another one; what is remembered counts for one user, hash and password, so a changed or deleted user is refused at once.
-//! Neighbours: `basic_auth` calls, `server` owns both.
+//! Concurrent requests with equal credentials share one verification. Each worker has a lock-free cache
+//! ([`PasswordCache`]) in front of the node's cache. An entry covers the user, the hash and the password, so
+//! changing or deleting a user takes effect immediately. No single client can fill the queue.
 
 use std::{
     cell::RefCell,
@@ -27,46 +26,46 @@ use crate::{
     proxy::{head::client_address::subscriber, policy::recovery, worker::error::ProxyError},
 };
 
-/// A password that was right is remembered for so long after its last use, and for twice that at most.
-const REMEMBERED: Duration = Duration::from_secs(300);
-/// So many of those that were used last are remembered, and twice that at most: 2 MiB.
-const REMEMBERED_MIN: usize = 50_000;
-/// Verifications that wait for a thread, for each of them; more are refused.
+/// A verified password stays cached for between one and two times this duration after its last use.
+const CACHE_TTL: Duration = Duration::from_secs(300);
+/// The capacity of each of the cache's two generations, which together use 2 MiB.
+const GENERATION_CAPACITY: usize = 50_000;
+/// Maximum number of queued verifications per thread.
 const WAITING_MAX: usize = 16;
 
-/// A keyed hash of user, hash and password, worth nothing outside of this process.
+/// A digest of user, hash and password, keyed with a secret of this process.
 type Key = u128;
 
-/// The node's threads that verify passwords, started at the first one; they end when this is dropped.
+/// The thread pool that verifies passwords. It starts on first use and stops when dropped.
 pub(crate) struct Passwords {
     secret: [u8; 32],
     queue: OnceLock<Option<Queue>>,
 }
 
-/// What a worker remembers of passwords that were right.
+/// One worker's cache of verified passwords.
 #[derive(Debug)]
-pub(crate) struct Verified(RefCell<Recent>);
+pub(crate) struct PasswordCache(RefCell<RecentKeys>);
 
-/// A password, and what it is verified with.
+/// A password and the hash to verify it against.
 pub(super) struct Login {
     pub(super) hash: PasswordHash,
-    /// Whether the hash is the user's. If not, it only takes the time.
+    /// Whether the user exists. If not, the hash is computed only to equalize timing.
     pub(super) is_known: bool,
     pub(super) password: Vec<u8>,
 }
 
 struct Queue {
     jobs: SyncSender<Job>,
-    places: usize,
+    slots: usize,
     state: Arc<Mutex<QueueState>>,
 }
 
 struct QueueState {
-    /// The clients of the jobs that wait for a thread, in no order.
+    /// The client address of each queued job, unordered.
     waiting: Vec<u128>,
-    /// The jobs that wait or run, and where their outcome is told.
-    under_way: HashMap<Key, watch::Sender<Option<bool>>>,
-    right: Recent,
+    /// The result channel of each queued or running job.
+    pending: HashMap<Key, watch::Sender<Option<bool>>>,
+    cache: RecentKeys,
 }
 
 struct Job {
@@ -75,15 +74,13 @@ struct Job {
     login: Login,
 }
 
-/// The keys that were used lately, in two generations: the older one is forgotten when a new one begins.
+/// Recently used keys in two generations. The old generation is dropped when a new one starts.
 #[derive(Debug)]
-struct Recent {
+struct RecentKeys {
     young: HashSet<Key>,
     old: HashSet<Key>,
     since: Instant,
 }
-
-// === impl Passwords, Verified ===
 
 impl Default for Passwords {
     fn default() -> Self {
@@ -98,24 +95,24 @@ impl std::fmt::Debug for Passwords {
 }
 
 impl Passwords {
-    /// Whether the password is the user's. An error: too many wait, or too many of this client's.
+    /// Returns whether the password is correct. Fails if the queue, or this client's share of it, is full.
     pub(super) async fn verify(
         &self,
         user: &str,
         login: Login,
         client: IpAddr,
-        verified: &Verified,
+        verified: &PasswordCache,
     ) -> Result<bool, ProxyError> {
         let key = self.key(user, &login);
         if verified.0.borrow_mut().renew(key, Instant::now()) {
             return Ok(true);
         }
-        let mut outcome = self.queue()?.join(Job { key, client: subscriber(client), login })?;
-        let is_right = outcome.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true));
-        if is_right {
+        let mut outcome = self.queue()?.submit(Job { key, client: subscriber(client), login })?;
+        let is_correct = outcome.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true));
+        if is_correct {
             verified.0.borrow_mut().insert(key, Instant::now());
         }
-        Ok(is_right)
+        Ok(is_correct)
     }
 
     fn queue(&self) -> Result<&Queue, ProxyError> {
@@ -125,7 +122,7 @@ impl Passwords {
     fn key(&self, user: &str, login: &Login) -> Key {
         let mut digest = Context::new(&SHA256);
         digest.update(&self.secret);
-        // A deleted user may be verified with the same hash, which is now another's.
+        // A deleted user is checked against another user's hash, which could equal the cached one.
         digest.update(&[u8::from(login.is_known)]);
         for part in [user.as_bytes(), login.hash.as_bytes(), &login.password] {
             digest.update(&(part.len() as u64).to_le_bytes());
@@ -135,16 +132,14 @@ impl Passwords {
     }
 }
 
-impl Verified {
+impl PasswordCache {
     pub(crate) fn new() -> Self {
-        Self(RefCell::new(Recent::new(Instant::now())))
+        Self(RefCell::new(RecentKeys::new(Instant::now())))
     }
 }
 
-// === impl Queue ===
-
 impl Queue {
-    /// Half the cores, so that passwords cannot take all from the workers.
+    /// Starts threads for half of the cores, so that password hashing cannot starve the workers.
     fn start() -> Option<Self> {
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
         let (queue, jobs) = Self::new(WAITING_MAX * threads);
@@ -153,48 +148,50 @@ impl Queue {
         for number in 0..threads {
             let (jobs, state) = (Arc::clone(&jobs), Arc::clone(&queue.state));
             let thread = std::thread::Builder::new().name(format!("passwords-{number}"));
-            match thread.spawn(move || work(&jobs, &state)) {
+            match thread.spawn(move || run_jobs(&jobs, &state)) {
                 Ok(_) => started += 1,
-                Err(error) => tracing::error!(%error, "a thread for passwords cannot be started"),
+                Err(error) => tracing::error!(%error, "cannot start a password verification thread"),
             }
         }
         (started > 0).then_some(queue)
     }
 
-    fn new(places: usize) -> (Self, Receiver<Job>) {
-        let (jobs, receiver) = sync_channel(places);
-        let right = Recent::new(Instant::now());
-        let state = QueueState { waiting: Vec::new(), under_way: HashMap::new(), right };
-        (Self { jobs, places, state: Arc::new(Mutex::new(state)) }, receiver)
+    fn new(slots: usize) -> (Self, Receiver<Job>) {
+        let (jobs, receiver) = sync_channel(slots);
+        let cache = RecentKeys::new(Instant::now());
+        let state = QueueState { waiting: Vec::new(), pending: HashMap::new(), cache };
+        (Self { jobs, slots, state: Arc::new(Mutex::new(state)) }, receiver)
     }
 
-    /// A client may have as many places as it leaves free: half of them if it is alone, a third if there are two. So
-    /// whoever comes next finds one, as long as the flood is not from more addresses than there are places.
-    fn join(&self, job: Job) -> Result<watch::Receiver<Option<bool>>, ProxyError> {
+    /// Queues a job, unless its result is cached or already pending.
+    ///
+    /// A client may occupy as many slots as remain free: half of the queue if it is alone, a third if there
+    /// are two clients. This leaves slots for new clients unless a flood comes from many addresses.
+    fn submit(&self, job: Job) -> Result<watch::Receiver<Option<bool>>, ProxyError> {
         let mut state = self.state.lock();
-        if state.right.renew(job.key, Instant::now()) {
+        if state.cache.renew(job.key, Instant::now()) {
             return Ok(watch::channel(Some(true)).1);
         }
-        if let Some(same) = state.under_way.get(&job.key) {
+        if let Some(same) = state.pending.get(&job.key) {
             return Ok(same.subscribe());
         }
         let Job { key, client, .. } = job;
-        let own = state.waiting.iter().filter(|known| **known == client).count();
-        if own >= self.places - state.waiting.len() {
+        let own = state.waiting.iter().filter(|other| **other == client).count();
+        if own >= self.slots - state.waiting.len() {
             return Err(ProxyError::AuthOverload);
         }
-        // There is room: none is in the queue that is not counted.
+        // The channel has capacity, because every queued job is counted in `waiting`.
         self.jobs.try_send(job).map_err(|_| ProxyError::AuthOverload)?;
         let (sender, outcome) = watch::channel(None);
         state.waiting.push(client);
-        state.under_way.insert(key, sender);
+        state.pending.insert(key, sender);
         Ok(outcome)
     }
 }
 
-fn work(jobs: &Mutex<Receiver<Job>>, state: &Mutex<QueueState>) {
+fn run_jobs(jobs: &Mutex<Receiver<Job>>, state: &Mutex<QueueState>) {
     loop {
-        // The one who waits holds the lock: the others wait for it instead.
+        // One idle thread holds the lock while it waits for a job, and the others wait for the lock.
         let job = jobs.lock().recv();
         let Ok(job) = job else { return };
         run(job, state);
@@ -204,33 +201,31 @@ fn work(jobs: &Mutex<Receiver<Job>>, state: &Mutex<QueueState>) {
 fn run(Job { key, client, login }: Job, state: &Mutex<QueueState>) {
     {
         let mut state = state.lock();
-        if let Some(place) = state.waiting.iter().position(|known| *known == client) {
-            state.waiting.swap_remove(place);
+        if let Some(index) = state.waiting.iter().position(|other| *other == client) {
+            state.waiting.swap_remove(index);
         }
-        // All who asked may have gone.
-        if state.under_way.get(&key).is_none_or(watch::Sender::is_closed) {
-            state.under_way.remove(&key);
+        // Skip the hash if all requests that waited for it have been cancelled.
+        if state.pending.get(&key).is_none_or(watch::Sender::is_closed) {
+            state.pending.remove(&key);
             return;
         }
     }
-    let is_right = recovery::catch(|| login.hash.verifies(&login.password)) == Some(true) && login.is_known;
+    let is_correct = recovery::catch(|| login.hash.verifies(&login.password)) == Some(true) && login.is_known;
     let mut state = state.lock();
-    if is_right {
-        state.right.insert(key, Instant::now());
+    if is_correct {
+        state.cache.insert(key, Instant::now());
     }
-    if let Some(outcome) = state.under_way.remove(&key) {
-        outcome.send_replace(Some(is_right));
+    if let Some(outcome) = state.pending.remove(&key) {
+        outcome.send_replace(Some(is_correct));
     }
 }
 
-// === impl Recent ===
-
-impl Recent {
+impl RecentKeys {
     fn new(now: Instant) -> Self {
         Self { young: HashSet::new(), old: HashSet::new(), since: now }
     }
 
-    /// Whether it is known; its time then begins anew.
+    /// Returns whether the key is cached, and extends its lifetime if so.
     fn renew(&mut self, key: Key, now: Instant) -> bool {
         self.age(now);
         if self.old.remove(&key) {
@@ -241,7 +236,7 @@ impl Recent {
 
     fn insert(&mut self, key: Key, now: Instant) {
         self.age(now);
-        if self.young.len() >= REMEMBERED_MIN {
+        if self.young.len() >= GENERATION_CAPACITY {
             (self.old, self.since) = (mem::take(&mut self.young), now);
         }
         self.young.insert(key);
@@ -249,10 +244,10 @@ impl Recent {
 
     fn age(&mut self, now: Instant) {
         let age = now.saturating_duration_since(self.since);
-        if age >= 2 * REMEMBERED {
+        if age >= 2 * CACHE_TTL {
             *self = Self::new(now);
-        } else if age >= REMEMBERED {
-            (self.old, self.since) = (mem::take(&mut self.young), self.since + REMEMBERED);
+        } else if age >= CACHE_TTL {
+            (self.old, self.since) = (mem::take(&mut self.young), self.since + CACHE_TTL);
         }
     }
 }
@@ -272,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_remembered_for_its_user_and_hash_alone() {
+    fn the_cache_key_depends_on_user_hash_and_password() {
         let passwords = Passwords::default();
         let other = PasswordHash::new(&HASH.replace("O6u", "O7u")).unwrap();
         let key = passwords.key("ada", &login("secret"));
@@ -288,58 +283,59 @@ mod tests {
     }
 
     #[test]
-    fn equal_credentials_wait_for_one_verification_and_right_ones_need_no_further() {
+    fn equal_credentials_share_a_verification_and_only_successes_are_cached() {
         let (queue, jobs) = Queue::new(4);
-        for (key, password, is_right) in [(1, "secret", true), (2, "wrong", false), (2, "wrong", false)] {
-            let mut outcomes: Vec<_> = (0..100).map(|_| queue.join(job(key, 1, password)).unwrap()).collect();
-            // The one who asked first has gone.
+        for (key, password, is_correct) in [(1, "secret", true), (2, "wrong", false), (2, "wrong", false)] {
+            let mut outcomes: Vec<_> =
+                (0..100).map(|_| queue.submit(job(key, 1, password)).unwrap()).collect();
+            // Cancel the request that started the verification.
             outcomes.remove(0);
             assert_eq!(jobs.try_iter().map(|job| run(job, &queue.state)).count(), 1);
-            assert!(outcomes.iter().all(|outcome| *outcome.borrow() == Some(is_right)));
+            assert!(outcomes.iter().all(|outcome| *outcome.borrow() == Some(is_correct)));
         }
-        assert_eq!(*queue.join(job(1, 2, "secret")).unwrap().borrow(), Some(true));
+        assert_eq!(*queue.submit(job(1, 2, "secret")).unwrap().borrow(), Some(true));
         assert!(jobs.try_recv().is_err());
     }
 
     #[test]
-    fn nothing_is_verified_or_kept_for_those_who_have_gone() {
+    fn a_cancelled_verification_is_skipped_and_leaves_no_state() {
         let (queue, jobs) = Queue::new(4);
-        drop(queue.join(job(1, 1, "secret")));
+        drop(queue.submit(job(1, 1, "secret")));
         run(jobs.try_recv().unwrap(), &queue.state);
         let state = queue.state.lock();
-        assert!(state.under_way.is_empty() && state.waiting.is_empty() && state.right.young.is_empty());
+        assert!(state.pending.is_empty() && state.waiting.is_empty() && state.cache.young.is_empty());
     }
 
     #[test]
-    fn too_many_verifications_at_once_are_refused_and_one_client_does_not_have_all_places() {
+    fn one_client_cannot_fill_the_verification_queue() {
         let (queue, _jobs) = Queue::new(16);
-        let places = |client: u128| {
-            (0..100).filter(|n| queue.join(job(client * 100 + n, client, "x")).is_ok()).count()
+        let slots = |client: u128| {
+            (0..100).filter(|n| queue.submit(job(client * 100 + n, client, "x")).is_ok()).count()
         };
-        assert_eq!([1, 2, 3, 4].map(places), [8, 4, 2, 1]);
+        assert_eq!([1, 2, 3, 4].map(slots), [8, 4, 2, 1]);
     }
 
     #[test]
-    fn what_is_used_stays_and_what_is_not_is_forgotten() {
+    fn cache_entries_expire_unless_they_are_used() {
         let start = Instant::now();
-        let mut recent = Recent::new(start);
+        let mut recent = RecentKeys::new(start);
         recent.insert(1, start);
         recent.insert(2, start);
         for step in 1..20 {
-            assert!(recent.renew(1, start + REMEMBERED * step), "{step}");
+            assert!(recent.renew(1, start + CACHE_TTL * step), "{step}");
         }
-        assert!(!recent.renew(2, start + REMEMBERED * 19));
-        assert!(!recent.renew(1, start + REMEMBERED * 21));
+        assert!(!recent.renew(2, start + CACHE_TTL * 19));
+        assert!(!recent.renew(1, start + CACHE_TTL * 21));
     }
 
     #[test]
-    fn among_very_many_users_the_oldest_go() {
+    fn a_full_cache_evicts_the_oldest_entries() {
         let now = Instant::now();
-        let mut recent = Recent::new(now);
-        let last = 3 * REMEMBERED_MIN as u128 + 7;
+        let mut recent = RecentKeys::new(now);
+        let last = 3 * GENERATION_CAPACITY as u128 + 7;
         (1..=last).for_each(|key| recent.insert(key, now));
-        assert!(recent.young.len() + recent.old.len() <= 2 * REMEMBERED_MIN);
+        assert!(recent.young.len() + recent.old.len() <= 2 * GENERATION_CAPACITY);
         assert!(!recent.renew(1, now));
-        assert!((last - REMEMBERED_MIN as u128..=last).all(|key| recent.renew(key, now)));
+        assert!((last - GENERATION_CAPACITY as u128..=last).all(|key| recent.renew(key, now)));
     }
 }

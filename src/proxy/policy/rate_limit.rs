@@ -1,9 +1,9 @@
-//! `rate_limit`: spends a budget, or refuses with 429.
+//! The `rate_limit` policy, which charges requests to a budget and rejects them with 429 when it is
+//! exhausted.
 //!
-//! Job: choose the key that the budget counts by; `proxy::limiter` does the counting. Clients are told what is
-//! left by the fields of draft-ietf-httpapi-ratelimit-headers-10: `RateLimit-Policy` says the quota, `RateLimit`
-//! what remains of it; they are lists, so an endpoint's own stay beside them.
-//! Invariant: an IPv6 client is its /64, for it can choose among the addresses in there.
+//! Responses report the quota in `RateLimit-Policy` and `RateLimit`
+//! (draft-ietf-httpapi-ratelimit-headers-10). Both are lists, so the endpoint's own values are preserved. An
+//! IPv6 client is counted by its /64, because it can use any address in that network.
 
 use std::{
     borrow::Cow,
@@ -31,42 +31,40 @@ use crate::{
 const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
-/// Of the hash of a key that is shown: enough to tell a few keys apart.
+/// The number of hex digits shown of a key's hash, which is enough to distinguish a few keys.
 const HASH_DIGITS: usize = 6;
 
-/// A budget that a route spends.
+/// The rate limit of a route or a listener.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
     pub(super) name: Arc<str>,
     pub(super) limiter: Arc<Limiter>,
     policy: HeaderValue,
-    /// How what remains of it is told, up to the number.
+    /// The constant start of the `RateLimit` header, up to the remaining count.
     remaining: String,
 }
 
-/// Whose request was refused.
-struct Refused<'a> {
+struct RejectedClient<'a> {
     headers: &'a HeaderMap,
     client: IpAddr,
     claims: Option<&'a Claims>,
-    /// The name of its API key, or of its user.
+    /// The name of the verified API key or user.
     consumer: Option<&'a [u8]>,
 }
 
-/// Whom a request is counted for. The kinds are apart: no header can pass for an address.
+/// The key of a rate limit bucket. The variant is hashed too, so a header value cannot impersonate an
+/// address.
 #[derive(Hash)]
 enum Key<'a> {
-    Everybody,
+    Global,
     Address(u128),
     Header(Vec<&'a [u8]>),
     Claim(Cow<'a, str>),
 }
 
-// === impl RateLimit ===
-
 impl RateLimit {
     pub(super) fn new(name: &str, limiter: Arc<Limiter>) -> Self {
-        let policy = policy_of(name, limiter.budget());
+        let policy = policy_header(name, limiter.budget());
         Self { name: name.into(), limiter, policy, remaining: format!("\"{name}\";r=") }
     }
 
@@ -83,42 +81,43 @@ impl RateLimit {
             let decision = self.spend(headers, client, claims, request.at);
             request.metrics.decide(&self.name, decision.allowed, budget.enforce);
             if !decision.allowed {
-                let who = Refused { headers, client, claims, consumer: request.consumer.as_deref() };
-                self.count_refusal(&who, request.metrics, request.at);
+                let rejected =
+                    RejectedClient { headers, client, claims, consumer: request.consumer.as_deref() };
+                self.count_refusal(&rejected, request.metrics, request.at);
             }
             if budget.enforce {
                 state.decisions.push((index, decision));
                 if !decision.allowed {
-                    return Err(ProxyError::RateLimited(Arc::clone(&self.name), seconds(&decision)));
+                    return Err(ProxyError::RateLimited(Arc::clone(&self.name), wait_seconds(&decision)));
                 }
             }
             Ok(None)
         })
     }
 
-    /// Spends one request.
+    /// Charges one request to the budget.
     fn spend(&self, headers: &HeaderMap, client: IpAddr, claims: Option<&Claims>, at: Instant) -> Decision {
         self.limiter.spend(self.key(headers, client, claims), at)
     }
 
-    /// Counts a refusal for whom operators can recognise: the consumer, else the key's hash, else the client. The value of a
-    /// header or a claim may be a secret.
+    /// Counts a rejection under the consumer's name, the key's hash or the client's address, in that order of
+    /// preference. Keys are hashed because a header or a claim may be a secret.
     #[cold]
-    fn count_refusal(&self, who: &Refused<'_>, metrics: &WorkerMetrics, at: Instant) {
-        let key = match self.key(who.headers, who.client, who.claims) {
-            Key::Everybody => Key::Address(subscriber(who.client)),
+    fn count_refusal(&self, rejected: &RejectedClient<'_>, metrics: &WorkerMetrics, at: Instant) {
+        let key = match self.key(rejected.headers, rejected.client, rejected.claims) {
+            Key::Global => Key::Address(subscriber(rejected.client)),
             key => key,
         };
         let hashed = |value: &[u8]| format!("sha256:{}", &sha256_hex(value)[..HASH_DIGITS]);
         let name = || match &key {
             Key::Header(values) => hashed(&values.join(&b", "[..])),
             Key::Claim(claim) => hashed(claim.as_bytes()),
-            Key::Everybody | Key::Address(_) => match who.client.to_canonical() {
+            Key::Global | Key::Address(_) => match rejected.client.to_canonical() {
                 IpAddr::V4(address) => address.to_string(),
                 IpAddr::V6(address) => format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64)),
             },
         };
-        match who.consumer {
+        match rejected.consumer {
             Some(name) => {
                 metrics.refused.count(&self.name, name, || String::from_utf8_lossy(name).into(), at);
             }
@@ -126,19 +125,19 @@ impl RateLimit {
         }
     }
 
-    /// The same where only the client's address is known.
+    /// Counts a rejection of a client that is known only by its address.
     pub(super) fn count_refusal_of(&self, client: IpAddr, metrics: &WorkerMetrics, at: Instant) {
-        let who = Refused { headers: &HeaderMap::new(), client, claims: None, consumer: None };
-        self.count_refusal(&who, metrics, at);
+        let rejected = RejectedClient { headers: &HeaderMap::new(), client, claims: None, consumer: None };
+        self.count_refusal(&rejected, metrics, at);
     }
 
     fn key<'a>(&self, headers: &'a HeaderMap, client: IpAddr, claims: Option<&'a Claims>) -> Key<'a> {
         match &self.limiter.budget().key {
-            BudgetKey::Global | BudgetKey::Route => Key::Everybody,
+            BudgetKey::Global | BudgetKey::Route => Key::Global,
             BudgetKey::ClientAddress => Key::Address(subscriber(client)),
             BudgetKey::Header(name) => {
                 let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
-                // Leaving the header out must not be a way around the limit.
+                // Fall back to the address, so that omitting the header does not bypass the limit.
                 if values.is_empty() { Key::Address(subscriber(client)) } else { Key::Header(values) }
             }
             BudgetKey::Claim(name) => {
@@ -148,7 +147,7 @@ impl RateLimit {
         }
     }
 
-    /// Spends one connection; false: it may not be opened.
+    /// Charges a new connection to the budget, and returns whether it is allowed.
     pub(crate) fn connect(&self, client: IpAddr, at: Instant, metrics: &WorkerMetrics) -> bool {
         let decision = self.spend(&HeaderMap::new(), client, None, at);
         let enforced = self.limiter.budget().enforce;
@@ -159,32 +158,32 @@ impl RateLimit {
         decision.allowed || !enforced
     }
 
-    /// Tells the client how it stands.
-    pub(super) fn tell(&self, decision: &Decision, headers: &mut HeaderMap) {
+    /// Adds the `RateLimit-Policy` and `RateLimit` headers to a response.
+    pub(super) fn add_headers(&self, decision: &Decision, headers: &mut HeaderMap) {
         headers.append(RATELIMIT_POLICY, self.policy.clone());
         let (mut remaining, mut wait) = (itoa::Buffer::new(), itoa::Buffer::new());
-        let (remaining, wait) = (remaining.format(decision.remaining), wait.format(seconds(decision)));
-        // Put together at its exact length, the text becomes the value without another allocation.
+        let (remaining, wait) = (remaining.format(decision.remaining), wait.format(wait_seconds(decision)));
+        // `concat` allocates the exact length, so the header value can take over the buffer.
         if let Ok(value) = HeaderValue::try_from([&self.remaining, remaining, ";t=", wait].concat()) {
             headers.append(RATELIMIT, value);
         }
     }
 }
 
-/// Whole seconds until a refused client may come again, or until an admitted one has its whole burst back.
-pub(super) fn seconds(decision: &Decision) -> u64 {
+/// Returns the seconds until a rejected client may retry, or until an admitted client's burst is refilled.
+pub(super) fn wait_seconds(decision: &Decision) -> u64 {
     let ms = u64::try_from(decision.wait.as_millis()).unwrap_or(u64::MAX);
     ms.div_ceil(1_000).max(u64::from(!decision.allowed))
 }
 
-/// `"free";q=100;w=1`; the window is left out where it is not whole seconds, which is all that the field can say.
-fn policy_of(name: &str, budget: &Budget) -> HeaderValue {
+/// Formats `RateLimit-Policy`, such as `"free";q=100;w=1`. A window that is not whole seconds is omitted.
+fn policy_header(name: &str, budget: &Budget) -> HeaderValue {
     let window = match budget.per.subsec_nanos() {
         0 => format!(";w={}", budget.per.as_secs()),
         _ => String::new(),
     };
     let text = format!("\"{name}\";q={}{window}", budget.rate);
-    // A name has nothing that a header value could not have.
+    // Budget names contain only characters that are valid in a header.
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
 }
 
@@ -206,16 +205,16 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_client_is_its_network() {
+    fn ipv6_clients_are_limited_by_their_64_bit_prefix() {
         let limit = limit(BudgetKey::ClientAddress);
         let now = Instant::now();
-        let ask = |client| limit.spend(&HeaderMap::new(), address(client), None, now).allowed;
-        assert!(ask("2001:db8::1") && !ask("2001:db8::2") && ask("2001:db8:0:1::1"));
-        assert!(ask("192.0.2.1") && ask("192.0.2.2") && !ask("::ffff:192.0.2.1"));
+        let is_allowed = |client| limit.spend(&HeaderMap::new(), address(client), None, now).allowed;
+        assert!(is_allowed("2001:db8::1") && !is_allowed("2001:db8::2") && is_allowed("2001:db8:0:1::1"));
+        assert!(is_allowed("192.0.2.1") && is_allowed("192.0.2.2") && !is_allowed("::ffff:192.0.2.1"));
     }
 
     #[test]
-    fn without_the_header_a_client_is_its_address() {
+    fn a_missing_key_header_falls_back_to_the_client_address() {
         let limit = limit(BudgetKey::Header(HeaderName::from_static("x-key")));
         let now = Instant::now();
         let with = |value: &'static str| {
@@ -230,17 +229,17 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_told_how_it_stands() {
+    fn response_headers_report_the_remaining_quota() {
         let limit = limit(BudgetKey::ClientAddress);
         let now = Instant::now();
         let client = address("192.0.2.1");
         let mut headers = HeaderMap::new();
-        limit.tell(&limit.spend(&headers, client, None, now), &mut headers);
+        limit.add_headers(&limit.spend(&headers, client, None, now), &mut headers);
         let refused = limit.spend(&headers, client, None, now);
-        limit.tell(&refused, &mut headers);
-        let told: Vec<_> = headers.get_all(RATELIMIT).iter().collect();
-        assert_eq!(told, ["\"free\";r=0;t=60", "\"free\";r=0;t=60"]);
+        limit.add_headers(&refused, &mut headers);
+        let values: Vec<_> = headers.get_all(RATELIMIT).iter().collect();
+        assert_eq!(values, ["\"free\";r=0;t=60", "\"free\";r=0;t=60"]);
         assert_eq!(headers[RATELIMIT_POLICY], "\"free\";q=1;w=60");
-        assert_eq!(seconds(&refused), 60);
+        assert_eq!(wait_seconds(&refused), 60);
     }
 }

@@ -1,16 +1,14 @@
-//! Recovery: a panic while one request is served is that request's failure, and nothing else's.
+//! Confines a panic to the request that caused it. This is always enabled.
 //!
-//! Always on, around everything: it is no kind that a document names. A poll that panicked is not repeated: what
-//! it held is dropped (its endpoint's connection with it), the client gets 500 and the connection is closed after
-//! it, and the panic is counted under the reason `panic`. The message and place are in the log, by the process's
-//! panic hook.
+//! The request's future is dropped together with its upstream connection. The client receives 500 and its
+//! connection is closed. The panic is counted with the reason `panic` and logged by the panic hook.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Does the work; none if it panicked.
+/// Runs `work`, and returns `None` if it panics.
 ///
-/// What a panic leaves behind belongs to the request, which ends here, or is made of cells that are never left
-/// half changed across a call that could panic: so nobody sees a broken state.
+/// This is unwind-safe because the request's own state is discarded, and shared cells are never left half
+/// updated across a call that can panic.
 pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(work)).ok()
 }
@@ -26,13 +24,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_ends_what_it_was_in_and_nothing_else() {
+    fn a_panic_affects_only_its_own_call() {
         let divide = |divisor: &mut i32| std::hint::black_box(2) / *divisor;
         assert_eq!([1, 0, 2].map(|mut divisor| catch(|| divide(&mut divisor))), [Some(2), None, Some(1)]);
     }
 
     #[test]
-    fn what_an_exchange_held_is_dropped_when_it_panics() {
+    fn a_panicking_future_drops_its_resources() {
         let held = std::rc::Rc::new(());
         let holder = std::rc::Rc::clone(&held);
         let mut exchange = pin!(async move {

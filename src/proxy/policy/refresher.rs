@@ -1,9 +1,7 @@
-//! What policies know from elsewhere, kept fresh: files that change, keys that are fetched.
+//! Reloads changed files and fetches key sets in the background.
 //!
-//! Job: one thread a node, started when a table first has something to keep, holds a task for each [`Kept`] of the
-//! table in force. Invariants: no request waits for a file, and none fetches; a file that does not come holds up no
-//! other; a failed refresh keeps what is known and says so. Neighbours: [`Proxy`](crate::proxy::Proxy) owns it and
-//! tells it what the table in force has, `policy` reads the values.
+//! One thread per node, started on demand, runs a task for each [`Kept`] of the active routing table.
+//! Requests never wait for a file. A failed refresh is logged and leaves the previous value in use.
 
 use std::{
     collections::HashMap,
@@ -27,40 +25,38 @@ use crate::config::{
     named_file::{self, Changing, LOOK, LOST_ITS_NAME, Stamp},
 };
 
-/// A larger file is not a file of keys or users.
+/// The maximum size of a watched file.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// Something that a task keeps fresh.
+/// A value that a background task refreshes.
 pub(crate) trait Kept: fmt::Debug + Send + Sync {
-    /// Runs until nobody needs it any more.
-    fn keep(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    /// Returns the refresh loop, which runs until its task is aborted.
+    fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
-    /// The size of the file that it is read from, if it is from one that can be read.
+    /// Returns the total size of the source files, or `None` if there are none or one is unreadable.
     fn file_bytes(&self) -> Option<u64> {
         None
     }
 }
 
-/// The thread; it ends when this is dropped.
+/// The handle of the refresh thread, which stops when the handle is dropped.
 #[derive(Debug)]
 pub(crate) struct FileRefresher {
-    /// The latest list is the only one that matters.
+    /// The current list of values to refresh.
     all: watch::Sender<Vec<Arc<dyn Kept>>>,
 }
 
-/// Files that are used together, and what was last read of them.
+/// A group of files and the last value that was parsed from them.
 pub(crate) struct Watched<T> {
     paths: Vec<PathBuf>,
     parse: Box<Parse<T>>,
     value: ArcSwap<T>,
-    seen: ArcSwap<Vec<Option<Stamp>>>,
+    stamps: ArcSwap<Vec<Option<Stamp>>>,
     changing: Mutex<Changing>,
     problem: ArcSwapOption<String>,
 }
 
 type Parse<T> = dyn Fn(&[String]) -> Result<T, Refusal> + Send + Sync;
-
-// === impl FileRefresher ===
 
 impl FileRefresher {
     pub(crate) fn start() -> io::Result<FileRefresher> {
@@ -68,38 +64,36 @@ impl FileRefresher {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new()
             .name("refresher".into())
-            .spawn(move || runtime.block_on(keep_all(kept)))?;
+            .spawn(move || runtime.block_on(run_refresh_tasks(kept)))?;
         Ok(FileRefresher { all })
     }
 
-    /// From now on these are kept, and no others.
+    /// Replaces the list of values to refresh.
     pub(crate) fn keep(&self, all: Vec<Arc<dyn Kept>>) {
         self.all.send_replace(all);
     }
 }
 
-async fn keep_all(mut lists: watch::Receiver<Vec<Arc<dyn Kept>>>) {
+async fn run_refresh_tasks(mut lists: watch::Receiver<Vec<Arc<dyn Kept>>>) {
     let mut tasks = JoinSet::new();
     let mut running: HashMap<usize, AbortHandle> = HashMap::new();
     while lists.changed().await.is_ok() {
         let list = lists.borrow_and_update().clone();
         let mut before = std::mem::take(&mut running);
         for kept in list {
-            // A task holds its own, so no other has its address.
-            let place = Arc::as_ptr(&kept).cast::<()>() as usize;
-            let task = before.remove(&place).unwrap_or_else(|| tasks.spawn(kept.keep()));
-            running.insert(place, task);
+            // The address is a unique id, because the running task keeps its value allocated.
+            let id = Arc::as_ptr(&kept).cast::<()>() as usize;
+            let task = before.remove(&id).unwrap_or_else(|| tasks.spawn(kept.refresh_loop()));
+            running.insert(id, task);
         }
-        before.into_values().for_each(|gone| gone.abort());
-        // Those that were aborted before.
+        before.into_values().for_each(|task| task.abort());
+        // Reap the tasks that were aborted earlier.
         while tasks.try_join_next().is_some() {}
     }
 }
 
-// === impl Watched ===
-
 impl<T: Send + Sync + 'static> Watched<T> {
-    /// Reads the file.
+    /// Reads and parses one file.
     pub(crate) fn open(
         path: &Path,
         parse: impl Fn(&str) -> Result<T, Refusal> + Send + Sync + 'static,
@@ -107,52 +101,52 @@ impl<T: Send + Sync + 'static> Watched<T> {
         Self::open_all(vec![path.to_owned()], move |texts| parse(&texts[0]))
     }
 
-    /// Reads the files, whose texts are understood together, in their order.
+    /// Reads several files and parses them together. `parse` receives their contents in the order of `paths`.
     pub(crate) fn open_all(
         paths: Vec<PathBuf>,
         parse: impl Fn(&[String]) -> Result<T, Refusal> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
-        let (texts, seen) = read(&paths)?;
-        let value = understand(&paths, &texts, &parse)?;
+        let (texts, stamps) = read(&paths)?;
+        let value = parse_files(&paths, &texts, &parse)?;
         Ok(Arc::new(Self {
             paths,
             parse: Box::new(parse),
             value: ArcSwap::from_pointee(value),
-            seen: ArcSwap::from_pointee(seen),
+            stamps: ArcSwap::from_pointee(stamps),
             changing: Mutex::default(),
             problem: ArcSwapOption::empty(),
         }))
     }
 
-    /// What was last read.
+    /// Returns the last value that was parsed successfully.
     pub(crate) fn value(&self) -> arc_swap::Guard<Arc<T>> {
         self.value.load()
     }
 
-    /// Why the current content of the files cannot be used. [`Self::value`] is then the previous one.
+    /// Returns the error if the files cannot be used at present. [`Self::value`] is then the previous value.
     pub(crate) fn problem(&self) -> Option<Arc<String>> {
         self.problem.load_full()
     }
 
-    fn look(&self) {
-        let before = self.seen.load_full();
+    fn poll_changes(&self) {
+        let before = self.stamps.load_full();
         let now: Vec<_> = self.paths.iter().map(|path| named_file::stamp(path)).collect();
         if !self.changing.lock().is_done(&before, &now) {
             return;
         }
-        if let Some(place) = (0..now.len()).find(|place| Stamp::lost_its_name(before[*place], now[*place])) {
-            let reason = format!("{}: {LOST_ITS_NAME}", self.paths[place].display());
+        if let Some(index) = (0..now.len()).find(|index| Stamp::lost_its_name(before[*index], now[*index])) {
+            let reason = format!("{}: {LOST_ITS_NAME}", self.paths[index].display());
             tracing::warn!(%reason, "the previous content stays in use");
-            self.seen.store(Arc::new(now));
+            self.stamps.store(Arc::new(now));
             return self.problem.store(Some(Arc::new(reason)));
         }
-        let (seen, value) = match read(&self.paths) {
-            Ok((texts, seen)) => (seen, understand(&self.paths, &texts, &self.parse)),
-            // What they say now is not known: they are read again at the next look, and reported once.
+        let (stamps, value) = match read(&self.paths) {
+            Ok((texts, stamps)) => (stamps, parse_files(&self.paths, &texts, &self.parse)),
+            // Clear the stamps, so that the files are read again but the error is logged only once.
             Err(reason) => (vec![None; self.paths.len()], Err(reason)),
         };
-        let is_known = seen == *before;
-        self.seen.store(Arc::new(seen));
+        let is_reported = stamps == *before;
+        self.stamps.store(Arc::new(stamps));
         match value {
             Ok(value) => {
                 self.value.store(Arc::new(value));
@@ -160,7 +154,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
                 tracing::info!(file = %self.paths[0].display(), "file reloaded");
             }
             Err(reason) => {
-                if !is_known {
+                if !is_reported {
                     tracing::warn!(%reason, "the changed file cannot be used: the previous content stays in use");
                 }
                 self.problem.store(Some(Arc::new(reason)));
@@ -170,13 +164,13 @@ impl<T: Send + Sync + 'static> Watched<T> {
 }
 
 impl<T: Send + Sync + 'static> Kept for Watched<T> {
-    fn keep(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             loop {
-                // First: the file may have changed since it was read for a table that came into force later.
-                // On a thread of its own: a file system that does not respond holds up this file and no other.
+                // Check before sleeping, because the file may have changed between compilation and
+                // activation. Use a blocking thread, so that a hung file system does not delay other files.
                 let watched = Arc::clone(&self);
-                if let Err(error) = tokio::task::spawn_blocking(move || watched.look()).await {
+                if let Err(error) = tokio::task::spawn_blocking(move || watched.poll_changes()).await {
                     tracing::error!(file = %self.paths[0].display(), %error, "a file could not be checked for changes");
                 }
                 tokio::time::sleep(LOOK).await;
@@ -185,7 +179,7 @@ impl<T: Send + Sync + 'static> Kept for Watched<T> {
     }
 
     fn file_bytes(&self) -> Option<u64> {
-        self.seen.load().iter().map(|seen| seen.map(|seen| seen.bytes)).sum()
+        self.stamps.load().iter().map(|stamps| stamps.map(|stamps| stamps.bytes)).sum()
     }
 }
 
@@ -197,18 +191,18 @@ impl<T> fmt::Debug for Watched<T> {
 
 fn read(paths: &[PathBuf]) -> Result<(Vec<String>, Vec<Option<Stamp>>), String> {
     let read = |path: &PathBuf| match named_file::read(path, FILE_BYTES_MAX) {
-        Ok((text, seen)) => Ok((text, Some(seen))),
-        // A relative one is of the node's folder, not of whoever reads this.
+        Ok((text, stamps)) => Ok((text, Some(stamps))),
+        // Report the absolute path, because the operator's working directory differs from the node's.
         Err(error) => {
-            let place = std::path::absolute(path).unwrap_or_else(|_| path.clone());
-            Err(format!("cannot read {}: {error}", place.display()))
+            let absolute = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+            Err(format!("cannot read {}: {error}", absolute.display()))
         }
     };
     paths.iter().map(read).collect()
 }
 
-/// The reason names the files and repeats nothing of them.
-fn understand<T>(paths: &[PathBuf], texts: &[String], parse: &Parse<T>) -> Result<T, String> {
+/// Parses the files' contents. An error names the files but does not quote them.
+fn parse_files<T>(paths: &[PathBuf], texts: &[String], parse: &Parse<T>) -> Result<T, String> {
     let file = paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" and ");
     parse(texts).map_err(|(problem, suggestion)| match suggestion {
         Some(suggestion) => format!("{file}: {problem} ({suggestion})"),
@@ -222,9 +216,9 @@ mod tests {
 
     use super::*;
 
-    /// Looks until a change is used.
-    fn look<T: Send + Sync + 'static>(watched: &Watched<T>) {
-        (0..4).for_each(|_| watched.look());
+    /// Polls often enough for a change to settle and be loaded.
+    fn poll_changes<T: Send + Sync + 'static>(watched: &Watched<T>) {
+        (0..4).for_each(|_| watched.poll_changes());
     }
 
     fn number(text: &str) -> Result<u32, Refusal> {
@@ -232,9 +226,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_again_when_it_changes_and_kept_when_it_breaks() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("n");
+    fn a_changed_file_is_reloaded_and_an_invalid_change_is_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("n");
         let missing = Watched::open(&path, number).unwrap_err();
         assert!(missing.starts_with(&format!("cannot read {}: ", path.display())), "{missing}");
         fs::write(&path, "1").unwrap();
@@ -242,7 +236,7 @@ mod tests {
         let next = |text: &str| {
             fs::write(path.with_extension("new"), text).unwrap();
             fs::rename(path.with_extension("new"), &path).unwrap();
-            look(&watched);
+            poll_changes(&watched);
             **watched.value()
         };
         assert_eq!(next("2"), 2);
@@ -251,32 +245,32 @@ mod tests {
         assert_eq!(next("3"), 3);
         assert_eq!(watched.problem(), None);
         fs::remove_file(&path).unwrap();
-        look(&watched);
+        poll_changes(&watched);
         assert_eq!(**watched.value(), 3);
     }
 
     #[test]
     fn a_mounted_file_that_was_replaced_outside_is_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("n");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("n");
         fs::write(&path, "1").unwrap();
-        // As a mount does, an open file leads to what has no name any more.
+        // Like a bind mount, an open descriptor still refers to the old file after it is replaced.
         let mount = fs::File::open(&path).unwrap();
         let mounted = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&mount));
         let watched = Watched::open(Path::new(&mounted), number).unwrap();
         fs::write(path.with_extension("new"), "2").unwrap();
         fs::rename(path.with_extension("new"), &path).unwrap();
-        look(&watched);
+        poll_changes(&watched);
         assert!(watched.problem().unwrap().contains("restart the container"));
         assert_eq!(**watched.value(), 1);
     }
 
     #[test]
     fn files_that_change_together_are_all_read_again() {
-        // More than may be read at one time.
+        // This exceeds the limit on concurrent file reads.
         const FILES: usize = 300;
-        let folder = tempfile::tempdir().unwrap();
-        let paths: Vec<_> = (0..FILES).map(|file| folder.path().join(file.to_string())).collect();
+        let directory = tempfile::tempdir().unwrap();
+        let paths: Vec<_> = (0..FILES).map(|file| directory.path().join(file.to_string())).collect();
         let write = |text: &str| paths.iter().for_each(|path| fs::write(path, text).unwrap());
         write("1");
         let all: Vec<_> = paths.iter().map(|path| Watched::open(path, number).unwrap()).collect();
@@ -285,9 +279,9 @@ mod tests {
         std::thread::scope(|threads| {
             for watched in &all {
                 threads.spawn(|| {
-                    (0..3).for_each(|_| watched.look());
+                    (0..3).for_each(|_| watched.poll_changes());
                     together.wait();
-                    watched.look();
+                    watched.poll_changes();
                 });
             }
         });

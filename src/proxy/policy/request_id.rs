@@ -1,6 +1,6 @@
-//! `request_id`: under which name a request's id travels, and from whom one is kept.
+//! The `request_id` policy, which selects the header for request ids and the clients whose ids are trusted.
 //!
-//! Without the policy every request has one as X-Request-ID, kept if it is well-formed (`head::headers`).
+//! Without the policy, the id is sent in `X-Request-ID`, and any well-formed id from a client is accepted.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -15,12 +15,12 @@ use crate::{
     },
 };
 
-/// The id of a request: one that came with it, or a new one.
+/// Returns the client's request id if it is trusted and well-formed, and otherwise a generated id.
 pub(super) fn choose(
     policy: &RequestIdPolicy,
     headers: &HeaderMap,
     peer_is_trusted: bool,
-    given: &HeaderValue,
+    current: &HeaderValue,
     new: impl FnOnce() -> HeaderValue,
 ) -> HeaderValue {
     let trusts = match policy.trust {
@@ -28,11 +28,11 @@ pub(super) fn choose(
         TrustId::Proxies => peer_is_trusted,
         TrustId::Nobody => false,
     };
-    let came = headers.get(&policy.header).filter(|id| headers::is_well_formed_id(id.as_bytes()));
-    match came {
-        Some(came) if trusts => came.clone(),
-        // The id that the request already has was made for it, unless it came with it.
-        _ if trusts || headers.get(X_REQUEST_ID) != Some(given) => given.clone(),
+    let incoming = headers.get(&policy.header).filter(|id| headers::is_well_formed_id(id.as_bytes()));
+    match incoming {
+        Some(incoming) if trusts => incoming.clone(),
+        // Keep the current id, unless it was taken from the `X-Request-ID` of an untrusted client.
+        _ if trusts || headers.get(X_REQUEST_ID) != Some(current) => current.clone(),
         _ => new(),
     }
 }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_kept_from_whom_it_is_believed() {
+    fn an_incoming_id_is_used_only_if_its_sender_is_trusted() {
         use TrustId::{Anyone, Nobody, Proxies};
         for (header, trust, proxy, expected) in [
             ("x-request-id", Anyone, false, "default"),
@@ -75,8 +75,8 @@ mod tests {
                 .into_iter()
                 .collect();
             let policy = RequestIdPolicy { header: HeaderName::from_static(header), trust };
-            let given = HeaderValue::from_static("default");
-            let id = choose(&policy, &headers, proxy, &given, || HeaderValue::from_static("new"));
+            let current = HeaderValue::from_static("default");
+            let id = choose(&policy, &headers, proxy, &current, || HeaderValue::from_static("new"));
             assert_eq!(id, expected, "{header} {trust:?} {proxy}");
         }
     }

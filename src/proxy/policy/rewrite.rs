@@ -1,9 +1,9 @@
-//! `replace_path`, `strip_prefix`, `add_prefix`: the path that the endpoint sees.
+//! The `replace_path`, `strip_prefix` and `add_prefix` policies.
 //!
-//! Job: take off and put in front, and leave the rest as the client wrote it; only what `replace_path` makes is brought into
-//! normal form. Invariants: whether a path is rewritten does not depend on how it is spelled, and none begins with `//`, which
-//! is a host to some services. The query stays. What was stripped is told in X-Forwarded-Prefix; the endpoint's own links
-//! (Location, cookies) are its own to make with it.
+//! The query and the rest of the path keep the client's spelling; only the result of `replace_path` is
+//! normalized. A path is rejected if its interpretation decides whether it is rewritten. No result begins
+//! with `//`, which some services read as a host. A stripped prefix is sent in `X-Forwarded-Prefix`;
+//! `Location` headers and cookies are not rewritten.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -22,15 +22,12 @@ use crate::{
     },
 };
 
-/// What a route does to paths.
 #[derive(Debug, Default)]
 pub(super) struct Rewrite {
     replace: Option<(Regex, String)>,
     strip: Option<(String, HeaderValue)>,
     add: Option<String>,
 }
-
-// === impl Rewrite ===
 
 impl Rewrite {
     /// Combines the path policies among `kinds`, because only their joint effect shows whether a path is ambiguous.
@@ -59,7 +56,7 @@ impl Rewrite {
         })
     }
 
-    /// `readings`: of the path in `uri`.
+    /// Rewrites the path of `uri`, whose possible interpretations are `readings`.
     pub(super) fn apply(
         &self,
         uri: &mut Uri,
@@ -70,8 +67,8 @@ impl Rewrite {
         if uri.path() == "*" {
             return Ok(());
         }
-        let written = uri.path();
-        let normal = readings.normal(written);
+        let original = uri.path();
+        let normal = readings.normal(original);
         let replaced = self.replaced(normal)?;
         let path = replaced.as_deref().unwrap_or(normal);
         let is_stripped = self.stripped(path).is_some();
@@ -80,14 +77,14 @@ impl Rewrite {
             Ok(None) => replaced.is_none() && self.stripped(reading).is_some() == is_stripped,
             Err(_) => false,
         };
-        if !readings.all(written, is_alike) {
-            return Err(BAD);
+        if !readings.all(original, is_alike) {
+            return Err(INVALID_PATH);
         }
         if replaced.is_none() && !is_stripped && self.add.is_none() {
             return Ok(());
         }
-        // As it was written, unless that hides the prefix.
-        let path = replaced.as_deref().unwrap_or(written);
+        // Keep the client's spelling, unless the prefix is visible only after normalization.
+        let path = replaced.as_deref().unwrap_or(original);
         let path =
             if is_stripped { self.stripped(path).or_else(|| self.stripped(normal)) } else { Some(path) };
         let path = path.unwrap_or("/").trim_start_matches('/');
@@ -96,24 +93,24 @@ impl Rewrite {
             Some(query) => format!("{prefix}/{path}?{query}"),
             None => format!("{prefix}/{path}"),
         };
-        if let Some((_, told)) = self.strip.as_ref().filter(|_| is_stripped) {
-            headers.append(X_FORWARDED_PREFIX, told.clone());
+        if let Some((_, header)) = self.strip.as_ref().filter(|_| is_stripped) {
+            headers.append(X_FORWARDED_PREFIX, header.clone());
         }
-        *uri = target.try_into().map_err(|_| BAD)?;
+        *uri = target.try_into().map_err(|_| INVALID_PATH)?;
         Ok(())
     }
 
-    /// What `replace_path` makes of a path, in normal form; none: it leaves it alone.
+    /// Returns the normalized result of `replace_path`, or `None` if it does not apply.
     fn replaced(&self, path: &str) -> Result<Option<String>, ProxyError> {
         let Some((regex, with)) = &self.replace else { return Ok(None) };
         let Cow::Owned(mut replaced) = regex.replace_all(path, with) else { return Ok(None) };
         if !replaced.starts_with('/') {
             replaced.insert(0, '/');
         }
-        let normal = paths::normalize(&replaced).map_err(|_| BAD)?;
-        // Only what the route let in may go on.
+        let normal = paths::normalize(&replaced).map_err(|_| INVALID_PATH)?;
+        // The replacement must not introduce an encoded slash that routing has not seen.
         if normal.encoded_slash && !path.contains("%2F") {
-            return Err(BAD);
+            return Err(INVALID_PATH);
         }
         Ok(Some(normal.text.into_owned()))
     }
@@ -123,9 +120,9 @@ impl Rewrite {
     }
 }
 
-const BAD: ProxyError = ProxyError::Malformed("the path cannot be rewritten to a valid one");
+const INVALID_PATH: ProxyError = ProxyError::Malformed("the path cannot be rewritten to a valid one");
 
-/// What follows the prefix, if that is a whole number of segments.
+/// Returns the rest of the path if `prefix` matches at a segment boundary.
 fn strip<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let rest = path.strip_prefix(prefix)?;
     match rest.as_bytes().first() {
@@ -179,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewritten_path_is_in_the_one_form() {
+    fn a_replaced_path_is_normalized() {
         check(&replacing("^/x", "a//b/../c"), "/x/d", "/a/c/d");
         check(&replacing("^/.*", ""), "/x", "/");
         let mut uri = Uri::from_static("/x/2Fb");

@@ -13,12 +13,12 @@ use crate::{
         framing::local_body::LocalResponse,
         head::{origin, path::Readings},
         policy::{
+            authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
             compress::{self, Compressor},
             cors::Cors,
-            credential::Proof,
+            credential::GrantBasis,
             error_pages::ErrorPages,
             forward_auth::ForwardAuth,
-            guard::{Applicant, Denied, Guard, Verifiers},
             rate_limit::{self, RateLimit},
             request_id,
             rewrite::Rewrite,
@@ -37,9 +37,9 @@ pub(crate) struct RoutePolicies {
     pub(super) request_id: Option<RequestIdPolicy>,
     pub(super) cors: Option<Arc<Cors>>,
     pub(super) rate_limits: Vec<Arc<RateLimit>>,
-    /// In the order they run in.
-    pub(super) guards: Vec<Guard>,
-    /// Whether a guard reads Authorization.
+    /// The authenticators in execution order. A request must satisfy all of them.
+    pub(super) authenticators: Vec<Authenticator>,
+    /// Whether an authentication policy reads the `Authorization` header.
     pub(super) reads_authorization: bool,
     pub(super) body_bytes_max: Option<u64>,
     pub(super) buffered_max: Option<u64>,
@@ -50,14 +50,14 @@ pub(crate) struct RoutePolicies {
     pub(super) error_pages: Option<Arc<ErrorPages>>,
 }
 
-/// What a request's policies know when its response comes, and hold until its body is gone.
+/// A route's policies together with their state for one request. It lives until the response has been sent.
 #[derive(Debug)]
 pub(crate) struct ResponsePolicies {
     policies: Arc<RoutePolicies>,
     state: PolicyState,
     coding: Option<Coding>,
     is_head: bool,
-    /// Of the service that has judged the request.
+    /// The `Set-Cookie` values from the `forward_auth` service.
     cookies: Vec<HeaderValue>,
 }
 
@@ -68,42 +68,39 @@ impl fmt::Debug for RoutePolicies {
 }
 
 impl RoutePolicies {
-    /// Whether preflights are handled here, whatever methods the route takes.
+    /// Returns whether the gateway answers CORS preflights, even if the route does not match `OPTIONS`.
     pub(crate) fn handles_preflights(&self) -> bool {
         self.cors.is_some()
     }
 
-    /// Whether pages of this origin may send requests.
     pub(crate) fn allows_origin(&self, origin: &HeaderValue) -> bool {
         self.cors.as_ref().is_some_and(|cors| cors.allows(origin))
     }
 
-    /// The response to a preflight, if it is handled here.
+    /// Returns the response to a preflight, if the route has `cors`.
     pub(crate) fn preflight(&self, headers: &HeaderMap) -> Option<Response<Bytes>> {
         self.cors.as_ref().map(|cors| cors.preflight(headers))
     }
 
-    /// Whether browsers may make calls of gRPC.
     pub(crate) fn takes_grpc_web(&self) -> bool {
         self.takes_grpc_web
     }
 
-    /// Whether requests in clear text are redirected.
     pub(crate) fn is_https_only(&self) -> bool {
         self.is_https_only
     }
 
-    /// The longest body that the route takes, where that is not the document's bound.
+    /// Returns the route's `body_limit`, which overrides the global limit.
     pub(crate) fn body_bytes_max(&self) -> Option<u64> {
         self.body_bytes_max
     }
 
-    /// How long a body may be that is read before it is sent; none: it is sent as it comes.
+    /// Returns the maximum size of a buffered request body, or `None` if bodies are streamed.
     pub(crate) fn buffered_max(&self) -> Option<u64> {
         self.buffered_max
     }
 
-    /// The id that the request goes by on this route.
+    /// Selects the request's id, if the route has the `request_id` policy.
     pub(crate) fn request_id(
         &self,
         headers: &HeaderMap,
@@ -115,23 +112,21 @@ impl RoutePolicies {
         Some(request_id::choose(policy, headers, peer_is_trusted, given, new))
     }
 
-    /// Whether a budget has a key for each value of this field.
-    fn counts_by(&self, field: &HeaderName) -> bool {
+    /// Returns whether a rate limit of the route is keyed by this header.
+    fn has_limit_keyed_by(&self, field: &HeaderName) -> bool {
         let by = |limit: &Arc<RateLimit>| matches!(&limit.limiter.budget().key, BudgetKey::Header(name) if name == field);
         self.rate_limits.iter().any(by)
     }
 
-    /// Whether [`RoutePolicies::authenticate`] has anything to do.
-    pub(crate) fn authenticates(&self) -> bool {
-        !self.guards.is_empty()
+    pub(crate) fn has_authentication(&self) -> bool {
+        !self.authenticators.is_empty()
     }
 
-    /// Whether a service says who may pass.
-    pub(crate) fn asks_service(&self) -> bool {
-        self.guards.iter().any(Guard::asks_service)
+    pub(crate) fn has_forward_auth(&self) -> bool {
+        self.authenticators.iter().any(Authenticator::has_forward_auth)
     }
 
-    /// Asks who it is; `called_by` hears whose request it is.
+    /// Runs all authenticators, and reports each verified user name to `set_user`.
     pub(crate) async fn authenticate<R>(
         &self,
         request: &mut PolicyInput<'_>,
@@ -140,12 +135,12 @@ impl RoutePolicies {
             '_,
             impl AsyncFn(&ForwardAuth, HeaderMap) -> Result<(response::Parts, R), ProxyError>,
         >,
-        called_by: &dyn Fn(&[u8]),
-    ) -> Result<(), Denied<R>> {
-        let mut applicant = Applicant {
-            guards: &self.guards,
-            cookies_count: self.cookies_count(request),
-            bearer_is_free: !self.reads_authorization,
+        set_user: &dyn Fn(&[u8]),
+    ) -> Result<(), AuthFailure<R>> {
+        let mut auth_request = AuthRequest {
+            authenticators: &self.authenticators,
+            accepts_cookies: self.accepts_cookies(request),
+            accepts_bearer_key: !self.reads_authorization,
             parts: &mut *request.parts,
             uri: &mut *request.uri,
             readings: request.readings,
@@ -154,41 +149,41 @@ impl RoutePolicies {
             cookies: Vec::new(),
         };
         request.is_anonymous = true;
-        for guard in &self.guards {
-            let grant = guard.pass(&mut applicant, verifiers).await?;
+        for authenticator in &self.authenticators {
+            let grant = authenticator.authenticate(&mut auth_request, verifiers).await?;
             if let Some(user) = &grant.user {
-                called_by(user);
+                set_user(user);
             }
-            // A token's subject is a claim, whose value may be a budget's key.
-            if applicant.claims.is_none() && request.consumer.is_none() {
+            // A JWT's subject is not used as the consumer name, because claims may be secret rate limit keys.
+            if auth_request.claims.is_none() && request.consumer.is_none() {
                 request.consumer = grant.user;
             }
-            request.is_anonymous &= !matches!(grant.proof, Proof::Credential(_) | Proof::Service);
-            if let Proof::Credential(credential) = grant.proof
-                && self.counts_by(&credential.field)
+            request.is_anonymous &= !matches!(grant.basis, GrantBasis::Credential(_) | GrantBasis::Service);
+            if let GrantBasis::Credential(credential) = grant.basis
+                && self.has_limit_keyed_by(&credential.field)
                 && let Ok(text) = HeaderValue::try_from(credential.text)
             {
                 request.credentials.get_or_insert_default().insert(credential.field, text);
             }
         }
-        (request.claims, response_policies.cookies) = (applicant.claims, applicant.cookies);
+        (request.claims, response_policies.cookies) = (auth_request.claims, auth_request.cookies);
         Ok(())
     }
 
-    /// Browsers send cookies with the requests of other pages, too: these may not change anything by them, nor read a
-    /// WebSocket, which CORS does not protect.
-    fn cookies_count(&self, request: &PolicyInput<'_>) -> bool {
+    /// Protects against cross-site request forgery. Cookies do not authenticate an unsafe method or a
+    /// WebSocket from another origin, unless `cors` allows that origin explicitly.
+    fn accepts_cookies(&self, request: &PolicyInput<'_>) -> bool {
         let headers = &request.parts.headers;
         (request.parts.method.is_safe() && !request.is_upgrade)
             || self
                 .cors
                 .as_ref()
                 .zip(headers.get(header::ORIGIN))
-                .is_some_and(|(cors, origin)| cors.names(origin))
+                .is_some_and(|(cors, origin)| cors.allows_explicitly(origin))
             || !origin::is_foreign(headers)
     }
 
-    /// Makes the target the endpoint's.
+    /// Applies the route's path policies to the target.
     pub(crate) fn rewrite(
         &self,
         uri: &mut Uri,
@@ -198,20 +193,19 @@ impl RoutePolicies {
         self.rewrite.as_ref().map_or(Ok(()), |rewrite| rewrite.apply(uri, readings, headers))
     }
 
-    /// Whether [`RoutePolicies::ask_owners`] has anything to do.
-    pub(crate) fn asks_owners(&self) -> bool {
+    pub(crate) fn has_remote_rate_limits(&self) -> bool {
         self.rate_limits.iter().any(|limit| limit.limiter.budget().is_small())
     }
 
-    /// Spends budgets that are too small to be divided among nodes.
-    pub(crate) async fn ask_owners(
+    /// Charges the budgets that are too small to divide among nodes, by calling the node that owns each.
+    pub(crate) async fn check_remote_rate_limits(
         &self,
         client: IpAddr,
         metrics: &WorkerMetrics,
         response_policies: &mut ResponsePolicies,
     ) -> Result<(), ProxyError> {
         let small = |(_, limit): &(usize, &Arc<RateLimit>)| limit.limiter.budget().is_small();
-        for (place, limit) in self.rate_limits.iter().enumerate().filter(small) {
+        for (index, limit) in self.rate_limits.iter().enumerate().filter(small) {
             let decision = limit.limiter.ask().await;
             let enforced = limit.limiter.budget().enforce;
             metrics.decide(&limit.name, decision.allowed, enforced);
@@ -219,18 +213,19 @@ impl RoutePolicies {
                 limit.count_refusal_of(client, metrics, Instant::now());
             }
             if enforced && !decision.allowed {
-                response_policies.state.decisions.push((place, decision));
-                return Err(ProxyError::RateLimited(Arc::clone(&limit.name), rate_limit::seconds(&decision)));
+                response_policies.state.decisions.push((index, decision));
+                return Err(ProxyError::RateLimited(
+                    Arc::clone(&limit.name),
+                    rate_limit::wait_seconds(&decision),
+                ));
             }
         }
         Ok(())
     }
 }
 
-// === impl ResponsePolicies ===
-
 impl ResponsePolicies {
-    /// Notes of the request what its response depends on.
+    /// Captures the request headers on which the response policies depend.
     pub(crate) fn new(
         policies: &Arc<RoutePolicies>,
         parts: &Parts,
@@ -257,8 +252,8 @@ impl ResponsePolicies {
         self.state.run(&self.policies.after_auth, request)
     }
 
-    /// Puts the route's own page in the place of what a browser would be told of a failure.
-    pub(crate) fn put_page(
+    /// Replaces a built-in HTML error page if the route has its own page for the status.
+    pub(crate) fn apply_error_page(
         &self,
         response: &mut LocalResponse,
         error: &ProxyError,
@@ -269,20 +264,20 @@ impl ResponsePolicies {
         }
     }
 
-    /// What happens to the head of the response, whoever gave it.
+    /// Applies the response policies to the headers of an endpoint's or the gateway's response.
     pub(crate) fn finish(&self, response: &mut HeaderMap) {
         for cookie in &self.cookies {
             response.append(header::SET_COOKIE, cookie.clone());
         }
-        for (place, decision) in &self.state.decisions {
-            self.policies.rate_limits[*place].tell(decision, response);
+        for (index, decision) in &self.state.decisions {
+            self.policies.rate_limits[*index].add_headers(decision, response);
         }
         for step in &self.policies.on_response {
             step(&self.state, response);
         }
     }
 
-    /// Encodes the endpoint's response, if its client gains by it. `length`: the body's, if known.
+    /// Returns a compressor, and adjusts the headers, if the endpoint's response should be compressed.
     pub(crate) fn compress(
         &self,
         status: StatusCode,

@@ -26,36 +26,37 @@ pub(super) type ResponseStep = Box<dyn Fn(&PolicyState, &mut HeaderMap) + Send +
 /// `Ok(None)` lets the request continue. A response or an error skips the remaining request steps and the route's action.
 pub(crate) type StepResult = Result<Option<LocalResponse>, ProxyError>;
 
-/// A request on its way through the policies of its route.
+/// The request as policies see it.
 #[derive(Debug)]
 pub(crate) struct PolicyInput<'a> {
-    /// As the endpoint will see it.
+    /// The request head that the endpoint will receive.
     pub(crate) parts: &'a mut Parts,
     /// The target that the endpoint will see.
     pub(crate) uri: &'a mut Uri,
-    /// Of its path, until it is rewritten.
+    /// The possible interpretations of the path before it is rewritten.
     pub(crate) readings: &'a Readings,
-    /// Whose request it is.
+    /// The client's address behind trusted proxies.
     pub(crate) client: IpAddr,
-    /// When it came.
+    /// The arrival time of the request.
     pub(crate) at: Instant,
-    /// A browser asks what it may ask.
+    /// Whether the request is a CORS preflight.
     pub(crate) is_preflight: bool,
     /// Whether the browser may cache the response to this preflight.
     pub(crate) may_cache_preflight: bool,
-    /// It asks for a WebSocket, or another protocol.
+    /// Whether the client requests a WebSocket or another protocol upgrade.
     pub(crate) is_upgrade: bool,
-    /// The least that its body is long.
+    /// The announced length of the body, or 0 if it is unknown.
     pub(crate) body_bytes_min: u64,
     pub(crate) metrics: &'a WorkerMetrics,
     pub(crate) request_id: &'a HeaderValue,
-    /// What its token says, once that was verified.
+    /// The claims of the verified JWT.
     pub(crate) claims: Option<Box<Claims>>,
-    /// Those of its verified credentials that a budget counts by: the endpoint may not get them.
+    /// Verified credentials that are rate limit keys. They are saved here because authentication may remove
+    /// them.
     pub(crate) credentials: Option<Box<HeaderMap>>,
-    /// It could have said who it is, and did not: no budget goes by what it says of itself.
+    /// Whether the request passed authentication without a credential. Rate limits then ignore its headers.
     pub(crate) is_anonymous: bool,
-    /// The name of its API key or of its user, once that was verified.
+    /// The name of the verified API key or user.
     pub(crate) consumer: Option<Vec<u8>>,
 }
 
@@ -68,7 +69,7 @@ pub(super) struct PolicyState {
     pub(super) request_id: Option<HeaderValue>,
     /// The rate limit decisions to report to the client, each with the index of its limit on the route.
     pub(super) decisions: Vec<(usize, Decision)>,
-    pub(super) in_flight: Vec<InFlight>,
+    pub(super) in_flight: Vec<InFlightPermit>,
 }
 
 impl PolicyState {
@@ -82,18 +83,18 @@ impl PolicyState {
     }
 }
 
-/// One request being counted.
+/// A `max_in_flight` permit, which is released on drop.
 #[derive(Debug)]
-pub(super) enum InFlight {
-    Own(Arc<AtomicUsize>),
+pub(super) enum InFlightPermit {
+    Node(Arc<AtomicUsize>),
     Budget(Arc<Limiter>),
 }
 
-impl Drop for InFlight {
+impl Drop for InFlightPermit {
     fn drop(&mut self) {
         match self {
-            Self::Own(now) => {
-                now.fetch_sub(1, Ordering::Relaxed);
+            Self::Node(count) => {
+                count.fetch_sub(1, Ordering::Relaxed);
             }
             Self::Budget(limiter) => limiter.leave(),
         }

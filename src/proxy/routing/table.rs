@@ -21,7 +21,10 @@ use crate::{
     proxy::{
         head::client_address::TrustedProxies,
         limiter::ClusterBudgets,
-        policy::{Auths, Compiler, Credentials, Memory, RateLimit, Unusable, refresher::Kept},
+        policy::{
+            Compiler, Credentials, PolicyCounters, PolicyLoadError, PolicyResources, RateLimit,
+            refresher::Kept,
+        },
         routing::{
             action::{Action, CompiledRoute, PreviousTurns, RouteCompiler},
             certificates::Certificates,
@@ -71,13 +74,13 @@ pub(crate) struct Routing {
     pub(crate) forwarded: bool,
     pub(crate) limits: Arc<Limits>,
     /// What the next document's policies go on with.
-    memory: Memory,
+    memory: PolicyCounters,
     /// Whether some service's connections begin with a PROXY header.
     pub(crate) announces: bool,
     /// Service name → its place in the table's upstreams.
     services: HashMap<Arc<str>, usize>,
     /// The state of policies that ask who it is.
-    pub(crate) auths: Auths,
+    pub(crate) auths: PolicyResources,
     pub(crate) credentials: Credentials,
     pub(crate) certificates: Certificates,
     service_tls: ServiceTls,
@@ -233,8 +236,9 @@ impl RoutingTable {
             services.insert(Arc::clone(&upstream.name), upstreams.len());
             upstreams.push(upstream);
         }
-        let auths = Auths::compile(document, &previous.routing.auths)
-            .map_err(|Unusable { policy, pages, reason }| CompileError::Policy { policy, pages, reason })?;
+        let auths = PolicyResources::compile(document, &previous.routing.auths).map_err(
+            |PolicyLoadError { policy, pages, reason }| CompileError::Policy { policy, pages, reason },
+        )?;
         let routing = Routing::new(document, services, service_tls, auths, &previous.routing)?;
         Ok(RoutingTable {
             version,
@@ -437,7 +441,7 @@ impl Routing {
         document: &Document,
         services: HashMap<Arc<str>, usize>,
         service_tls: ServiceTls,
-        auths: Auths,
+        auths: PolicyResources,
         previous: &Routing,
     ) -> Result<Routing, CompileError> {
         let mut routes = Vec::with_capacity(document.routes.len());

@@ -1,10 +1,11 @@
-//! A JWK set that is fetched.
+//! Fetches and caches a JWK set.
 //!
-//! Job: fetch, keep, fetch again when the response's Cache-Control says so or when a token names a key that is not
-//! known. Invariants: tokens make a node fetch once in [`NEW_KEY_PAUSE`] at most; those whose key a fetch has not brought have
-//! their own, slower pace, so that stale tokens do not stand in the way of an issuer's new key. Keys live
-//! until a fetch succeeds without them; a failed one changes nothing. One fetch at a time. Redirects are not followed,
-//! so that `https://` never becomes `http://`. Neighbours: `refresher` runs it, `jwt` waits for news.
+//! The set is fetched again when `Cache-Control` expires it or a token has an unknown key id. Tokens trigger
+//! at most one fetch per [`NEW_KEY_PAUSE`]. Ids that an earlier fetch did not find have a separate, slower
+//! limit, so that stale tokens cannot delay an issuer's new key.
+//!
+//! Only one fetch runs at a time, and a failed fetch leaves the cached keys in use. Redirects are not
+//! followed, so that HTTPS cannot be downgraded.
 
 use std::{
     collections::VecDeque,
@@ -33,24 +34,24 @@ use crate::{
     tls::connector,
 };
 
-/// A fetch from the connection to the last byte.
-const FETCH_MAX: Duration = Duration::from_secs(5);
-/// How long a request waits for one.
-const NEWS_MAX: Duration = Duration::from_secs(6);
-/// A larger response is not a JWK set.
+/// The timeout for a fetch, from connecting to the last byte.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum time that a request waits for a fetch.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The maximum size of a JWKS response.
 const BYTES_MAX: usize = 256 << 10;
-/// How long a set lives whose response does not say.
-const LIFETIME: Duration = Duration::from_secs(300);
-/// What a response may say.
+/// The cache lifetime of a response without `max-age`.
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
+/// The bounds on the cache lifetime that a response can specify.
 const LIFETIME_MIN: Duration = Duration::from_secs(30);
 const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Between two fetches for keys that no token has named before.
+/// The minimum interval between fetches triggered by new key ids.
 const NEW_KEY_PAUSE: Duration = Duration::from_secs(1);
-/// Before a fetch for a key that an earlier one did not bring.
+/// The minimum interval before fetching again for a key id that an earlier fetch did not find.
 const STALE_KEY_PAUSE: Duration = Duration::from_secs(10);
-/// Such keys that are remembered; the oldest is new again.
+/// Maximum number of unknown key ids to track. An evicted id counts as new again.
 const UNKNOWN_KEYS_MAX: usize = 256;
-/// After a failed fetch, doubled with each.
+/// The initial backoff after a failed fetch, which doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
@@ -60,29 +61,28 @@ pub(super) struct Jwks {
     ca_file: Option<PathBuf>,
     algorithms: Vec<Algorithm>,
     keys: ArcSwapOption<KeySet>,
-    /// The number of the last fetch that has ended, well or not.
+    /// The sequence number of the last finished fetch, whether or not it succeeded.
     ended: watch::Sender<u64>,
-    /// Fetches that have begun.
+    /// The number of fetches that have started.
     begun: AtomicU64,
-    /// A token names a key for the first time.
+    /// Notified when a token has a key id that has not been seen before.
     new_key: Notify,
-    /// A token names a key again that was not there, and may be by now.
+    /// Notified when it is time to fetch again for a key id that is still missing.
     stale_key: Notify,
     unknown: Mutex<UnknownKeys>,
 }
 
 #[derive(Debug)]
 struct UnknownKeys {
-    /// The hashes of their ids, the oldest first, each with the number of the first fetch after it was named.
+    /// Hashes of unknown key ids, oldest first, each with the number of the first fetch after the id
+    /// appeared.
     ids: VecDeque<([u8; 32], u64)>,
-    /// When a token last asked for a fetch.
-    asked_at: Instant,
+    /// The time at which a token last triggered a fetch.
+    requested_at: Instant,
 }
 
-// === impl Jwks ===
-
 impl Jwks {
-    /// Nothing is fetched yet, but an `https://` URL whose server could not be verified is refused.
+    /// Creates the cache without fetching. Fails for an HTTPS URL if its trusted CAs cannot be loaded.
     pub(super) fn new(
         url: HttpUrl,
         ca_file: Option<PathBuf>,
@@ -100,33 +100,33 @@ impl Jwks {
             begun: AtomicU64::new(0),
             new_key: Notify::new(),
             stale_key: Notify::new(),
-            unknown: Mutex::new(UnknownKeys { ids: VecDeque::new(), asked_at: Instant::now() }),
+            unknown: Mutex::new(UnknownKeys { ids: VecDeque::new(), requested_at: Instant::now() }),
         }))
     }
 
-    /// The keys, once there was a fetch that succeeded.
+    /// Returns the cached keys, or `None` before the first successful fetch.
     pub(super) fn keys(&self) -> Option<Arc<KeySet>> {
         self.keys.load_full()
     }
 
-    /// The keys after the fetch that a token waits for whose key is not at hand, if there is one.
-    pub(super) async fn fetched_for(&self, key_id: Option<&str>) -> Option<Arc<KeySet>> {
+    /// Waits for the fetch that may supply a missing key, and returns the cached keys.
+    pub(super) async fn wait_for_key(&self, key_id: Option<&str>) -> Option<Arc<KeySet>> {
         let fetch = match (key_id, self.keys()) {
-            // A fetch has brought it since the caller looked.
+            // A fetch has supplied the key since the caller checked.
             (Some(id), Some(keys)) if keys.has(id) => return Some(keys),
-            (Some(id), Some(_)) => self.ask_for(id, Instant::now()),
-            // The first one, or the one that is under way.
+            (Some(id), Some(_)) => self.request_fetch(id, Instant::now()),
+            // Wait for the first fetch, or for the fetch in flight.
             _ => self.begun.load(Ordering::Acquire).max(1),
         };
         let mut ended = self.ended.subscribe();
-        // Late is as good as no news.
-        drop(tokio::time::timeout(NEWS_MAX, ended.wait_for(|ended| *ended >= fetch)).await);
+        // On a timeout, continue with the cached keys.
+        drop(tokio::time::timeout(WAIT_TIMEOUT, ended.wait_for(|ended| *ended >= fetch)).await);
         self.keys()
     }
 
-    /// The number of the fetch that says whether there is this key; it may have ended.
-    fn ask_for(&self, key_id: &str, now: Instant) -> u64 {
-        // No change under this lock can panic halfway.
+    /// Triggers a fetch for a key id if one is allowed. Returns the number of the fetch to wait for, which
+    /// may have finished already.
+    fn request_fetch(&self, key_id: &str, now: Instant) -> u64 {
         let mut unknown = self.unknown.lock();
         let (id, next) = (sha256(key_id), self.begun.load(Ordering::Acquire) + 1);
         let Some(&(_, fetch)) = unknown.ids.iter().find(|(known, _)| *known == id) else {
@@ -134,20 +134,20 @@ impl Jwks {
                 unknown.ids.pop_front();
             }
             unknown.ids.push_back((id, next));
-            unknown.asked_at = now;
+            unknown.requested_at = now;
             self.new_key.notify_one();
             return next;
         };
-        if now.saturating_duration_since(unknown.asked_at) < STALE_KEY_PAUSE {
+        if now.saturating_duration_since(unknown.requested_at) < STALE_KEY_PAUSE {
             return fetch;
         }
-        unknown.asked_at = now;
+        unknown.requested_at = now;
         self.stale_key.notify_one();
         next
     }
 
     async fn refresh(&self, failures: u32) -> Result<Duration, Duration> {
-        let fetched = tokio::time::timeout(FETCH_MAX, self.fetch()).await;
+        let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetch()).await;
         let outcome =
             fetched.unwrap_or_else(|_| Err("no response in time".into())).and_then(|(lifetime, body)| {
                 let keys = KeySet::of_jwks(&body, &self.algorithms).map_err(|(problem, _)| problem)?;
@@ -157,15 +157,15 @@ impl Jwks {
             Ok((lifetime, keys)) => {
                 let known = self.keys.swap(Some(Arc::new(keys)));
                 if known.is_none() || failures > 0 {
-                    tracing::info!(host = %self.url.host, "keys fetched");
+                    tracing::info!(host = %self.url.host, "JWKS fetched");
                 }
                 Ok(lifetime)
             }
             Err(reason) => {
                 let (host, known) = (&self.url.host, self.keys.load().is_some());
-                tracing::warn!(%host, %reason, known, "keys cannot be fetched: the known keys stay in use");
+                tracing::warn!(%host, %reason, known, "cannot fetch the JWKS; cached keys stay in use");
                 let pause = RETRY_MIN.saturating_mul(1 << failures.min(10)).min(RETRY_MAX);
-                // Nodes that lost the issuer together do not come back together.
+                // Jitter keeps the nodes from retrying at the same moment.
                 Err(pause.mul_f64(rand::random_range(0.5..1.0)))
             }
         }
@@ -191,12 +191,12 @@ impl Jwks {
 }
 
 impl Kept for Jwks {
-    /// Its CAs are files, too, but none is kept in memory.
+    /// An HTTPS source counts as a file of size 0, because its CA file is not held in memory.
     fn file_bytes(&self) -> Option<u64> {
         self.url.is_secure.then_some(0)
     }
 
-    fn keep(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let (mut failures, mut new_key_from) = (0, tokio::time::Instant::now());
             loop {
@@ -226,7 +226,7 @@ impl Kept for Jwks {
     }
 }
 
-/// `max-age` within bounds (RFC 9111, section 5.2.2.1).
+/// Returns the cache lifetime from `Cache-Control`, clamped to its bounds (RFC 9111, section 5.2.2.1).
 fn lifetime(headers: &HeaderMap) -> Duration {
     let directives = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|value| value.to_str().ok());
     for directive in directives.flat_map(|value| value.split(',')).map(str::trim) {
@@ -240,7 +240,7 @@ fn lifetime(headers: &HeaderMap) -> Duration {
             return Duration::from_secs(seconds).clamp(LIFETIME_MIN, LIFETIME_MAX);
         }
     }
-    LIFETIME
+    DEFAULT_LIFETIME
 }
 
 #[cfg(test)]
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_responses_lifetime_is_kept_within_bounds() {
+    fn the_cache_lifetime_is_clamped() {
         for (value, seconds) in [
             ("", 300),
             ("public", 300),
@@ -272,28 +272,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_has_just_come_is_not_fetched_again() {
+    async fn a_cached_key_does_not_trigger_a_fetch() {
         let set = br#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "one", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}"#;
         let jwks = jwks();
         jwks.keys.store(Some(Arc::new(KeySet::of_jwks(set, &[Algorithm::EdDSA]).unwrap())));
         for (id, fetches) in [("one", 0), ("two", 1)] {
-            assert!(jwks.fetched_for(Some(id)).await.is_some());
+            assert!(jwks.wait_for_key(Some(id)).await.is_some());
             assert_eq!(jwks.unknown.lock().ids.len(), fetches, "{id}");
         }
     }
 
     #[test]
-    fn a_new_key_asks_at_once_and_a_stale_one_once_in_a_while() {
+    fn a_new_key_id_triggers_a_fetch_and_a_stale_id_is_rate_limited() {
         let (jwks, now) = (jwks(), Instant::now());
         let fetch = || jwks.begun.fetch_add(1, Ordering::AcqRel);
-        assert_eq!([jwks.ask_for("stale", now), jwks.ask_for("stale", now)], [1, 1]);
+        assert_eq!([jwks.request_fetch("stale", now), jwks.request_fetch("stale", now)], [1, 1]);
         fetch();
-        assert_eq!([jwks.ask_for("stale", now), jwks.ask_for("new", now)], [1, 2]);
+        assert_eq!([jwks.request_fetch("stale", now), jwks.request_fetch("new", now)], [1, 2]);
         fetch();
         let later = now + STALE_KEY_PAUSE;
-        assert_eq!([jwks.ask_for("stale", later), jwks.ask_for("new", later)], [3, 2]);
+        assert_eq!([jwks.request_fetch("stale", later), jwks.request_fetch("new", later)], [3, 2]);
         for number in 0..2 * UNKNOWN_KEYS_MAX {
-            jwks.ask_for(&number.to_string(), later);
+            jwks.request_fetch(&number.to_string(), later);
         }
         assert_eq!(jwks.unknown.lock().ids.len(), UNKNOWN_KEYS_MAX);
     }

@@ -1,4 +1,4 @@
-//! Published vectors, forged tokens, and every bit of a good one.
+//! Tests JWT verification with published vectors, forged tokens and single-bit corruptions.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn part(json: &str) -> String {
     URL_SAFE_NO_PAD.encode(json)
 }
 
-/// A token with these parts and a good signature.
+/// Builds a validly signed token from a header and claims.
 fn signed(header: &str, claims: &str, algorithm: Algorithm, key: &EncodingKey) -> String {
     let message = format!("{}.{}", part(header), part(claims));
     let signature = sign(message.as_bytes(), key, algorithm).unwrap();
@@ -48,27 +48,27 @@ fn hs256(header: &str, claims: &str) -> String {
     signed(header, claims, Algorithm::HS256, &EncodingKey::from_secret(SECRET))
 }
 
-fn judge(token: &str, policy: &Jwt, keys: &KeySet, now: f64) -> Result<Claims, Reason> {
+fn validate(token: &str, policy: &Jwt, keys: &KeySet, now: f64) -> Result<Claims, Reason> {
     let claims = Token::read(token, &policy.algorithms)?.verify(keys)?;
     claims.check(policy, now).map(|()| claims)
 }
 
-fn judge_hs256(token: &str, policy: &Jwt) -> Result<Claims, Reason> {
-    judge(token, policy, &KeySet::of_secret(SECRET, &policy.algorithms).unwrap(), f64::from(NOW))
+fn validate_hs256(token: &str, policy: &Jwt) -> Result<Claims, Reason> {
+    validate(token, policy, &KeySet::of_secret(SECRET, &policy.algorithms).unwrap(), f64::from(NOW))
 }
 
-fn all() -> Vec<Algorithm> {
+fn all_algorithms() -> Vec<Algorithm> {
     jose::ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect()
 }
 
 #[test]
-fn the_tokens_of_rfc_7515_are_let_in_before_they_expire_and_never_after() {
+fn rfc_7515_tokens_are_accepted_only_before_they_expire() {
     let vectors: Value = serde_json::from_str(VECTORS).unwrap();
     let mut seen = 0;
     for vector in vectors["vectors"].as_array().unwrap() {
         let (name, token) = (vector["name"].as_str().unwrap(), vector["token"].as_str().unwrap());
         if vector["applies"] == false {
-            assert!(Token::read(token, &all()).is_err(), "{name}");
+            assert!(Token::read(token, &all_algorithms()).is_err(), "{name}");
             continue;
         }
         let algorithm = jose::algorithm(vector["algorithm"].as_str().unwrap()).unwrap();
@@ -76,15 +76,23 @@ fn the_tokens_of_rfc_7515_are_let_in_before_they_expire_and_never_after() {
         let set = json!({ "keys": [vector["key"]] }).to_string();
         let keys = KeySet::of_jwks(set.as_bytes(), &policy.algorithms).unwrap();
         if name.starts_with("RFC 7520") {
-            // Well signed, but what is signed is a sentence and not claims.
-            assert_eq!(judge(token, &policy, &keys, 0.0), Err("the token is malformed"), "{name}");
+            // The signature is valid, but the payload is plain text rather than JSON claims.
+            assert_eq!(validate(token, &policy, &keys, 0.0), Err("the token is malformed"), "{name}");
             let (rest, _) = token.rsplit_once('.').unwrap();
             let other = format!("{rest}.AAAA");
-            assert_eq!(judge(&other, &policy, &keys, 0.0), Err("the token's signature is wrong"), "{name}");
+            assert_eq!(
+                validate(&other, &policy, &keys, 0.0),
+                Err("the token's signature is wrong"),
+                "{name}"
+            );
         } else {
-            let claims = judge(token, &policy, &keys, 1_300_819_379.0).unwrap();
+            let claims = validate(token, &policy, &keys, 1_300_819_379.0).unwrap();
             assert_eq!(claims.text("iss").as_deref(), Some("joe"), "{name}");
-            assert_eq!(judge(token, &policy, &keys, 1_300_819_440.0), Err("the token has expired"), "{name}");
+            assert_eq!(
+                validate(token, &policy, &keys, 1_300_819_440.0),
+                Err("the token has expired"),
+                "{name}"
+            );
         }
         seen += 1;
     }
@@ -92,20 +100,20 @@ fn the_tokens_of_rfc_7515_are_let_in_before_they_expire_and_never_after() {
 }
 
 #[test]
-fn a_token_that_nobody_signed_is_refused_however_it_spells_none() {
+fn unsigned_tokens_are_rejected_for_every_spelling_of_none() {
     let claims = part(&json!({ "sub": "eve", "exp": NOW + 60 }).to_string());
     for algorithm in ["none", "None", "NONE", "nOnE", "noNe", "", " none", "HS256 ", "hs256", "Hs256"] {
         let header = part(&json!({ "alg": algorithm, "typ": "JWT" }).to_string());
         for signature in ["", "AAAA"] {
             let token = format!("{header}.{claims}.{signature}");
-            let refused = judge_hs256(&token, &policy(&[Algorithm::HS256]));
+            let refused = validate_hs256(&token, &policy(&[Algorithm::HS256]));
             assert_eq!(refused, Err("the token's algorithm is not accepted here"), "{algorithm:?}");
         }
     }
     for header in ["{}", r#"{"alg":null}"#, r#"{"alg":["HS256"]}"#, r#"{"alg":256}"#, "[]", "null", ""] {
         let token = hs256(header, "{}");
         assert_eq!(
-            judge_hs256(&token, &policy(&[Algorithm::HS256])),
+            validate_hs256(&token, &policy(&[Algorithm::HS256])),
             Err("the token is malformed"),
             "{header}"
         );
@@ -123,27 +131,27 @@ fn a_public_key_is_never_an_hmac_secret() {
         for (name, algorithm) in &jose::ALGORITHMS[..3] {
             let header = json!({ "alg": name }).to_string();
             let forged = signed(&header, &claims, *algorithm, &EncodingKey::from_secret(secret));
-            for accepted in [&[Algorithm::RS256][..], &all()] {
-                assert!(judge(&forged, &policy(accepted), &keys, f64::from(NOW)).is_err(), "{name}");
+            for accepted in [&[Algorithm::RS256][..], &all_algorithms()] {
+                assert!(validate(&forged, &policy(accepted), &keys, f64::from(NOW)).is_err(), "{name}");
             }
         }
     }
     let key = EncodingKey::from_rsa_pem(RSA_PRIVATE.as_bytes()).unwrap();
     let good = signed(r#"{"alg":"RS256"}"#, &claims, Algorithm::RS256, &key);
-    assert!(judge(&good, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_ok());
-    // The same key, the same family, but not what the policy says.
+    assert!(validate(&good, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_ok());
+    // The key is correct, but the policy does not allow this algorithm.
     let other = signed(r#"{"alg":"RS384"}"#, &claims, Algorithm::RS384, &key);
-    assert!(judge(&other, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_err());
-    // Another algorithm's signature under the policy's name.
-    let lie = signed(r#"{"alg":"RS256"}"#, &claims, Algorithm::PS256, &key);
+    assert!(validate(&other, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_err());
+    // The header declares RS256, but the token is signed with PS256.
+    let mislabelled = signed(r#"{"alg":"RS256"}"#, &claims, Algorithm::PS256, &key);
     assert_eq!(
-        judge(&lie, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)),
+        validate(&mislabelled, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)),
         Err("the token's signature is wrong")
     );
 }
 
 #[test]
-fn every_algorithm_lets_in_what_it_signed() {
+fn every_algorithm_accepts_a_valid_signature() {
     let claims = json!({ "exp": NOW + 60 }).to_string();
     let pems = [
         ("RS256 RS384 RS512 PS256 PS384 PS512", RSA_PRIVATE, RSA_PUBLIC),
@@ -174,20 +182,20 @@ fn every_algorithm_lets_in_what_it_signed() {
                 .unwrap();
             let token = signed(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
             let keys = KeySet::of_pem(public, &[algorithm]).unwrap();
-            assert!(judge(&token, &policy(&[algorithm]), &keys, f64::from(NOW)).is_ok(), "{name}");
+            assert!(validate(&token, &policy(&[algorithm]), &keys, f64::from(NOW)).is_ok(), "{name}");
             seen += 1;
         }
     }
     for (name, algorithm) in &jose::ALGORITHMS[..3] {
         let header = json!({ "alg": name }).to_string();
         let token = signed(&header, &claims, *algorithm, &EncodingKey::from_secret(SECRET));
-        assert!(judge_hs256(&token, &policy(&[*algorithm])).is_ok(), "{name}");
+        assert!(validate_hs256(&token, &policy(&[*algorithm])).is_ok(), "{name}");
         seen += 1;
     }
     assert_eq!(seen, jose::ALGORITHMS.len());
 }
 
-/// Every bit of the text, so also every character; and every bit of what the text encodes.
+/// Flips each bit of the encoded token, and then each bit of its decoded parts.
 #[test]
 fn a_token_with_any_bit_changed_is_refused() {
     let key = EncodingKey::from_ed_pem(include_bytes!("../../../../tests/data/ed25519.private.pem")).unwrap();
@@ -201,36 +209,36 @@ fn a_token_with_any_bit_changed_is_refused() {
     ];
     for (token, algorithm, keys) in tokens {
         let policy = policy(&[algorithm]);
-        assert!(judge(&token, &policy, &keys, f64::from(NOW)).is_ok());
+        assert!(validate(&token, &policy, &keys, f64::from(NOW)).is_ok());
         let mut changed = 0;
-        for (place, bit) in (0..token.len()).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
+        for (index, bit) in (0..token.len()).flat_map(|index| (0..8).map(move |bit| (index, bit))) {
             let mut bytes = token.clone().into_bytes();
-            bytes[place] ^= 1 << bit;
+            bytes[index] ^= 1 << bit;
             let Ok(text) = String::from_utf8(bytes) else { continue };
-            assert!(judge(&text, &policy, &keys, f64::from(NOW)).is_err(), "{text}");
+            assert!(validate(&text, &policy, &keys, f64::from(NOW)).is_err(), "{text}");
             changed += 1;
         }
         let parts: Vec<&str> = token.split('.').collect();
         for (number, part) in parts.iter().enumerate() {
             let decoded = URL_SAFE_NO_PAD.decode(part).unwrap();
-            for (place, bit) in (0..decoded.len()).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
+            for (index, bit) in (0..decoded.len()).flat_map(|index| (0..8).map(move |bit| (index, bit))) {
                 let mut bytes = decoded.clone();
-                bytes[place] ^= 1 << bit;
+                bytes[index] ^= 1 << bit;
                 let mut parts: Vec<String> = parts.iter().map(|&part| part.to_owned()).collect();
                 parts[number] = URL_SAFE_NO_PAD.encode(bytes);
-                assert!(judge(&parts.join("."), &policy, &keys, f64::from(NOW)).is_err(), "{parts:?}");
+                assert!(validate(&parts.join("."), &policy, &keys, f64::from(NOW)).is_err(), "{parts:?}");
                 changed += 1;
             }
         }
-        for place in 0..token.len() {
-            assert!(judge(&token[..place], &policy, &keys, f64::from(NOW)).is_err());
+        for index in 0..token.len() {
+            assert!(validate(&token[..index], &policy, &keys, f64::from(NOW)).is_err());
         }
         assert!(changed > 1000);
     }
 }
 
 #[test]
-fn what_has_more_than_one_meaning_is_refused() {
+fn ambiguous_and_malformed_tokens_are_rejected() {
     let policy = policy(&[Algorithm::HS256]);
     let claims = json!({ "exp": NOW + 60 }).to_string();
     for (header, claims, expected) in [
@@ -245,17 +253,17 @@ fn what_has_more_than_one_meaning_is_refused() {
         (r#"{"alg":"HS256"}"#, r#"{"exp":null}"#, "the token is malformed"),
         (r#"{"alg":"HS256"}"#, "[]", "the token is malformed"),
     ] {
-        assert_eq!(judge_hs256(&hs256(header, claims), &policy), Err(expected), "{header} {claims}");
+        assert_eq!(validate_hs256(&hs256(header, claims), &policy), Err(expected), "{header} {claims}");
     }
     let good = hs256(r#"{"alg":"HS256"}"#, &claims);
     for token in [format!("{good}."), format!(".{good}"), good.replace('.', ".."), format!("{good}=")] {
-        assert!(judge_hs256(&token, &policy).is_err(), "{token}");
+        assert!(validate_hs256(&token, &policy).is_err(), "{token}");
     }
     let long = hs256(r#"{"alg":"HS256"}"#, &json!({ "exp": NOW + 60, "x": "y".repeat(13_000) }).to_string());
-    assert_eq!(judge_hs256(&long, &policy), Err("the token is too long"));
+    assert_eq!(validate_hs256(&long, &policy), Err("the token is too long"));
     let deep = format!("{}1{}", "[".repeat(200), "]".repeat(200));
     let deep = hs256(r#"{"alg":"HS256"}"#, &format!(r#"{{"exp":9999999999,"x":{deep}}}"#));
-    assert_eq!(judge_hs256(&deep, &policy), Err("the token is malformed"));
+    assert_eq!(validate_hs256(&deep, &policy), Err("the token is malformed"));
 }
 
 #[test]
@@ -265,17 +273,18 @@ fn a_wrong_key_id_is_refused_even_if_a_key_would_fit() {
         json!({ "keys": [{ "kty": "oct", "kid": "a", "k": URL_SAFE_NO_PAD.encode(SECRET) }] }).to_string();
     let keys = KeySet::of_jwks(set.as_bytes(), &policy.algorithms).unwrap();
     let claims = json!({ "exp": NOW + 60 }).to_string();
-    let judge = |header: &str| judge(&hs256(header, &claims), &policy, &keys, f64::from(NOW)).map(|_| ());
-    assert_eq!(judge(r#"{"alg":"HS256","kid":"a"}"#), Ok(()));
-    assert_eq!(judge(r#"{"alg":"HS256"}"#), Ok(()));
+    let validate =
+        |header: &str| validate(&hs256(header, &claims), &policy, &keys, f64::from(NOW)).map(|_| ());
+    assert_eq!(validate(r#"{"alg":"HS256","kid":"a"}"#), Ok(()));
+    assert_eq!(validate(r#"{"alg":"HS256"}"#), Ok(()));
     for id in ["b", "A", "a ", "", "../a"] {
         let header = json!({ "alg": "HS256", "kid": id }).to_string();
-        assert_eq!(judge(&header), Err("the token's key is not known"), "{id:?}");
+        assert_eq!(validate(&header), Err("the token's key is not known"), "{id:?}");
     }
 }
 
 #[test]
-fn claims_hold_within_the_clocks_skew() {
+fn time_claims_allow_for_clock_skew() {
     let base = policy(&[Algorithm::HS256]);
     let strict = Jwt { clock_skew: Duration::ZERO, ..base.clone() };
     let lasting = Jwt { require_exp: false, ..base.clone() };
@@ -295,12 +304,12 @@ fn claims_hold_within_the_clocks_skew() {
         (json!({ "exp": 1e300 }), &base, Ok(())),
     ] {
         let token = hs256(r#"{"alg":"HS256"}"#, &claims.to_string());
-        assert_eq!(judge_hs256(&token, policy).map(|_| ()), expected, "{claims}");
+        assert_eq!(validate_hs256(&token, policy).map(|_| ()), expected, "{claims}");
     }
 }
 
 #[test]
-fn issuer_and_audience_are_compared_whole() {
+fn issuer_and_audience_must_match_exactly() {
     let base = Jwt {
         issuers: vec!["https://a".into(), "https://b".into()],
         audiences: vec!["shop".into()],
@@ -322,18 +331,19 @@ fn issuer_and_audience_are_compared_whole() {
     ] {
         let claims = json!({ "exp": NOW + 60, "iss": iss, "aud": aud });
         let token = hs256(r#"{"alg":"HS256"}"#, &claims.to_string());
-        assert_eq!(judge_hs256(&token, &base).map(|_| ()), expected, "{claims}");
+        assert_eq!(validate_hs256(&token, &base).map(|_| ()), expected, "{claims}");
     }
     let neither = hs256(r#"{"alg":"HS256"}"#, &json!({ "exp": NOW + 60 }).to_string());
-    assert_eq!(judge_hs256(&neither, &base).map(|_| ()), issuer);
+    assert_eq!(validate_hs256(&neither, &base).map(|_| ()), issuer);
 }
 
 #[test]
-fn claims_are_told_as_text_or_json() {
+fn claims_are_rendered_as_text_or_json() {
     let claims =
         json!({ "exp": NOW + 60, "s": "é", "n": 7, "b": true, "l": ["a", 1], "o": { "k": "v" }, "z": null });
     let claims =
-        judge_hs256(&hs256(r#"{"alg":"HS256"}"#, &claims.to_string()), &policy(&[Algorithm::HS256])).unwrap();
+        validate_hs256(&hs256(r#"{"alg":"HS256"}"#, &claims.to_string()), &policy(&[Algorithm::HS256]))
+            .unwrap();
     for (claim, expected) in [
         ("s", Some("é")),
         ("n", Some("7")),
@@ -348,8 +358,8 @@ fn claims_are_told_as_text_or_json() {
 }
 
 #[test]
-#[ignore = "prints a figure, of an optimised build"]
-fn prints_what_a_verification_costs() {
+#[ignore = "a benchmark; run it in an optimised build"]
+fn prints_the_cost_of_token_verification() {
     let ec_private = include_bytes!("../../../../tests/data/ec.private.pem");
     let ec_public = include_str!("../../../../tests/data/ec.public.pem");
     let claims = json!({ "sub": "ada", "iss": "me", "aud": ["shop"], "exp": NOW + 60 }).to_string();
@@ -370,7 +380,7 @@ fn prints_what_a_verification_costs() {
         let token = signed(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
         let policy = policy(&[algorithm]);
         crate::cost::print(&format!("a token, {name}"), || {
-            judge(&token, &policy, &keys, f64::from(NOW)).unwrap()
+            validate(&token, &policy, &keys, f64::from(NOW)).unwrap()
         });
     }
 }

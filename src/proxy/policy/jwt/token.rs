@@ -1,8 +1,7 @@
-//! A token taken apart and judged; pure.
+//! Parses a compact JWS and validates its signature and claims, without I/O.
 //!
-//! Job: compact JWS → header, message, signature; claims against a policy at a moment. Invariants: nothing of a
-//! token is believed before its signature is; objects with a key twice are refused, for two readers could see two
-//! values; what a refusal says to the client is fixed text. Neighbours: `jwt` asks, `config::jose` has the keys.
+//! No claim is trusted before the signature is verified. Duplicate JSON keys are rejected, because two
+//! parsers could read different values. Error messages are constant and never quote the token.
 
 use std::borrow::Cow;
 
@@ -18,33 +17,31 @@ use crate::{
     jose::KeySet,
 };
 
-/// Longer ones are not looked at.
+/// Longer tokens are rejected without being parsed.
 pub(super) const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// Why a token is not let in, as the client is told.
+/// The message that a client receives when its token is rejected.
 pub(super) type Reason = &'static str;
 
 pub(super) const OTHER_ISSUER: Reason = "the token is from another issuer";
 
-/// A token whose signature was not looked at yet.
+/// A parsed token whose signature has not been verified yet.
 #[derive(Debug)]
 pub(super) struct Token<'a> {
     pub(super) key_id: Option<String>,
     algorithm: Algorithm,
-    /// Header and payload as they were signed.
+    /// The signing input: the encoded header and payload.
     message: &'a str,
     payload: &'a str,
     signature: &'a str,
 }
 
-/// What a verified token says.
+/// The claims of a verified token.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Claims(Map<String, Value>);
 
-// === impl Token ===
-
 impl<'a> Token<'a> {
-    /// Takes a token apart, if `algorithms` have its own.
+    /// Parses a token, and rejects it unless its algorithm is in `algorithms`.
     pub(super) fn read(text: &'a str, algorithms: &[Algorithm]) -> Result<Token<'a>, Reason> {
         if text.len() > TOKEN_BYTES_MAX {
             return Err("the token is too long");
@@ -54,13 +51,13 @@ impl<'a> Token<'a> {
             (!payload.contains('.')).then_some((message, header, payload, signature))
         });
         let (message, header, payload, signature) = parts.ok_or("the token is malformed")?;
-        let header = object(header)?;
-        // RFC 7515, section 4.1.11: what must be understood is not.
+        let header = decode_object(header)?;
+        // No extensions are supported, so any critical extension must be rejected (RFC 7515, section 4.1.11).
         if header.contains_key("crit") {
             return Err("the token has critical extensions");
         }
         let Some(Value::String(name)) = header.get("alg") else { return Err("the token is malformed") };
-        let algorithm = jose::algorithm(name).filter(|known| algorithms.contains(known));
+        let algorithm = jose::algorithm(name).filter(|value| algorithms.contains(value));
         let algorithm = algorithm.ok_or("the token's algorithm is not accepted here")?;
         let key_id = match header.get("kid") {
             None => None,
@@ -70,12 +67,12 @@ impl<'a> Token<'a> {
         Ok(Token { key_id, algorithm, message, payload, signature })
     }
 
-    /// Whether it names one of these issuers, if there are any. That is a reason to look for its key, and no more.
+    /// Returns whether the unverified issuer is acceptable. Use this only to decide whether to fetch keys.
     pub(super) fn claims_to_be_from(&self, issuers: &[String]) -> bool {
-        issuers.is_empty() || object(self.payload).is_ok_and(|claims| Claims(claims).is_from(issuers))
+        issuers.is_empty() || decode_object(self.payload).is_ok_and(|claims| Claims(claims).is_from(issuers))
     }
 
-    /// What the token says, if one of the keys signed it.
+    /// Verifies the signature and returns the claims.
     pub(super) fn verify(&self, keys: &KeySet) -> Result<Claims, Reason> {
         let mut candidates = keys.candidates(self.key_id.as_deref(), self.algorithm).peekable();
         if candidates.peek().is_none() {
@@ -84,11 +81,11 @@ impl<'a> Token<'a> {
         if !candidates.any(|key| key.verifies(self.algorithm, self.message.as_bytes(), self.signature)) {
             return Err("the token's signature is wrong");
         }
-        object(self.payload).map(Claims)
+        decode_object(self.payload).map(Claims)
     }
 }
 
-fn object(part: &str) -> Result<Map<String, Value>, Reason> {
+fn decode_object(part: &str) -> Result<Map<String, Value>, Reason> {
     const MALFORMED: Reason = "the token is malformed";
     let json = URL_SAFE_NO_PAD.decode(part).map_err(|_| MALFORMED)?;
     match serde_json::from_slice(&json) {
@@ -97,34 +94,32 @@ fn object(part: &str) -> Result<Map<String, Value>, Reason> {
     }
 }
 
-// === impl Claims ===
-
 impl Claims {
-    /// Whether they hold for this policy at `now`, in seconds since 1970.
+    /// Validates the claims against a policy at the Unix time `now`, in seconds.
     pub(super) fn check(&self, policy: &Jwt, now: f64) -> Result<(), Reason> {
         let skew = policy.clock_skew.as_secs_f64();
-        match self.moment("exp")? {
-            // RFC 7519, section 4.1.4: not on or after it.
+        match self.timestamp("exp")? {
+            // A token is already invalid at the instant of `exp` (RFC 7519, section 4.1.4).
             Some(expires) if now >= expires + skew => return Err("the token has expired"),
             None if policy.require_exp => return Err("the token has no expiration time"),
             Some(_) | None => {}
         }
-        if self.moment("nbf")?.is_some_and(|begins| now + skew < begins) {
+        if self.timestamp("nbf")?.is_some_and(|begins| now + skew < begins) {
             return Err("the token is not valid yet");
         }
-        if self.moment("iat")?.is_some_and(|made| now + skew < made) {
+        if self.timestamp("iat")?.is_some_and(|made| now + skew < made) {
             return Err("the token was issued in the future");
         }
         if !policy.issuers.is_empty() && !self.is_from(&policy.issuers) {
             return Err(OTHER_ISSUER);
         }
         if !policy.audiences.is_empty()
-            && !self.names("aud", true).any(|name| policy.audiences.iter().any(|a| a == name))
+            && !self.strings("aud", true).any(|name| policy.audiences.iter().any(|a| a == name))
         {
             return Err("the token is for another audience");
         }
         let is_good = |(claim, texts): &(String, Vec<String>)| {
-            self.names(claim, true).any(|text| texts.iter().any(|known| known == text))
+            self.strings(claim, true).any(|text| texts.iter().any(|value| value == text))
         };
         if !policy.required.iter().all(is_good) {
             return Err("a claim of the token is not what is required");
@@ -132,7 +127,7 @@ impl Claims {
         Ok(())
     }
 
-    /// A claim as text: texts as they are, everything else as JSON; none if it is not there or null.
+    /// Returns a string claim as it is and any other claim as JSON, or `None` if it is missing or null.
     pub(crate) fn text(&self, claim: &str) -> Option<Cow<'_, str>> {
         match self.0.get(claim)? {
             Value::Null => None,
@@ -142,11 +137,11 @@ impl Claims {
     }
 
     fn is_from(&self, issuers: &[String]) -> bool {
-        self.names("iss", false).any(|name| issuers.iter().any(|issuer| issuer == name))
+        self.strings("iss", false).any(|name| issuers.iter().any(|issuer| issuer == name))
     }
 
-    /// A NumericDate (RFC 7519, section 2).
-    fn moment(&self, claim: &str) -> Result<Option<f64>, Reason> {
+    /// Reads a claim as a NumericDate (RFC 7519, section 2).
+    fn timestamp(&self, claim: &str) -> Result<Option<f64>, Reason> {
         match self.0.get(claim) {
             None => Ok(None),
             Some(Value::Number(number)) => Ok(number.as_f64()),
@@ -154,8 +149,8 @@ impl Claims {
         }
     }
 
-    /// The text of a claim, or its texts if it may be a list.
-    fn names<'a>(&'a self, claim: &str, list: bool) -> impl Iterator<Item = &'a str> {
+    /// Returns the value of a string claim or, if `list` is set, the strings of an array claim.
+    fn strings<'a>(&'a self, claim: &str, list: bool) -> impl Iterator<Item = &'a str> {
         let values = match self.0.get(claim) {
             Some(Value::Array(values)) if list => values.as_slice(),
             Some(value @ Value::String(_)) => std::slice::from_ref(value),

@@ -1,8 +1,7 @@
-//! Where clients put their credentials, as far as the document says so.
+//! Removes credentials from access log entries and mirrored requests.
 //!
-//! Job: keep them out of what is not the request itself: lines of the access log and mirrored copies. Invariant: all
-//! policies of the document count, not the route's alone: what comes with a request that is refused, or that no route
-//! takes, is a key as well. Neighbours: `record` and `mirror` ask, `table` has one for each document.
+//! The credential locations of all policies in the document are used, because a rejected or unrouted request
+//! can also contain a valid key.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -19,48 +18,45 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Credentials {
     fields: HashSet<HeaderName>,
-    /// Names of query parameters.
+    /// The names of the query parameters that can hold credentials.
     parameters: BTreeSet<String>,
 }
-
-// === impl Credentials ===
 
 impl Credentials {
     pub(crate) fn new(document: &Document) -> Credentials {
         let kinds = document.policies.values().flat_map(|policy| &policy.kinds);
-        let places: Vec<CredentialPlace> = kinds.flat_map(PolicyKind::credential_places).collect();
-        let parameter = |place: &CredentialPlace| match place {
+        let locations: Vec<CredentialPlace> = kinds.flat_map(PolicyKind::credential_places).collect();
+        let parameter = |location: &CredentialPlace| match location {
             CredentialPlace::Query(name) => Some(name.clone()),
             _ => None,
         };
         let always = [header::AUTHORIZATION, header::COOKIE];
         Credentials {
-            fields: always.into_iter().chain(places.iter().filter_map(CredentialPlace::field)).collect(),
-            parameters: places.iter().filter_map(parameter).collect(),
+            fields: always.into_iter().chain(locations.iter().filter_map(CredentialPlace::field)).collect(),
+            parameters: locations.iter().filter_map(parameter).collect(),
         }
     }
 
-    /// Takes them out of a target.
-    pub(crate) fn leave_target(&self, target: &mut Uri) {
+    /// Removes credentials from the query of a request target.
+    pub(crate) fn redact_query(&self, target: &mut Uri) {
         if !self.parameters.is_empty() {
             leave_out(target, |pair| self.has_key(pair));
         }
     }
 
-    /// Takes them out of a head.
-    pub(crate) fn leave_headers(&self, headers: &mut HeaderMap) {
+    pub(crate) fn redact_headers(&self, headers: &mut HeaderMap) {
         for name in &self.fields {
             headers.remove(name);
         }
         remove_underscore_aliases(headers, || self.fields.iter());
     }
 
-    /// A key that was sent wrongly is refused, and is a key all the same: in other letters, after another `?` or a `;`,
-    /// or within an address that a parameter has.
+    /// Returns whether a query parameter contains a credential. A misplaced key is still secret, so this
+    /// ignores case and also searches after `?` or `;` and inside nested URLs.
     fn has_key(&self, pair: &str) -> bool {
         let is_key = |part: &[u8]| {
             let name = part.split(|byte| *byte == b'=').next().unwrap_or_default();
-            self.parameters.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+            self.parameters.iter().any(|parameter| name.eq_ignore_ascii_case(parameter.as_bytes()))
         };
         whole(pair).split(|byte| b"&;?".contains(byte)).any(is_key)
     }
@@ -71,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_left_out_of_a_target_however_it_was_sent() {
+    fn misplaced_keys_are_also_redacted_from_the_query() {
         let parameters = BTreeSet::from(["key".to_owned(), "api.token".to_owned()]);
         let credentials = Credentials { parameters, ..Credentials::default() };
         for (target, expected) in [
@@ -89,7 +85,7 @@ mod tests {
             ("/key=1", "/key=1"),
         ] {
             let mut uri: Uri = target.parse().unwrap();
-            credentials.leave_target(&mut uri);
+            credentials.redact_query(&mut uri);
             assert_eq!(uri, expected, "{target}");
         }
     }

@@ -1,0 +1,34 @@
+//! Upstream connections on which a client has authenticated, as with NTLM, and which no other client may use.
+//!
+//! There is at most one for each service. They are closed together with the client's connection.
+
+use std::{cell::RefCell, rc::Rc};
+
+use crate::proxy::upstream::{LocalUpstream, local_endpoint::LocalEndpoint, pool::PooledConnection};
+
+/// At this limit the oldest connection is closed, and the client must authenticate to that service again.
+const CONNECTIONS_MAX: usize = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct PrivateConnections(RefCell<Vec<(Rc<LocalEndpoint>, PooledConnection)>>);
+
+impl PrivateConnections {
+    pub(super) fn put(&self, endpoint: &Rc<LocalEndpoint>, pooled: PooledConnection) {
+        let mut all = self.0.borrow_mut();
+        if all.len() == CONNECTIONS_MAX {
+            all.remove(0);
+        }
+        all.push((Rc::clone(endpoint), pooled));
+    }
+
+    /// Takes the client's connection to this service, if it is still open.
+    pub(super) fn take(&self, upstream: &LocalUpstream) -> Option<(Rc<LocalEndpoint>, PooledConnection)> {
+        let mut all = self.0.borrow_mut();
+        all.retain(|(_, pooled)| pooled.is_usable());
+        let belongs_to_service = |endpoint: &Rc<LocalEndpoint>| {
+            upstream.endpoints().iter().any(|other| Rc::ptr_eq(other, endpoint))
+        };
+        let index = all.iter().position(|(endpoint, _)| belongs_to_service(endpoint))?;
+        Some(all.remove(index))
+    }
+}

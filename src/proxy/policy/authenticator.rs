@@ -1,0 +1,210 @@
+//! One authentication requirement of a route: a single policy, or the alternatives of `any_of`.
+//!
+//! The methods are tried in order, and the request is modified only after one has accepted it. Unverified
+//! credentials are removed, because the endpoint might assume that they were verified. A rejected client
+//! receives the most informative error and a challenge for every scheme.
+
+use std::net::IpAddr;
+
+use http::{HeaderMap, HeaderValue, Uri, header, request::Parts, response};
+
+use crate::{
+    config::document::{CredentialPlace, PolicyKind},
+    proxy::{
+        head::{networks::Networks, path::Readings},
+        policy::{
+            credential::{Grant, GrantBasis, Refusal, RefusalCause, remove_credentials, remove_parameter},
+            forward_auth::ForwardAuth,
+            jwt::Claims,
+            passwords::{PasswordCache, Passwords},
+            resources::CredentialVerifier,
+        },
+        worker::error::ProxyError,
+    },
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Authenticator {
+    methods: Vec<AuthMethod>,
+    /// The locations in which the methods look for credentials.
+    locations: Vec<CredentialPlace>,
+    /// The query parameters that hold JWTs. They are never forwarded, even if the token is valid.
+    token_parameters: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) enum AuthMethod {
+    Address(Networks),
+    Credential(CredentialVerifier),
+    Service(Box<ForwardAuth>),
+}
+
+/// A request that is being authenticated.
+pub(super) struct AuthRequest<'a> {
+    pub(super) parts: &'a mut Parts,
+    pub(super) uri: &'a mut Uri,
+    pub(super) readings: &'a Readings,
+    pub(super) client: IpAddr,
+    /// All authenticators of the route.
+    pub(super) authenticators: &'a [Authenticator],
+    /// Whether a token in a cookie is accepted. This is false if the request could be a cross-site forgery.
+    pub(super) accepts_cookies: bool,
+    /// Whether `Authorization` may hold an API key, because no other policy reads that header.
+    pub(super) accepts_bearer_key: bool,
+    /// The claims of the verified JWT.
+    pub(super) claims: Option<Box<Claims>>,
+    /// The `Set-Cookie` values that authorization services have issued for the client.
+    pub(super) cookies: Vec<HeaderValue>,
+}
+
+/// The password verification and the subrequests that authentication needs from its caller.
+pub(crate) struct Verifiers<'a, F> {
+    pub(crate) passwords: &'a Passwords,
+    pub(crate) verified: &'a PasswordCache,
+    /// Sends a `forward_auth` subrequest with the given headers, and returns the response head and body.
+    pub(crate) send_subrequest: F,
+}
+
+/// The rejection of a request by all methods of an authenticator.
+#[derive(Debug)]
+pub(crate) struct AuthFailure<R> {
+    pub(crate) error: ProxyError,
+    /// The response of the authorization service, if the reported rejection came from it.
+    pub(crate) response: Option<(response::Parts, R)>,
+}
+
+impl Authenticator {
+    /// Adds a method that was compiled from `kind`.
+    pub(super) fn add(&mut self, kind: &PolicyKind, method: AuthMethod) {
+        for location in kind.credential_places() {
+            match (location, kind) {
+                (CredentialPlace::Query(name), PolicyKind::Jwt(_)) => self.token_parameters.push(name),
+                (location, _) => self.locations.push(location),
+            }
+        }
+        if let AuthMethod::Service(service) = &method {
+            self.locations.extend(service.replaced_credentials());
+        }
+        self.methods.push(method);
+    }
+
+    pub(super) fn has_forward_auth(&self) -> bool {
+        self.methods.iter().any(|method| matches!(method, AuthMethod::Service(_)))
+    }
+
+    /// Authenticates a request and, on success, prepares its headers for the endpoint.
+    pub(super) async fn authenticate<R>(
+        &self,
+        request: &mut AuthRequest<'_>,
+        verifiers: &Verifiers<
+            '_,
+            impl AsyncFn(&ForwardAuth, HeaderMap) -> Result<(response::Parts, R), ProxyError>,
+        >,
+    ) -> Result<Grant, AuthFailure<R>> {
+        let mut denied = AuthFailure { error: ProxyError::IpDenied, response: None };
+        let (mut strongest, mut others) = (RefusalCause::Address, Vec::new());
+        for method in &self.methods {
+            let mut response = None;
+            let outcome = match method {
+                AuthMethod::Address(networks) if networks.contain(request.client) => {
+                    Ok(Grant::by(GrantBasis::Address))
+                }
+                AuthMethod::Address(_) => continue,
+                AuthMethod::Credential(auth) => {
+                    verify(auth, request, verifiers.passwords, verifiers.verified).await
+                }
+                AuthMethod::Service(service) => {
+                    let subrequest = service
+                        .subrequest(request.parts, &without_tokens(request.uri, request.authenticators));
+                    let verdict = (verifiers.send_subrequest)(service, subrequest)
+                        .await
+                        .and_then(|reply| service.evaluate(&response.insert(reply).0, &mut request.cookies));
+                    verdict.map_err(|error| Refusal { error, cause: RefusalCause::Service })
+                }
+            };
+            match outcome {
+                Ok(mut grant) => {
+                    self.apply(&mut grant, request);
+                    return Ok(grant);
+                }
+                Err(Refusal { error, cause }) if cause > strongest => {
+                    let response = response.filter(|_| matches!(error, ProxyError::AuthDenied(_)));
+                    others.push(std::mem::replace(&mut denied, AuthFailure { error, response }).error);
+                    strongest = cause;
+                }
+                Err(Refusal { error, .. }) => others.push(error),
+            }
+        }
+        for other in &others {
+            denied.error.offer_schemes_of(other);
+        }
+        Err(denied)
+    }
+
+    /// Removes credentials that the endpoint must not see, and adds the identity headers.
+    fn apply(&self, grant: &mut Grant, request: &mut AuthRequest<'_>) {
+        for name in &self.token_parameters {
+            remove_parameter(request.uri, name, None);
+        }
+        let headers = &mut request.parts.headers;
+        let forwarded = match &grant.basis {
+            GrantBasis::Credential(credential) if credential.is_forwarded => Some(&*credential.text),
+            GrantBasis::Credential(credential) if credential.is_in_authorization => {
+                headers.remove(header::AUTHORIZATION);
+                None
+            }
+            _ => None,
+        };
+        for location in &self.locations {
+            match (&grant.basis, location) {
+                // The endpoint expects no verification on a skipped path, and handles non-bearer schemes
+                // itself.
+                (GrantBasis::SkippedPath, _) | (GrantBasis::Optional, CredentialPlace::Bearer) => {}
+                _ => remove_credentials(location, forwarded, headers, request.uri),
+            }
+        }
+        // Remove a bearer token only if it is an API key. Other tokens are meant for the endpoint.
+        let is_key = |method: &AuthMethod| matches!(method, AuthMethod::Credential(CredentialVerifier::ApiKey(keys)) if keys.is_bearer(headers));
+        if request.accepts_bearer_key && self.methods.iter().any(is_key) {
+            remove_credentials(&CredentialPlace::Bearer, forwarded, headers, request.uri);
+        }
+        for (name, _) in &grant.fields {
+            headers.remove(name);
+        }
+        for (name, value) in grant.fields.drain(..) {
+            headers.append(name, value);
+        }
+    }
+}
+
+/// Returns the target without the token parameters of any authenticator, including those that run later.
+fn without_tokens(uri: &Uri, authenticators: &[Authenticator]) -> Uri {
+    let mut uri = uri.clone();
+    for name in authenticators.iter().flat_map(|authenticator| &authenticator.token_parameters) {
+        remove_parameter(&mut uri, name, None);
+    }
+    uri
+}
+
+async fn verify(
+    auth: &CredentialVerifier,
+    request: &mut AuthRequest<'_>,
+    passwords: &Passwords,
+    verified: &PasswordCache,
+) -> Result<Grant, Refusal> {
+    let headers = &request.parts.headers;
+    match auth {
+        CredentialVerifier::Jwt(jwt) => {
+            let (grant, claims) =
+                jwt.check(headers, request.uri, request.readings, request.accepts_cookies).await?;
+            request.claims = claims;
+            Ok(grant)
+        }
+        CredentialVerifier::ApiKey(api_key) => {
+            api_key.check(headers, request.uri, request.accepts_bearer_key)
+        }
+        CredentialVerifier::Basic(basic_auth) => {
+            basic_auth.check(headers, request.client, passwords, verified).await
+        }
+    }
+}

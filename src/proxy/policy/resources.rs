@@ -1,0 +1,157 @@
+//! The keys and files that `jwt`, `api_key`, `basic_auth` and `error_pages` load.
+//!
+//! They are loaded once per policy and reused by later routing tables while the policy is unchanged.
+
+use std::{collections::BTreeMap, path::PathBuf, slice, sync::Arc};
+
+use crate::{
+    config::document::{Document, PolicyKind},
+    proxy::policy::{
+        api_key::ApiKey, basic_auth::BasicAuth, error_pages::ErrorPages, jwt::Jwt, refresher::Kept,
+    },
+};
+
+/// Limits on the number and total size of policy files, which are held in memory and checked every second.
+const FILES_MAX: usize = 1_000;
+const FILES_BYTES_MAX: u64 = 64 << 20;
+
+/// The loaded resources, by policy name.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyResources(BTreeMap<String, Vec<(PolicyKind, Resource)>>);
+
+#[derive(Debug, Clone)]
+enum Resource {
+    CredentialVerifier(CredentialVerifier),
+    Pages(Arc<ErrorPages>),
+}
+
+/// A verifier of credentials, shared by all routes that use its policy.
+#[derive(Debug, Clone)]
+pub(super) enum CredentialVerifier {
+    Jwt(Arc<Jwt>),
+    ApiKey(Arc<ApiKey>),
+    Basic(Arc<BasicAuth>),
+}
+
+/// A policy whose files cannot be used.
+#[derive(Debug)]
+pub(crate) struct PolicyLoadError {
+    pub(crate) policy: String,
+    /// The error page files that caused the failure, if any.
+    pub(crate) pages: Vec<PathBuf>,
+    pub(crate) reason: String,
+}
+
+fn unusable_pages(kind: &PolicyKind) -> Vec<PathBuf> {
+    let PolicyKind::ErrorPages(pages) = kind else { return Vec::new() };
+    let unusable = pages.iter().filter(|page| ErrorPages::new(slice::from_ref(page)).is_err());
+    unusable.map(|page| page.file.clone()).collect()
+}
+
+impl PolicyResources {
+    /// Loads the resources of all policies, and reuses those of policies that are unchanged since `previous`.
+    pub(crate) fn compile(
+        document: &Document,
+        previous: &PolicyResources,
+    ) -> Result<PolicyResources, PolicyLoadError> {
+        let mut resources = BTreeMap::new();
+        let (mut files, mut bytes) = (0, 0);
+        for (name, policy) in &document.policies {
+            let before = previous.0.get(name).map_or(&[][..], Vec::as_slice);
+            let mut compiled = Vec::new();
+            for kind in &policy.kinds {
+                let resource = match before.iter().find(|(loaded, _)| loaded == kind) {
+                    Some((_, resource)) => Some(resource.clone()),
+                    None => Resource::new(name, kind).map_err(|reason| PolicyLoadError {
+                        policy: name.clone(),
+                        pages: unusable_pages(kind),
+                        reason,
+                    })?,
+                };
+                if let Some(more) =
+                    resource.as_ref().and_then(Resource::kept).and_then(|kept| kept.file_bytes())
+                {
+                    (files, bytes) = (files + 1, bytes + more);
+                }
+                if files > FILES_MAX || bytes > FILES_BYTES_MAX {
+                    let reason = format!(
+                        "the policies up to this one name {files} files of {bytes} bytes, and may name {FILES_MAX} of \
+                         {FILES_BYTES_MAX}: put keys and users into fewer files"
+                    );
+                    return Err(PolicyLoadError { policy: name.clone(), pages: Vec::new(), reason });
+                }
+                compiled.extend(resource.map(|resource| (kind.clone(), resource)));
+            }
+            if !compiled.is_empty() {
+                resources.insert(name.clone(), compiled);
+            }
+        }
+        Ok(PolicyResources(resources))
+    }
+
+    pub(super) fn of(&self, policy: &str, kind: &PolicyKind) -> Option<&CredentialVerifier> {
+        self.0.get(policy)?.iter().find_map(|(loaded, resource)| match resource {
+            Resource::CredentialVerifier(auth) if loaded.name() == kind.name() => Some(auth),
+            Resource::CredentialVerifier(_) | Resource::Pages(_) => None,
+        })
+    }
+
+    pub(super) fn pages_of(&self, policy: &str) -> Option<Arc<ErrorPages>> {
+        self.0.get(policy)?.iter().find_map(|(_, resource)| match resource {
+            Resource::CredentialVerifier(_) => None,
+            Resource::Pages(pages) => Some(Arc::clone(pages)),
+        })
+    }
+
+    /// Returns all files and key sets that need periodic refreshing.
+    pub(crate) fn kept(&self) -> Vec<Arc<dyn Kept>> {
+        self.0.values().flatten().filter_map(|(_, resource)| resource.kept()).collect()
+    }
+}
+
+impl Resource {
+    fn new(name: &str, kind: &PolicyKind) -> Result<Option<Self>, String> {
+        Ok(Some(Self::CredentialVerifier(match kind {
+            PolicyKind::Jwt(policy) => CredentialVerifier::Jwt(Arc::new(Jwt::new(name, policy)?)),
+            PolicyKind::ApiKey(policy) => CredentialVerifier::ApiKey(Arc::new(ApiKey::new(policy)?)),
+            PolicyKind::BasicAuth(policy) => CredentialVerifier::Basic(Arc::new(BasicAuth::new(policy)?)),
+            PolicyKind::ErrorPages(policy) => {
+                return Ok(Some(Self::Pages(Arc::new(ErrorPages::new(policy)?))));
+            }
+            _ => return Ok(None),
+        })))
+    }
+
+    fn kept(&self) -> Option<Arc<dyn Kept>> {
+        match self {
+            Self::CredentialVerifier(CredentialVerifier::Jwt(jwt)) => jwt.kept(),
+            Self::CredentialVerifier(CredentialVerifier::ApiKey(api_key)) => api_key.kept(),
+            Self::CredentialVerifier(CredentialVerifier::Basic(basic_auth)) => basic_auth.kept(),
+            Self::Pages(pages) => Some(pages.kept()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_policy_files_is_limited() {
+        let directory = tempfile::tempdir().unwrap();
+        let keys = directory.path().join("keys");
+        std::fs::write(&keys, format!("a:{}", "0".repeat(64))).unwrap();
+        let compiled = |files: usize| {
+            let policies: String = (0..files)
+                .map(|n| format!("  p{n:04}: {{ api_key: {{ keys_file: {} }} }}\n", keys.display()))
+                .collect();
+            let document = crate::config::check::document(&format!("policies:\n{policies}")).unwrap();
+            PolicyResources::compile(&document, &PolicyResources::default())
+                .map(|resources| resources.kept().len())
+        };
+        assert_eq!(compiled(FILES_MAX).unwrap(), FILES_MAX);
+        let PolicyLoadError { policy, reason, .. } = compiled(FILES_MAX + 1).unwrap_err();
+        assert_eq!(policy, "p1000", "{reason}");
+        assert!(reason.contains("name 1001 files"), "{reason}");
+    }
+}
