@@ -1,4 +1,4 @@
-//! The access log: what a request's line says, from real requests.
+//! Tests the contents of access log lines, using real requests.
 
 use std::{
     io::{Read, Write},
@@ -20,23 +20,22 @@ use crate::{
 };
 
 /// A gateway and the file that it logs to.
-struct Logged {
+struct LoggingGateway {
     gateway: Gateway,
     log: AccessLog,
     folder: TempDir,
 }
 
-// === impl Logged ===
 
-impl Logged {
-    fn start(document: &gogate::config::document::Document) -> Logged {
+impl LoggingGateway {
+    fn start(document: &gogate::config::document::Document) -> LoggingGateway {
         let folder = tempfile::tempdir().unwrap();
         let target = AccessTarget::File(folder.path().join("access.log"));
         let (gateway, log) = Gateway::start_logging(&target, document);
-        Logged { gateway, log, folder }
+        LoggingGateway { gateway, log, folder }
     }
 
-    /// Drains, and reads every line.
+    /// Drains the gateway and returns the parsed lines of its access log.
     fn lines(self) -> Vec<Value> {
         self.gateway.runtime.block_on(async {
             self.gateway.proxy.drain().await;
@@ -48,9 +47,9 @@ impl Logged {
 }
 
 #[test]
-fn a_line_says_where_a_request_went_and_what_it_took() {
+fn log_line_records_route_endpoint_sizes_and_timings() {
     let upstream = Upstream::echo();
-    let logged = Logged::start(&document(&[upstream.address]));
+    let logged = LoggingGateway::start(&document(&[upstream.address]));
     let mut client = logged.gateway.client();
     client.send(
         "POST /a//b?c=d HTTP/1.1\r\nHost: gate.example\r\nUser-Agent: \"me\"\r\nX-Request-ID: mine\r\n\
@@ -88,7 +87,8 @@ fn a_line_says_where_a_request_went_and_what_it_took() {
     let ms = |line: &Value, field: &str| line[field].as_f64().unwrap();
     assert!(ms(first, "connect_ms") <= ms(first, "first_byte_ms"));
     assert!(ms(first, "first_byte_ms") > 0.0 && ms(first, "first_byte_ms") <= ms(first, "total_ms"));
-    // A pooled connection was neither waited for nor opened; ids that the client does not send are made.
+    // The second request reuses a pooled connection, so it has no queue or connect time. Its request ID is
+    // generated.
     assert_eq!((&second["queue_ms"], &second["connect_ms"]), (&Value::Null, &Value::Null));
     assert_eq!(second["user_agent"], Value::Null);
     assert_eq!(second["request_id"].as_str().unwrap().len(), 32);
@@ -96,7 +96,7 @@ fn a_line_says_where_a_request_went_and_what_it_took() {
 }
 
 #[test]
-fn a_line_says_who_called_and_nobody_can_make_it_say_more() {
+fn log_line_records_authenticated_user_without_log_injection() {
     let upstream = Upstream::echo();
     let document = yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -113,11 +113,11 @@ policies:
         upstream.address,
         sha256("k-shop")
     ));
-    let logged = Logged::start(&document);
+    let logged = LoggingGateway::start(&document);
     let mut client = logged.gateway.client();
     let forged = "eve\" status=200\n2026-01-01T00:00:00.000Z 10.0.0.1";
     let token = |subject: &str| bearer(&hs256(&json!({ "sub": subject, "exp": in_seconds(60) })));
-    let asked = [
+    let cases = [
         ("/token", token("ada"), 200, json!("ada")),
         ("/token", token(forged), 200, json!(forged)),
         ("/token", token("ada").replace("Bearer ", "Bearer x"), 401, Value::Null),
@@ -126,20 +126,20 @@ policies:
         ("/password", basic("bob", "wrong"), 401, Value::Null),
         ("/open", basic("bob", "secret"), 200, Value::Null),
     ];
-    for (path, field, status, _) in &asked {
+    for (path, field, status, _) in &cases {
         assert_eq!(ask(&mut client, path, field).status(), *status, "{path} {field}");
     }
     let lines = logged.lines();
     let users: Vec<&Value> = lines.iter().map(|line| &line["user"]).collect();
-    let expected: Vec<&Value> = asked.iter().map(|(.., user)| user).collect();
+    let expected: Vec<&Value> = cases.iter().map(|(.., user)| user).collect();
     assert_eq!(users, expected);
 }
 
 #[test]
-fn an_endpoint_that_was_tried_in_vain_counts_as_an_attempt() {
+fn failed_connect_counts_as_an_attempt() {
     let upstream = Upstream::echo();
-    let logged = Logged::start(&document(&[free_address(), upstream.address]));
-    // In turn: at least one of two requests meets the dead endpoint first.
+    let logged = LoggingGateway::start(&document(&[free_address(), upstream.address]));
+    // With round robin, at least one of two requests tries the dead endpoint first.
     for _ in 0..2 {
         assert_eq!(logged.gateway.client().get("/").status(), 200);
     }
@@ -152,7 +152,7 @@ fn an_endpoint_that_was_tried_in_vain_counts_as_an_attempt() {
 }
 
 #[test]
-fn a_response_of_the_gateway_itself_has_its_reason() {
+fn gateway_errors_are_logged_with_a_reason() {
     let document = yaml(
         "listeners: { web: { address: '127.0.0.1:0' } }
 services: { dead: { endpoints: [{ address: 'REFUSED' }] } }
@@ -160,16 +160,16 @@ routes: [{ name: dead, match: { path_prefix: /dead, methods: [GET] }, service: d
             .replace("REFUSED", &free_address().to_string())
             .as_str(),
     );
-    let logged = Logged::start(&document);
+    let logged = LoggingGateway::start(&document);
     assert_eq!(logged.gateway.client().get("/dead").status(), 502);
     assert_eq!(logged.gateway.client().get("/nowhere").status(), 404);
     let mut client = logged.gateway.client();
     client.send("GET /\x01 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(client.response().status(), 400);
-    let told = |client: &mut Peer| client.response().field("x-request-id").map(str::to_owned);
+    let request_id_of = |client: &mut Peer| client.response().field("x-request-id").map(str::to_owned);
     let mut client = logged.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n");
-    let id = told(&mut client);
+    let id = request_id_of(&mut client);
 
     let lines = logged.lines();
     let seen: Vec<_> = lines
@@ -187,14 +187,14 @@ routes: [{ name: dead, match: { path_prefix: /dead, methods: [GET] }, service: d
             (400, "malformed", &nothing)
         ]
     );
-    assert!(lines[0]["response_bytes"].as_u64().unwrap() > 0, "the gateway's own words are counted");
-    assert_eq!(lines[3]["request_id"].as_str(), id.as_deref(), "the client was told the id that is logged");
+    assert!(lines[0]["response_bytes"].as_u64().unwrap() > 0, "the error body is counted");
+    assert_eq!(lines[3]["request_id"].as_str(), id.as_deref(), "the client received the logged ID");
     assert_eq!(lines[3]["target"], Value::Null, "a request that could not be read is not quoted");
 }
 
 #[test]
-fn a_request_that_is_refused_over_http_2_has_a_line_that_says_so() {
-    let logged = Logged::start(&document(&[free_address()]));
+fn rejected_http2_request_is_logged() {
+    let logged = LoggingGateway::start(&document(&[free_address()]));
     let mut client = crate::http2::Client::connect(logged.gateway.address());
     let response = client.send(http::Request::get("http://a.example/").header("x", "x".repeat(40_000)), "");
     assert_eq!(client.read(response).unwrap().0.status(), 431);
@@ -207,9 +207,9 @@ fn a_request_that_is_refused_over_http_2_has_a_line_that_says_so() {
 }
 
 #[test]
-fn a_line_says_who_ended_a_response_early() {
+fn log_line_distinguishes_upstream_abort_from_client_abort() {
     let cuts = Upstream::says("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
-    let logged = Logged::start(&document(&[cuts.address]));
+    let logged = LoggingGateway::start(&document(&[cuts.address]));
     let response = logged.gateway.client().get("/");
     assert!(!response.whole);
     let lines = logged.lines();
@@ -218,12 +218,12 @@ fn a_line_says_who_ended_a_response_early() {
 
     let never = Upstream::start(|mut peer| {
         peer.head();
-        // Until the gateway gives up on it.
+        // Block until the gateway closes the connection.
         peer.is_closed();
     });
     let mut slow = document(&[never.address]);
     service(&mut slow).timeouts.request = Duration::from_secs(20);
-    let logged = Logged::start(&slow);
+    let logged = LoggingGateway::start(&slow);
     let mut client = logged.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
     eventually("the request reached the endpoint", || {
@@ -240,7 +240,7 @@ fn a_line_says_who_ended_a_response_early() {
 }
 
 #[test]
-fn a_stream_is_a_line_when_it_ends() {
+fn tcp_stream_is_logged_when_it_closes() {
     let echo = Upstream::start(|mut peer| {
         let mut bytes = [0; 5];
         while peer.0.read_exact(&mut bytes).is_ok() {
@@ -252,7 +252,7 @@ fn a_stream_is_a_line_when_it_ends() {
 services: {{ echo: {{ endpoints: [{{ address: '{}' }}] }} }}",
         echo.address
     ));
-    let logged = Logged::start(&document);
+    let logged = LoggingGateway::start(&document);
     let mut client = logged.gateway.client();
     client.send("hello");
     let mut response = [0; 5];
@@ -278,7 +278,7 @@ services: {{ echo: {{ endpoints: [{{ address: '{}' }}] }} }}",
 }
 
 #[test]
-fn an_upgraded_request_is_a_line_with_what_it_carried() {
+fn upgraded_request_is_logged_with_byte_counts() {
     let echo = Upstream::start(|mut peer| {
         peer.head();
         peer.send("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n");
@@ -287,7 +287,7 @@ fn an_upgraded_request_is_a_line_with_what_it_carried() {
             peer.0.get_mut().write_all(&bytes).unwrap();
         }
     });
-    let logged = Logged::start(&document(&[echo.address]));
+    let logged = LoggingGateway::start(&document(&[echo.address]));
     let mut client = logged.gateway.client();
     client.send("GET /echo HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n");
     assert_eq!(client.response().status(), 101);
@@ -302,11 +302,11 @@ fn an_upgraded_request_is_a_line_with_what_it_carried() {
 }
 
 #[test]
-fn a_trusted_proxy_says_whose_request_is_logged() {
+fn client_address_from_a_trusted_proxy_is_logged() {
     let upstream = Upstream::echo();
     let mut trusting = document(&[upstream.address]);
     trusting.trusted_proxies.push(IpNetwork { address: "127.0.0.0".parse().unwrap(), prefix: 8 }.into());
-    let logged = Logged::start(&trusting);
+    let logged = LoggingGateway::start(&trusting);
     let mut client = logged.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 192.0.2.7\r\n\r\n");
     assert_eq!(client.response().status(), 200);
@@ -314,7 +314,7 @@ fn a_trusted_proxy_says_whose_request_is_logged() {
 }
 
 #[test]
-fn dropped_lines_are_a_metric_where_there_is_a_log() {
+fn dropped_lines_metric_exists_only_if_logging_is_enabled() {
     let upstream = Upstream::echo();
     let target = AccessTarget::File("/dev/full".into());
     let (gateway, _log) = Gateway::start_logging(&target, &document(&[upstream.address]));
@@ -326,7 +326,7 @@ fn dropped_lines_are_a_metric_where_there_is_a_log() {
 }
 
 #[test]
-fn a_node_writes_every_line_to_the_file_that_has_the_name() {
+fn node_reopens_the_access_log_after_rotation() {
     let mut cluster = TestCluster::prepare(1);
     let folder = cluster.dir.path().to_owned();
     let [log, moved] = ["access.log", "access.log.1"].map(|name| folder.join(name));
@@ -347,7 +347,7 @@ fn a_node_writes_every_line_to_the_file_that_has_the_name() {
     for signal in [rustix::process::Signal::HUP, rustix::process::Signal::USR1] {
         std::fs::rename(&log, &moved).unwrap();
         cluster.signal(0, signal);
-        wait_for(within, "the file is opened anew", || {
+        wait_for(within, "the file is reopened", || {
             log.metadata().map(drop).map_err(|error| error.to_string())
         });
     }
@@ -359,7 +359,7 @@ fn a_node_writes_every_line_to_the_file_that_has_the_name() {
 }
 
 #[test]
-fn a_node_whose_log_cannot_be_opened_says_so_and_does_not_start() {
+fn node_fails_to_start_if_the_access_log_cannot_be_opened() {
     let cluster = TestCluster::prepare(1);
     let (code, _, said) = run(gogate()
         .args(["serve", "--set", "log.access=/nowhere/access.log", "--config"])

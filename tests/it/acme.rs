@@ -1,4 +1,4 @@
-//! Certificates that the cluster orders: from a CA that works, and from one that is down, slow, wrong or has limits.
+//! Tests ACME certificate orders against a CA that works, is down, stalls, misissues or applies rate limits.
 
 use std::{
     io::Write,
@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, pki_types::ServerName
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    acme_server::{AcmeServer, DAY, Lie},
+    acme_server::{AcmeServer, DAY, Misissuance},
     harness::{
         Program, TestCluster, TestService, call, eventually, free_address, get, gogate, has_metric, json, run,
     },
@@ -23,16 +23,17 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(90);
 const HOST: &str = "shop.example.com";
 
-/// Nodes that each have a listener `web` in clear text and one `secure`, and a CA that checks at all of them.
+/// A cluster with a plaintext listener `web` and a TLS listener `secure`, and a CA that validates challenges
+/// at every node.
 struct Site {
     cluster: TestCluster,
     secure: Vec<SocketAddr>,
     ca: AcmeServer,
 }
 
-/// What a client is shown.
+/// The certificate that a TLS handshake presents to a client.
 #[derive(Debug, Clone, PartialEq)]
-struct Shown {
+struct ServedCertificate {
     issuer: String,
     der: Vec<u8>,
 }
@@ -44,7 +45,7 @@ impl Site {
         Self::start_with(nodes, |_| String::new())
     }
 
-    /// `more`: lines for the file of each node.
+    /// Starts the site, appending the lines that `more` returns to each node's file.
     fn start_with(nodes: usize, more: impl Fn(usize) -> String) -> Self {
         let mut cluster = TestCluster::prepare(nodes);
         let secure: Vec<SocketAddr> = (0..nodes).map(|_| free_address()).collect();
@@ -63,7 +64,8 @@ impl Site {
         Self { cluster, secure, ca }
     }
 
-    /// `keys` join the listener's `acme`, `routes` the one for [`HOST`].
+    /// Applies a document with extra `keys` in the listener's `acme` section and extra `routes` after the
+    /// route for [`HOST`].
     fn apply(&self, keys: &str, routes: &str) {
         self.apply_tls(
             &format!("acme: {{ directory: '{}', challenge: http-01{keys} }}", self.ca.directory()),
@@ -80,9 +82,9 @@ impl Site {
         self.cluster.apply(0, &document);
     }
 
-    /// Waits until the first certificate is in this state; returns what the admin API says of it.
+    /// Waits until the first certificate is in `state`, and returns its entry in the admin API.
     #[track_caller]
-    fn reaches(&self, state: &str) -> Value {
+    fn await_state(&self, state: &str) -> Value {
         eventually(PATIENCE, state, || {
             let listed =
                 get(self.cluster.admin(0), "/v1/certificates").map_err(|error| error.to_string())?.json();
@@ -91,17 +93,17 @@ impl Site {
     }
 
     #[track_caller]
-    fn asked(&self, path: &str, count: usize) {
+    fn await_requests(&self, path: &str, count: usize) {
         let enough = || {
-            (self.ca.asked(path) >= count)
+            (self.ca.request_count(path) >= count)
                 .then_some(())
                 .ok_or_else(|| format!("{:?}", self.ca.state().requests))
         };
         eventually(PATIENCE, path, enough);
     }
 
-    fn shown(&self, node: usize) -> Shown {
-        shown(self.secure[node], HOST, None).unwrap()
+    fn served(&self, node: usize) -> ServedCertificate {
+        served(self.secure[node], HOST, None).unwrap()
     }
 
     fn renew(&self, node: usize) -> (u16, Value) {
@@ -115,22 +117,23 @@ impl Site {
         self.cluster.wait_until_ready();
     }
 
-    /// The status, and the `Location` or else the body.
-    fn in_clear_text(&self, host: &str, path: &str) -> (u16, String) {
+    /// Sends a plaintext GET. Returns the status and the `Location` header, or the body if there is no such
+    /// header.
+    fn get_plaintext(&self, host: &str, path: &str) -> (u16, String) {
         let response = call(self.cluster.web(0), "GET", path, &[("Host", host)], "").unwrap();
         (response.status, response.header("location").map_or_else(|| response.text(), str::to_owned))
     }
 }
 
-/// `root`: the CA that it must be of, in PEM.
-fn shown(address: SocketAddr, host: &str, root: Option<&str>) -> Result<Shown, String> {
+/// Returns the certificate served for `host`, verifying it against the PEM CA certificate `root` if given.
+fn served(address: SocketAddr, host: &str, root: Option<&str>) -> Result<ServedCertificate, String> {
     let config: Arc<ClientConfig> = for_service(root.is_some(), root, None, &[]).unwrap();
     let mut session = ClientConnection::new(config, ServerName::try_from(host.to_owned()).unwrap()).unwrap();
     let mut tcp = TcpStream::connect(address).map_err(|error| error.to_string())?;
     tcp.set_read_timeout(Some(PATIENCE)).unwrap();
     session.complete_io(&mut tcp).and_then(|_| tcp.flush()).map_err(|error| error.to_string())?;
     let der = session.peer_certificates().unwrap()[0].to_vec();
-    Ok(Shown { issuer: X509Certificate::from_der(&der).unwrap().1.issuer().to_string(), der })
+    Ok(ServedCertificate { issuer: X509Certificate::from_der(&der).unwrap().1.issuer().to_string(), der })
 }
 
 fn text(value: &Value) -> &str {
@@ -138,106 +141,106 @@ fn text(value: &Value) -> &str {
 }
 
 #[test]
-fn all_nodes_show_a_self_signed_certificate_until_the_ca_is_up_and_then_its_own() {
+fn nodes_serve_a_self_signed_certificate_until_the_ca_issues() {
     let mut site = Site::start(3);
     site.ca.state().is_down = true;
     site.apply(", email: ops@example.com", "");
-    assert!(site.shown(1).issuer.contains("self-signed until the CA has issued"));
-    let failing = site.reaches("failing");
+    assert!(site.served(1).issuer.contains("self-signed until the CA has issued"));
+    let failing = site.await_state("failing");
     assert!(
         text(&failing["error"]).contains("the CA cannot be used") && failing["next_attempt"].is_string(),
         "{failing}"
     );
-    // A node of a new cluster first says that it waits for the key of the secrets.
+    // Poll, because a node of a new cluster first reports that it is waiting for the secrets key.
     eventually(PATIENCE, "n1 says what it shows", || {
-        let problem = site.reaches("failing")["nodes"]["n1"]["problem"].take();
+        let problem = site.await_state("failing")["nodes"]["n1"]["problem"].take();
         text(&problem).contains("self-signed").then_some(()).ok_or_else(|| problem.to_string())
     });
     assert_eq!(failing["not_after"], Value::Null);
 
     site.ca.state().is_down = false;
-    let active = site.reaches("active");
+    let active = site.await_state("active");
     assert_eq!(
         (&active["name"], &active["domains"], &active["source"]),
         (&json!(HOST), &json!([HOST]), &json!("acme"))
     );
     assert_eq!((&active["error"], &active["directory"]), (&Value::Null, &json!(site.ca.directory())));
-    let first = site.shown(0);
+    let first = site.served(0);
     assert_eq!(first.issuer, site.ca.name());
-    assert_eq!([site.shown(1), site.shown(2)], [first.clone(), first.clone()]);
+    assert_eq!([site.served(1), site.served(2)], [first.clone(), first.clone()]);
     assert_eq!(site.ca.state().accounts[0]["contact"], json!(["mailto:ops@example.com"]));
     let metrics = get(site.cluster.admin(2), "/metrics").unwrap().text();
     assert!(has_metric(&metrics, &format!("gogate_acme_failures{{certificate=\"{HOST}\"}} 0")), "{metrics}");
 
-    // Alone, and from its first handshake on.
+    // A node that restarts without a quorum serves the stored certificate from its first handshake.
     (0..3).for_each(|node| site.cluster.kill(node));
     site.cluster.start_node(1);
-    assert_eq!(eventually(PATIENCE, "it listens", || shown(site.secure[1], HOST, None)), first);
-    assert_eq!(site.ca.asked("/finalize"), 1);
+    assert_eq!(eventually(PATIENCE, "it listens", || served(site.secure[1], HOST, None)), first);
+    assert_eq!(site.ca.request_count("/finalize"), 1);
 }
 
 #[test]
-fn the_next_leader_goes_on_with_an_order_at_every_step() {
+fn new_leader_resumes_an_order_at_every_step() {
     let mut site = Site::start(3);
     let steps = ["/order", "/challenge", "/finalize", "/certificate"];
     site.ca.state().stalls = Some(steps[0]);
     site.apply("", "");
-    site.asked(steps[0], 1);
-    // On a busy machine, an election may have come between a request and the storing of its response.
-    let placed = ["/new-account", "/new-order"].map(|path| site.ca.asked(path));
-    for (place, step) in steps.into_iter().enumerate() {
-        site.asked(step, 1);
+    site.await_requests(steps[0], 1);
+    // The counts can exceed 1 on a busy machine, if an election happened before a response was stored.
+    let placed = ["/new-account", "/new-order"].map(|path| site.ca.request_count(path));
+    for (index, step) in steps.into_iter().enumerate() {
+        site.await_requests(step, 1);
         let leader = site.cluster.leader();
         site.cluster.kill(leader);
         let mut state = site.ca.state();
-        state.stalls = steps.get(place + 1).copied();
+        state.stalls = steps.get(index + 1).copied();
         state.checks_at = (0..3).filter(|node| *node != leader).map(|node| site.cluster.web(node)).collect();
         drop(state);
         site.cluster.start_node(leader);
         site.cluster.wait_until_ready();
     }
-    site.reaches("active");
+    site.await_state("active");
     assert_eq!(
-        ["/new-account", "/new-order", "/challenge", "/finalize"].map(|path| site.ca.asked(path)),
+        ["/new-account", "/new-order", "/challenge", "/finalize"].map(|path| site.ca.request_count(path)),
         [placed[0], placed[1], 1, 1]
     );
-    assert!((0..3).all(|node| site.shown(node).issuer == site.ca.name()));
+    assert!((0..3).all(|node| site.served(node).issuer == site.ca.name()));
 }
 
 #[test]
-fn the_ca_is_told_only_when_every_live_node_can_answer() {
-    // Each has a key of its own, so that only the leader can read the order.
+fn validation_is_requested_only_when_every_live_node_can_answer() {
+    // Each node has a different secrets key, so that only the leader can decrypt the order.
     let keys = tempfile::tempdir().unwrap();
     let file = |node: usize| keys.path().join(node.to_string());
     (0..3).for_each(|node| std::fs::write(file(node), node.to_string().repeat(64)).unwrap());
     let site = Site::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
     site.apply("", "");
     let has_key = eventually(PATIENCE, "the leader names the nodes that it waits for", || {
-        let says = |node: &usize| {
+        let reports_waiting = |node: &usize| {
             get(site.cluster.admin(*node), "/v1/certificates")
                 .unwrap()
                 .text()
                 .contains("cannot answer its challenge")
         };
-        (0..3).find(says).ok_or_else(|| format!("{:?}", site.ca.state().requests))
+        (0..3).find(reports_waiting).ok_or_else(|| format!("{:?}", site.ca.state().requests))
     });
-    assert_eq!(site.ca.asked("/challenge"), 0);
+    assert_eq!(site.ca.request_count("/challenge"), 0);
     for node in (0..3).filter(|node| *node != has_key) {
         std::fs::copy(file(has_key), file(node)).unwrap();
     }
-    site.reaches("active");
-    assert_eq!(site.ca.asked("/challenge"), 1);
+    site.await_state("active");
+    assert_eq!(site.ca.request_count("/challenge"), 1);
 }
 
 #[test]
-fn a_leader_that_cannot_read_the_certificates_says_so_and_lets_another_node_lead() {
+fn leader_that_cannot_decrypt_certificates_transfers_leadership() {
     let keys = tempfile::tempdir().unwrap();
     let file = |node: usize| keys.path().join(node.to_string());
     (0..3).for_each(|node| std::fs::write(file(node), "a".repeat(64)).unwrap());
     let mut site =
         Site::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
     site.apply_tls("acme: { directory: internal }", "", "");
-    site.reaches("active");
+    site.await_state("active");
     site.cluster.kill(2);
     std::fs::write(file(2), "b".repeat(64)).unwrap();
     site.cluster.start_node(2);
@@ -263,17 +266,17 @@ fn a_leader_that_cannot_read_the_certificates_says_so_and_lets_another_node_lead
 }
 
 #[test]
-fn a_certificate_with_more_names_than_were_ordered_is_kept() {
+fn certificate_with_extra_names_is_accepted() {
     let site = Site::start(1);
     site.ca.state().has_ari = true;
-    site.ca.state().lie = Some(Lie::MoreDomains);
+    site.ca.state().misissuance = Some(Misissuance::MoreDomains);
     site.apply("", "");
-    site.asked("/ari", 1);
+    site.await_requests("/ari", 1);
     assert_eq!(site.ca.state().orders.len(), 1);
 }
 
 #[test]
-fn a_host_is_served_in_clear_text_only_by_a_route_that_names_the_listener() {
+fn plaintext_requests_redirect_unless_a_route_names_the_listener() {
     let site = Site::start(1);
     let routes = format!(
         ", {{ name: plain, listeners: [web], match: {{ host: {HOST}, path: /plain }}, respond: {{ body: plain }} }}\
@@ -290,32 +293,32 @@ fn a_host_is_served_in_clear_text_only_by_a_route_that_names_the_listener() {
         ("only.example.com", "/", 308, "https://only.example.com/".into()),
         ("a.b.any.example.com", "/", 308, "https://a.b.any.example.com/".into()),
         ("other.example.com", "/", 200, "rest".into()),
-        // Another program may have this token.
+        // An unknown challenge token is routed normally, because it may belong to another ACME client.
         ("other.example.com", "/.well-known/acme-challenge/x", 200, "rest".into()),
     ] {
-        assert_eq!(site.in_clear_text(host, path), (status, expected), "{host} {path}");
+        assert_eq!(site.get_plaintext(host, path), (status, expected), "{host} {path}");
     }
-    let told = get(site.cluster.admin(0), &format!("/v1/explain?url=http://{HOST}:{web}/a")).unwrap().json();
-    assert_eq!(told["response"]["location"], format!("https://{HOST}:{secure}/a"), "{told}");
+    let explanation = get(site.cluster.admin(0), &format!("/v1/explain?url=http://{HOST}:{web}/a")).unwrap().json();
+    assert_eq!(explanation["response"]["location"], format!("https://{HOST}:{secure}/a"), "{explanation}");
 }
 
 #[test]
-fn the_internal_ca_issues_what_its_root_verifies_and_renew_waits_for_all_nodes() {
+fn internal_ca_certificates_verify_and_renew_waits_for_all_nodes() {
     let site = Site::start(3);
     assert_eq!(get(site.cluster.admin(0), "/v1/internal-ca").unwrap().status, 404);
     let declared =
         "certificates: { all: { acme: { domains: ['*.example.com', example.com], directory: internal } } }";
     site.apply_tls("certificates: [all], acme: { directory: internal }", "", declared);
-    site.reaches("active");
+    site.await_state("active");
     let (_, listed, _) = site.cluster.cli(Some(1), &["certificate", "list"]);
     assert_eq!(listed.lines().count(), 2, "the host needs no certificate of its own: {listed}");
     let (_, root, _) = site.cluster.cli(Some(2), &["certificate", "root"]);
-    let mut before = shown(site.secure[0], HOST, Some(&root)).unwrap();
+    let mut before = served(site.secure[0], HOST, Some(&root)).unwrap();
     for node in 0..3 {
         let (code, out, error) = site.cluster.cli(Some(node), &["certificate", "renew", "all"]);
         assert!(code == Some(0) && out.contains("active"), "{out}{error}");
-        let now: Vec<Shown> =
-            site.secure.iter().map(|at| shown(*at, "example.com", Some(&root)).unwrap()).collect();
+        let now: Vec<ServedCertificate> =
+            site.secure.iter().map(|at| served(*at, "example.com", Some(&root)).unwrap()).collect();
         assert!(now[0] != before && now.iter().all(|one| *one == now[0]));
         before = now[0].clone();
     }
@@ -323,106 +326,106 @@ fn the_internal_ca_issues_what_its_root_verifies_and_renew_waits_for_all_nodes()
 }
 
 #[test]
-fn what_a_ca_gets_wrong_never_replaces_a_certificate() {
+fn misissued_certificate_never_replaces_a_valid_one() {
     let site = Site::start(1);
     site.apply("", "");
-    site.reaches("active");
-    let good = site.shown(0);
-    for (lie, reason) in [
-        (Lie::OtherKey, "does not belong"),
-        (Lie::OtherDomain, "it is not for shop.example.com"),
-        (Lie::Expired, "has expired"),
-        (Lie::NoCertificate, "is not used"),
+    site.await_state("active");
+    let good = site.served(0);
+    for (misissuance, reason) in [
+        (Misissuance::OtherKey, "does not belong"),
+        (Misissuance::OtherDomain, "it is not for shop.example.com"),
+        (Misissuance::Expired, "has expired"),
+        (Misissuance::NoCertificate, "is not used"),
     ] {
-        site.ca.state().lie = Some(lie);
+        site.ca.state().misissuance = Some(misissuance);
         let (status, refusal) = site.renew(0);
-        assert!(status == 409 && text(&refusal["detail"]).contains(reason), "{lie:?}: {refusal}");
-        assert_eq!(site.shown(0), good);
+        assert!(status == 409 && text(&refusal["detail"]).contains(reason), "{misissuance:?}: {refusal}");
+        assert_eq!(site.served(0), good);
     }
-    site.ca.state().lie = None;
+    site.ca.state().misissuance = None;
     let (status, renewed) = site.renew(0);
     assert_eq!(
         (status, &renewed["state"], &renewed["error"]),
         (200, &json!("active"), &Value::Null),
         "{renewed}"
     );
-    assert_ne!(site.shown(0), good);
+    assert_ne!(site.served(0), good);
 }
 
 #[test]
-fn a_challenge_that_another_program_answers_is_explained_and_takes_a_new_order() {
-    explains_a_failed_check(false);
+fn failed_challenge_is_explained_and_retried_with_a_new_order() {
+    assert_failed_challenge_is_explained(false);
 }
 
 #[test]
-fn a_failed_check_ends_an_order_that_its_ca_leaves_pending() {
-    explains_a_failed_check(true);
+fn failed_challenge_ends_an_order_that_the_ca_leaves_pending() {
+    assert_failed_challenge_is_explained(true);
 }
 
-fn explains_a_failed_check(leaves_pending: bool) {
+fn assert_failed_challenge_is_explained(leaves_pending: bool) {
     let (site, other) = (Site::start(1), TestService::start("other"));
     site.ca.state().checks_at = vec![other.address];
     site.ca.state().leaves_pending = leaves_pending;
     site.apply("", "");
-    let error = site.reaches("failing")["error"].clone();
+    let error = site.await_state("failing")["error"].clone();
     assert!(text(&error).contains("the CA says \"it is unauthorized\""), "{error}");
     assert!(text(&error).contains("port 80 of shop.example.com leads to another machine"), "{error}");
-    let (_, told, _) = site.cluster.cli(None, &["certificate", "get", HOST]);
-    assert!(told.contains("leads to another machine"), "{told}");
+    let (_, explanation, _) = site.cluster.cli(None, &["certificate", "get", HOST]);
+    assert!(explanation.contains("leads to another machine"), "{explanation}");
     site.ca.state().checks_at = vec![site.cluster.web(0)];
-    site.reaches("active");
-    assert_eq!(site.ca.asked("/challenge/0/"), 1);
+    site.await_state("active");
+    assert_eq!(site.ca.request_count("/challenge/0/"), 1);
     let orders = site.ca.state().orders.len();
     assert!(orders > 1);
     let used = format!("/.well-known/acme-challenge/token-{}-0", orders - 1);
-    assert_eq!(site.in_clear_text(HOST, &used).0, 308, "an answer is gone with its order");
+    assert_eq!(site.get_plaintext(HOST, &used).0, 308, "an answer is gone with its order");
 }
 
 #[test]
-fn a_server_that_is_no_ca_is_named_and_another_directory_is_tried_at_once() {
+fn non_acme_server_is_reported_and_a_changed_directory_is_tried_immediately() {
     let (site, other) = (Site::start(1), TestService::start("other"));
     site.apply_tls(&format!("acme: {{ directory: 'http://{}/' }}", other.address), "", "");
-    let failing = site.reaches("failing");
+    let failing = site.await_state("failing");
     assert!(text(&failing["error"]).contains("its response is not one of ACME"), "{failing}");
     site.ca.state().refuses = Some((429, "rateLimited", i64::MAX));
     site.apply("", "");
-    site.asked("/new-order", 1);
+    site.await_requests("/new-order", 1);
     site.ca.state().refuses = None;
     site.apply(", email: ops@example.com", "");
-    site.reaches("active");
+    site.await_state("active");
 }
 
 #[test]
-fn a_ca_that_revokes_all_it_issues_gets_orders_ever_more_slowly() {
+fn orders_back_off_if_the_ca_revokes_every_certificate() {
     let site = Site::start(1);
     site.ca.state().has_ari = true;
     site.ca.state().revoked = usize::MAX;
     site.apply("", "");
-    site.asked("/certificate", 2);
-    // It is asked for its advice every five seconds, and the third order has to wait for thirty.
-    site.asked("/ari", site.ca.asked("/ari") + 2);
+    site.await_requests("/certificate", 2);
+    // ARI is polled every 5 s, while the third order has a backoff of 30 s.
+    site.await_requests("/ari", site.ca.request_count("/ari") + 2);
     assert_eq!(site.ca.state().orders.len(), 2);
 }
 
 #[test]
-fn a_rate_limit_is_waited_out_also_after_a_restart() {
+fn ca_rate_limit_is_respected_across_a_restart() {
     let mut site = Site::start(1);
     site.ca.state().refuses = Some((429, "rateLimited", 3 * 3600));
     site.apply("", "");
-    let limited = site.reaches("failing");
+    let limited = site.await_state("failing");
     assert!(text(&limited["error"]).contains("it is rateLimited"), "{limited}");
-    let placed = site.ca.asked("/new-order");
+    let placed = site.ca.request_count("/new-order");
     site.restart(0);
-    // Once another host has its certificate, the leader has looked at the first one, too.
+    // Once a second host has its certificate, the leader has also considered retrying the first host.
     site.ca.state().refuses = None;
     site.apply("", ", { name: z, match: { host: z.example.com }, respond: {} }");
-    site.asked("/certificate", 1);
-    assert_eq!(site.reaches("failing")["next_attempt"], limited["next_attempt"]);
-    assert_eq!(site.ca.asked("/new-order"), placed + 1);
+    site.await_requests("/certificate", 1);
+    assert_eq!(site.await_state("failing")["next_attempt"], limited["next_attempt"]);
+    assert_eq!(site.ca.request_count("/new-order"), placed + 1);
 }
 
 #[test]
-fn the_second_ca_issues_when_the_first_fails_and_alone_gets_the_external_account() {
+fn fallback_ca_issues_and_only_it_receives_the_external_account() {
     let (site, second) = (Site::start(1), AcmeServer::start());
     site.ca.state().refuses = Some((429, "rateLimited", DAY));
     second.state().requires_external_account = true;
@@ -430,58 +433,58 @@ fn the_second_ca_issues_when_the_first_fails_and_alone_gets_the_external_account
         &format!(", fallback: '{}', account: {{ key_id: k1, hmac: c2VjcmV0 }}", second.directory()),
         "",
     );
-    assert_eq!(site.reaches("active")["directory"], second.directory());
-    assert_eq!(site.shown(0).issuer, second.name());
+    assert_eq!(site.await_state("active")["directory"], second.directory());
+    assert_eq!(site.served(0).issuer, second.name());
     assert!(site.ca.state().accounts[0]["externalAccountBinding"].is_null());
     assert!(!get(site.cluster.admin(0), "/v1/config").unwrap().text().contains("c2VjcmV0"));
 }
 
 #[test]
-fn a_certificate_is_renewed_when_its_ca_advises_it_and_the_order_says_what_it_replaces() {
+fn ari_triggers_a_renewal_that_names_the_replaced_certificate() {
     let site = Site::start(1);
     site.ca.state().has_ari = true;
     site.apply("", "");
-    site.asked("/ari", 1);
-    let first = site.shown(0);
+    site.await_requests("/ari", 1);
+    let first = site.served(0);
     assert_eq!((first.issuer.clone(), site.ca.state().orders.len()), (site.ca.name(), 1));
     site.ca.state().revoked = 1;
-    eventually(PATIENCE, "it is renewed", || (site.shown(0) != first).then_some(()).ok_or_else(String::new));
+    eventually(PATIENCE, "it is renewed", || (site.served(0) != first).then_some(()).ok_or_else(String::new));
     let state = site.ca.state();
     let advised = state.requests.iter().find_map(|path| path.strip_prefix("/ari/"));
     assert_eq!((state.orders[0].replaces.as_str(), state.orders[1].replaces.as_str()), (None, advised));
 }
 
 #[test]
-fn without_advice_a_certificate_is_renewed_by_its_age_and_with_a_new_account_if_the_ca_forgot_the_old() {
+fn renewal_without_ari_uses_age_and_recreates_a_lost_account() {
     let site = Site::start(1);
-    site.ca.state().life = Some(12);
+    site.ca.state().lifetime = Some(12);
     site.apply("", "");
-    site.asked("/certificate", 1);
+    site.await_requests("/certificate", 1);
     let mut state = site.ca.state();
-    (state.life, state.forgotten) = (None, 1);
+    (state.lifetime, state.forgotten) = (None, 1);
     drop(state);
-    site.asked("/certificate", 2);
+    site.await_requests("/certificate", 2);
     assert_eq!(site.ca.state().accounts.len(), 2);
 }
 
 #[test]
-fn a_clock_that_is_months_ahead_does_not_order_over_and_over() {
+fn clock_skew_of_months_does_not_cause_repeated_orders() {
     let site = Site::start(1);
     site.ca.state().ahead = -80 * DAY;
     site.apply("", "");
-    site.reaches("active");
-    // The order of another host is begun after the pause that every new certificate has.
+    site.await_state("active");
+    // Delay a second host's order, so that it starts after the pause that follows every issuance.
     site.ca.state().refuses = Some((400, "malformed", 0));
     site.apply("", ", { name: z, match: { host: z.example.com }, respond: {} }");
-    site.asked("/new-order", 2);
+    site.await_requests("/new-order", 2);
     site.ca.state().refuses = None;
-    site.asked("/certificate", 2);
+    site.await_requests("/certificate", 2);
     let ordered: Vec<String> = site.ca.state().orders.iter().map(|order| order.domains.join(",")).collect();
     assert_eq!(ordered, [HOST, "z.example.com"]);
 }
 
 #[test]
-fn other_domains_or_another_ca_order_anew_and_a_host_that_returns_does_not() {
+fn changed_domains_or_ca_trigger_an_order_but_a_restored_host_does_not() {
     let site = Site::start(1);
     let declare = |domains: &str, directory: &str| {
         let declared = format!(
@@ -490,30 +493,30 @@ fn other_domains_or_another_ca_order_anew_and_a_host_that_returns_does_not() {
         site.apply_tls("certificates: [a]", "", &declared);
     };
     declare(HOST, &site.ca.directory());
-    site.reaches("active");
-    let first = site.shown(0);
+    site.await_state("active");
+    let first = site.served(0);
     site.apply_tls("acme: { directory: internal }", "", "");
     declare(HOST, &site.ca.directory());
-    assert_eq!(site.shown(0), first);
+    assert_eq!(site.served(0), first);
 
     site.ca.state().stalls = Some("/finalize");
     declare(&format!("{HOST}, www.example.com"), &site.ca.directory());
-    site.asked("/finalize", 2);
-    assert_eq!((site.reaches("pending")["error"].clone(), site.shown(0)), (Value::Null, first));
-    assert!(shown(site.secure[0], "www.example.com", None).unwrap().issuer.contains("self-signed"));
+    site.await_requests("/finalize", 2);
+    assert_eq!((site.await_state("pending")["error"].clone(), site.served(0)), (Value::Null, first));
+    assert!(served(site.secure[0], "www.example.com", None).unwrap().issuer.contains("self-signed"));
     site.ca.state().stalls = None;
-    site.reaches("active");
-    assert_eq!(shown(site.secure[0], "www.example.com", None).unwrap().issuer, site.ca.name());
+    site.await_state("active");
+    assert_eq!(served(site.secure[0], "www.example.com", None).unwrap().issuer, site.ca.name());
     assert_eq!(site.ca.state().orders.len(), 2);
 
     declare(&format!("{HOST}, www.example.com"), "internal");
     let is_internal =
-        |shown: Shown| if shown.issuer.contains("internal CA") { Ok(()) } else { Err(shown.issuer) };
-    eventually(PATIENCE, "the other CA has issued", || is_internal(site.shown(0)));
+        |served: ServedCertificate| if served.issuer.contains("internal CA") { Ok(()) } else { Err(served.issuer) };
+    eventually(PATIENCE, "the other CA has issued", || is_internal(site.served(0)));
 }
 
 #[test]
-fn gogate_proxy_serves_a_domain_and_keeps_its_certificate_when_it_starts_with_other_flags() {
+fn proxy_command_reuses_its_certificate_after_a_restart_with_other_flags() {
     let (folder, ca) = (tempfile::tempdir().unwrap(), AcmeServer::start());
     let [http, https, admin] = [(); 3].map(|()| free_address());
     ca.state().checks_at = vec![http];
@@ -539,8 +542,8 @@ fn gogate_proxy_serves_a_domain_and_keeps_its_certificate_when_it_starts_with_ot
             backends.contains(&service.address.to_string()).then_some(()).ok_or(backends)
         });
         eventually(PATIENCE, "it shows the CA's certificate", || {
-            shown(https, HOST, None)
-                .and_then(|shown| (shown.issuer == ca.name()).then_some(()).ok_or(shown.issuer))
+            served(https, HOST, None)
+                .and_then(|served| (served.issuer == ca.name()).then_some(()).ok_or(served.issuer))
         });
         assert_eq!(call(http, "GET", "/", &[("Host", HOST)], "").unwrap().status, 308);
     }

@@ -1,6 +1,7 @@
-//! An ACME server for tests, in clear text on loopback: it has what pebble lacks, such as ARI, and can be down, slow or wrong.
+//! A plaintext ACME server for tests. Unlike pebble, it supports ARI and can simulate outages, stalls and
+//! misissuance.
 //!
-//! It verifies no signatures, which pebble does in `.ci/acme`, and checks http-01 at every address that it is given.
+//! It does not verify signatures; `.ci/acme` covers those with pebble.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -22,39 +23,39 @@ use crate::harness::call;
 
 pub const DAY: i64 = 24 * 3600;
 
-/// It ends when this is dropped.
+/// A mock CA that stops when it is dropped.
 pub struct AcmeServer {
     address: SocketAddr,
     state: Arc<Mutex<State>>,
 }
 
-/// How it behaves, and what it has seen.
+/// The mock CA's configured behaviour and its record of requests.
 #[derive(Default)]
 pub struct State {
-    /// Where it looks for the answer to http-01: each must have it.
+    /// The addresses at which http-01 challenges are validated. All of them must answer.
     pub checks_at: Vec<SocketAddr>,
-    /// Connections are closed without a word.
+    /// Whether to close connections without responding.
     pub is_down: bool,
-    /// A request whose path begins so is carried out, and gets no response while this is set.
+    /// Requests with this path prefix are processed, but their responses are withheld while it is set.
     pub stalls: Option<&'static str>,
-    /// New orders get this status, type of problem and `Retry-After`.
+    /// The status, problem type and `Retry-After` with which to reject new orders.
     pub refuses: Option<(u16, &'static str, i64)>,
-    /// As step-ca does with an order whose check has failed.
+    /// Whether an order stays pending after a failed challenge, as it does with step-ca.
     pub leaves_pending: bool,
-    pub lie: Option<Lie>,
+    pub misissuance: Option<Misissuance>,
     pub requires_external_account: bool,
-    /// Seconds by which its clock is ahead.
+    /// Offset of the CA's clock, in seconds.
     pub ahead: i64,
-    /// Of its certificates in seconds; by default 90 days.
-    pub life: Option<i64>,
+    /// Lifetime of issued certificates in seconds. The default is 90 days.
+    pub lifetime: Option<i64>,
     pub has_ari: bool,
-    /// It offers dns-01 in place of http-01.
+    /// Whether to offer dns-01 instead of http-01.
     pub offers_dns: bool,
-    /// It advises to renew so many of its first certificates at once.
+    /// ARI advises immediate renewal for the first `revoked` certificates.
     pub revoked: usize,
-    /// The payloads of those that it has made.
+    /// The payloads of the accepted new-account requests.
     pub accounts: Vec<Value>,
-    /// It does not know so many of its first accounts any more.
+    /// The first `forgotten` accounts are rejected with `accountDoesNotExist`.
     pub forgotten: usize,
     pub orders: Vec<Order>,
     /// The paths of all requests.
@@ -63,7 +64,7 @@ pub struct State {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Lie {
+pub enum Misissuance {
     OtherKey,
     OtherDomain,
     MoreDomains,
@@ -74,14 +75,15 @@ pub enum Lie {
 pub struct Order {
     pub domains: Vec<String>,
     pub replaces: Value,
-    /// For each domain, once it is checked: what was wrong, or null.
+    /// The validation result for each domain: `None` while pending, JSON null on success, or a problem
+    /// document.
     checked: Vec<Option<Value>>,
     chain: Option<String>,
 }
 
 struct Reply(u16, Vec<(&'static str, String)>, String);
 
-struct Requested(Vec<u8>);
+struct CsrPublicKey(Vec<u8>);
 
 // === impl AcmeServer ===
 
@@ -107,7 +109,7 @@ impl AcmeServer {
         format!("http://{}/directory", self.address)
     }
 
-    /// What its certificates have as their issuer.
+    /// Returns the issuer name of this CA's certificates.
     pub fn name(&self) -> String {
         format!("CN={}", self.address)
     }
@@ -116,9 +118,9 @@ impl AcmeServer {
         self.state.lock().unwrap()
     }
 
-    /// How many requests had a path that begins so.
-    pub fn asked(&self, path: &str) -> usize {
-        self.state().requests.iter().filter(|asked| asked.starts_with(path)).count()
+    /// Returns the number of requests whose path starts with `path`.
+    pub fn request_count(&self, path: &str) -> usize {
+        self.state().requests.iter().filter(|request| request.starts_with(path)).count()
     }
 }
 
@@ -131,7 +133,7 @@ impl Drop for AcmeServer {
     }
 }
 
-/// One request.
+/// Serves one request on `stream`.
 fn serve(mut stream: &TcpStream, state: &Mutex<State>, root: &CertifiedIssuer<'_, KeyPair>) -> Option<()> {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> =
@@ -305,26 +307,26 @@ impl State {
     fn issue(&self, order: usize, request: &[u8], root: &CertifiedIssuer<'_, KeyPair>) -> String {
         let (_, request) = X509CertificationRequest::from_der(request).unwrap();
         let mut key =
-            Requested(request.certification_request_info.subject_pki.subject_public_key.data.to_vec());
+            CsrPublicKey(request.certification_request_info.subject_pki.subject_public_key.data.to_vec());
         let (mut domains, mut start) = (self.orders[order].domains.clone(), 0);
-        match self.lie {
-            Some(Lie::OtherKey) => key = Requested(KeyPair::generate().unwrap().der_bytes().to_vec()),
-            Some(Lie::OtherDomain) => domains = vec!["other.example".into()],
-            Some(Lie::MoreDomains) => domains.push("other.example".into()),
-            Some(Lie::Expired) => start = -100 * DAY,
-            Some(Lie::NoCertificate) => return "<html>".into(),
+        match self.misissuance {
+            Some(Misissuance::OtherKey) => key = CsrPublicKey(KeyPair::generate().unwrap().der_bytes().to_vec()),
+            Some(Misissuance::OtherDomain) => domains = vec!["other.example".into()],
+            Some(Misissuance::MoreDomains) => domains.push("other.example".into()),
+            Some(Misissuance::Expired) => start = -100 * DAY,
+            Some(Misissuance::NoCertificate) => return "<html>".into(),
             None => {}
         }
         let mut params = CertificateParams::new(domains).unwrap();
         (params.not_before, params.not_after) =
-            (self.time(start), self.time(start + self.life.unwrap_or(90 * DAY)));
+            (self.time(start), self.time(start + self.lifetime.unwrap_or(90 * DAY)));
         params.serial_number = Some(vec![1, u8::try_from(order).unwrap()].into());
         params.use_authority_key_identifier_extension = true;
         params.signed_by(&key, root).unwrap().pem() + &root.pem()
     }
 }
 
-impl PublicKeyData for Requested {
+impl PublicKeyData for CsrPublicKey {
     fn der_bytes(&self) -> &[u8] {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! The admin API of one node, call by call.
+//! Tests the endpoints of the admin API.
 
 use std::{
     io::{Read, Write},
@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[test]
-fn an_instance_lives_from_its_registration_to_its_removal() {
+fn instance_can_be_registered_replaced_listed_and_removed() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let body = r#"{"id":"a/1","name":"api","address":"10.0.0.1:9000","weight":3,"metadata":{"zone":"x"},"tags":["blue"]}"#;
@@ -26,7 +26,7 @@ fn an_instance_lives_from_its_registration_to_its_removal() {
 
     let (status, again) = json(admin, "POST", "/v1/services", body);
     assert_eq!(status, 200, "the same id replaces");
-    assert!(again["epoch"].as_u64() > instance["epoch"].as_u64(), "a new life has a new epoch");
+    assert!(again["epoch"].as_u64() > instance["epoch"].as_u64(), "a new registration has a new epoch");
 
     let (status, found) = json(admin, "GET", "/v1/services/a%2F1", "");
     assert_eq!((status, &found["address"], &found["weight"]), (200, &"10.0.0.1:9000".into(), &3.into()));
@@ -42,7 +42,7 @@ fn an_instance_lives_from_its_registration_to_its_removal() {
 }
 
 #[test]
-fn a_silent_instance_expires_and_one_with_heartbeats_does_not() {
+fn instance_expires_only_without_heartbeats() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     for id in ["silent", "beating"] {
@@ -62,7 +62,7 @@ fn a_silent_instance_expires_and_one_with_heartbeats_does_not() {
 }
 
 #[test]
-fn backends_are_every_service_s_endpoints_as_the_node_sees_them() {
+fn backends_lists_endpoints_with_local_health() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let document = r#"{"listeners":{"web":{"address":"127.0.0.1:0"}},
@@ -84,7 +84,7 @@ fn backends_are_every_service_s_endpoints_as_the_node_sees_them() {
 }
 
 #[test]
-fn stats_are_what_a_node_has_carried_in_all_and_by_service_and_endpoint() {
+fn stats_reports_traffic_in_total_and_by_service_and_endpoint() {
     let cluster = TestCluster::start(1);
     let (admin, service) = (cluster.admin(0), TestService::start("hello"));
     let endpoint = service.address;
@@ -100,7 +100,7 @@ fn stats_are_what_a_node_has_carried_in_all_and_by_service_and_endpoint() {
     for (path, status) in [("/api", 200), ("/api/1", 200), ("/nowhere", 404)] {
         assert_eq!(client.call("GET", path, &[], "").unwrap().status, status);
     }
-    // A request is counted when its response is gone, which a client may notice first.
+    // Poll, because a request is counted only after its response has been sent.
     let mut stats = eventually(Duration::from_secs(20), "three requests are counted", || {
         let (status, stats) = json(admin, "GET", "/stats", "");
         assert_eq!(status, 200, "{stats}");
@@ -108,10 +108,10 @@ fn stats_are_what_a_node_has_carried_in_all_and_by_service_and_endpoint() {
     });
     let nothing = serde_json::json!({ "p50": null, "p90": null, "p99": null });
     let latencies = ["/latency_ms", "/services/0/latency_ms", "/services/0/endpoints/0/latency_ms"];
-    for place in latencies {
-        let latency = stats.pointer_mut(place).unwrap().take();
+    for pointer in latencies {
+        let latency = stats.pointer_mut(pointer).unwrap().take();
         let [p50, p99] = ["p50", "p99"].map(|share| latency[share].as_f64().unwrap());
-        assert!(0.0 < p50 && p50 <= p99, "{place}: {latency}");
+        assert!(0.0 < p50 && p50 <= p99, "{pointer}: {latency}");
     }
     let api = serde_json::json!({
         "requests": 2, "codes": { "200": 2 }, "bytes": { "in": 0, "out": 10 }, "latency_ms": null,
@@ -139,7 +139,7 @@ fn stats_are_what_a_node_has_carried_in_all_and_by_service_and_endpoint() {
 }
 
 #[test]
-fn a_call_that_is_wrong_is_refused_and_says_why() {
+fn invalid_requests_are_rejected_with_problem_details() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let large = format!(r#"{{"name":"{}"}}"#, "x".repeat(70_000));
@@ -186,7 +186,7 @@ fn a_call_that_is_wrong_is_refused_and_says_why() {
 }
 
 #[test]
-fn a_write_that_a_foreign_page_sends_or_that_asks_for_too_much_is_refused() {
+fn writes_with_foreign_origin_or_invalid_headers_are_rejected() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let own = format!("http://{admin}");
@@ -205,7 +205,7 @@ fn a_write_that_a_foreign_page_sends_or_that_asks_for_too_much_is_refused() {
 }
 
 #[test]
-fn a_call_that_can_be_read_in_two_ways_is_refused_with_all_that_follows() {
+fn ambiguous_framing_is_rejected_and_closes_the_connection() {
     let cluster = TestCluster::start(1);
     let hidden = "GET /livez HTTP/1.1\r\nhost: n1\r\n\r\n";
     let (size, inner) = (hidden.len() + 5, hidden.len());
@@ -227,7 +227,7 @@ fn a_call_that_can_be_read_in_two_ways_is_refused_with_all_that_follows() {
 }
 
 #[test]
-fn a_head_over_http2_gets_a_response_without_a_body() {
+fn head_request_over_http2_gets_no_body() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let mut client = Client::connect(admin);
@@ -238,7 +238,7 @@ fn a_head_over_http2_gets_a_response_without_a_body() {
 }
 
 #[test]
-fn a_page_whose_name_leads_to_this_node_reads_and_changes_nothing() {
+fn dns_rebinding_requests_are_rejected() {
     let mut cluster = TestCluster::prepare(1);
     let content = std::fs::read_to_string(cluster.file(0)).unwrap();
     let with_hosts = content.replacen("admin:   { ", "admin:   { hosts: [gate.example], ", 1);
@@ -247,7 +247,7 @@ fn a_page_whose_name_leads_to_this_node_reads_and_changes_nothing() {
     cluster.start_node(0);
     cluster.wait_until_ready();
     let admin = cluster.admin(0);
-    // What a browser sends for a page of `host` that had its name resolved to 127.0.0.1.
+    // Sends a request as a browser does after `host` has been rebound to 127.0.0.1.
     let by = |method: &str, path: &str, host: &str, fields: &str| {
         let mut stream = TcpStream::connect(admin).unwrap();
         let head = format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n{fields}");
@@ -269,7 +269,7 @@ fn a_page_whose_name_leads_to_this_node_reads_and_changes_nothing() {
         assert_eq!(status, 403, "{response}");
         assert!(response.contains("`evil.example`") && response.contains("`admin.hosts`"), "{response}");
     }
-    // A page of elsewhere that calls the address itself, as for a read no browser asks before.
+    // A foreign page can also call the IP address directly, because browsers send no preflight for a GET.
     let (status, response) =
         by("GET", "/v1/services", &admin.to_string(), "origin: https://evil.example\r\n");
     assert!(status == 403 && response.contains("`admin.hosts`"), "{response}");
@@ -345,7 +345,7 @@ fn a_connection_serves_many_calls() {
 }
 
 #[test]
-fn a_patch_with_a_key_and_a_version_gets_a_response_as_before_when_it_is_repeated() {
+fn repeated_conditional_patch_with_idempotency_key_gets_the_same_response() {
     let cluster = TestCluster::start(1);
     assert_eq!(json(cluster.admin(0), "PUT", "/v1/config", "services: { a: {} }").0, 200);
     let patch = |key: &str| {
@@ -360,7 +360,7 @@ fn a_patch_with_a_key_and_a_version_gets_a_response_as_before_when_it_is_repeate
 }
 
 #[test]
-fn a_write_with_a_key_is_done_once_at_whichever_node_it_is_repeated() {
+fn write_with_idempotency_key_is_applied_once_across_nodes() {
     let mut cluster = TestCluster::start(3);
     let body = r#"{"name":"api","address":"10.0.0.1:80","ttl":"0s"}"#;
     let register = |cluster: &TestCluster, node, body: &str| {
@@ -376,7 +376,7 @@ fn a_write_with_a_key_is_done_once_at_whichever_node_it_is_repeated() {
     let leader = cluster.leader();
     let id = first.json()["id"].as_str().unwrap().to_owned();
     let path = format!("/v1/services/{id}");
-    // What was on its way to a leader that died is unknown: a key is there so that it may be repeated.
+    // A write sent to a dead leader has an unknown outcome (504). The idempotency key makes it safe to retry.
     let remove = |cluster: &TestCluster, node| {
         let once =
             || call(cluster.admin(node), "DELETE", &path, &[("idempotency-key", "another")], "").unwrap();

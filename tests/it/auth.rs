@@ -1,4 +1,4 @@
-//! Policies that ask who it is by a key, a password or another service: what a client and an endpoint see of them.
+//! Tests the `api_key`, `basic_auth` and `forward_auth` policies, as seen by clients and endpoints.
 
 use std::{
     fs,
@@ -18,17 +18,17 @@ use crate::{
     upstream::{Gateway, Message, Peer, Upstream, eventually, yaml},
 };
 
-/// `secret`, bcrypt at the least cost and argon2id.
+/// A low-cost bcrypt hash of the password `secret`. `ARGON2` hashes the same password.
 pub const BCRYPT: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
 const ARGON2: &str =
     "$argon2id$v=19$m=1024,t=2,p=1$c2FsdHNhbHRzYWx0$RGrC2kghhmdFPTu+VWYImMCAKqufCVt9PjEVxccoErs";
 
-/// An echo behind a gateway whose only route has policy `p`.
+/// Starts an echo server behind a gateway whose only route has `policy`.
 pub fn gateway(policy: &str) -> (Gateway, Upstream) {
     gateway_with(policy, "")
 }
 
-/// The same with further services.
+/// Like [`gateway`], with additional services in the document.
 pub fn gateway_with(policy: &str, services: &str) -> (Gateway, Upstream) {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&yaml(&document(policy, services, upstream.address)));
@@ -45,7 +45,7 @@ policies: {{ p: {{ {policy} }} }}
     )
 }
 
-/// A GET with these further header lines, each ended by CR LF.
+/// Sends a GET with the extra header `lines`, each terminated by CRLF, and returns the response.
 pub fn ask(client: &mut Peer, path: &str, lines: &str) -> Message {
     client.send(&format!("GET {path} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
     client.response()
@@ -55,7 +55,7 @@ pub fn basic(user: &str, password: &str) -> String {
     format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{user}:{password}")))
 }
 
-/// Puts a file into place at once, as a careful operator does.
+/// Replaces a file atomically.
 pub fn replace(path: &Path, text: &str) {
     fs::write(path.with_extension("new"), text).unwrap();
     fs::rename(path.with_extension("new"), path).unwrap();
@@ -68,14 +68,14 @@ pub fn sha256(key: &str) -> String {
 }
 
 #[test]
-fn an_api_key_lets_in_whose_it_is_and_goes_no_further() {
+fn api_key_authenticates_its_consumer_and_is_not_forwarded() {
     let (gateway, _upstream) = gateway(&format!(
         "api_key: {{ query: key, keys: [{{ name: shop, sha256: {} }}, {{ name: bank, sha256: {} }}] }}",
         sha256("k-shop"),
         sha256("k bank+%")
     ));
     let mut client = gateway.client();
-    let lies = "X-Consumer: root\r\nX_Consumer: root\r\n";
+    let spoofed = "X-Consumer: root\r\nX_Consumer: root\r\n";
     for (path, lines, name) in [
         ("/?a=1&b", "X-API-Key: k-shop\r\n", "shop"),
         ("/?a=1&key=k-shop&b", "", "shop"),
@@ -83,7 +83,7 @@ fn an_api_key_lets_in_whose_it_is_and_goes_no_further() {
         ("/?a=1&%6bey=k-shop&b", "", "shop"),
         ("/?a=1&b", "x-api-key: k bank+%\r\n", "bank"),
     ] {
-        let response = ask(&mut client, path, &format!("{lies}{lines}"));
+        let response = ask(&mut client, path, &format!("{spoofed}{lines}"));
         let seen = response.text();
         assert_eq!(response.status(), 200, "{path} {lines}");
         assert!(seen.starts_with("GET /?a=1&b HTTP/1.1\n"), "{seen}");
@@ -98,7 +98,7 @@ fn an_api_key_lets_in_whose_it_is_and_goes_no_further() {
         ("/", "X-API-Key: k-shop\r\nX-API-Key: k-shop\r\n"),
         ("/?key=k-shop", "X-API-Key: k-shop\r\n"),
         ("/?key=k-shop&key=k-shop", ""),
-        // The endpoint would take the one that is not taken away.
+        // Duplicate keys are rejected, because the endpoint would read the copy that is not stripped.
         ("/?key=k-shop&%6bey=other", ""),
         ("/?%6Bey=k-shop&ke%79=k-shop", ""),
         ("/?k%65y=k-shop", "X-API-Key: k-shop\r\n"),
@@ -116,7 +116,7 @@ fn an_api_key_lets_in_whose_it_is_and_goes_no_further() {
 }
 
 #[test]
-fn api_keys_in_a_file_come_and_go_with_it() {
+fn api_keys_file_is_reloaded() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys");
     replace(&file, &format!("# ours\nshop:{}\n", sha256("one")));
@@ -146,7 +146,7 @@ fn api_keys_in_a_file_come_and_go_with_it() {
 // === basic_auth ===
 
 #[test]
-fn a_password_lets_in_its_user_and_goes_no_further() {
+fn password_authenticates_its_user_and_is_not_forwarded() {
     let (gateway, _upstream) =
         gateway(&format!("basic_auth: {{ users: {{ ada: '{BCRYPT}', grace: '{ARGON2}' }}, realm: shop }}"));
     let mut client = gateway.client();
@@ -179,7 +179,7 @@ fn a_password_lets_in_its_user_and_goes_no_further() {
 }
 
 #[test]
-fn users_in_a_file_come_and_go_with_it() {
+fn users_file_is_reloaded() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("users");
     replace(&file, &format!("ada:{BCRYPT}\n"));
@@ -191,7 +191,7 @@ fn users_in_a_file_come_and_go_with_it() {
     let seen = ask(&mut client, "/", &basic("ada", "secret")).text();
     assert!(seen.contains("x-who: ada\n") && seen.contains("authorization: Basic"), "{seen}");
     replace(&file, &format!("grace:{ARGON2}\n"));
-    // What was remembered of her password does not outlive its user.
+    // The cached verification of ada's password must be dropped when she is removed.
     eventually("the other user", || {
         match (
             ask(&mut client, "/", &basic("grace", "secret")).status(),
@@ -204,7 +204,7 @@ fn users_in_a_file_come_and_go_with_it() {
 }
 
 #[test]
-fn passwords_are_hashed_beside_the_requests_of_others() {
+fn password_hashing_does_not_block_other_requests() {
     let slow = "$2b$12$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
     let upstream = Upstream::echo();
     let text = document(&format!("basic_auth: {{ users: {{ ada: '{slow}' }} }}"), "", upstream.address)
@@ -218,16 +218,16 @@ fn passwords_are_hashed_beside_the_requests_of_others() {
             std::thread::spawn(move || (client.response().status(), Instant::now()))
         })
         .collect();
-    // The only worker has the others' requests first.
+    // The single worker receives this request after the four that need hashing.
     assert_eq!(ask(&mut gateway.client(), "/open", "").status(), 200);
     let open = Instant::now();
     let answered: Vec<_> = answered.into_iter().map(|thread| thread.join().unwrap()).collect();
     assert!(answered.iter().all(|(status, _)| *status == 401), "{answered:?}");
-    assert!(answered.iter().any(|(_, at)| *at > open), "a hash was in the way");
+    assert!(answered.iter().any(|(_, at)| *at > open), "hashing blocked the worker");
 }
 
 #[test]
-fn the_panels_of_a_dashboard_wait_for_one_hash() {
+fn concurrent_requests_with_the_same_password_all_succeed() {
     let (gateway, _upstream) = gateway(&format!("basic_auth: {{ users: {{ jürgen: '{BCRYPT}' }} }}"));
     let mut clients: Vec<_> = (0..100).map(|_| gateway.client()).collect();
     for client in &mut clients {
@@ -240,7 +240,7 @@ fn the_panels_of_a_dashboard_wait_for_one_hash() {
 }
 
 #[test]
-fn more_passwords_than_can_be_hashed_are_shed() {
+fn requests_are_shed_when_the_hashing_queue_is_full() {
     let slow = "$2b$12$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
     let (gateway, _upstream) = gateway(&format!("basic_auth: {{ users: {{ ada: '{slow}' }} }}"));
     let threads = std::thread::available_parallelism().unwrap().get().div_ceil(2);
@@ -251,12 +251,13 @@ fn more_passwords_than_can_be_hashed_are_shed() {
             basic("ada", &number.to_string())
         ));
     }
-    // Those who are not let wait hear so at once; the others leave and cost nothing more.
+    // Requests beyond the queue limit are rejected immediately. The queued requests are cancelled when their
+    // clients disconnect.
     gateway.await_metric("gogate_rejections_total{reason=\"auth_overload\"}");
 }
 
 #[test]
-fn a_flood_of_passwords_from_one_network_leaves_a_place_for_others() {
+fn password_flood_from_one_network_does_not_starve_other_clients() {
     let users: Vec<_> = (0..10).map(|number| format!("u{number}: '{BCRYPT}'")).collect();
     let upstream = Upstream::echo();
     let policy = format!("basic_auth: {{ users: {{ {} }} }}", users.join(", "));
@@ -265,7 +266,7 @@ fn a_flood_of_passwords_from_one_network_leaves_a_place_for_others() {
     let from = |address: &str, user: &str, password: &str| {
         format!("X-Forwarded-For: {address}\r\n{}", basic(user, password))
     };
-    // Twice as many as may wait and be hashed, over and over until the gateway is gone.
+    // Run twice as many clients as the hashing queue and threads can hold, until the gateway stops.
     let threads = std::thread::available_parallelism().unwrap().get().div_ceil(2);
     for number in 0..2 * 17 * threads {
         let mut client = gateway.client();
@@ -275,7 +276,7 @@ fn a_flood_of_passwords_from_one_network_leaves_a_place_for_others() {
     gateway.await_metric("gogate_rejections_total{reason=\"auth_overload\"}");
     let mut client = gateway.client();
     for number in 0..10 {
-        // Nobody of whom a worker remembers anything.
+        // Use a new user each time, so that no worker has the password cached.
         let lines = from(&format!("2001:db8:0:1{number}::1"), &format!("u{number}"), "secret");
         assert_eq!(ask(&mut client, "/", &lines).status(), 200, "{number}");
     }
@@ -283,31 +284,31 @@ fn a_flood_of_passwords_from_one_network_leaves_a_place_for_others() {
 
 // === forward_auth ===
 
-/// A service that responds to each question with what `responses` says of it.
+/// Starts a forward-auth service that answers each request with the result of `responses`.
 pub fn guard(responses: impl Fn(&Message) -> String + Send + Sync + 'static) -> Upstream {
     Upstream::start(move |mut peer| {
-        while let Some(question) = peer.request() {
-            let response = responses(&question);
+        while let Some(auth_request) = peer.request() {
+            let response = responses(&auth_request);
             peer.send(&response);
         }
     })
 }
 
-fn guarded(guard: &Upstream, keys: &str) -> (Gateway, Upstream) {
+fn gateway_with_forward_auth(guard: &Upstream, keys: &str) -> (Gateway, Upstream) {
     let service = format!("guard: {{ endpoints: [{{ address: '{}' }}] }}", guard.address);
     gateway_with(&format!("forward_auth: {{ service: guard, {keys} }}"), &service)
 }
 
 #[test]
-fn another_service_lets_a_request_pass_and_says_whose_it_is() {
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let questions = Arc::clone(&asked);
-    let guard = guard(move |question| {
-        questions.lock().unwrap().push(question.clone());
+fn forward_auth_allows_a_request_and_adds_identity_headers() {
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let recorder = Arc::clone(&received);
+    let guard = guard(move |auth_request| {
+        recorder.lock().unwrap().push(auth_request.clone());
         "HTTP/1.1 204 No Content\r\nX-User: ada\r\nX-Team: a\r\nX-Team: b\r\nX-Other: 1\r\n\r\n".to_owned()
     });
     let (gateway, _upstream) =
-        guarded(&guard, "path: '/verify?full=1', response_headers: [X-User, X-Team, X-Gone]");
+        gateway_with_forward_auth(&guard, "path: '/verify?full=1', response_headers: [X-User, X-Team, X-Gone]");
     let mut client = gateway.client();
     client.send(
         "POST /a/../b?c=1 HTTP/1.1\r\nHost: gate.example\r\nContent-Length: 5\r\nContent-Type: text/plain\r\nCookie: s=1\r\n\
@@ -322,8 +323,8 @@ fn another_service_lets_a_request_pass_and_says_whose_it_is() {
     }
     assert!(!seen.contains("root") && !seen.contains("x-other"), "{seen}");
 
-    let question = asked.lock().unwrap().remove(0);
-    assert_eq!(question.start, "GET /verify?full=1 HTTP/1.1");
+    let auth_request = received.lock().unwrap().remove(0);
+    assert_eq!(auth_request.start, "GET /verify?full=1 HTTP/1.1");
     for (name, value) in [
         ("x-forwarded-method", Some("POST")),
         ("x-forwarded-uri", Some("/b?c=1")),
@@ -336,22 +337,22 @@ fn another_service_lets_a_request_pass_and_says_whose_it_is() {
         ("transfer-encoding", None),
         ("x_forwarded_uri", None),
     ] {
-        assert_eq!(question.field(name), value, "{name}: {question:?}");
+        assert_eq!(auth_request.field(name), value, "{name}: {auth_request:?}");
     }
-    assert_eq!(question.fields.iter().filter(|(name, _)| name == "x-forwarded-method").count(), 1);
-    // The next one goes by the same connection.
+    assert_eq!(auth_request.fields.iter().filter(|(name, _)| name == "x-forwarded-method").count(), 1);
+    // The next auth request reuses the connection.
     assert_eq!(ask(&mut client, "/", "").status(), 200);
     assert_eq!(guard.connections.load(Ordering::SeqCst), 1);
 }
 
 #[test]
-fn only_the_fields_that_were_named_go_to_the_other_service() {
-    let guard = guard(|question| {
-        let names: Vec<_> = question.fields.iter().map(|(name, _)| name.clone()).collect();
+fn forward_auth_sends_only_the_configured_headers() {
+    let guard = guard(|auth_request| {
+        let names: Vec<_> = auth_request.fields.iter().map(|(name, _)| name.clone()).collect();
         format!("HTTP/1.1 200 OK\r\nX-Seen: {}\r\nContent-Length: 2\r\n\r\nok", names.join(" "))
     });
     let (gateway, _upstream) =
-        guarded(&guard, "request_headers: [Authorization], response_headers: [X-Seen]");
+        gateway_with_forward_auth(&guard, "request_headers: [Authorization], response_headers: [X-Seen]");
     let text = ask(&mut gateway.client(), "/", "Authorization: x\r\nCookie: s=1\r\nAccept: a/b\r\n").text();
     let seen = text.lines().find(|line| line.starts_with("x-seen: ")).unwrap();
     for expected in ["authorization", "host", "x-forwarded-for", "x-forwarded-uri", "x-request-id"] {
@@ -361,9 +362,9 @@ fn only_the_fields_that_were_named_go_to_the_other_service() {
 }
 
 #[test]
-fn the_other_services_response_goes_to_the_client() {
-    let guard = guard(|question| {
-        let (status, more, body) = match question.field("x-forwarded-uri").unwrap_or_default() {
+fn forward_auth_denial_is_relayed_to_the_client() {
+    let guard = guard(|auth_request| {
+        let (status, more, body) = match auth_request.field("x-forwarded-uri").unwrap_or_default() {
             "/login" => (
                 "302 Found",
                 "Location: https://login.example/\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2\r\n",
@@ -380,7 +381,7 @@ fn the_other_services_response_goes_to_the_client() {
         let body = if body == "no" { "n".repeat(70 << 10) } else { body.to_owned() };
         format!("HTTP/1.1 {status}\r\n{more}Content-Length: {}\r\n\r\n{body}", body.len())
     });
-    let (gateway, upstream) = guarded(&guard, "");
+    let (gateway, upstream) = gateway_with_forward_auth(&guard, "");
     let mut client = gateway.client();
     let response = ask(&mut client, "/login", "");
     assert_eq!((response.status(), response.field("location")), (302, Some("https://login.example/")));
@@ -404,10 +405,10 @@ fn the_other_services_response_goes_to_the_client() {
 }
 
 #[test]
-fn nobody_waits_for_the_body_of_a_response_that_lets_pass() {
-    // As services that take X-Forwarded-Method for the method respond to HEAD.
+fn forward_auth_does_not_wait_for_the_body_of_an_approval() {
+    // Announce a body but send none, as auth services do that honour `X-Forwarded-Method: HEAD`.
     let guard = guard(|_| "HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n".to_owned());
-    let (gateway, _upstream) = guarded(&guard, "timeout: 1h");
+    let (gateway, _upstream) = gateway_with_forward_auth(&guard, "timeout: 1h");
     let mut client = gateway.client();
     for _ in 0..3 {
         assert_eq!(ask(&mut client, "/", "").status(), 200);
@@ -415,24 +416,24 @@ fn nobody_waits_for_the_body_of_a_response_that_lets_pass() {
 }
 
 #[test]
-fn conditions_on_the_requested_resource_do_not_reach_the_other_service() {
-    let guard = guard(|question| {
+fn forward_auth_omits_conditional_and_range_headers() {
+    let guard = guard(|auth_request| {
         let is_conditional =
-            ["if-match", "if-none-match", "range"].iter().any(|name| question.field(name).is_some());
+            ["if-match", "if-none-match", "range"].iter().any(|name| auth_request.field(name).is_some());
         format!("HTTP/1.1 {}\r\n\r\n", if is_conditional { "304 Not Modified" } else { "204 No Content" })
     });
-    let (gateway, _upstream) = guarded(&guard, "");
+    let (gateway, _upstream) = gateway_with_forward_auth(&guard, "");
     let seen =
         ask(&mut gateway.client(), "/", "If-Match: *\r\nIf-None-Match: *\r\nRange: bytes=0-1\r\n").text();
     assert!(seen.contains("if-none-match: *") && seen.contains("range: bytes=0-1"), "{seen}");
 }
 
 #[test]
-fn nobody_passes_unasked() {
+fn forward_auth_fails_closed_if_the_service_is_unavailable() {
     let gone = free_address();
     let silent = Upstream::start(|mut peer| {
         peer.request();
-        // Until the gateway gives up.
+        // Block until the gateway closes the connection.
         peer.is_closed();
     });
     let half = Upstream::says("HTTP/1.1 200 OK\r\nContent-");
@@ -451,9 +452,9 @@ fn nobody_passes_unasked() {
 }
 
 #[test]
-fn policies_that_ask_add_up() {
-    let guard = guard(|question| {
-        let status = if question.field("x-user") == Some("ada") { "204 Yes" } else { "403 No" };
+fn combined_authentication_policies_must_all_pass() {
+    let guard = guard(|auth_request| {
+        let status = if auth_request.field("x-user") == Some("ada") { "204 Yes" } else { "403 No" };
         format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n")
             .replace("204 Yes\r\nContent-Length: 0\r\n", "204 Yes\r\n")
     });
@@ -475,7 +476,7 @@ fn policies_that_ask_add_up() {
     assert_eq!(ask(&mut client, "/", &format!("{other}X-API-Key: k-shop\r\n")).status(), 403);
     let response = ask(&mut client, "/", &format!("{token}X-API-Key: k-shop\r\n"));
     assert_eq!(response.status(), 200);
-    // Edits come after whoever asks, and have the last word.
+    // Header edits run after authentication, so they can remove a forwarded claim.
     assert!(
         response.text().contains("x-consumer: shop\n") && !response.text().contains("x-user"),
         "{}",
@@ -484,7 +485,7 @@ fn policies_that_ask_add_up() {
 }
 
 #[test]
-fn an_api_key_is_in_no_log_however_its_request_ends() {
+fn api_key_never_appears_in_the_access_log() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("access.log");
     let upstream = Upstream::echo();

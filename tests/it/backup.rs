@@ -1,4 +1,4 @@
-//! Backups on real nodes: into a file, out of it, and one disk alone.
+//! Tests backup, restore and recovery from a single data directory, on real nodes.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn text(path: &std::path::Path) -> &str {
 }
 
 #[test]
-fn a_backup_of_one_cluster_is_what_another_one_serves() {
+fn backup_can_be_restored_into_another_cluster() {
     let old = TestCluster::start(1);
     old.apply(0, DOCUMENT);
     for at in 0..20 {
@@ -45,7 +45,7 @@ fn a_backup_of_one_cluster_is_what_another_one_serves() {
         });
         assert_eq!(new.instances(node).unwrap().len(), 20);
     }
-    // Not twice, but when forced.
+    // Restoring into a non-empty cluster requires `--force`.
     let (code, _, error) = new.cli(Some(2), &["cluster", "restore", text(&file)]);
     assert_eq!(code, Some(1));
     assert!(error.contains("20 instances"), "{error}");
@@ -76,7 +76,7 @@ fn a_restore_names_the_node_that_lacks_a_file_of_the_document() {
 }
 
 #[test]
-fn a_backup_that_is_restored_again_repeats_no_index() {
+fn restoring_a_backup_twice_does_not_reuse_indexes() {
     let old = TestCluster::start(1);
     let file = old.dir.path().join("backup");
     assert_eq!(old.cli(None, &["cluster", "backup", text(&file)]).0, Some(0));
@@ -89,7 +89,7 @@ fn a_backup_that_is_restored_again_repeats_no_index() {
 }
 
 #[test]
-fn the_body_of_a_restore_is_checked_by_the_node_too() {
+fn node_rejects_an_invalid_restore_body() {
     let cluster = TestCluster::start(1);
     for body in ["", "gogatebk", "not a backup at all, of some length"] {
         let (status, response) = json(cluster.admin(0), "POST", "/v1/cluster/restore", body);
@@ -117,7 +117,7 @@ fn every_node_writes_a_snapshot_when_asked() {
 }
 
 #[test]
-fn one_disk_is_made_a_cluster_only_on_purpose() {
+fn recovery_from_one_data_directory_requires_confirmation() {
     let mut cluster = TestCluster::start(3);
     cluster.apply(0, DOCUMENT);
     cluster.register(0, "i", "api", "127.0.0.1:1".parse().unwrap());

@@ -1,12 +1,12 @@
-//! Starts that cannot succeed: one clear line that names the thing, exit code 1, never a panic.
+//! Tests that a failed start prints one line naming the cause, exits with code 1 and does not panic.
 
 use std::process::Stdio;
 
 use crate::harness::{TestCluster, TestService, gogate, run};
 
-/// Runs a node that must not start; what it said.
+/// Asserts that a node fails to start and that its last line on stderr contains all fragments in `says`.
 #[track_caller]
-fn refused(arguments: &[&str], says: &[&str]) {
+fn assert_start_fails(arguments: &[&str], says: &[&str]) {
     let (code, _, said) = run(gogate().arg("serve").args(arguments).stdout(Stdio::null()));
     assert_eq!(code, Some(1), "{said}");
     assert!(!said.contains("panicked") && !said.contains("backtrace"), "{said}");
@@ -17,7 +17,7 @@ fn refused(arguments: &[&str], says: &[&str]) {
 }
 
 #[test]
-fn a_node_file_with_problems_is_refused_with_all_of_them() {
+fn invalid_node_file_is_rejected_with_all_problems_listed() {
     let cluster = TestCluster::prepare(1);
     let file = cluster.dir.path().join("bad.yaml");
     std::fs::write(&file, "node: { nam: n1 }\nadmin: { listen: 7070 }\n").unwrap();
@@ -29,23 +29,23 @@ fn a_node_file_with_problems_is_refused_with_all_of_them() {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn start_error_names_the_port_in_use() {
     let (cluster, taken) = (TestCluster::prepare(1), TestService::start("taken"));
     let file = cluster.file(0).display().to_string();
     let address = taken.address.to_string();
     for key in ["admin.listen", "peer.listen"] {
         let set = format!("{key}={address}");
-        refused(&["--config", &file, "--set", &set], &[key, &address, "another process"]);
+        assert_start_fails(&["--config", &file, "--set", &set], &[key, &address, "another process"]);
     }
 }
 
 #[test]
-fn a_data_folder_that_cannot_be_written_is_named() {
+fn start_error_names_an_unwritable_data_directory() {
     let cluster = TestCluster::prepare(1);
     let file = cluster.file(0).display().to_string();
-    // Below a file no folder can be made, not even by root.
+    // Not even root can create a directory below a regular file.
     let folder = format!("{file}/data");
-    refused(&["--config", &file, "--set", &format!("node.data_dir={folder}")], &[&folder]);
+    assert_start_fails(&["--config", &file, "--set", &format!("node.data_dir={folder}")], &[&folder]);
 }
 
 #[test]
@@ -53,5 +53,5 @@ fn a_data_folder_of_another_cluster_is_refused() {
     let mut cluster = TestCluster::start(1);
     cluster.stop(0);
     let file = cluster.file(0).display().to_string();
-    refused(&["--config", &file, "--set", "cluster.name=other"], &["other", "test"]);
+    assert_start_fails(&["--config", &file, "--set", "cluster.name=other"], &["other", "test"]);
 }

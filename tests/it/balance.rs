@@ -1,4 +1,4 @@
-//! Which endpoint a request goes to.
+//! Tests the load-balancing algorithms.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,8 +8,8 @@ use std::{
 
 use crate::upstream::{Gateway, PATIENCE, Peer, Upstream, yaml};
 
-/// Says its name to every request.
-fn named(name: &'static str) -> Upstream {
+/// Starts an upstream that responds to every request with `name`.
+fn named_upstream(name: &'static str) -> Upstream {
     Upstream::start(move |mut peer| {
         while peer.request().is_some() {
             peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}", name.len()));
@@ -17,7 +17,7 @@ fn named(name: &'static str) -> Upstream {
     })
 }
 
-/// A document whose service has these keys, and these endpoints with their weights.
+/// Returns a document with one service that has the settings in `keys` and the given weighted endpoints.
 fn document(keys: &str, endpoints: &[(&Upstream, u32)]) -> gogate::config::document::Document {
     let endpoints: Vec<String> = endpoints
         .iter()
@@ -36,8 +36,8 @@ fn names(client: &mut Peer, requests: usize) -> String {
 }
 
 #[test]
-fn one_worker_takes_turns_by_weight_exactly_as_nginx_does() {
-    let [a, b, c] = ["a", "b", "c"].map(named);
+fn weighted_round_robin_order_matches_nginx() {
+    let [a, b, c] = ["a", "b", "c"].map(named_upstream);
     let endpoints = [(&a, 5), (&b, 1), (&c, 1)];
     let gateway =
         Gateway::start_with(1, Duration::ZERO, &document("balance: weighted_round_robin", &endpoints));
@@ -47,13 +47,13 @@ fn one_worker_takes_turns_by_weight_exactly_as_nginx_does() {
 }
 
 #[test]
-fn the_endpoint_with_the_fewest_requests_for_its_weight_is_next() {
-    let (heard, hears) = mpsc::channel();
+fn least_connections_picks_the_lowest_load_per_weight() {
+    let (arrived, arrivals) = mpsc::channel();
     let holding = |name: &'static str| {
-        let heard = heard.clone();
+        let arrived = arrived.clone();
         Upstream::start(move |mut peer| {
             while let Some(request) = peer.request() {
-                heard.send(name).unwrap();
+                arrived.send(name).unwrap();
                 if request.start.contains("/hold") {
                     std::thread::park_timeout(PATIENCE);
                 }
@@ -69,31 +69,31 @@ fn the_endpoint_with_the_fewest_requests_for_its_weight_is_next() {
         let mut client = gateway.client();
         client.send("GET /hold HTTP/1.1\r\nHost: a\r\n\r\n");
         held.push(client);
-        hears.recv_timeout(PATIENCE).unwrap()
+        arrivals.recv_timeout(PATIENCE).unwrap()
     };
     let mut first_six: Vec<_> = (0..6).map(|_| hold()).collect();
     first_six.sort_unstable();
     assert_eq!(first_six, ["a", "a", "a", "a", "b", "b"]);
-    // Whoever's requests go away is next, however often.
+    // After a request is cancelled, its endpoint has the lowest load and is picked repeatedly.
     let gone = first_six.len() - 1;
     drop(held.remove(gone));
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 5");
     let mut client = gateway.client();
     client.get("/");
-    let next = hears.recv_timeout(PATIENCE).unwrap();
+    let next = arrivals.recv_timeout(PATIENCE).unwrap();
     client.get("/");
-    assert_eq!(hears.recv_timeout(PATIENCE).unwrap(), next);
+    assert_eq!(arrivals.recv_timeout(PATIENCE).unwrap(), next);
 }
 
 #[test]
 fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
-    let (heard, hears) = mpsc::channel();
+    let (arrived, arrivals) = mpsc::channel();
     let held = Arc::new(Mutex::new(()));
     let [slow, fast] = ["slow", "fast"].map(|name| {
-        let (heard, held) = (heard.clone(), Arc::clone(&held));
+        let (arrived, held) = (arrived.clone(), Arc::clone(&held));
         Upstream::start(move |mut peer| {
             while peer.request().is_some() {
-                heard.send(name).unwrap();
+                arrived.send(name).unwrap();
                 if name == "slow" {
                     drop(held.lock());
                 }
@@ -107,7 +107,7 @@ fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
     let mut first = gateway.client();
     loop {
         first.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
-        if hears.recv_timeout(PATIENCE).unwrap() == "slow" {
+        if arrivals.recv_timeout(PATIENCE).unwrap() == "slow" {
             break;
         }
         first.response();
@@ -121,7 +121,7 @@ fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
 
 #[test]
 fn random_follows_the_weights() {
-    let [a, b] = ["a", "b"].map(named);
+    let [a, b] = ["a", "b"].map(named_upstream);
     let gateway = Gateway::start(&document("balance: random", &[(&a, 9), (&b, 1)]));
     let responses = names(&mut gateway.client(), 1000);
     let b = responses.matches('b').count();
@@ -129,8 +129,8 @@ fn random_follows_the_weights() {
 }
 
 #[test]
-fn a_key_has_one_endpoint_on_every_worker_and_node() {
-    let upstreams = ["a", "b", "c", "d", "e"].map(named);
+fn consistent_hash_picks_the_same_endpoint_on_every_worker_and_node() {
+    let upstreams = ["a", "b", "c", "d", "e"].map(named_upstream);
     let endpoints: Vec<_> = upstreams.iter().map(|upstream| (upstream, 1)).collect();
     let send = |gateway: &Gateway, head: &str| {
         let mut client = gateway.client();
@@ -153,7 +153,7 @@ fn a_key_has_one_endpoint_on_every_worker_and_node() {
         }
         let all: BTreeSet<_> = owners.values().collect();
         assert_eq!(all.len(), 5, "{hash_on}: {owners:?}");
-        // Without the last endpoint only its keys move.
+        // Removing an endpoint remaps only the keys that it owned.
         one.publish(&document(&keys, &endpoints[..4]));
         for (key, owner) in &owners {
             let now = send(&one, &request(*key));
@@ -166,8 +166,8 @@ fn a_key_has_one_endpoint_on_every_worker_and_node() {
 }
 
 #[test]
-fn a_request_without_the_key_has_the_next_endpoint_in_turn() {
-    let upstreams = ["a", "b", "c"].map(named);
+fn consistent_hash_falls_back_to_round_robin_without_a_key() {
+    let upstreams = ["a", "b", "c"].map(named_upstream);
     let endpoints: Vec<_> = upstreams.iter().map(|upstream| (upstream, 1)).collect();
     for hash_on in ["header:X-User", "cookie:sid"] {
         let keys = format!("balance: consistent_hash, hash_on: '{hash_on}'");
@@ -177,13 +177,13 @@ fn a_request_without_the_key_has_the_next_endpoint_in_turn() {
 }
 
 #[test]
-fn a_reload_moves_nobody_s_turn_and_forgets_no_request() {
-    let (heard, hears) = mpsc::channel();
+fn reload_preserves_in_flight_counts() {
+    let (arrived, arrivals) = mpsc::channel();
     let holding = |name: &'static str| {
-        let heard = heard.clone();
+        let arrived = arrived.clone();
         Upstream::start(move |mut peer| {
             while peer.request().is_some() {
-                heard.send(name).unwrap();
+                arrived.send(name).unwrap();
                 std::thread::park_timeout(PATIENCE);
             }
         })
@@ -196,7 +196,7 @@ fn a_reload_moves_nobody_s_turn_and_forgets_no_request() {
         let mut client = gateway.client();
         client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
         held.push(client);
-        hears.recv_timeout(PATIENCE).unwrap()
+        arrivals.recv_timeout(PATIENCE).unwrap()
     };
     assert_eq!([hold(), hold()], ["a", "a"]);
     gateway.publish(&document(keys, &[(&a, 1), (&b, 1)]));
@@ -205,10 +205,10 @@ fn a_reload_moves_nobody_s_turn_and_forgets_no_request() {
     assert_eq!([hold(), hold()], ["c", "c"]);
     gateway.publish(&document("balance: round_robin", &[(&c, 1), (&a, 1), (&b, 1)]));
     gateway.publish(&document(keys, &[(&b, 1), (&c, 1)]));
-    // Requests to an endpoint that is gone end without harm, those to others count.
+    // Cancel two requests to the removed endpoint `a` and one to `b`, whose count must drop.
     held.drain(0..3);
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 3");
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert_eq!(hears.recv_timeout(PATIENCE).unwrap(), "b", "b has one and c has two");
+    assert_eq!(arrivals.recv_timeout(PATIENCE).unwrap(), "b", "b has one and c has two");
 }

@@ -1,4 +1,5 @@
-//! What pages need beside logins: preflights, sticky cookies of one site, refusals that can be read.
+//! Tests behaviour that browsers depend on: CORS preflights, shared sticky cookies and readable error
+//! responses.
 
 use std::{
     collections::BTreeSet,
@@ -23,8 +24,9 @@ fn preflight(origin: &str, fields: &str) -> String {
     )
 }
 
-/// Versions 2 and 3 of an API allow an origin each; version 1 allows none. `more`: so many routes beside them.
-fn versions(more: usize) -> (Gateway, Upstream) {
+/// Starts an API whose versions 2 and 3 each allow one origin, while version 1 allows none. Adds `more`
+/// filler routes.
+fn versioned_api(more: usize) -> (Gateway, Upstream) {
     let echo = Upstream::echo();
     let route = |number| {
         format!(
@@ -49,30 +51,30 @@ routes:
 }
 
 #[test]
-fn a_preflight_finds_a_route_by_the_names_of_fields() {
+fn preflight_matches_a_route_by_header_names() {
     for more in [0, 20] {
-        let (gateway, _echo) = versions(more);
+        let (gateway, _echo) = versioned_api(more);
         for origin in ["https://a.example", "https://b.example"] {
             let response = send(&gateway, "OPTIONS /", &preflight(origin, "x-other, X-Version"));
             assert_eq!(
                 (response.status(), response.field("access-control-allow-origin")),
                 (204, Some(origin))
             );
-            // Kept, it would hold for a PUT without the field, which is version 1's.
+            // A cached preflight would also cover a PUT without `X-Version`, which is routed to version 1.
             assert_eq!(response.field("access-control-max-age"), Some("0"));
         }
         for lines in [preflight("https://a.example", "x-other"), preflight("https://c.example", "x-version")]
         {
             let response = send(&gateway, "OPTIONS /", &lines);
-            assert!(response.text().starts_with("OPTIONS / "), "it is version 1's own affair: {response:?}");
+            assert!(response.text().starts_with("OPTIONS / "), "the preflight is forwarded to version 1: {response:?}");
         }
     }
 }
 
 #[test]
-fn a_preflight_for_one_route_opens_no_other() {
+fn preflight_for_one_route_does_not_authorize_another() {
     for more in [0, 20] {
-        let (gateway, _echo) = versions(more);
+        let (gateway, _echo) = versioned_api(more);
         for (origin, lines, status) in [
             ("https://a.example", "X-Version: 2\r\n", 200),
             ("https://a.example", "X-Version: 1\r\n", 403),
@@ -82,7 +84,7 @@ fn a_preflight_for_one_route_opens_no_other() {
             ("https://a.example", "Content-Type: application/json\r\n", 403),
             ("https://a.example", "Content-Type: text/plain; a=\"\"\r\n", 403),
             ("https://c.example", "X-Version: 2\r\n", 403),
-            // No preflight was about these.
+            // Browsers send the following requests without a preflight.
             ("http://gate.example", "X-Version: 1\r\n", 200),
             ("https://a.example", "Content-Type: application/x-www-form-urlencoded\r\n", 200),
             ("https://a.example", "", 200),
@@ -94,7 +96,7 @@ fn a_preflight_for_one_route_opens_no_other() {
 }
 
 #[test]
-fn a_star_stands_for_all_names_also_with_credentials() {
+fn cors_wildcards_also_work_with_credentials() {
     let (gateway, _echo) = gateway(
         "cors: { allowed_origins: ['https://a.example'], credentials: true,
                  allowed_headers: ['*'], allowed_methods: ['*'], exposed_headers: ['*'] }",
@@ -131,7 +133,7 @@ routes: [{{ name: shop, service: shop }}, {{ name: cart, match: {{ path: /cart }
     let gateway = Gateway::start(&document(&servers[..2]));
     let (mut client, mut cookie, mut carts) = (gateway.client(), String::new(), BTreeSet::new());
     for round in 0..6 {
-        // The shop is deployed anew, and the client keeps its cart.
+        // Replace the shop's endpoints. The client must stay on the same cart endpoint.
         gateway.publish(&document(&servers[round % 2 * 2..][..2]));
         let mut shops = BTreeSet::new();
         for turn in 0..8 {
@@ -147,14 +149,14 @@ routes: [{{ name: shop, service: shop }}, {{ name: cart, match: {{ path: /cart }
 }
 
 #[test]
-fn a_client_that_first_sends_and_then_reads_gets_its_refusal() {
-    const PIECES: usize = 12;
+fn client_that_uploads_before_reading_receives_the_413() {
+    const CHUNKS: usize = 12;
     let (gateway, _echo) = gateway("body_limit: 1KiB");
     let mut client = gateway.client();
     client
-        .send(&format!("POST / HTTP/1.1\r\nHost: gate.example\r\nContent-Length: {}\r\n\r\n", PIECES << 16));
-    for _ in 0..PIECES {
-        // A slow line: the upload takes longer than what was on its way already would.
+        .send(&format!("POST / HTTP/1.1\r\nHost: gate.example\r\nContent-Length: {}\r\n\r\n", CHUNKS << 16));
+    for _ in 0..CHUNKS {
+        // Simulate a slow link, so that the upload takes longer than draining the bytes already in flight.
         std::thread::sleep(Duration::from_millis(200));
         client.0.get_mut().write_all(&vec![0; 1 << 16]).unwrap();
     }
@@ -162,7 +164,7 @@ fn a_client_that_first_sends_and_then_reads_gets_its_refusal() {
 }
 
 #[test]
-fn a_page_may_cancel_many_requests_that_it_has_just_sent() {
+fn http2_tolerates_a_burst_of_cancellations_but_not_a_flood() {
     const HEADERS: u8 = 1;
     let (gateway, _echo) = gateway("body_limit: 1KiB");
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
@@ -177,7 +179,7 @@ fn a_page_may_cancel_many_requests_that_it_has_just_sent() {
         }
         bytes.extend(get(2 * cancelled + 1));
         let mut client = gateway.client();
-        // A client that is closed may not get rid of all.
+        // The write can fail if the gateway has already closed the connection.
         let _ = client.0.get_mut().write_all(&bytes);
         client
     };
@@ -191,7 +193,7 @@ fn a_page_may_cancel_many_requests_that_it_has_just_sent() {
 }
 
 #[test]
-fn the_id_of_a_request_is_in_a_services_failure_and_in_the_routes_own_responses() {
+fn request_id_is_returned_with_upstream_errors_and_direct_responses() {
     let failing = Upstream::says("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}

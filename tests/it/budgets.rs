@@ -1,4 +1,4 @@
-//! Rate limits that hold for the cluster (P9), decided on each node.
+//! Tests cluster-wide rate limits (promise P9), which each node enforces locally.
 
 use std::{
     io::{Read, Write},
@@ -8,7 +8,7 @@ use std::{
 
 use crate::harness::{Connection, TestCluster, TestService, call, eventually, get, has_metric, json};
 
-/// How long leases may take to go where they are needed, or to end, on a busy machine.
+/// Timeout for leases to be rebalanced or to expire on a busy machine.
 const SETTLED: Duration = Duration::from_secs(60);
 
 fn document(budget: &str) -> String {
@@ -20,7 +20,7 @@ routes: [{{ name: hello, match: {{ path: / }}, respond: {{ status: 200, body: he
     )
 }
 
-/// How many of `count` requests a node admits, one after another.
+/// Sends `count` sequential requests to a node and returns how many were admitted.
 fn admitted(cluster: &TestCluster, node: usize, count: usize) -> usize {
     let mut connection = Connection::open(cluster.web(node)).unwrap();
     let ask = |_: &usize| match connection.call("GET", "/", &[], "").unwrap().status {
@@ -31,8 +31,8 @@ fn admitted(cluster: &TestCluster, node: usize, count: usize) -> usize {
     (0..count).filter(ask).count()
 }
 
-/// Has `spend` use up a new small budget until exactly its burst is admitted. Whenever the node that counts takes 0.1 s, as on a busy
-/// machine, its successor admits a burst of its own.
+/// Runs `spend` on fresh small budgets until exactly `burst` requests are admitted. Retries are needed on a
+/// busy machine, because if the budget's owner takes 0.1 s to respond, the next node admits its own burst.
 fn admits_one_burst(cluster: &TestCluster, burst: usize, spend: impl Fn(&str) -> usize) {
     let mut minutes = 24 * 60;
     eventually(SETTLED, "one node counts for all", || {
@@ -45,11 +45,11 @@ fn admits_one_burst(cluster: &TestCluster, burst: usize, spend: impl Fn(&str) ->
 }
 
 #[test]
-fn a_burst_is_the_clusters_from_the_first_request_on() {
+fn burst_is_shared_by_the_cluster_from_the_first_request() {
     let cluster = TestCluster::start(3);
     admits_one_burst(&cluster, 60, |document| {
         let first = admitted_by_all(&cluster, 70);
-        // A change of something else gives nothing back.
+        // An unrelated configuration change does not refill the budget.
         cluster.apply(1, &document.replace("hello }", "hi }"));
         first + admitted_by_all(&cluster, 5)
     });
@@ -61,7 +61,7 @@ fn admitted_by_all(cluster: &TestCluster, count: usize) -> usize {
 
 #[test]
 fn a_node_that_gets_all_requests_gets_all_of_the_budget() {
-    // A busy machine can send as many.
+    // The rate is low enough for the test client to reach on a busy machine.
     const RATE: usize = 100;
     let cluster = TestCluster::start(3);
     cluster.apply(0, &document(&format!("{{ rate: {RATE}, burst: 20 }}")));
@@ -90,7 +90,7 @@ fn a_node_that_gets_all_requests_gets_all_of_the_budget() {
 }
 
 #[test]
-fn who_is_cut_off_does_as_the_budget_says_and_says_so() {
+fn a_partitioned_node_applies_on_partition_and_reports_it() {
     let mut cluster = TestCluster::start(3);
     let budgets = "{ rate: 1000 }\n  open: { rate: 1000, on_partition: allow }\n  shut: { rate: 1000, on_partition: deny }";
     let text = format!(
@@ -136,15 +136,15 @@ routes:
     });
     cluster.await_log(0, &["no leases of cluster-wide budgets"], 1);
     let log = cluster.log(0);
-    assert_eq!(log.matches("no leases of cluster-wide budgets").count(), 1, "it is said once");
-    eventually(SETTLED, "the end of it is said, too", || {
+    assert_eq!(log.matches("no leases of cluster-wide budgets").count(), 1, "the loss is logged once");
+    eventually(SETTLED, "the recovery is logged", || {
         let log = cluster.log(0);
         if log.contains("has leases of cluster-wide budgets again") { Ok(()) } else { Err(log) }
     });
 }
 
 #[test]
-fn a_limit_can_be_tried_out_before_it_refuses_anybody() {
+fn unenforced_limit_counts_excess_requests_without_rejecting_them() {
     let cluster = TestCluster::start(1);
     cluster.apply(0, &document("{ rate: 3, per: 24h, enforce: false }"));
     let mut connection = Connection::open(cluster.web(0)).unwrap();
@@ -161,7 +161,7 @@ fn a_limit_can_be_tried_out_before_it_refuses_anybody() {
 }
 
 #[test]
-fn a_client_has_one_budget_at_all_nodes() {
+fn per_client_budget_is_shared_by_all_nodes() {
     let cluster = TestCluster::start(3);
     cluster.apply(0, &document("{ rate: 30, per: 24h, key: 'header:X-Client' }"));
     let ask = |node: usize, client: &str| {
@@ -170,7 +170,7 @@ fn a_client_has_one_budget_at_all_nodes() {
     };
     let spent = (0..40).filter(|_| ask(0, "a")).count();
     assert_eq!(spent, 30, "a node alone gives all of it");
-    // Others give what they have not heard of being spent: no more than a burst each.
+    // Until they learn of the usage, the other nodes may admit up to one burst each.
     let mut more = 0;
     eventually(SETTLED, "the others know", || {
         let admitted = [1, 2].into_iter().filter(|node| ask(*node, "a")).count();
@@ -182,7 +182,7 @@ fn a_client_has_one_budget_at_all_nodes() {
 }
 
 #[test]
-fn connections_spend_a_budget_as_requests_do() {
+fn tcp_connections_consume_a_budget() {
     let (cluster, service) = (TestCluster::start(2), TestService::start("echo"));
     let text = format!(
         "listeners: {{ web: {{ address: \"127.0.0.1:8080\", protocol: tcp, service: echo, budget: all }} }}
@@ -202,14 +202,14 @@ services: {{ echo: {{ endpoints: [{{ address: \"{}\" }}] }} }}",
 }
 
 #[test]
-fn requests_at_a_time_are_counted_over_all_nodes() {
-    const MOST: usize = 40;
+fn in_flight_limit_applies_across_all_nodes() {
+    const MAX_IN_FLIGHT: usize = 40;
     let cluster = TestCluster::start(3);
-    // It takes connections and never responds.
+    // An endpoint that accepts connections and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let text = format!(
         "listeners: {{ web: {{ address: \"127.0.0.1:8080\" }} }}
-budgets: {{ slots: {{ in_flight: {MOST} }} }}
+budgets: {{ slots: {{ in_flight: {MAX_IN_FLIGHT} }} }}
 policies: {{ few: {{ max_in_flight: {{ budget: slots }} }} }}
 services: {{ slow: {{ endpoints: [{{ address: \"{}\" }}], health_check: {{ type: tcp, interval: 1h }} }} }}
 routes: [{{ name: slow, match: {{ path: / }}, service: slow, policies: [few] }}]",
@@ -226,35 +226,36 @@ routes: [{{ name: slow, match: {{ path: / }}, service: slow, policies: [few] }}]
         stream.set_nonblocking(true).unwrap();
         stream.peek(&mut [0]).is_ok_and(|bytes| bytes > 0)
     };
-    // Each request is refused or arrives, however long that takes. They end with the round.
+    // Runs one round: waits until every request is rejected or reaches the endpoint, then closes all
+    // connections.
     let admits = |nodes: &[usize], least: usize| {
-        let asked: Vec<TcpStream> = nodes.iter().flat_map(|node| (0..MOST).map(|_| ask(*node))).collect();
+        let sent: Vec<TcpStream> = nodes.iter().flat_map(|node| (0..MAX_IN_FLIGHT).map(|_| ask(*node))).collect();
         let mut accepted = Vec::new();
-        let under_way = eventually(SETTLED, "each is refused or arrives", || {
+        let in_flight = eventually(SETTLED, "each is refused or arrives", || {
             accepted.extend(silent.incoming().map_while(Result::ok));
             let [refused, arrived] =
-                [&asked, &accepted].map(|all| all.iter().filter(|one| has_bytes(one)).count());
-            (refused + arrived == asked.len()).then_some(arrived).ok_or(format!("{refused} and {arrived}"))
+                [&sent, &accepted].map(|all| all.iter().filter(|one| has_bytes(one)).count());
+            (refused + arrived == sent.len()).then_some(arrived).ok_or(format!("{refused} and {arrived}"))
         });
-        assert!(under_way <= MOST, "{under_way} of {MOST}");
-        drop(asked);
+        assert!(in_flight <= MAX_IN_FLIGHT, "{in_flight} of {MAX_IN_FLIGHT}");
+        drop(sent);
         for mut stream in accepted {
             stream.set_nonblocking(false).unwrap();
             stream.set_read_timeout(Some(SETTLED)).unwrap();
             let _ = stream.read_to_end(&mut Vec::new());
         }
-        (under_way >= least).then_some(()).ok_or(format!("{under_way} of {MOST}"))
+        (in_flight >= least).then_some(()).ok_or(format!("{in_flight} of {MAX_IN_FLIGHT}"))
     };
-    eventually(SETTLED, "the nodes share the slots", || admits(&[0, 1, 2], MOST * 3 / 4));
-    // All but the floors of others.
-    eventually(SETTLED, "the slots are free again, and go where they are needed", || admits(&[2], MOST - 5));
+    eventually(SETTLED, "the nodes share the slots", || admits(&[0, 1, 2], MAX_IN_FLIGHT * 3 / 4));
+    // One node can get all slots except the minimum reserved for the other nodes.
+    eventually(SETTLED, "the slots are free again, and go where they are needed", || admits(&[2], MAX_IN_FLIGHT - 5));
 }
 
 #[test]
-fn a_small_budget_is_whole_wherever_its_requests_come() {
+fn small_budget_is_fully_usable_from_any_node() {
     let mut cluster = TestCluster::start(3);
     admits_one_burst(&cluster, 5, |_| admitted(&cluster, 1, 3) + admitted_by_all(&cluster, 4));
-    // Whoever had it, another node goes on with it, if only with a new burst.
+    // If the killed node owned the budget, another node takes over, possibly with a new burst.
     let leader = cluster.leader();
     cluster.kill(leader);
     let left: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
@@ -262,7 +263,7 @@ fn a_small_budget_is_whole_wherever_its_requests_come() {
     let more: usize = left.iter().map(|node| admitted(&cluster, *node, 8)).sum();
     let counting_nodes = if began.elapsed() < Duration::from_millis(100) { 1 } else { 2 };
     assert!(more <= 5 * counting_nodes, "{more}");
-    // Alone in a cluster of three, nobody can say.
+    // Without a quorum, the last node admits nothing once its lease has expired.
     cluster.kill(left[0]);
     eventually(SETTLED, "its lease is over", || match admitted(&cluster, left[1], 1) {
         0 => Ok(()),

@@ -1,11 +1,11 @@
-//! Ways around routes and policies that clients have tried on other gateways: another spelling of a path, a host or
-//! a field, a field that comes late or is named away.
+//! Tests route and policy bypasses known from other gateways: alternative spellings of a path, host or
+//! header, trailers, and headers listed in `Connection`.
 
 use gogate::config::document::Document;
 
 use crate::upstream::{Gateway, Message, Upstream, yaml};
 
-/// Routes with policies before an endpoint that says what it saw; what no other route takes, it gets as it is.
+/// Returns a document with protected routes and an unprotected catch-all route to an echo endpoint.
 fn document(upstream: &Upstream, guard: &Upstream) -> Document {
     yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -30,7 +30,8 @@ trusted_proxies: [127.0.0.0/8]",
     ))
 }
 
-/// The response to a request with this line, host and further lines, each ended by CR LF.
+/// Sends one request through a new gateway and returns the response. Each of the header `lines` ends with
+/// CRLF.
 fn ask(start: &str, host: &str, lines: &str) -> Message {
     let (upstream, guard) = (
         Upstream::echo(),
@@ -43,7 +44,7 @@ fn ask(start: &str, host: &str, lines: &str) -> Message {
 }
 
 #[test]
-fn dot_segments_that_only_some_endpoints_see_are_refused() {
+fn disguised_dot_segments_are_rejected() {
     for path in [
         "/x/..;/admin",
         "/.;a=1/admin",
@@ -64,7 +65,7 @@ fn dot_segments_that_only_some_endpoints_see_are_refused() {
 
 /// Servlet containers read `/admin;x` as `/admin`.
 #[test]
-fn a_path_parameter_is_no_way_past_a_guard() {
+fn path_parameter_does_not_bypass_a_protected_route() {
     assert_eq!(ask("GET /admin;x", "a", "").status(), 400);
     let seen = ask("GET /open;x", "a", "");
     assert_eq!((seen.status(), seen.text().lines().next()), (200, Some("GET /open;x HTTP/1.1")));
@@ -73,14 +74,14 @@ fn a_path_parameter_is_no_way_past_a_guard() {
 }
 
 #[test]
-fn a_host_with_the_root_behind_it_is_the_same_host() {
+fn trailing_dot_in_host_matches_the_same_route() {
     assert_eq!(ask("GET /", "private.example.", "").status(), 403);
     assert_eq!(ask("GET /", "Private.Example.:80", "").status(), 403);
     assert_eq!(ask("GET http://private.example./", "private.example.", "").status(), 403);
 }
 
 #[test]
-fn a_preflight_stays_one_whatever_connection_names() {
+fn preflight_is_recognized_even_if_connection_lists_origin() {
     let fields = "Origin: https://a.example\r\nAccess-Control-Request-Method: DELETE\r\n";
     assert_eq!(ask("OPTIONS /cors", "a", fields).status(), 204);
     let named_away = format!("{fields}Connection: Origin\r\n");
@@ -89,7 +90,7 @@ fn a_preflight_stays_one_whatever_connection_names() {
 }
 
 #[test]
-fn what_policies_say_is_not_said_again_with_underscores() {
+fn underscore_aliases_of_policy_headers_are_removed() {
     let fields =
         "X_Tenant: evil\r\nX_Debug: evil\r\nX_Id: evil\r\nX_Forwarded_Prefix: evil\r\nX_Other: 1\r\n";
     let seen = ask("GET /fields", "a", fields).text();
@@ -100,7 +101,7 @@ fn what_policies_say_is_not_said_again_with_underscores() {
 }
 
 #[test]
-fn trailers_do_not_come_behind_policies() {
+fn trailers_cannot_override_policy_headers() {
     let trailers = "Transfer-Encoding: chunked\r\nTrailer: x-tenant, x-sum, x_real_ip\r\n\r\n3\r\nabc\r\n0\r\n\
                     x-tenant: evil\r\nx-sum: 7\r\nx_real_ip: 10.0.0.1\r\n";
     let seen = ask("POST /fields", "a", trailers).text();
@@ -110,18 +111,18 @@ fn trailers_do_not_come_behind_policies() {
 }
 
 #[test]
-fn a_token_behind_a_tab_is_no_way_past_verification() {
+fn tab_before_bearer_token_does_not_bypass_verification() {
     assert_eq!(ask("GET /token", "a", "Authorization: Bearer\tabc\r\n").status(), 401);
     assert_eq!(ask("GET /token", "a", "Authorization: Digest a=1,\tb=2\r\n").status(), 200);
 }
 
 #[test]
-fn an_interim_response_of_the_service_that_is_asked_is_no_response() {
+fn interim_response_from_forward_auth_is_not_an_approval() {
     assert_eq!(ask("GET /ask", "a", "").status(), 503);
 }
 
 #[test]
-fn whoever_began_the_list_of_addresses_does_not_choose_the_real_one() {
+fn client_cannot_spoof_real_ip_through_x_forwarded_for() {
     let seen = ask("GET /", "a", "X-Forwarded-For: 10.0.0.1, 192.0.2.7\r\n").text();
     assert!(seen.contains("x-real-ip: 192.0.2.7"), "{seen}");
 }

@@ -1,4 +1,4 @@
-//! Certificates of other programs that a cluster takes over, and what becomes of their keys.
+//! Tests importing certificates from other programs, and how their private keys are stored.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ use crate::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One node with this secret; `more` is added to its file.
+/// Starts one node with the peer secret `secret`, appending `more` to its node file.
 fn start(secret: &str, more: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(1);
     let file = cluster.dir.path().join("secret");
@@ -36,7 +36,7 @@ fn start(secret: &str, more: &str) -> TestCluster {
     cluster
 }
 
-/// Its CA is never there.
+/// Returns a document that orders certificates for `hosts` from an unreachable CA.
 fn document(hosts: &[&str]) -> String {
     let acme = json!({ "directory": format!("http://{}/", free_address()) });
     let routes = hosts.iter().map(|host| json!({ "name": host, "match": { "host": host }, "respond": {} }));
@@ -45,7 +45,7 @@ fn document(hosts: &[&str]) -> String {
 }
 
 #[track_caller]
-fn serves(address: SocketAddr, host: &str, file: &str) {
+fn await_served_certificate(address: SocketAddr, host: &str, file: &str) {
     let expected = CertificateDer::from_pem_file(file).unwrap();
     eventually(PATIENCE, &format!("{host} has {file}"), || {
         let config = for_service(false, None, None, &[]).unwrap();
@@ -60,7 +60,7 @@ fn serves(address: SocketAddr, host: &str, file: &str) {
     });
 }
 
-fn place(folder: &Path, files: [(&str, &str); 2]) {
+fn link_files(folder: &Path, files: [(&str, &str); 2]) {
     fs::create_dir_all(folder).unwrap();
     for (name, file) in files {
         std::os::unix::fs::symlink(file, folder.join(name)).unwrap();
@@ -72,7 +72,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_before_or_after() {
+fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
     let (cluster, folder) = (start("secret", ""), tempfile::tempdir().unwrap());
     let (folder, ca) = (folder.path(), Authority::new(folder.path(), "ca"));
     let [traefik, certbot, caddy] =
@@ -88,9 +88,9 @@ fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_befor
         json!({ "le": { "Account": {}, "Certificates": entries } }).to_string(),
     )
     .unwrap();
-    place(&folder.join("letsencrypt/live/b"), [("fullchain.pem", &*certbot.0), ("privkey.pem", &*certbot.1)]);
+    link_files(&folder.join("letsencrypt/live/b"), [("fullchain.pem", &*certbot.0), ("privkey.pem", &*certbot.1)]);
     let of_caddy = [("c.example.com.crt", &*caddy.0), ("c.example.com.key", &*caddy.1)];
-    place(&folder.join("caddy/certificates/ca/c.example.com"), of_caddy);
+    link_files(&folder.join("caddy/certificates/ca/c.example.com"), of_caddy);
     let import = |name: &str| cluster.cli(None, &["certificate", "import", text(&folder.join(name))]);
 
     let (code, out, error) = import("acme.json");
@@ -102,15 +102,15 @@ fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_befor
     );
     assert_eq!(import("letsencrypt").0, Some(0));
     cluster.apply(0, &document(&["t.example.com", "a.b.example.com", "c.example.com"]));
-    serves(cluster.web(0), "t.example.com", &traefik.0);
-    serves(cluster.web(0), "a.b.example.com", &certbot.0);
-    eventually(PATIENCE, "the third one was ordered in vain", || {
+    await_served_certificate(cluster.web(0), "t.example.com", &traefik.0);
+    await_served_certificate(cluster.web(0), "a.b.example.com", &certbot.0);
+    eventually(PATIENCE, "the order for the third host fails", || {
         let listed = get(cluster.admin(0), "/v1/certificates").unwrap().json();
         let states: Vec<_> = listed.as_array().unwrap().iter().map(|one| one["state"].clone()).collect();
         if states == ["active", "failing", "active"] { Ok(()) } else { Err(listed.to_string()) }
     });
     assert_eq!(import("caddy").0, Some(0));
-    serves(cluster.web(0), "c.example.com", &caddy.0);
+    await_served_certificate(cluster.web(0), "c.example.com", &caddy.0);
 
     fs::create_dir(folder.join("empty")).unwrap();
     for (name, says) in
@@ -126,7 +126,7 @@ fn those_of_traefik_certbot_and_caddy_are_served_whether_the_document_came_befor
 }
 
 #[test]
-fn one_that_is_of_no_use_is_left_out_and_keeps_no_other_out() {
+fn unusable_certificates_are_skipped_without_failing_the_import() {
     let (cluster, folder) = (start("secret", ""), tempfile::tempdir().unwrap());
     let (folder, ca) = (folder.path(), Authority::new(folder.path(), "ca"));
     let (gone, large, good) =
@@ -134,7 +134,7 @@ fn one_that_is_of_no_use_is_left_out_and_keeps_no_other_out() {
     fs::write(&large.0, fs::read_to_string(&large.0).unwrap().repeat(50)).unwrap();
     let staging = Authority::new(folder, "(STAGING) Issuer").issue("s", "s.test", false);
     for (name, (cert, key)) in [("a", (gone.clone(), gone)), ("b", large), ("c", staging), ("d", good)] {
-        place(&folder.join("live").join(name), [("fullchain.pem", &cert), ("privkey.pem", &key)]);
+        link_files(&folder.join("live").join(name), [("fullchain.pem", &cert), ("privkey.pem", &key)]);
     }
     let (code, out, error) = cluster.cli(None, &["certificate", "import", text(&folder.join("live"))]);
     assert!(code == Some(0) && out.contains("g.test") && !out.contains("s.test"), "{out}{error}");
@@ -143,7 +143,7 @@ fn one_that_is_of_no_use_is_left_out_and_keeps_no_other_out() {
 }
 
 #[test]
-fn a_key_is_nowhere_in_clear_text_and_a_restore_needs_the_secret_or_is_told_to_do_without() {
+fn private_keys_are_stored_encrypted_and_restore_needs_the_secret_or_an_opt_out() {
     let (old, folder) = (start("old", "log: { level: debug }\n"), tempfile::tempdir().unwrap());
     let (cert_file, key_file) = Authority::new(folder.path(), "ca").issue("shop", "shop.example.com", false);
     let [cert, key] = [&cert_file, &key_file].map(|file| fs::read_to_string(file).unwrap());
@@ -151,16 +151,16 @@ fn a_key_is_nowhere_in_clear_text_and_a_restore_needs_the_secret_or_is_told_to_d
         json(old.admin(0), "POST", "/v1/certificates", &json!({ "cert": cert, "key": key }).to_string());
     assert_eq!(status, 200, "{imported}");
     old.apply(0, &document(&["shop.example.com"]));
-    serves(old.web(0), "shop.example.com", &cert_file);
+    await_served_certificate(old.web(0), "shop.example.com", &cert_file);
     let backup = old.dir.path().join("backup");
     assert_eq!(old.cli(None, &["cluster", "snapshot"]).0, Some(0));
     assert!(old.cli(None, &["cluster", "backup", text(&backup)]).2.contains("Keep a copy of"));
 
-    let stranger = start("new", "");
-    let (code, _, error) = stranger.cli(None, &["cluster", "restore", text(&backup)]);
+    let unrelated = start("new", "");
+    let (code, _, error) = unrelated.cli(None, &["cluster", "restore", text(&backup)]);
     assert!(code == Some(1) && error.contains("secrets.old_key_file"), "{error}");
-    assert_eq!(get(stranger.admin(0), "/v1/config").unwrap().status, 404, "nothing was changed");
-    assert_eq!(stranger.cli(None, &["cluster", "restore", text(&backup), "--without-secrets"]).0, Some(0));
+    assert_eq!(get(unrelated.admin(0), "/v1/config").unwrap().status, 404, "nothing was changed");
+    assert_eq!(unrelated.cli(None, &["cluster", "restore", text(&backup), "--without-secrets"]).0, Some(0));
 
     let new = start(
         "new",
@@ -168,7 +168,7 @@ fn a_key_is_nowhere_in_clear_text_and_a_restore_needs_the_secret_or_is_told_to_d
     );
     let (code, _, error) = new.cli(None, &["cluster", "restore", text(&backup)]);
     assert_eq!(code, Some(0), "{error}");
-    serves(new.web(0), "shop.example.com", &cert_file);
+    await_served_certificate(new.web(0), "shop.example.com", &cert_file);
 
     let mut searched = vec![("the import's response".to_owned(), imported.to_string().into_bytes())];
     for cluster in [&old, &new] {
@@ -183,7 +183,7 @@ fn a_key_is_nowhere_in_clear_text_and_a_restore_needs_the_secret_or_is_told_to_d
         let found = searched.iter().filter(|(_, content)| memchr::memmem::find(content, bytes).is_some());
         found.map(|(name, _)| name.as_str()).collect()
     };
-    // The number that is the key, and the line of PEM with most of it.
+    // Search for the raw private scalar and for the PEM line that encodes most of it.
     let der = PrivateKeyDer::from_pem_file(&key_file).unwrap();
     for clear in [&der.secret_der()[36..68], key.lines().nth(2).unwrap().as_bytes()] {
         assert_eq!(holders(clear), [""; 0]);

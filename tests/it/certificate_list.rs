@@ -1,4 +1,4 @@
-//! What operators see of the document's certificates: `/v1/certificates` and `gogate certificate`.
+//! Tests the certificate status in `/v1/certificates` and `gogate certificate`.
 
 use std::{path::Path, time::Duration};
 
@@ -8,7 +8,7 @@ use crate::harness::{TestCluster, eventually, get, gogate};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Writes `shop.pem` and `shop.key`, good until the first day of `year`.
+/// Writes `shop.pem` and `shop.key`, valid until the first day of `year`.
 fn issue(folder: &Path, year: i32) {
     let mut params = rcgen::CertificateParams::new(vec!["shop.example".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(year, 1, 1);
@@ -17,7 +17,7 @@ fn issue(folder: &Path, year: i32) {
     std::fs::write(folder.join("shop.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
 }
 
-/// Three nodes that run a document whose certificate is in a file; each has its own.
+/// Starts three nodes that each load a different file for the certificate `shop`.
 fn start() -> TestCluster {
     let mut cluster = TestCluster::prepare(3);
     for node in 0..3 {
@@ -31,7 +31,7 @@ fn start() -> TestCluster {
     cluster
 }
 
-/// Where it looks for the files of the document.
+/// Starts a node in its own working directory, against which the document's relative paths resolve.
 fn start_in_its_folder(cluster: &mut TestCluster, node: usize) {
     let mut command = gogate();
     command.current_dir(cluster.dir.path().join(format!("files-{node}")));
@@ -44,8 +44,8 @@ fn shop(cluster: &TestCluster) -> Value {
     response.json()[0].clone()
 }
 
-/// Waits until a node has a problem with its certificate, and returns what it says.
-fn trouble(cluster: &TestCluster, node: &str, text: &str) -> Value {
+/// Waits until `node` reports a certificate problem that contains `text`, and returns the node's entry.
+fn await_problem(cluster: &TestCluster, node: &str, text: &str) -> Value {
     eventually(WITHIN, &format!("{node} says `{text}`"), || {
         let node = shop(cluster)["nodes"][node].clone();
         let is_said = node["problem"].as_str().is_some_and(|problem| problem.contains(text));
@@ -54,7 +54,7 @@ fn trouble(cluster: &TestCluster, node: &str, text: &str) -> Value {
 }
 
 #[test]
-fn each_node_says_what_it_makes_of_its_own_file() {
+fn each_node_reports_the_status_of_its_own_certificate_file() {
     let mut cluster = start();
     let day = |year: u32| json!(format!("{year}-01-01T00:00:00Z"));
     let expected = json!({
@@ -77,11 +77,11 @@ fn each_node_says_what_it_makes_of_its_own_file() {
         shown => Err(shown.to_string()),
     });
 
-    // The old one stays in use.
+    // The previous certificate stays in use if the file becomes invalid.
     std::fs::write(cluster.dir.path().join("files-1/shop.pem"), "nothing").unwrap();
-    assert_eq!(trouble(&cluster, "n2", "shop.pem")["not_after"], day(2089));
+    assert_eq!(await_problem(&cluster, "n2", "shop.pem")["not_after"], day(2089));
     cluster.kill(2);
-    assert_eq!(trouble(&cluster, "n3", "does not respond")["not_after"], Value::Null);
+    assert_eq!(await_problem(&cluster, "n3", "does not respond")["not_after"], Value::Null);
 
     let (code, table, _) = cluster.cli(Some(0), &["certificate", "list"]);
     assert!(code == Some(0) && table.contains("shop.example") && table.contains("n2,n3"), "{table}");
@@ -92,10 +92,10 @@ fn each_node_says_what_it_makes_of_its_own_file() {
     let (code, _, said) = cluster.cli(Some(0), &["certificate", "get", "shp"]);
     assert!(code == Some(1) && said.contains("`shp`") && said.contains("certificate list"), "{said}");
 
-    // After a restart there is no old one.
+    // After a restart there is no previous certificate to fall back on.
     cluster.kill(1);
     start_in_its_folder(&mut cluster, 1);
-    assert_eq!(trouble(&cluster, "n2", "version 1: certificate shop")["not_after"], Value::Null);
+    assert_eq!(await_problem(&cluster, "n2", "version 1: certificate shop")["not_after"], Value::Null);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn an_expired_certificate_that_replaces_a_good_one_is_reported() {
     let document = "certificates: { shop: { cert_file: shop.pem, key_file: shop.key } }\n";
     cluster.apply(0, document);
     issue(&folder, 2020);
-    trouble(&cluster, "n1", "has expired");
+    await_problem(&cluster, "n1", "has expired");
     eventually(WITHIN, "the log says so", || {
         let log = cluster.log(0);
         if log.contains("has expired") { Ok(()) } else { Err(log) }
@@ -124,7 +124,7 @@ fn an_expired_certificate_that_replaces_a_good_one_is_reported() {
 }
 
 #[test]
-fn an_expired_issuer_and_a_certificate_of_the_future_are_warned_of() {
+fn expired_issuer_and_not_yet_valid_certificate_cause_warnings() {
     let key = rcgen::KeyPair::generate().unwrap();
     let pem = |from, until| {
         let mut params = rcgen::CertificateParams::new(["shop.test".to_owned()]).unwrap();

@@ -1,4 +1,4 @@
-//! TLS and certificates, at the admin API and between nodes: who is known by them, and who is not let in.
+//! Tests TLS and certificate authentication on the admin API and between peers.
 
 use std::{
     io::{Read, Write},
@@ -14,7 +14,7 @@ use crate::{
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Files of certificates, made for a test.
+/// A test CA that writes the certificates it issues to files.
 pub struct Authority {
     issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
     folder: PathBuf,
@@ -34,7 +34,7 @@ impl Authority {
         Self { issuer: rcgen::Issuer::new(params, key), folder: folder.to_owned(), file }
     }
 
-    /// Writes `NAME.pem` and `NAME.key` for `host`; both at once, for whoever watches them.
+    /// Issues a certificate for `host`, and returns the paths of `NAME.pem` and `NAME.key`.
     pub fn issue(&self, name: &str, host: &str, is_expired: bool) -> (String, String) {
         let mut params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
@@ -45,10 +45,10 @@ impl Authority {
         self.sign(name, &params)
     }
 
-    /// The same for a client, and for this time from now.
-    pub fn issue_for(&self, name: &str, life: Duration) -> (String, String) {
+    /// Issues a client certificate that expires after `lifetime`, and returns the certificate and key paths.
+    pub fn issue_for(&self, name: &str, lifetime: Duration) -> (String, String) {
         let mut params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
-        params.not_after = time::OffsetDateTime::now_utc() + life;
+        params.not_after = time::OffsetDateTime::now_utc() + lifetime;
         self.sign(name, &params)
     }
 
@@ -75,7 +75,7 @@ fn add_keys(cluster: &TestCluster, node: usize, section: &str, keys: &str) {
     std::fs::write(cluster.file(node), format!("{}, {keys}{}", &content[..end], &content[end..])).unwrap();
 }
 
-/// What a node with credentials at its admin API has to have between peers.
+/// Configures a peer secret, which is required when the admin API uses credentials.
 fn give_secret(cluster: &TestCluster) {
     let secret = cluster.dir.path().join("peer-secret");
     std::fs::write(&secret, "between-us\n").unwrap();
@@ -83,7 +83,7 @@ fn give_secret(cluster: &TestCluster) {
 }
 
 #[test]
-fn the_admin_api_speaks_tls_alone_and_knows_callers_by_certificate() {
+fn admin_api_requires_tls_and_authenticates_client_certificates() {
     let mut cluster = TestCluster::prepare(1);
     let folder = cluster.dir.path().to_owned();
     let authority = Authority::new(&folder, "ca");
@@ -111,7 +111,7 @@ fn the_admin_api_speaks_tls_alone_and_knows_callers_by_certificate() {
         (Some(0), ..) => Ok(()),
         (_, _, said) => Err(said),
     });
-    // By certificate: what its entry allows, and no more.
+    // A client certificate has only the role of its entry in the tokens file.
     let (cert, key) = authority.issue("scraper", "scraper.test", false);
     let shown = ["--cert", cert.as_str(), "--key", key.as_str()];
     assert_eq!(at(&ca, &shown, &["service", "list"]).0, Some(0));
@@ -125,21 +125,21 @@ fn the_admin_api_speaks_tls_alone_and_knows_callers_by_certificate() {
     refused(authority.issue("stranger", "stranger.test", false), "no entry for this certificate");
     refused(other.issue("forged", "scraper.test", false), "no gogate node responds");
     refused(authority.issue("old", "scraper.test", true), "no gogate node responds");
-    // Whom this client does not believe, and nothing without TLS.
+    // The CLI rejects an untrusted server, and the server rejects plaintext.
     let (code, _, said) = at(&other.file(), &["--token", &token], &["service", "list"]);
     assert!(code == Some(1) && said.contains("UnknownIssuer"), "{said}");
     let (code, _, said) = run(gogate().args(["--admin", &admin, "service", "list"]));
     assert!(code == Some(2) && said.contains("--ca FILE"), "{said}");
     assert!(get(cluster.admin(0), "/livez").is_err(), "nothing is answered without TLS");
 
-    // Another certificate, for another name: connections from now on see it.
+    // Replace the server certificate with one for another name. New connections must get the replacement.
     authority.issue("server", "elsewhere.test", false);
     eventually(WITHIN, "the new certificate is shown", || {
         let (_, _, said) = at(&ca, &["--token", &token], &["service", "list"]);
         if said.contains("not valid for name") { Ok(()) } else { Err(said) }
     });
     std::fs::write(folder.join("server.pem"), "nothing\n").unwrap();
-    eventually(WITHIN, "a broken file is told", || {
+    eventually(WITHIN, "the invalid file is logged", || {
         let log = cluster.log(0);
         if log.contains("admin.tls") && log.contains("there is no certificate in PEM") {
             Ok(())
@@ -150,7 +150,7 @@ fn the_admin_api_speaks_tls_alone_and_knows_callers_by_certificate() {
 }
 
 #[test]
-fn with_a_client_ca_alone_every_certificate_of_it_is_an_admin() {
+fn client_ca_without_tokens_file_grants_admin_to_all_its_certificates() {
     let mut cluster = TestCluster::prepare(1);
     let authority = Authority::new(cluster.dir.path(), "ca");
     let (cert, key) = authority.issue("server", "127.0.0.1", false);
@@ -174,13 +174,13 @@ fn with_a_client_ca_alone_every_certificate_of_it_is_an_admin() {
     cluster.await_log(0, &["by=me.test", "outcome=201"], 1);
 }
 
-/// Gives a node a certificate for peers.
+/// Configures `peer.tls` for a node.
 fn give_peer_tls(cluster: &TestCluster, node: usize, (cert, key): &(String, String), ca: &str) {
     add_keys(cluster, node, "peer", &format!("tls: {{ cert: \"{cert}\", key: \"{key}\", ca: \"{ca}\" }}"));
 }
 
 #[test]
-fn peers_know_each_other_by_certificate_and_take_new_ones_without_a_restart() {
+fn peers_authenticate_by_certificate_and_reload_it_without_a_restart() {
     let mut cluster = TestCluster::prepare(3);
     let authority = Authority::new(cluster.dir.path(), "ca");
     for node in 0..3 {
@@ -190,7 +190,7 @@ fn peers_know_each_other_by_certificate_and_take_new_ones_without_a_restart() {
     }
     cluster.wait_until_ready();
     cluster.register(0, "a", "api", "127.0.0.1:9".parse().unwrap());
-    // What speaks no TLS, or has no certificate, gets nothing.
+    // A plaintext connection to the peer port gets at most a TLS alert.
     let content = std::fs::read_to_string(cluster.file(0)).unwrap();
     let peer: SocketAddr =
         content.split("peer:    { listen: \"").nth(1).unwrap().split('"').next().unwrap().parse().unwrap();
@@ -201,7 +201,7 @@ fn peers_know_each_other_by_certificate_and_take_new_ones_without_a_restart() {
     let _ = plain.read_to_end(&mut response);
     assert!(response.first().is_none_or(|first| *first == 0x15), "a TLS alert at most: {response:?}");
 
-    // New certificates, and meanwhile nothing is lost: neither connections nor the leader.
+    // Rotating the certificates must not cause an election.
     let before = cluster.status(0).unwrap()["term"].clone();
     for node in 0..3 {
         authority.issue(&format!("peer-{node}"), "127.0.0.1", false);
@@ -215,7 +215,7 @@ fn peers_know_each_other_by_certificate_and_take_new_ones_without_a_restart() {
     }
     cluster.register(1, "b", "api", "127.0.0.1:9".parse().unwrap());
     assert_eq!(cluster.status(0).unwrap()["term"], before);
-    // A node that comes back is let in by the new ones.
+    // A restarted node rejoins with the new certificates.
     cluster.kill(2);
     cluster.start_node(2);
     cluster.wait_until_ready();
@@ -223,8 +223,8 @@ fn peers_know_each_other_by_certificate_and_take_new_ones_without_a_restart() {
 }
 
 #[test]
-fn a_peer_with_the_wrong_certificate_or_none_is_not_let_in() {
-    for wrong in ["another CA", "expired", "no TLS", "a secret beside"] {
+fn peer_with_invalid_or_missing_certificate_is_rejected() {
+    for wrong in ["another CA", "expired", "no TLS", "mismatched secret"] {
         let mut cluster = TestCluster::prepare(2);
         let folder = cluster.dir.path().to_owned();
         let (authority, other) = (Authority::new(&folder, "ca"), Authority::new(&folder, "other-ca"));
@@ -259,22 +259,23 @@ fn a_peer_with_the_wrong_certificate_or_none_is_not_let_in() {
         };
         eventually(WITHIN, wrong, || {
             let mut log = cluster.log(0);
-            if wrong == "a secret beside" {
-                // Whoever asks first is told and ends, so that the other is never asked.
+            if wrong == "mismatched secret" {
+                // Check both logs, because the node that connects first is rejected and exits before the
+                // other one connects.
                 log.push_str(&cluster.log(1));
             }
-            let told =
+            let is_logged =
                 log.lines().any(|line| line.contains("WARN") && says.iter().any(|text| line.contains(text)));
-            if told { Ok(()) } else { Err(format!("{log}\n--- n2\n{}", cluster.log(1))) }
+            if is_logged { Ok(()) } else { Err(format!("{log}\n--- n2\n{}", cluster.log(1))) }
         });
-        // With another secret it does not even wait: it says so and ends.
+        // With a mismatched secret the node may have exited, so `/readyz` may be unreachable.
         let ready = get(cluster.admin(0), "/readyz");
-        assert!(ready.is_ok_and(|ready| ready.status == 503) || wrong == "a secret beside", "{wrong}");
+        assert!(ready.is_ok_and(|ready| ready.status == 503) || wrong == "mismatched secret", "{wrong}");
     }
 }
 
 #[test]
-fn a_secret_is_replaced_while_peers_go_on_speaking() {
+fn peer_secret_can_be_rotated_without_interruption() {
     let mut cluster = TestCluster::prepare(3);
     let files: Vec<PathBuf> = (0..3).map(|node| cluster.dir.path().join(format!("secret-{node}"))).collect();
     for (node, file) in files.iter().enumerate() {
@@ -286,7 +287,7 @@ fn a_secret_is_replaced_while_peers_go_on_speaking() {
     let before = cluster.status(0).unwrap()["term"].clone();
     for (step, lines) in ["old\nnew\n", "new\nold\n", "new\n"].into_iter().enumerate() {
         for (node, file) in files.iter().enumerate() {
-            // At once, so that it is read once.
+            // Replace the file atomically, so that it is reloaded only once.
             let new = file.with_extension("new");
             std::fs::write(&new, lines).unwrap();
             std::fs::rename(&new, file).unwrap();
@@ -295,11 +296,11 @@ fn a_secret_is_replaced_while_peers_go_on_speaking() {
                 let read = log.lines().filter(|line| line.contains("files reloaded")).count();
                 if read > step { Ok(()) } else { Err(log) }
             });
-            // Nodes that have heard of it and nodes that have not go on together.
-            for asked in 0..3 {
+            // Writes succeed at every node, whether or not it has reloaded the secret yet.
+            for target in 0..3 {
                 cluster.register(
-                    asked,
-                    &format!("{step}-{node}-{asked}"),
+                    target,
+                    &format!("{step}-{node}-{target}"),
                     "api",
                     "127.0.0.1:9".parse().unwrap(),
                 );
@@ -311,7 +312,7 @@ fn a_secret_is_replaced_while_peers_go_on_speaking() {
         let log = cluster.log(node);
         assert!(!log.contains("another secret"), "{log}");
     }
-    // The old one opens nothing any more.
+    // The old secret is no longer accepted.
     cluster.kill(2);
     std::fs::write(&files[2], "old\n").unwrap();
     cluster.start_node(2);
@@ -332,11 +333,11 @@ fn a_certificate_for_another_host_is_refused_at_the_start_and_by_peers() {
     let (code, _, said) = run(gogate().args(["serve", "--config"]).arg(cluster.file(1)));
     assert_eq!(code, Some(1));
     assert!(said.contains("peer.tls") && said.contains("not for `127.0.0.1`"), "{said}");
-    // It says to be reached where its certificate is for, and the others reach it elsewhere.
+    // The node advertises the name in its certificate, but its peer connects to it by IP address.
     add_keys(&cluster, 1, "peer", "advertise: \"n2.test:7170\"");
     cluster.start_node(0);
     cluster.start_node(1);
-    eventually(WITHIN, "its name is looked at", || {
+    eventually(WITHIN, "the name mismatch is logged", || {
         let log = cluster.log(0);
         if log.contains("not valid for name") { Ok(()) } else { Err(log) }
     });

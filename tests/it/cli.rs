@@ -1,4 +1,4 @@
-//! The command line: output, exit codes, the throw-away cluster.
+//! Tests the CLI's output and exit codes, and the `gogate dev` cluster.
 
 use std::{
     io::{BufRead, BufReader},
@@ -11,31 +11,31 @@ use rustix::process::Signal;
 
 use crate::harness::{Program, TestCluster, TestService, eventually, free_address, get, gogate, json, run};
 
-/// Runs `gogate` against `admin`; its exit code, stdout and stderr.
-fn at(admin: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
+/// Runs `gogate` against `admin` and returns its exit code, stdout and stderr.
+fn run_at(admin: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
     run(gogate().args(["--admin", admin]).args(arguments))
 }
 
-/// Sends what `pkill gogate` sends to every process of that name when logs are rotated. A SIGTERM that follows does not overtake
-/// them: pending signals are delivered in the order of their numbers.
+/// Sends SIGHUP and SIGUSR1, which log rotation may send to every `gogate` process. A later SIGTERM cannot
+/// overtake them, because pending signals are delivered in numeric order.
 fn rotate_logs(program: &Program) {
     program.signal(Signal::HUP);
     program.signal(Signal::USR1);
 }
 
 #[test]
-fn the_exit_code_tells_what_happened() {
+fn exit_codes_distinguish_failure_usage_error_and_unknown_outcome() {
     let nobody = format!("http://{}", free_address());
-    let (code, _, said) = at(&nobody, &["cluster", "status"]);
+    let (code, _, said) = run_at(&nobody, &["cluster", "status"]);
     assert_eq!(code, Some(1));
     assert!(said.contains(&nobody) && said.contains("gogate dev"), "{said}");
-    assert_eq!(at(&nobody, &["cluster", "stats"]).0, Some(2));
-    assert_eq!(at("nonsense", &["cluster", "status"]).0, Some(2));
+    assert_eq!(run_at(&nobody, &["cluster", "stats"]).0, Some(2));
+    assert_eq!(run_at("nonsense", &["cluster", "status"]).0, Some(2));
     assert_eq!(run(gogate().arg("version")).0, Some(0));
     assert!(run(gogate().args(["completions", "bash"])).1.contains("transfer-leader"));
     assert!(run(gogate().arg("--help")).1.contains("\n  ready "), "containers call it");
 
-    // One that accepts a call and never responds in full: nobody knows what became of it.
+    // This server reads the request and closes the connection, so the outcome is unknown.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -43,26 +43,26 @@ fn the_exit_code_tells_what_happened() {
             let _ = std::io::Read::read(&mut stream, &mut [0; 1024]);
         }));
     });
-    let (code, _, said) = at(&address, &["service", "deregister", "a"]);
+    let (code, _, said) = run_at(&address, &["service", "deregister", "a"]);
     assert_eq!(code, Some(3), "{said}");
 }
 
 #[test]
-fn the_next_node_is_asked_when_one_is_gone() {
+fn cli_fails_over_to_the_next_node() {
     let cluster = TestCluster::start(1);
     let admin = format!("http://{},http://{}", free_address(), cluster.admin(0));
-    let (code, response, said) = at(&admin, &["cluster", "status"]);
+    let (code, response, said) = run_at(&admin, &["cluster", "status"]);
     assert_eq!(code, Some(0), "{said}");
     assert!(response.contains("n1") && response.contains("leader"), "{response}");
     assert!(!response.contains('\x1b'), "no colour unless on a terminal");
 }
 
 #[test]
-fn services_and_documents_are_handled_by_command() {
+fn cli_manages_services_and_documents() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     let admin = cluster.admins();
     let ok = |arguments: &[&str]| {
-        let (code, response, said) = at(&admin, arguments);
+        let (code, response, said) = run_at(&admin, arguments);
         assert_eq!(code, Some(0), "{arguments:?}: {said}");
         response
     };
@@ -99,34 +99,34 @@ fn services_and_documents_are_handled_by_command() {
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "echo");
 
     std::fs::write(&file, "routes: [{ name: e, servce: echo }]\n").unwrap();
-    let (code, _, said) = at(&admin, &["config", "apply", &file_name]);
+    let (code, _, said) = run_at(&admin, &["config", "apply", &file_name]);
     assert_eq!(code, Some(1));
     assert!(said.contains("servce") && said.contains("service"), "{said}");
-    assert_eq!(at(&admin, &["check", &file_name]).0, Some(1));
-    assert_eq!(at(&admin, &["config", "rollback", "7"]).0, Some(1));
+    assert_eq!(run_at(&admin, &["check", &file_name]).0, Some(1));
+    assert_eq!(run_at(&admin, &["config", "rollback", "7"]).0, Some(1));
     assert!(ok(&["config", "log"]).contains("VERSION"));
     assert!(ok(&["config", "status", "-o", "yaml"]).contains("\"state\": \"active\""));
     ok(&["service", "deregister", "e 1"]);
     for _ in 0..2 {
         ok(&["service", "register", "--name", "echo", "--address", &address]);
     }
-    assert_eq!(cluster.instances(0).unwrap(), [format!("echo-{address}")].into(), "twice is once");
+    assert_eq!(cluster.instances(0).unwrap(), [format!("echo-{address}")].into(), "registration is idempotent");
     let held =
         ["service", "register", "--keep", "--name", "echo", "--address", "127.0.0.1:9", "--id", "held"];
     let mut keeper = Program::start(gogate().args(["--admin", &admin]).args(held));
     eventually(Duration::from_secs(10), "it is there", || match cluster.instances(0)? {
-        known if known.contains("held") => Ok(()),
-        known => Err(format!("{known:?}")),
+        ids if ids.contains("held") => Ok(()),
+        ids => Err(format!("{ids:?}")),
     });
     rotate_logs(&keeper);
     assert!(keeper.terminate().success());
-    assert!(!cluster.instances(0).unwrap().contains("held"), "it goes with its keeper");
-    assert_eq!(at(&admin, &["service", "get", "e 1"]).0, Some(1));
-    assert_eq!(at(&admin, &["ready"]).0, Some(0));
+    assert!(!cluster.instances(0).unwrap().contains("held"), "--keep deregisters on exit");
+    assert_eq!(run_at(&admin, &["service", "get", "e 1"]).0, Some(1));
+    assert_eq!(run_at(&admin, &["ready"]).0, Some(0));
 }
 
 #[test]
-fn the_sample_service_registers_itself_and_says_goodbye() {
+fn sample_service_registers_and_deregisters_itself() {
     let cluster = TestCluster::start(1);
     let listen = free_address().to_string();
     let mut sample = Program::start(
@@ -148,7 +148,7 @@ fn the_sample_service_registers_itself_and_says_goodbye() {
 }
 
 #[test]
-fn the_throw_away_cluster_stands_serves_and_ends() {
+fn dev_cluster_starts_serves_and_stops() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Program::start(gogate().args(["dev", "--dir"]).arg(dir.path()).stdout(Stdio::piped()));
     let mut said = Vec::new();
@@ -181,8 +181,8 @@ fn the_throw_away_cluster_stands_serves_and_ends() {
     let next = format!(
         "listeners: {{ more: {{ address: '{shared}' }} }}\nroutes: [{{ name: a, respond: {{ status: 204 }} }}]"
     );
-    let (status, told) = json(admins[0], "PUT", "/v1/config?timeout=20s", &next);
-    assert_eq!(status, 200, "a new port is one for all nodes: {told}");
+    let (status, output) = json(admins[0], "PUT", "/v1/config?timeout=20s", &next);
+    assert_eq!(status, 200, "a new port is one for all nodes: {output}");
     assert_eq!(get(shared, "/").unwrap().status, 204);
     rotate_logs(&dev);
     let (code, _, second) = run(gogate().args(["dev", "--dir"]).arg(dir.path()));
@@ -207,9 +207,9 @@ fn a_document_is_read_from_the_standard_input() {
         run(gogate().args(["--admin", &cluster.admins()]).args(arguments).stdin(input))
     };
     assert!(with_input(&["check", "-"]).1.starts_with("-: a valid gateway document"));
-    let (code, told, said) = with_input(&["config", "apply", "-"]);
+    let (code, output, said) = with_input(&["config", "apply", "-"]);
     assert_eq!(code, Some(0), "{said}");
-    assert!(told.contains("version 1 runs"), "{told}");
+    assert!(output.contains("version 1 runs"), "{output}");
     assert_eq!(get(cluster.admin(0), "/v1/config").unwrap().text(), document);
     std::fs::write(&file, "routes:\n- nam: a\n").unwrap();
     let (code, _, said) = with_input(&["config", "apply", "-"]);
@@ -218,8 +218,8 @@ fn a_document_is_read_from_the_standard_input() {
 }
 
 #[test]
-fn the_schema_is_printed_without_a_node_and_is_the_one_that_nodes_have() {
-    let (code, printed, said) = at(&format!("http://{}", free_address()), &["config", "schema"]);
+fn schema_printed_offline_matches_the_served_schema() {
+    let (code, printed, said) = run_at(&format!("http://{}", free_address()), &["config", "schema"]);
     assert_eq!(code, Some(0), "{said}");
     let schema: serde_json::Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(schema["$schema"], "https://json-schema.org/draft/2020-12/schema");
@@ -235,67 +235,67 @@ fn a_document_is_compared_and_edited_by_command() {
     let admin = cluster.admins();
     cluster.apply(0, "routes: [{ name: a, match: { path: /a }, respond: { status: 200 } }]\n");
     cluster.apply(0, "routes: [{ name: b, match: { path: /b }, respond: { status: 200 } }]\n");
-    let (code, told, said) = at(&admin, &["config", "diff"]);
+    let (code, output, said) = run_at(&admin, &["config", "diff"]);
     assert_eq!(code, Some(0), "{said}");
-    assert!(told.contains("--- version 1") && told.contains("\n+routes: [{ name: b"), "{told}");
+    assert!(output.contains("--- version 1") && output.contains("\n+routes: [{ name: b"), "{output}");
     let file = dir.path().join("next.yaml");
     std::fs::write(&file, "routes: []\n").unwrap();
-    let (_, told, said) = at(&admin, &["config", "diff", file.to_str().unwrap()]);
-    assert!(told.contains("--- current version") && told.ends_with("+routes: []\n"), "{told}{said}");
-    assert_eq!(at(&admin, &["config", "diff", "1", "9"]).0, Some(1), "there is no version 9");
+    let (_, output, said) = run_at(&admin, &["config", "diff", file.to_str().unwrap()]);
+    assert!(output.contains("--- current version") && output.ends_with("+routes: []\n"), "{output}{said}");
+    assert_eq!(run_at(&admin, &["config", "diff", "1", "9"]).0, Some(1), "there is no version 9");
 
     let edit = |editor: &str| {
         run(gogate().args(["--admin", &admin, "config", "edit"]).env("EDITOR", editor).env_remove("VISUAL"))
     };
-    let (code, told, _) = edit("true");
-    assert_eq!((code, told.as_str()), (Some(0), "no edits: nothing was changed\n"));
-    let (code, told, said) = edit("sed -i s,/b,/c,");
+    let (code, output, _) = edit("true");
+    assert_eq!((code, output.as_str()), (Some(0), "no edits: nothing was changed\n"));
+    let (code, output, said) = edit("sed -i s,/b,/c,");
     assert_eq!(code, Some(0), "{said}");
-    assert!(told.contains("version 3 runs"), "{told}");
+    assert!(output.contains("version 3 runs"), "{output}");
     assert_eq!(get(cluster.web(0), "/c").unwrap().status, 200);
     assert_eq!(edit("false").0, Some(1));
     let (code, _, said) = edit("sed -i s,respond,respand,");
     assert_eq!(code, Some(1));
-    let kept = said.split_once("gogate config apply ").expect(&said).1.split('`').next().unwrap();
-    assert!(std::fs::read_to_string(kept).unwrap().contains("respand"));
-    std::fs::remove_file(kept).unwrap();
+    let saved_file = said.split_once("gogate config apply ").expect(&said).1.split('`').next().unwrap();
+    assert!(std::fs::read_to_string(saved_file).unwrap().contains("respand"));
+    std::fs::remove_file(saved_file).unwrap();
 }
 
 #[test]
-fn whoever_applies_a_document_is_told_what_it_removes() {
+fn config_apply_reports_removed_routes_and_services() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admins();
     let file = cluster.dir.path().join("gateway.yaml");
     let apply = |document: &str| {
         std::fs::write(&file, document).unwrap();
-        let (code, told, said) = at(&admin, &["config", "apply", &file.display().to_string()]);
+        let (code, output, said) = run_at(&admin, &["config", "apply", &file.display().to_string()]);
         assert_eq!(code, Some(0), "{said}");
-        (told, said)
+        (output, said)
     };
     let register = ["service", "register", "--name", "shop", "--address", "127.0.0.1:1", "--ttl", "0s"];
-    assert_eq!(at(&admin, &register).0, Some(0));
+    assert_eq!(run_at(&admin, &register).0, Some(0));
     let (_, said) = apply(
         "services: { shop: {} }\nroutes:\n- { name: a, service: shop }\n- { name: b, match: { path: /b }, respond: {} }\n",
     );
     assert_eq!(said, "");
-    let (told, said) = apply("services: { store: {} }\nroutes: [{ name: a, service: store }]\n");
+    let (output, said) = apply("services: { store: {} }\nroutes: [{ name: a, service: store }]\n");
     let changes =
         "removes 1 route, 1 service; adds 1 service; changes 1 route\nremoved: route b; service shop\n";
-    assert!(told.starts_with("version 2 runs\n") && told.ends_with(changes), "{told}");
+    assert!(output.starts_with("version 2 runs\n") && output.ends_with(changes), "{output}");
     assert!(
         said.contains("`store` has no instance; 1 is registered as `shop`, which is not in this document"),
         "{said}"
     );
-    // Instances of a service that the document has are no hint, however alike the names are.
+    // A similar name is not suggested if the document already defines that service.
     let (_, said) = apply("services: { shop: {}, shops: {} }\nroutes: [{ name: a, service: shops }]\n");
     assert!(
         said.contains("`shops` has no endpoint and no instance yet") && !said.contains("`shop`"),
         "{said}"
     );
 
-    let (code, told, said) = at(&admin, &["config", "rollback"]);
+    let (code, output, said) = run_at(&admin, &["config", "rollback"]);
     assert_eq!(code, Some(2));
-    assert!(told.contains("VERSION") && said.contains("gogate config rollback N"), "{told}{said}");
-    let (_, _, said) = at(&admin, &["apply", "gateway.yaml"]);
+    assert!(output.contains("VERSION") && said.contains("gogate config rollback N"), "{output}{said}");
+    let (_, _, said) = run_at(&admin, &["apply", "gateway.yaml"]);
     assert!(said.contains("'config apply'"), "{said}");
 }

@@ -1,4 +1,4 @@
-//! The client library and `gogate service watch`, against nodes that come and go.
+//! Tests the client library and `gogate service watch` while nodes stop and restart.
 
 use std::{
     io::{BufRead, BufReader},
@@ -20,7 +20,7 @@ use crate::harness::{Program, TestCluster, eventually, free_address, gogate, jso
 /// How long a change may take to be seen, on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-/// A client of all nodes of `cluster`. Registrations and watches begin at any of them.
+/// Returns a client for all nodes of `cluster`. Registrations and watches may start at any node.
 fn client(cluster: &TestCluster) -> Client {
     Client::new(cluster.admins().split(','), None).unwrap()
 }
@@ -33,33 +33,33 @@ fn wait_for(cluster: &TestCluster, node: usize, id: &str, there: bool) {
 }
 
 /// Returns once an instance that registers now and sends no heartbeat has expired.
-fn wait_for_a_life(cluster: &TestCluster, node: usize) {
+fn wait_one_ttl(cluster: &TestCluster, node: usize) {
     let body = r#"{"id":"silent","name":"other","address":"h:1","ttl":"3s"}"#;
     cluster.register_as(node, body);
     wait_for(cluster, node, "silent", false);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registration_lives_through_the_loss_of_a_node_and_ends_with_its_guard() {
+async fn registration_survives_node_loss_and_ends_when_dropped() {
     let mut cluster = TestCluster::start(3);
     let client = client(&cluster);
     let instance = Instance { ttl: Duration::from_secs(3), ..Instance::new("api", "10.0.0.1:9000") };
     let registration = client.register(instance.clone()).await.unwrap();
     let id = registration.instance().id.clone();
     assert!(registration.instance().epoch > 0);
-    wait_for_a_life(&cluster, 1);
+    wait_one_ttl(&cluster, 1);
     wait_for(&cluster, 1, &id, true);
 
-    // One of them is the node that gets its heartbeats.
+    // Kill each node in turn, because any of them may be receiving the heartbeats.
     for (node, other) in [(0, 1), (1, 2), (2, 0)] {
         cluster.kill(node);
-        wait_for_a_life(&cluster, other);
+        wait_one_ttl(&cluster, other);
         wait_for(&cluster, other, &id, true);
         cluster.start_node(node);
         cluster.wait_until_ready();
     }
 
-    // Forgotten, it registers again: a new life.
+    // After the instance is deleted, the client registers it again with a new epoch.
     let path = format!("/v1/services/{id}");
     cluster.write_once(1, "DELETE", &path, "", &[204]);
     wait_for(&cluster, 1, &id, true);
@@ -74,13 +74,13 @@ async fn a_registration_lives_through_the_loss_of_a_node_and_ends_with_its_guard
     wait_for(&cluster, 1, &id, false);
 }
 
-/// The address that an instance has at a node.
+/// Returns the registered address of instance `id`.
 fn address_of(cluster: &TestCluster, id: &str) -> Value {
     json(cluster.admin(0), "GET", &format!("/v1/services/{id}"), "").1["address"].take()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_old_process_changes_nothing_of_what_the_new_one_registered_and_takes_over_if_that_one_ends_first()
+async fn superseded_registration_yields_to_the_new_one_and_resumes_when_it_closes()
  {
     let cluster = TestCluster::start(1);
     let client = client(&cluster);
@@ -89,10 +89,10 @@ async fn the_old_process_changes_nothing_of_what_the_new_one_registered_and_take
         ttl: Duration::from_secs(3),
         ..Instance::new("api", address)
     };
-    // Started first, then the old one is stopped.
+    // Simulate a deployment that starts the new process before it stops the old process.
     let old = client.register(at("10.0.0.1:80")).await.unwrap();
     let new = client.register(at("10.0.0.2:80")).await.unwrap();
-    wait_for_a_life(&cluster, 0);
+    wait_one_ttl(&cluster, 0);
     assert_eq!(
         address_of(&cluster, "api-1"),
         "10.0.0.2:80",
@@ -100,9 +100,9 @@ async fn the_old_process_changes_nothing_of_what_the_new_one_registered_and_take
     );
     old.close().await.unwrap();
     assert_eq!(address_of(&cluster, "api-1"), "10.0.0.2:80");
-    // The next one fails, and this one stays.
+    // Simulate a failed deployment: the replacement exits, and the running process registers again.
     let failing = client.register(at("10.0.0.3:80")).await.unwrap();
-    wait_for_a_life(&cluster, 0);
+    wait_one_ttl(&cluster, 0);
     failing.close().await.unwrap();
     eventually(SOON, "it is registered again", || match address_of(&cluster, "api-1") {
         address if address == "10.0.0.2:80" => Ok(()),
@@ -113,7 +113,7 @@ async fn the_old_process_changes_nothing_of_what_the_new_one_registered_and_take
 }
 
 #[test]
-fn heartbeats_and_deregistrations_without_an_epoch_count_for_whoever_has_the_id() {
+fn calls_without_an_epoch_apply_to_the_current_registration() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let [first, second] = [1, 2].map(|_| cluster.register(0, "a", "api", free_address())["epoch"].clone());
@@ -125,7 +125,7 @@ fn heartbeats_and_deregistrations_without_an_epoch_count_for_whoever_has_the_id(
         (String::new(), format!(r#"{{"epoch":{second}}}"#), 200),
         (format!("?epoch={first}"), String::new(), 409),
         (String::new(), format!(r#"{{"epoch":{first}}}"#), 409),
-        // As after a backup was restored: it registers again.
+        // A future epoch can occur after a restore. The 404 makes the client register again.
         ("?epoch=1000".to_owned(), String::new(), 404),
         ("?epoch=x".to_owned(), String::new(), 400),
         (String::new(), r#"{"epoch":"x"}"#.to_owned(), 400),
@@ -138,7 +138,7 @@ fn heartbeats_and_deregistrations_without_an_epoch_count_for_whoever_has_the_id(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registration_may_begin_before_the_nodes_do() {
+async fn registration_retries_until_a_node_is_available() {
     let mut cluster = TestCluster::start(1);
     let client = client(&cluster);
     cluster.kill(0);
@@ -155,10 +155,10 @@ async fn a_registration_may_begin_before_the_nodes_do() {
 }
 
 #[tokio::test]
-async fn a_registration_says_why_its_heartbeats_are_refused_and_when_they_are_taken_again() {
+async fn registration_reports_rejected_heartbeats_and_recovery() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    // A node at which the second heartbeat finds the token revoked, and the fourth finds it back.
+    // A mock node that rejects the token for the second and third heartbeats only.
     tokio::spawn(async move {
         let mut heartbeats = 0;
         loop {
@@ -192,7 +192,7 @@ async fn a_registration_says_why_its_heartbeats_are_refused_and_when_they_are_ta
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_at_the_next_node_where_it_was() {
+async fn watch_resumes_at_another_node_without_losing_events() {
     const CHANGES: usize = 60;
     let mut cluster = TestCluster::start(3);
     let mut watch = client(&cluster).watch(Some("api")).await.unwrap();
@@ -200,7 +200,8 @@ async fn a_watch_goes_on_at_the_next_node_where_it_was() {
     assert!(matches!(first, Event::Snapshot { ref instances, .. } if instances.is_empty()), "{first:?}");
     let mut expected = Vec::new();
     for number in 0..CHANGES {
-        // Each node is away once, so the one that is watched at is: two die, and one stops in order.
+        // Take each node down once, so that the watched node is among them. Two are killed and one stops
+        // gracefully.
         let away = number / 20;
         match number % 20 {
             8 if away == 1 => cluster.stop(away),
@@ -213,7 +214,7 @@ async fn a_watch_goes_on_at_the_next_node_where_it_was() {
         }
         let response = cluster.register((away + 1) % 3, &format!("i{number}"), "api", free_address());
         expected.push(response["index"].as_u64().unwrap());
-        // Two changes after its node has gone, and not after the next restart: a node has the changes since it started.
+        // Read the events before the next restart, because a node retains only the changes since it started.
         if number % 10 == 9 {
             for index in expected.drain(..) {
                 let event = tokio::time::timeout(SOON, watch.next()).await.expect("it goes on").unwrap();
@@ -227,7 +228,7 @@ async fn a_watch_goes_on_at_the_next_node_where_it_was() {
 }
 
 #[tokio::test]
-async fn errors_say_what_is_known() {
+async fn errors_distinguish_unreachable_from_refused() {
     let nobody = Client::new([free_address().to_string()], None).unwrap();
     assert!(matches!(nobody.watch(None).await, Err(Error::Unreachable(_))));
     let cluster = TestCluster::start(1);
@@ -236,7 +237,7 @@ async fn errors_say_what_is_known() {
     assert!(matches!(wrong, Err(Error::Refused { status: 422, .. })), "{wrong:?}");
 }
 
-/// A node that responds to every call with `status`, once a connection.
+/// Starts a mock node that responds to every request with `status` and closes the connection.
 async fn node_that_answers(status: u16) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -254,7 +255,7 @@ async fn node_that_answers(status: u16) -> String {
 }
 
 #[tokio::test]
-async fn what_a_node_does_not_know_the_next_one_is_asked_if_it_may_be_repeated() {
+async fn unknown_outcome_is_retried_at_the_next_node_only_if_repeatable() {
     let once = Call::new(Method::PUT, "/v1/services/a/heartbeat");
     let heartbeat = once.clone().repeatable();
     for (nodes, call, status) in [
@@ -274,7 +275,7 @@ async fn what_a_node_does_not_know_the_next_one_is_asked_if_it_may_be_repeated()
 }
 
 #[test]
-fn the_command_prints_changes_and_goes_on_when_its_node_is_lost() {
+fn watch_command_prints_changes_and_survives_node_loss() {
     let mut cluster = TestCluster::start(3);
     cluster.register(0, "a", "api", free_address());
     let watch = |arguments: &[&str]| {
@@ -291,10 +292,10 @@ fn the_command_prints_changes_and_goes_on_when_its_node_is_lost() {
     assert!(lines.next().unwrap().contains("snapshot      instances: 1"));
     assert!(lines.next().unwrap().contains("present       a "));
     assert_eq!(values.next().unwrap()["instances"][0]["id"], "a");
-    // Both are sent to every gogate when logs are rotated.
+    // Log rotation may send SIGHUP or SIGUSR1 to every gogate process.
     person.signal(Signal::HUP);
     program.signal(Signal::USR1);
-    // One of them is the node that is watched at.
+    // Kill each node in turn, because any of them may be serving the watch.
     for (node, id) in ["b", "c", "d"].into_iter().enumerate() {
         cluster.kill(node);
         let address = free_address();

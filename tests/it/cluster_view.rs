@@ -1,4 +1,4 @@
-//! `gogate backends` and `gogate top`, against a node that says what the test wants.
+//! Tests `gogate backends` and `gogate top` against a mock admin API.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::harness::{Program, gogate, run};
 
-/// The admin API of three nodes, of which one is lost and another sees an endpoint sick.
+/// Mocks the admin API of three nodes, where n3 is unreachable and n2 reports an unhealthy endpoint.
 fn admin_api() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
@@ -36,12 +36,12 @@ fn admin_api() -> String {
 }
 
 fn response(target: &str) -> String {
-    let well =
+    let healthy =
         json!({ "health": "healthy", "breaker": null, "ejected": false, "last_error": null, "since": null });
-    let sick = json!({ "health": "unhealthy", "breaker": "open", "ejected": false, "last_error": "connection refused", "since": "2026-12-20T22:00:00Z" });
+    let unhealthy = json!({ "health": "unhealthy", "breaker": "open", "ejected": false, "last_error": "connection refused", "since": "2026-12-20T22:00:00Z" });
     let endpoints = json!([
-        { "address": "10.0.0.1:9000", "source": "static", "nodes": { "n1": well, "n2": well } },
-        { "address": "10.0.0.2:9000", "source": "static", "nodes": { "n1": well, "n2": sick } },
+        { "address": "10.0.0.1:9000", "source": "static", "nodes": { "n1": healthy, "n2": healthy } },
+        { "address": "10.0.0.2:9000", "source": "static", "nodes": { "n1": healthy, "n2": unhealthy } },
     ]);
     let node = |id: u64, name: &str, state: &str| json!({ "id": id, "name": name, "state": state });
     let value = match target {
@@ -57,13 +57,13 @@ fn response(target: &str) -> String {
 }
 
 #[test]
-fn endpoints_are_listed_as_the_nodes_see_them_sick_ones_first() {
+fn backends_lists_unhealthy_endpoints_first() {
     let admin = admin_api();
     let backends = |arguments: &[&str]| run(gogate().args(["--admin", &admin, "backends"]).args(arguments));
     let (code, shown, said) = backends(&[]);
     assert_eq!(code, Some(0), "{said}");
     let rows: Vec<Vec<&str>> = shown.lines().skip(1).map(|row| row.split_whitespace().collect()).collect();
-    let sick = [
+    let unhealthy = [
         "api",
         "10.0.0.2:9000",
         "n2",
@@ -74,7 +74,7 @@ fn endpoints_are_listed_as_the_nodes_see_them_sick_ones_first() {
         "refused",
         "-",
     ];
-    assert_eq!(rows[0], sick);
+    assert_eq!(rows[0], unhealthy);
     assert_eq!(rows[1], ["api", "10.0.0.2:9000", "n1", "healthy", "-", "-", "-", "-"]);
     assert_eq!(rows[2], ["api", "10.0.0.1:9000", "n1,n2", "healthy", "-", "-", "-", "-"]);
     assert!(said.contains("no response from n3"), "{said}");
@@ -88,14 +88,14 @@ fn endpoints_are_listed_as_the_nodes_see_them_sick_ones_first() {
 }
 
 #[test]
-fn the_live_view_needs_a_terminal() {
+fn top_requires_a_terminal() {
     let (code, shown, said) = run(gogate().args(["--admin", &admin_api(), "top"]));
     assert_eq!((code, shown.as_str()), (Some(2), ""));
     assert!(said.contains("gogate backends") && said.contains("/v1/stats"), "{said}");
 }
 
 #[test]
-fn the_terminal_is_given_back_when_the_live_view_is_told_to_end() {
+fn top_restores_the_terminal_on_sigterm() {
     let session = r#"
         stty rows 24 cols 80; before=$(stty -g)
         sh -c 'echo "pid=$$"; exec "$PROGRAM" top'

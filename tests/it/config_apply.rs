@@ -1,4 +1,4 @@
-//! The gateway document: applied, compared, refused, rolled back, read from a file.
+//! Tests applying, comparing, rejecting and rolling back the gateway document, and loading it from a file.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -53,10 +53,10 @@ fn a_document_is_served_compared_and_rolled_back() {
 }
 
 #[test]
-fn a_document_with_problems_changes_nothing_and_all_are_listed() {
+fn invalid_document_changes_nothing_and_all_problems_are_listed() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     cluster.apply(0, &document("/", service.address));
-    for (bad, places) in [
+    for (bad, paths) in [
         ("", vec![""]),
         ("lisseners: {}\nroutes: [{ name: a, service: b }]\n", vec!["lisseners", "routes[0].service"]),
         (
@@ -74,21 +74,21 @@ fn a_document_with_problems_changes_nothing_and_all_are_listed() {
             .iter()
             .map(|problem| problem["path"].as_str().unwrap())
             .collect();
-        for place in places {
-            assert!(found.contains(&place), "{bad}: {problem}");
+        for path in paths {
+            assert!(found.contains(&path), "{bad}: {problem}");
         }
     }
-    assert_eq!(get(cluster.web(0), "/").unwrap().text(), "echo", "what ran goes on");
+    assert_eq!(get(cluster.web(0), "/").unwrap().text(), "echo", "the previous version is still served");
     assert_eq!(get(cluster.admin(0), "/v1/config").unwrap().header("etag"), Some("\"1\""));
 }
 
-/// `document` with one more listener, at `taken`.
+/// Adds a listener on the address `taken` to `document`.
 fn with_listener(document: &str, taken: std::net::SocketAddr) -> String {
     document.replace("listeners: {", &format!("listeners: {{ more: {{ address: \"{taken}\" }},"))
 }
 
 #[test]
-fn a_listener_that_cannot_be_opened_is_named_and_what_ran_stays_current() {
+fn bind_failure_is_reported_and_the_previous_version_stays_active() {
     let (mut cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     let good = document("/", service.address);
     cluster.apply(0, &good);
@@ -111,11 +111,12 @@ fn a_listener_that_cannot_be_opened_is_named_and_what_ran_stays_current() {
     assert_eq!(
         cluster.apply(0, &document("/other", service.address))["version"],
         3,
-        "a number is given once"
+        "version numbers are not reused"
     );
 }
 
-/// Three nodes that open the listener `more` at different addresses, of which the third one's is taken.
+/// Starts three nodes that bind the listener `more` to different addresses. The third address is already in
+/// use.
 fn with_a_taken_port() -> (TestCluster, TestService, [std::net::SocketAddr; 3]) {
     let (mut cluster, taken) = (TestCluster::prepare(3), TestService::start("taken"));
     let addresses = [free_address(), free_address(), taken.address];
@@ -152,7 +153,7 @@ fn a_document_that_one_node_cannot_run_takes_effect_on_none() {
 }
 
 #[test]
-fn a_dry_run_asks_every_node_as_an_application_does_and_changes_nothing() {
+fn dry_run_validates_on_every_node_and_changes_nothing() {
     let (cluster, taken, [first, second, _]) = with_a_taken_port();
     let service = TestService::start("echo");
     let good = document("/", service.address);
@@ -183,7 +184,7 @@ fn a_dry_run_asks_every_node_as_an_application_does_and_changes_nothing() {
 }
 
 #[test]
-fn a_version_that_does_not_run_in_time_is_no_success() {
+fn waiting_for_an_inactive_version_times_out_with_504() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     cluster.apply(0, &document("/", service.address));
     let (status, response) = json(cluster.admin(0), "GET", "/v1/config/status?wait=99&timeout=200ms", "");
@@ -192,7 +193,7 @@ fn a_version_that_does_not_run_in_time_is_no_success() {
 }
 
 #[test]
-fn the_largest_document_is_written_through_a_follower_and_a_larger_one_is_too_large() {
+fn follower_accepts_a_maximum_size_document_and_rejects_a_larger_one() {
     let cluster = TestCluster::start(2);
     let service = TestService::start("echo");
     let follower = 1 - cluster.leader();
@@ -202,7 +203,8 @@ fn the_largest_document_is_written_through_a_follower_and_a_larger_one_is_too_la
         largest.push_str(&format!("#{}\n", "x".repeat(missing.min(1000).saturating_sub(2))));
     }
     largest.truncate(8 << 20);
-    // On a busy machine megabytes take longer than a node waits. The same document makes no second version.
+    // The write can time out on a busy machine. Retrying is safe, because an identical document creates no
+    // new version.
     let (status, response) = eventually(Duration::from_secs(150), "the outcome is known", || {
         match json(cluster.admin(follower), "PUT", "/v1/config?timeout=20s", &largest) {
             (503 | 504, response) => Err(response.to_string()),
@@ -214,7 +216,8 @@ fn the_largest_document_is_written_through_a_follower_and_a_larger_one_is_too_la
     assert_eq!(json(cluster.admin(follower), "PUT", "/v1/config", &largest).0, 413);
 }
 
-/// A cluster whose nodes share a gateway file with this content, and are not started yet; the file.
+/// Prepares nodes that share a gateway file with `content`. Returns the unstarted cluster and the file's
+/// path.
 fn with_file(nodes: usize, content: &str, settings: &str) -> (TestCluster, PathBuf) {
     let cluster = TestCluster::prepare(nodes);
     let file = cluster.dir.path().join("gateway.yaml");
@@ -228,7 +231,7 @@ fn with_file(nodes: usize, content: &str, settings: &str) -> (TestCluster, PathB
 }
 
 #[track_caller]
-fn comes_to_serve(cluster: &TestCluster, path: &str) {
+fn await_served(cluster: &TestCluster, path: &str) {
     eventually(Duration::from_secs(10), &format!("{path} is served"), || match get(cluster.web(0), path) {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
@@ -236,29 +239,29 @@ fn comes_to_serve(cluster: &TestCluster, path: &str) {
 }
 
 #[test]
-fn the_file_of_a_node_is_applied_first_and_when_it_changes() {
+fn gateway_file_is_applied_at_start_and_on_change() {
     let service = TestService::start("echo");
     let (mut cluster, file) = with_file(1, &document("/first", service.address), "");
     cluster.start_node(0);
     cluster.wait_until_ready();
     assert_eq!(get(cluster.web(0), "/first").unwrap().status, 200, "a node that is ready serves its file");
 
-    // As editors do it: a new file, moved over the old one.
-    let beside = cluster.dir.path().join("gateway.yaml.new");
-    std::fs::write(&beside, document("/renamed", service.address)).unwrap();
-    std::fs::rename(&beside, &file).unwrap();
-    comes_to_serve(&cluster, "/renamed");
+    // Rename a new file over the old one, as editors do.
+    let new_file = cluster.dir.path().join("gateway.yaml.new");
+    std::fs::write(&new_file, document("/renamed", service.address)).unwrap();
+    std::fs::rename(&new_file, &file).unwrap();
+    await_served(&cluster, "/renamed");
     std::fs::write(&file, "routes: 7\n").unwrap();
     std::fs::write(&file, document("/written", service.address)).unwrap();
-    comes_to_serve(&cluster, "/written");
+    await_served(&cluster, "/written");
     cluster.stop(0);
     std::fs::write(&file, document("/meanwhile", service.address)).unwrap();
     cluster.start_node(0);
-    comes_to_serve(&cluster, "/meanwhile");
+    await_served(&cluster, "/meanwhile");
 }
 
 #[test]
-fn a_file_that_nobody_touched_never_undoes_what_was_applied_elsewhere() {
+fn unchanged_gateway_file_does_not_undo_api_changes() {
     let service = TestService::start("echo");
     let old = document("/old", service.address);
     let (mut cluster, file) = with_file(1, &old, "");
@@ -270,7 +273,7 @@ fn a_file_that_nobody_touched_never_undoes_what_was_applied_elsewhere() {
         assert_eq!(get(cluster.admin(0), "/v1/config").unwrap().header("etag"), Some("\"2\""));
         assert_eq!(get(cluster.web(0), "/new").unwrap().status, 200);
     };
-    // Whoever rotates logs sends either.
+    // Log rotation sends either SIGUSR1 or SIGHUP.
     cluster.signal(0, Signal::USR1);
     cluster.signal(0, Signal::HUP);
     stays(&cluster, "SIGHUP", 1);
@@ -285,22 +288,22 @@ fn a_file_that_nobody_touched_never_undoes_what_was_applied_elsewhere() {
 }
 
 #[test]
-fn a_node_that_was_away_does_not_bring_back_what_was_rolled_back() {
+fn restarted_node_does_not_reapply_a_rolled_back_file() {
     let service = TestService::start("echo");
     let (mut cluster, file) = with_file(3, &document("/first", service.address), "");
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.wait_until_ready();
     cluster.stop(2);
-    // The others take it, and it turns out to be bad.
+    // The running nodes apply the changed file, and the change is then rolled back.
     std::fs::write(&file, document("/second", service.address)).unwrap();
-    comes_to_serve(&cluster, "/second");
+    await_served(&cluster, "/second");
     let (status, back) = json(cluster.admin(0), "POST", "/v1/config/rollback", r#"{"version":1}"#);
     assert_eq!(status, 200, "{back}");
     let before = cluster.log(2).len();
     cluster.start_node(2);
     eventually(Duration::from_secs(30), "it leaves the file alone", || {
         let log = cluster.log(2).split_off(before);
-        // It may read the file while it catches up, between the two versions.
+        // The node may read the file while it is catching up and has not applied the rollback yet.
         let reasons = ["applied elsewhere and replaced since", "equals what runs"];
         if reasons.iter().any(|reason| log.contains(reason)) { Ok(()) } else { Err(log) }
     });
@@ -310,7 +313,7 @@ fn a_node_that_was_away_does_not_bring_back_what_was_rolled_back() {
 }
 
 #[test]
-fn a_file_that_names_a_missing_one_is_refused_with_its_name_until_it_is_there() {
+fn gateway_file_is_rejected_until_a_referenced_file_exists() {
     let folder = tempfile::tempdir().unwrap();
     let page = folder.path().join("sorry.html");
     let text = format!(
@@ -337,18 +340,18 @@ fn a_file_that_is_not_watched_is_applied_on_hangup_after_it_changed() {
     cluster.wait_until_ready();
     std::fs::write(&file, document("/second", service.address)).unwrap();
     cluster.signal(0, Signal::HUP);
-    comes_to_serve(&cluster, "/second");
+    await_served(&cluster, "/second");
     cluster.stop(0);
     std::fs::write(&file, document("/third", service.address)).unwrap();
     cluster.start_node(0);
     cluster.await_log(0, &["changed while this node was away"], 1);
-    comes_to_serve(&cluster, "/second");
+    await_served(&cluster, "/second");
     cluster.signal(0, Signal::HUP);
-    comes_to_serve(&cluster, "/third");
+    await_served(&cluster, "/third");
 }
 
 #[test]
-fn a_node_whose_file_is_refused_says_so_and_is_ready_once_a_document_runs() {
+fn node_reports_an_invalid_gateway_file_and_is_ready_once_a_document_is_active() {
     let (mut cluster, file) = with_file(1, "routes: 7\n", "");
     cluster.start_node(0);
     let admin = cluster.admin(0);
@@ -378,7 +381,7 @@ fn a_node_whose_file_is_refused_says_so_and_is_ready_once_a_document_runs() {
     assert_eq!(refused(), (Some(says), true), "the file is as it was");
     let service = TestService::start("echo");
     std::fs::write(&file, document("/mended", service.address)).unwrap();
-    comes_to_serve(&cluster, "/mended");
+    await_served(&cluster, "/mended");
     eventually(Duration::from_secs(10), "nothing is wrong any more", || match refused() {
         (None, false) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -386,7 +389,7 @@ fn a_node_whose_file_is_refused_says_so_and_is_ready_once_a_document_runs() {
 }
 
 #[test]
-fn a_file_that_the_nodes_refused_is_refused_until_they_can_run_it() {
+fn gateway_file_error_clears_once_the_document_can_be_activated() {
     let service = TestService::start("echo");
     let good = document("/", service.address);
     let (mut cluster, file) = with_file(1, &good, "");
@@ -437,7 +440,7 @@ fn a_node_that_starts_alone_serves_the_version_that_it_served_last() {
 }
 
 #[test]
-fn documents_that_come_at_once_take_effect_one_after_the_other() {
+fn concurrent_applies_get_consecutive_versions() {
     let (cluster, service) = (TestCluster::start(3), TestService::start("echo"));
     let versions: Vec<u64> = std::thread::scope(|scope| {
         let applied: Vec<_> = (0..6)
@@ -482,7 +485,7 @@ fn a_patch_changes_what_it_names_and_nothing_else() {
 }
 
 #[test]
-fn patches_that_meet_are_all_in_the_end() {
+fn concurrent_patches_are_all_applied() {
     let cluster = TestCluster::start(3);
     cluster.apply(0, "routes: []\n");
     std::thread::scope(|scope| {

@@ -1,10 +1,10 @@
-//! How a node hands out the web console. What its pages do is tested in a browser, by `.ci/console`.
+//! Tests how a node serves the web console. `.ci/console` tests the pages in a browser.
 
 use std::{net::SocketAddr, time::Duration};
 
 use crate::harness::{Response, TestCluster, call, eventually, get};
 
-/// What browsers send when somebody types an address.
+/// The `Accept` header that browsers send for a page navigation.
 const BROWSER: (&str, &str) = ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8");
 
 fn open(admin: SocketAddr, path: &str) -> Response {
@@ -12,7 +12,7 @@ fn open(admin: SocketAddr, path: &str) -> Response {
 }
 
 #[test]
-fn a_browser_is_given_the_console_and_everybody_else_the_list_of_calls() {
+fn root_serves_the_console_to_browsers_and_the_api_index_to_other_clients() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let page = open(admin, "/");
@@ -23,7 +23,7 @@ fn a_browser_is_given_the_console_and_everybody_else_the_list_of_calls() {
     let list = call(admin, "GET", "/", &[("accept", "*/*")], "").unwrap();
     assert!(list.text().contains("GET    /v1/cluster"), "{}", list.text());
 
-    // Everything that the page names, and what that names, is there.
+    // The stylesheet, the main script and all its transitive imports are served.
     let mut files = vec!["/console/style.css".to_owned(), "/console/app.js".to_owned()];
     let mut seen = 0;
     while let Some(path) = files.get(seen).cloned() {
@@ -43,7 +43,7 @@ fn a_browser_is_given_the_console_and_everybody_else_the_list_of_calls() {
 }
 
 #[test]
-fn a_file_that_a_browser_has_is_not_sent_again() {
+fn matching_etag_returns_304() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let file = get(admin, "/console/app.js").unwrap();
@@ -55,14 +55,14 @@ fn a_file_that_a_browser_has_is_not_sent_again() {
 }
 
 #[test]
-fn the_page_names_its_files_relative_to_where_it_is() {
+fn console_page_uses_relative_asset_paths() {
     let cluster = TestCluster::start(1);
     assert!(open(cluster.admin(0), "/").text().contains(r#"src="console/app.js""#));
     assert!(open(cluster.admin(0), "/console/index.html").text().contains(r#"src="app.js""#));
 }
 
 #[test]
-fn without_tokens_another_origin_gets_the_files_and_no_data_whatever_token_it_shows() {
+fn foreign_origin_gets_assets_but_no_data_if_tokens_are_disabled() {
     let cluster = TestCluster::start(1);
     let headers = [("origin", "https://front.example"), ("x-gogate-token", "any")];
     let status = |path| call(cluster.admin(0), "GET", path, &headers, "").unwrap().status;
@@ -70,7 +70,7 @@ fn without_tokens_another_origin_gets_the_files_and_no_data_whatever_token_it_sh
 }
 
 #[test]
-fn the_console_is_there_while_the_node_starts() {
+fn console_is_served_while_the_node_starts() {
     let mut cluster = TestCluster::prepare(3);
     cluster.start_node(0);
     let admin = cluster.admin(0);

@@ -20,12 +20,12 @@ use crate::{
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A client of one address.
+/// A Consul API client: the server address and the headers to send with each request.
 #[derive(Clone, Copy)]
 struct Client<'a>(SocketAddr, &'a [(&'a str, &'a str)]);
 
 impl Client<'_> {
-    /// Repeats a call until it is certain how it ended.
+    /// Sends a request, retrying on connection errors, 503 and 504.
     #[track_caller]
     fn call(self, method: &str, path: &str, body: &str) -> Response {
         eventually(SOON, path, || match call(self.0, method, path, self.1, body) {
@@ -37,7 +37,7 @@ impl Client<'_> {
     #[track_caller]
     fn put(self, path: &str, body: &str) {
         let response = self.call("PUT", &format!("/v1/agent/{path}"), body);
-        // A repetition may find that its first try has removed it.
+        // A retried deregistration gets 404 if the first attempt succeeded.
         let is_gone = response.status == 404 && path.contains("deregister");
         assert!(response.status == 200 || is_gone, "{path}: {} {}", response.status, response.text());
     }
@@ -54,7 +54,7 @@ impl Client<'_> {
         response.json()
     }
 
-    /// One field of each entry of a list.
+    /// Fetches a JSON list and returns the value at `pointer` in each entry.
     #[track_caller]
     fn each(self, path: &str, pointer: &str) -> Value {
         self.read(path)
@@ -82,7 +82,7 @@ fn service(id: &str, address: SocketAddr, check: &Value) -> String {
         .to_string()
 }
 
-/// One node with more lines in its file, and more keys in its section `admin`.
+/// Starts the first node with extra keys in its `admin` section and `more` appended to its node file.
 fn start_with(cluster: &mut TestCluster, admin: &str, more: &str) {
     let content = std::fs::read_to_string(cluster.file(0)).unwrap();
     std::fs::write(cluster.file(0), content.replace("admin:   {", &format!("admin:   {{ {admin}")) + more)
@@ -102,7 +102,7 @@ fn wait_for_proxy(cluster: &TestCluster, expected: &str) {
 }
 
 #[test]
-fn a_ttl_check_begins_critical_and_is_critical_once_it_has_expired_until_it_passes() {
+fn ttl_check_is_critical_initially_and_after_expiry() {
     let cluster = TestCluster::start(2);
     let (first, second, api) =
         (Client(cluster.admin(0), &[]), Client(cluster.admin(1), &[]), TestService::start("api"));
@@ -139,7 +139,7 @@ fn a_ttl_check_begins_critical_and_is_critical_once_it_has_expired_until_it_pass
 }
 
 #[test]
-fn passes_that_change_nothing_cost_no_entry_and_checks_outlive_a_backup() {
+fn redundant_passes_write_no_raft_entries_and_checks_survive_a_restore() {
     let cluster = TestCluster::start(1);
     let client = Client(cluster.admin(0), &[]);
     client.register("a", free_address(), &json!({ "TTL": "1h" }));
@@ -154,7 +154,7 @@ fn passes_that_change_nothing_cost_no_entry_and_checks_outlive_a_backup() {
     for _ in 0..50 {
         pass();
     }
-    // The leader writes the time once a second.
+    // Allow for the timestamp entry that the leader appends every second.
     let entries = applied() - before;
     assert!(entries <= 2 * began.elapsed().as_secs() + 10, "{entries} entries in {:?}", began.elapsed());
     assert!(lines() <= 2, "{}", cluster.log(0));
@@ -204,30 +204,30 @@ fn reads_select_by_tag_and_filter_and_wait_for_a_change() {
         let response = client.call("GET", &format!("/v1/health/service/api?{query}"), "");
         response.header("x-consul-index").unwrap().parse().unwrap()
     };
-    let known = index("");
+    let last_index = index("");
     client.put("service/deregister/own", "");
     assert_eq!(client.read("catalog/service/other"), json!([]));
-    assert_eq!(index(&format!("index={known}&wait=50ms")), known, "another service has changed");
+    assert_eq!(index(&format!("index={last_index}&wait=50ms")), last_index, "another service has changed");
     assert!(
         index("index=9000000000000000&wait=10m&stale") < 1000,
         "the index of another cluster is not waited for"
     );
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| index(&format!("index={known}&wait=10m")));
+        let waiting = scope.spawn(|| index(&format!("index={last_index}&wait=10m")));
         client.put("check/warn/service:i1", "");
-        assert!(waiting.join().unwrap() > known);
+        assert!(waiting.join().unwrap() > last_index);
     });
 }
 
 #[test]
-fn the_leader_probes_an_instance_and_tells_a_status_and_never_a_body() {
+fn leader_probes_report_the_status_but_never_the_body() {
     let cluster = TestCluster::start(2);
     let client = Client(cluster.admin(1), &[]);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, code) = (listener.local_addr().unwrap(), Arc::new(AtomicU16::new(200)));
-    let said = code.clone();
+    let served_code = code.clone();
     std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten().take_while(|_| said.load(Ordering::SeqCst) > 0) {
+        for mut stream in listener.incoming().flatten().take_while(|_| served_code.load(Ordering::SeqCst) > 0) {
             let head: Vec<String> = BufReader::new(&stream)
                 .lines()
                 .map_while(Result::ok)
@@ -236,7 +236,7 @@ fn the_leader_probes_an_instance_and_tells_a_status_and_never_a_body() {
             let is_right = ["GET /up?a=1 HTTP/1.1", "x-key: hunter2"]
                 .iter()
                 .all(|line| head.iter().any(|own| own == line));
-            let code = if is_right { said.load(Ordering::SeqCst) } else { 404 };
+            let code = if is_right { served_code.load(Ordering::SeqCst) } else { 404 };
             let _ = write!(stream, "HTTP/1.1 {code} hunter2\r\ncontent-length: 7\r\n\r\nhunter2");
         }
     });
@@ -270,7 +270,7 @@ fn the_leader_probes_an_instance_and_tells_a_status_and_never_a_body() {
 }
 
 #[test]
-fn tokens_roles_and_origins_hold_at_both_addresses() {
+fn tokens_roles_and_origins_are_enforced_on_both_addresses() {
     let mut cluster = TestCluster::prepare(1);
     let (file, secret) =
         (cluster.dir.path().join("tokens.yaml").display().to_string(), cluster.dir.path().join("secret"));
@@ -290,7 +290,7 @@ fn tokens_roles_and_origins_hold_at_both_addresses() {
     let body = service("a", own, &json!({ "TTL": "1s" }));
     Client(consul, &[]).put(&format!("service/register?token={api}"), &body);
     let as_api = [("x-consul-token", api.as_str())];
-    // It is its owner's also when it has expired.
+    // An expired instance is still protected from the tokens of other services.
     let bearer = format!("Bearer {reader}");
     eventually(SOON, "it has expired", || {
         let response =
@@ -347,15 +347,15 @@ fn an_address_beyond_loopback_needs_a_credential() {
     let content = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, content.replace("admin:   {", "admin:   { consul_listen: \"0.0.0.0:8500\","))
         .unwrap();
-    let (_, said, errors) = run(gogate().args(["check", &file]));
+    let (_, stdout, errors) = run(gogate().args(["check", &file]));
     assert!(
-        (said + &errors).contains("0.0.0.0:8500 is not loopback, and `admin.tokens_file` is missing"),
+        (stdout + &errors).contains("0.0.0.0:8500 is not loopback, and `admin.tokens_file` is missing"),
         "{errors}"
     );
 }
 
 #[test]
-fn dns_has_the_instances_that_are_not_critical() {
+fn dns_returns_only_non_critical_instances() {
     let (mut cluster, dns) = (TestCluster::prepare(1), free_address());
     start_with(&mut cluster, "", &format!("dns: {{ listen: \"{dns}\" }}\n"));
     let client = Client(cluster.admin(0), &[]);

@@ -1,4 +1,5 @@
-//! What containers do to a node: another host name at each start, settings that are equal for all, no file to write to.
+//! Tests nodes under container conditions: changing host names, identical settings on all nodes and no
+//! writable files.
 
 use std::{
     io::Write,
@@ -10,7 +11,7 @@ use crate::harness::{TestCluster, eventually, get, gogate, run};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Changes the file of a node that does not run.
+/// Replaces text in the node file of a stopped node.
 fn edit(cluster: &TestCluster, node: usize, old: &str, new: &str) {
     let file = std::fs::read_to_string(cluster.file(node)).unwrap();
     assert!(file.contains(old), "{file}");
@@ -18,11 +19,11 @@ fn edit(cluster: &TestCluster, node: usize, old: &str, new: &str) {
 }
 
 #[test]
-fn a_node_that_nobody_named_has_the_name_in_its_data_folder() {
+fn unnamed_node_uses_the_name_stored_in_its_data_directory() {
     let mut cluster = TestCluster::start(1);
     cluster.register(0, "a", "api", "127.0.0.1:9".parse().unwrap());
     cluster.stop(0);
-    // The machine is not called n1.
+    // Remove the configured name. The host name is not n1, so the stored name must be used.
     edit(&cluster, 0, "name: n1, ", "");
     cluster.start_node(0);
     cluster.wait_until_ready();
@@ -30,23 +31,23 @@ fn a_node_that_nobody_named_has_the_name_in_its_data_folder() {
 }
 
 #[test]
-fn whoever_publishes_the_port_of_a_node_without_a_document_is_told_so() {
+fn exposed_port_reports_a_missing_gateway_document() {
     let mut cluster = TestCluster::prepare(1);
     let web = cluster.web(0);
     let mut exposed = gogate();
     exposed.env("GOGATE_GATEWAY_EXPOSE", "web");
     cluster.start_by(0, exposed);
     cluster.wait_until_ready();
-    let told = eventually(SOON, "it responds", || get(web, "/").map_err(|error| error.to_string()));
-    assert!(told.status == 404 && told.text().contains("no gateway document"), "{}", told.text());
-    // The first document has the port under another name, and for itself.
+    let response = eventually(SOON, "it responds", || get(web, "/").map_err(|error| error.to_string()));
+    assert!(response.status == 404 && response.text().contains("no gateway document"), "{}", response.text());
+    // The first document takes over the placeholder's port under a different listener name.
     cluster.apply(0, &format!("listeners: {{ all: {{ address: '0.0.0.0:{}' }} }}", web.port()));
     let none = get(web, "/").unwrap();
     assert!(none.status == 404 && none.text().contains("no route"), "{}", none.text());
 }
 
 #[test]
-fn a_health_check_finds_the_node_that_has_its_variables() {
+fn ready_command_finds_the_node_through_environment_variables() {
     let cluster = TestCluster::start(1);
     let ready = |data_dir| run(gogate().arg("ready").env("GOGATE_NODE_DATA_DIR", data_dir));
     let (code, _, said) = ready(cluster.data_dir(0));
@@ -55,7 +56,7 @@ fn a_health_check_finds_the_node_that_has_its_variables() {
 }
 
 #[test]
-fn a_learner_on_all_addresses_is_reached_at_its_own() {
+fn learner_on_a_wildcard_address_advertises_its_actual_address() {
     let mut cluster = TestCluster::start(1);
     let learner = cluster.prepare_temporary();
     let peer = cluster.peer(learner).to_owned();
@@ -76,7 +77,7 @@ fn a_learner_on_all_addresses_is_reached_at_its_own() {
 }
 
 #[test]
-fn a_backup_goes_through_pipes() {
+fn backup_and_restore_work_through_pipes() {
     let cluster = TestCluster::start(1);
     cluster.register(0, "a", "api", "127.0.0.1:9".parse().unwrap());
     let at = |arguments: &[&str]| -> Command {

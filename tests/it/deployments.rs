@@ -1,4 +1,5 @@
-//! What holds when it keeps happening: instances and documents that come, go and return under clients that stay.
+//! Tests repeated deployments: instances and documents are added, removed and restored while clients stay
+//! connected.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +22,8 @@ use crate::{
     upstream::{Gateway, Peer, Upstream, eventually, yaml},
 };
 
-/// An instance that says its name. `/bad` always gets 503, `/ws` and `/events` are streams, `/held` waits for `hold`.
+/// An instance that responds with its name. `/bad` returns 503, `/ws` and `/events` are streams, and `/held`
+/// waits for the `hold` mutex.
 struct Instance {
     upstream: Upstream,
     state: Arc<InstanceState>,
@@ -71,7 +73,7 @@ impl Instance {
         self.state.requests.load(Ordering::SeqCst)
     }
 
-    /// As the registration `epoch` has it.
+    /// Returns this instance's endpoint with the given registration epoch.
     fn endpoint(&self, epoch: u64) -> Endpoint {
         Endpoint { epoch, ..Endpoint::new(self.upstream.address.to_string()) }
     }
@@ -122,7 +124,7 @@ fn open_stream(gateway: &Gateway, path: &str) -> Peer {
 // === connections ===
 
 #[test]
-fn connections_to_an_instance_that_left_are_closed_whatever_else_is_under_way() {
+fn idle_connections_to_a_removed_instance_close_while_others_are_in_use() {
     let (gateway, stable) = (one_worker("pool: { idle_timeout: 1h }"), Instance::start("stable"));
     let (mut client, mut streams) = (gateway.client(), Vec::new());
     for leaves_with_its_service in [false, true, false] {
@@ -133,7 +135,7 @@ fn connections_to_an_instance_that_left_are_closed_whatever_else_is_under_way() 
         await_count("the request has arrived", &old.state.requests, 1);
         assert_eq!(client.get("/").text(), "old");
         register(&gateway, &[old.endpoint(1), stable.endpoint(1)]);
-        // Of two in a row, one is the stable instance's.
+        // Round robin sends one of the two streams to the stable instance.
         let opened = [open_stream(&gateway, "/ws"), open_stream(&gateway, "/events")];
         assert_eq!(failures(&mut client, 2), 0);
         if leaves_with_its_service {
@@ -150,7 +152,7 @@ fn connections_to_an_instance_that_left_are_closed_whatever_else_is_under_way() 
 }
 
 #[test]
-fn an_http2_client_may_give_up_any_number_of_calls_that_waited() {
+fn http2_client_may_cancel_any_number_of_slow_requests() {
     const CALLS: usize = 90;
     let hanging = Instance::start("hanging");
     let hold = hanging.state.hold.lock().unwrap();
@@ -161,7 +163,7 @@ fn an_http2_client_may_give_up_any_number_of_calls_that_waited() {
     for round in 1..=3 {
         let calls: Vec<_> = (0..CALLS).map(|_| client.send(get("/held"), "")).collect();
         await_count("the calls have arrived", &hanging.state.requests, round * CALLS);
-        // Time that passes is what the test is about, and more does no harm.
+        // The requests must age so that cancelling them is not a rapid reset. Sleeping longer is harmless.
         std::thread::sleep(Duration::from_millis(600));
         drop(calls);
         gateway.await_metric(&format!("code=\"499\"}} {}", round * CALLS));
@@ -172,7 +174,7 @@ fn an_http2_client_may_give_up_any_number_of_calls_that_waited() {
 }
 
 #[test]
-fn frames_that_come_too_late_never_end_a_connection_to_an_http2_service() {
+fn late_frames_do_not_close_an_upstream_http2_connection() {
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
     };
@@ -184,7 +186,8 @@ fn frames_that_come_too_late_never_end_a_connection_to_an_http2_service() {
             peer.0.read_exact(&mut vec![0; u32::from_be_bytes([0, a, b, c]) as usize]).unwrap();
             reply = match (kind, flags, u32::from_be_bytes(stream)) {
                 (4, 0, _) => frame(4, 1, 0, b""),
-                // To HEADERS, `:status: 200`; from the third request on, after DATA for an earlier one.
+                // Answer HEADERS with `:status: 200`. From the third request on, first send DATA on a closed
+                // stream.
                 (1, _, stream @ ..5) => frame(1, 5, stream, &[0x88]),
                 (1, _, stream) => [frame(0, 1, stream - 4, b"x"), frame(1, 5, stream, &[0x88])].concat(),
                 _ => Vec::new(),
@@ -196,10 +199,10 @@ fn frames_that_come_too_late_never_end_a_connection_to_an_http2_service() {
     assert_eq!(late.connections.load(Ordering::SeqCst), 1);
 }
 
-// === what is known of an endpoint ===
+// === endpoint health ===
 
 #[test]
-fn one_url_that_always_fails_opens_no_breaker_whichever_worker_gets_it() {
+fn breaker_computes_the_failure_share_across_all_workers() {
     let instance = Instance::start("a");
     let gateway =
         Gateway::start_with(4, Duration::ZERO, &document("circuit_breaker: { share: 50%, window: 1h }"));
@@ -213,7 +216,7 @@ fn one_url_that_always_fails_opens_no_breaker_whichever_worker_gets_it() {
 }
 
 #[test]
-fn an_endpoint_stays_out_while_it_comes_and_goes_and_gets_a_chance_with_each_registration() {
+fn flapping_endpoint_stays_ejected_but_each_new_registration_gets_a_trial() {
     for keys in [
         "outlier: { consecutive_errors: 3, eject_for: 1h }",
         "circuit_breaker: { failures: 3, window: 1h, open_for: 1h }",
@@ -240,7 +243,7 @@ fn an_endpoint_stays_out_while_it_comes_and_goes_and_gets_a_chance_with_each_reg
 }
 
 #[test]
-fn a_process_at_the_address_of_an_unhealthy_one_waits_for_no_interval() {
+fn new_registration_at_an_unhealthy_address_is_probed_immediately() {
     let gateway =
         one_worker("health_check: { interval: 1h, timeout: 1h, unhealthy_after: 1, healthy_after: 5 }");
     let instance = Instance::start("a");
@@ -258,7 +261,7 @@ fn a_process_at_the_address_of_an_unhealthy_one_waits_for_no_interval() {
 }
 
 #[test]
-fn no_more_endpoints_stay_ejected_than_a_new_list_or_document_allows() {
+fn max_ejected_percent_is_reapplied_after_endpoint_or_document_changes() {
     let outlier = |percent| {
         format!("outlier: {{ consecutive_errors: 2, eject_for: 1h, max_ejected_percent: {percent} }}")
     };
@@ -289,7 +292,7 @@ fn no_more_endpoints_stay_ejected_than_a_new_list_or_document_allows() {
 // === metrics ===
 
 #[test]
-fn counters_of_what_is_gone_stay_and_go_on_when_it_returns_and_gauges_go_at_once() {
+fn removing_a_service_retains_its_counters_and_drops_its_gauges() {
     let instance = Instance::start("a");
     let with = yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -330,7 +333,7 @@ budgets: {{ b: {{ rate: 1000, burst: 1000, scope: node }} }}",
 }
 
 #[test]
-fn a_service_that_a_route_leads_to_has_a_series_with_and_without_endpoints() {
+fn routed_service_has_an_availability_gauge_even_without_endpoints() {
     let (mut document, instance) = (document(""), Instance::start("a"));
     document.services.insert("unused".to_owned(), document.services["api"].clone());
     let gateway = Gateway::start(&document);
@@ -344,7 +347,7 @@ fn a_service_that_a_route_leads_to_has_a_series_with_and_without_endpoints() {
 }
 
 #[test]
-fn a_stream_is_a_request_until_it_begins_and_has_a_length_of_its_own() {
+fn stream_duration_is_recorded_separately_from_request_duration() {
     let (gateway, instance) = (one_worker(""), Instance::start("a"));
     register(&gateway, &[instance.endpoint(1)]);
     let streams = [open_stream(&gateway, "/ws"), open_stream(&gateway, "/events")];

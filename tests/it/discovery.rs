@@ -1,4 +1,4 @@
-//! Endpoints that have names: a name server of this test says where they are, and changes its mind, or is silent.
+//! Tests DNS discovery against a mock name server that changes its records or stops responding.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,16 +15,16 @@ use simple_dns::{
 use crate::harness::{TestCluster, TestService, eventually, free_address, get, gogate, json};
 
 const TTL: u32 = 1;
-/// What the gateway promises, and as much again for a busy machine.
+/// Twice the promised refresh delay (TTL plus one second), to allow for a busy machine.
 const SOON: Duration = Duration::from_secs(2 * (TTL as u64 + 1));
 
-/// By name and kind.
+/// DNS records by name and record type.
 type Records = BTreeMap<(&'static str, u16), Vec<RData<'static>>>;
 
-/// A name server; it ends with the test.
+/// A mock name server that runs until the test process exits.
 struct NameServer {
     address: SocketAddr,
-    /// None: it does not respond.
+    /// The records to serve, or `None` to ignore all queries.
     records: Arc<Mutex<Option<Records>>>,
 }
 
@@ -32,19 +32,19 @@ impl NameServer {
     fn start() -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let (address, records) = (socket.local_addr().unwrap(), Arc::new(Mutex::new(Some(Records::new()))));
-        let known = Arc::clone(&records);
+        let zone = Arc::clone(&records);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok((length, client)) = socket.recv_from(&mut buffer) {
                 let query = Packet::parse(&buffer[..length]).unwrap();
-                let Some(known) = known.lock().unwrap().clone() else { continue };
+                let Some(zone) = zone.lock().unwrap().clone() else { continue };
                 let mut response = Packet::new_reply(query.id());
                 let question = query.questions[0].clone();
                 let name = question.qname.to_string().to_lowercase();
                 if name.contains("silent") {
                     continue;
                 }
-                let found = known.get(&(name.as_str(), question.qtype.into()));
+                let found = zone.get(&(name.as_str(), question.qtype.into()));
                 let ttl = if name.contains("slow") { 3600 } else { TTL };
                 for data in found.into_iter().flatten() {
                     let record = ResourceRecord::new(question.qname.clone(), CLASS::IN, ttl, data.clone());
@@ -61,8 +61,8 @@ impl NameServer {
         Self { address, records }
     }
 
-    /// No data: the server fails over it.
-    fn say(&self, name: &'static str, kind: TYPE, data: Vec<RData<'static>>) {
+    /// Sets the records of one name and type. If `data` is empty, queries get SERVFAIL.
+    fn set_records(&self, name: &'static str, kind: TYPE, data: Vec<RData<'static>>) {
         self.records.lock().unwrap().get_or_insert_default().insert((name, kind.into()), data);
     }
 
@@ -71,15 +71,15 @@ impl NameServer {
             IpAddr::V4(ip) => RData::A(ip.into()),
             IpAddr::V6(_) => unreachable!(),
         };
-        self.say(name, TYPE::A, last.iter().map(address).collect());
+        self.set_records(name, TYPE::A, last.iter().map(address).collect());
     }
 
-    fn is_silent(&self) {
+    fn stop_responding(&self) {
         *self.records.lock().unwrap() = None;
     }
 }
 
-/// One node that asks the name server, with services at 127.0.0.2 to 127.0.0.4, all on one port.
+/// Starts one node that uses `dns`, and three services on the same port of 127.0.0.2 to 127.0.0.4.
 fn start(dns: &NameServer, document: impl Fn(u16) -> String) -> (TestCluster, [TestService; 3], u16) {
     let port = free_address().port();
     let service = |last, name| TestService::start_at(SocketAddr::from(([127, 0, 0, last], port)), name);
@@ -101,8 +101,8 @@ fn document(service: &str) -> String {
     )
 }
 
-/// Who responds to a few requests; none may fail.
-fn who(cluster: &TestCluster) -> BTreeSet<String> {
+/// Sends six requests, which must succeed, and returns the names of the services that responded.
+fn responders(cluster: &TestCluster) -> BTreeSet<String> {
     let ask = |_| {
         let response = get(cluster.web(0), "/").unwrap();
         assert_eq!(response.status, 200, "{}", response.text());
@@ -111,29 +111,29 @@ fn who(cluster: &TestCluster) -> BTreeSet<String> {
     (0..6).map(ask).collect()
 }
 
-fn until(cluster: &TestCluster, expected: &[&str]) {
+fn await_responders(cluster: &TestCluster, expected: &[&str]) {
     let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
     eventually(SOON, &format!("{expected:?} respond"), || {
-        let now = who(cluster);
+        let now = responders(cluster);
         if now == expected { Ok(()) } else { Err(format!("{now:?}")) }
     });
 }
 
 #[test]
-fn a_name_is_all_of_its_addresses_and_follows_them_through_an_outage_of_dns() {
+fn endpoints_follow_dns_changes_and_survive_a_dns_outage() {
     let dns = NameServer::start();
     dns.addresses("api.internal", &[2, 3]);
     let (cluster, _services, port) =
         start(&dns, |port| document(&format!("endpoints: ['api.internal:{port}']")));
-    assert_eq!(who(&cluster).len(), 2, "a document has its addresses from the first request on");
+    assert_eq!(responders(&cluster).len(), 2, "a document has its addresses from the first request on");
     dns.addresses("api.internal", &[3, 4]);
-    until(&cluster, &["three", "four"]);
+    await_responders(&cluster, &["three", "four"]);
 
-    dns.is_silent();
-    fails(&cluster, 1);
-    assert_eq!(who(&cluster).len(), 2);
+    dns.stop_responding();
+    await_lookup_failures(&cluster, 1);
+    assert_eq!(responders(&cluster).len(), 2);
     dns.addresses("api.internal", &[2]);
-    until(&cluster, &["two"]);
+    await_responders(&cluster, &["two"]);
 
     let backends = get(cluster.admin(0), "/v1/backends").unwrap().json();
     let endpoint = &backends["services"][0]["endpoints"][0];
@@ -141,8 +141,8 @@ fn a_name_is_all_of_its_addresses_and_follows_them_through_an_outage_of_dns() {
     assert_eq!(endpoint["source"], "static");
 }
 
-/// Waits until so many lookups have failed.
-fn fails(cluster: &TestCluster, times: u64) {
+/// Waits until at least `times` lookups have failed.
+fn await_lookup_failures(cluster: &TestCluster, times: u64) {
     eventually(4 * SOON, "lookups fail", || {
         let metrics = get(cluster.admin(0), "/metrics").unwrap().text();
         let errors = metrics
@@ -156,19 +156,19 @@ fn fails(cluster: &TestCluster, times: u64) {
 }
 
 #[test]
-fn a_server_that_fails_over_one_kind_of_address_does_not_bring_the_other() {
+fn servfail_for_a_records_does_not_switch_to_aaaa_records() {
     let dns = NameServer::start();
     dns.addresses("api.internal", &[2]);
-    dns.say("api.internal", TYPE::AAAA, vec![RData::AAAA(Ipv6Addr::LOCALHOST.into())]);
+    dns.set_records("api.internal", TYPE::AAAA, vec![RData::AAAA(Ipv6Addr::LOCALHOST.into())]);
     let (cluster, _services, _) =
         start(&dns, |port| document(&format!("endpoints: ['api.internal:{port}']")));
-    dns.say("api.internal", TYPE::A, vec![]);
-    fails(&cluster, 2);
-    assert_eq!(who(&cluster), ["two".to_owned()].into());
+    dns.set_records("api.internal", TYPE::A, vec![]);
+    await_lookup_failures(&cluster, 2);
+    assert_eq!(responders(&cluster), ["two".to_owned()].into());
 }
 
 #[test]
-fn the_name_of_an_instance_is_not_hundreds_of_endpoints() {
+fn instance_host_name_resolves_to_at_most_eight_endpoints() {
     let dns = NameServer::start();
     dns.addresses("many.internal", &[2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
     let (cluster, _services, port) = start(&dns, |_| document("allow_loopback: true"));
@@ -184,24 +184,24 @@ fn the_name_of_an_instance_is_not_hundreds_of_endpoints() {
 }
 
 #[test]
-fn srv_records_say_the_port_and_who_is_first() {
+fn srv_records_set_port_and_priority() {
     let dns = NameServer::start();
     dns.addresses("two.internal", &[2]);
     dns.addresses("three.internal", &[3]);
-    let say = |port| {
+    let set_records = |port| {
         let target =
             |priority, name| RData::SRV(SRV { priority, weight: 1, port, target: Name::new_unchecked(name) });
         let records =
             vec![target(10, "gone.internal."), target(10, "two.internal."), target(20, "three.internal.")];
-        dns.say("_http._tcp.api.internal", TYPE::SRV, records);
+        dns.set_records("_http._tcp.api.internal", TYPE::SRV, records);
     };
     let (cluster, [two, _three, _four], _) = start(&dns, |port| {
-        say(port);
+        set_records(port);
         document(
             "discover: { srv: _http._tcp.api.internal }, health_check: { type: tcp, interval: 50ms, unhealthy_after: 1 }",
         )
     });
-    until(&cluster, &["two"]);
+    await_responders(&cluster, &["two"]);
     drop(two);
     eventually(SOON, "the second priority takes over", || match get(cluster.web(0), "/") {
         Ok(response) if response.text() == "three" => Ok(()),
@@ -212,28 +212,28 @@ fn srv_records_say_the_port_and_who_is_first() {
 }
 
 #[test]
-fn hosts_of_an_srv_record_that_fail_cost_no_others_and_are_asked_for_again_before_the_ttl_ends() {
+fn failed_srv_targets_do_not_affect_others_and_are_retried_before_the_ttl() {
     let dns = NameServer::start();
     dns.addresses("first.slow.internal", &[2]);
-    dns.say("second.slow.internal", TYPE::A, Vec::new());
+    dns.set_records("second.slow.internal", TYPE::A, Vec::new());
     let (cluster, _services, _) = start(&dns, |port| {
         let target =
             |name| RData::SRV(SRV { priority: 0, weight: 1, port, target: Name::new_unchecked(name) });
         let records = ["first.slow.internal.", "second.slow.internal.", "silent.internal."].map(target);
-        dns.say("_http._tcp.slow.internal", TYPE::SRV, records.into());
+        dns.set_records("_http._tcp.slow.internal", TYPE::SRV, records.into());
         document("discover: { srv: _http._tcp.slow.internal }")
     });
     eventually(SOON, "the first host is found", || match get(cluster.web(0), "/") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    until(&cluster, &["two"]);
+    await_responders(&cluster, &["two"]);
     dns.addresses("second.slow.internal", &[3]);
-    until(&cluster, &["two", "three"]);
+    await_responders(&cluster, &["two", "three"]);
 }
 
 #[test]
-fn containers_that_swap_their_addresses_get_their_own_requests_long_before_the_ttl_ends() {
+fn swapped_container_addresses_are_detected_before_the_ttl() {
     let dns = NameServer::start();
     dns.addresses("shop.slow.internal", &[2]);
     dns.addresses("blog.slow.internal", &[3]);
@@ -245,7 +245,7 @@ fn containers_that_swap_their_addresses_get_their_own_requests_long_before_the_t
     });
     let respond = |expected: [&str; 2]| {
         eventually(3 * SOON + Duration::from_secs(5), &format!("{expected:?} respond"), || {
-            // A few each: an old address would have its turn.
+            // Send several requests per service, so that round robin would reach a stale address.
             let paths = ["/shop", "/blog"].into_iter().cycle().take(8);
             let found: Vec<_> = paths.map(|path| get(cluster.web(0), path).unwrap().text()).collect();
             if found.chunks(2).all(|found| found == expected) { Ok(()) } else { Err(format!("{found:?}")) }
@@ -258,10 +258,10 @@ fn containers_that_swap_their_addresses_get_their_own_requests_long_before_the_t
 }
 
 #[test]
-fn a_service_may_be_whatever_dns_has_for_a_name() {
+fn service_discovers_endpoints_by_dns_name() {
     let dns = NameServer::start();
     dns.addresses("api.internal", &[4]);
     let (cluster, _services, _) =
         start(&dns, |port| document(&format!("discover: {{ dns: api.internal, port: {port} }}")));
-    until(&cluster, &["four"]);
+    await_responders(&cluster, &["four"]);
 }

@@ -1,4 +1,5 @@
-//! Disks that fail while a node runs: it leaves the consensus, not the service (P1), and loses nothing (P2).
+//! Tests disk failures. The node leaves consensus but keeps proxying (promise P1), and loses no data (promise
+//! P2).
 
 use std::{
     collections::BTreeSet,
@@ -11,34 +12,35 @@ const DOCUMENT: &str = "listeners: { web: { address: \"127.0.0.1:8080\" } }\n\
                         services: { api: {} }\n\
                         routes: [{ name: all, match: { path_prefix: / }, service: api }]\n";
 
-/// How long a node may take to notice, on a busy machine.
-const NOTICES: Duration = Duration::from_secs(60);
+/// Timeout for a node to detect a disk failure on a busy machine.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long it may take to return once its disk can be written.
-const RETURNS: Duration = Duration::from_secs(10);
+/// Timeout for a node to rejoin consensus once its disk is writable.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The life of an instance with heartbeats, longer than a node may take to notice that its disk is full.
+/// The instance TTL. It must exceed the time that a node takes to detect a full disk.
 const TTL: Duration = Duration::from_secs(4);
 
-fn says(cluster: &TestCluster, node: usize, what: &str) -> Result<(), String> {
+fn readyz_contains(cluster: &TestCluster, node: usize, what: &str) -> Result<(), String> {
     let said = get(cluster.admin(node), "/readyz?verbose").map_err(|error| error.to_string())?.text();
     if said.contains(what) { Ok(()) } else { Err(said) }
 }
 
-/// Fills the disk of `victim`, and checks that it serves meanwhile, says so, and returns with all that `writers` acknowledged.
+/// Fills and then frees the disk of `victim`. Checks that the node keeps proxying, reports the failure, and
+/// recovers all writes that `writer` acknowledged.
 fn fill_and_empty(cluster: &TestCluster, service: &TestService, victim: usize, writer: usize) {
     let name = |what: &str| format!("{what}-{victim}");
     cluster.register(writer, &name("before"), "api", service.address);
     let heartbeats =
         format!(r#"{{"id":"{}","name":"beats","address":"h:1","ttl":"{}s"}}"#, name("beats"), TTL.as_secs());
     cluster.register_as(victim, &heartbeats);
-    // A write is acknowledged by the leader: here it is known once a read has waited for it.
+    // The leader acknowledged the write. A consistent read ensures that the victim has applied it too.
     assert!(cluster.instances(victim).unwrap().contains(&name("beats")));
     cluster.fill_disk(victim, true);
     if writer != victim {
         cluster.register(writer, &name("meanwhile"), "api", service.address);
     }
-    eventually(NOTICES, "it leaves the consensus", || says(cluster, victim, "[-] consensus"));
+    eventually(DETECTION_TIMEOUT, "it leaves the consensus", || readyz_contains(cluster, victim, "[-] consensus"));
     for _ in 0..50 {
         assert_eq!(get(cluster.web(victim), "/").unwrap().text(), "echo");
     }
@@ -51,11 +53,11 @@ fn fill_and_empty(cluster: &TestCluster, service: &TestService, victim: usize, w
         "{metrics}"
     );
     if writer != victim {
-        heartbeats_go_on(cluster, victim, writer, &name("beats"));
+        assert_heartbeats_are_forwarded(cluster, victim, writer, &name("beats"));
     }
 
     cluster.fill_disk(victim, false);
-    eventually(RETURNS, "it takes part again", || says(cluster, victim, "[+] quorum"));
+    eventually(RECOVERY_TIMEOUT, "it takes part again", || readyz_contains(cluster, victim, "[+] quorum"));
     cluster.register(victim, &name("after"), "api", service.address);
     let mut expected = BTreeSet::from([name("before"), name("after")]);
     if writer != victim {
@@ -63,15 +65,15 @@ fn fill_and_empty(cluster: &TestCluster, service: &TestService, victim: usize, w
     }
     let found = cluster.instances(victim).unwrap();
     assert!(expected.is_subset(&found), "{expected:?} are not all in {found:?}");
-    // Else it would expire between two lists that are compared.
-    eventually(NOTICES, "what has no more heartbeats expires", || {
+    // Wait for the instance to expire now, otherwise it could expire between two listings that are compared.
+    eventually(DETECTION_TIMEOUT, "what has no more heartbeats expires", || {
         let ids = cluster.instances(victim)?;
         if ids.contains(&name("beats")) { Err(format!("{ids:?}")) } else { Ok(()) }
     });
 }
 
-/// An instance that only knows `victim`, which has left the consensus, lives on for all.
-fn heartbeats_go_on(cluster: &TestCluster, victim: usize, other: usize, id: &str) {
+/// Asserts that heartbeats sent to `victim`, which has left consensus, still keep instance `id` registered.
+fn assert_heartbeats_are_forwarded(cluster: &TestCluster, victim: usize, other: usize, id: &str) {
     let begun = Instant::now();
     while begun.elapsed() < 2 * TTL {
         eventually(TTL, "a heartbeat is taken", || {
@@ -86,15 +88,15 @@ fn heartbeats_go_on(cluster: &TestCluster, victim: usize, other: usize, id: &str
 }
 
 #[test]
-fn a_node_whose_disk_is_full_serves_on_and_returns_by_itself() {
+fn node_with_a_full_disk_keeps_serving_and_recovers_automatically() {
     let (mut cluster, service) = (TestCluster::start(3), TestService::start("echo"));
     cluster.apply(0, DOCUMENT);
     let leader = cluster.leader();
-    // The leader last: another one leads then.
+    // Fail the leader's disk last, because that changes the leader.
     for victim in [(leader + 1) % 3, leader] {
         fill_and_empty(&cluster, &service, victim, (victim + 1) % 3);
     }
-    // What it wrote anew is on its disk.
+    // Restart all nodes to check that the recovered state was persisted.
     let before = cluster.instances(0).unwrap();
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.start_node(node));
@@ -103,7 +105,7 @@ fn a_node_whose_disk_is_full_serves_on_and_returns_by_itself() {
 }
 
 #[test]
-fn a_node_alone_survives_its_full_disk_too() {
+fn single_node_survives_a_full_disk() {
     let (mut cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     cluster.apply(0, DOCUMENT);
     fill_and_empty(&cluster, &service, 0, 0);
@@ -121,26 +123,26 @@ fn a_node_that_starts_on_a_read_only_disk_serves_the_last_document() {
     cluster.register(0, "a", "api", service.address);
     cluster.stop(0);
     if !cluster.start_node_on_a_read_only_disk(0) {
-        eprintln!("left out: mounts of one's own are not allowed here");
+        eprintln!("skipped: private mounts are not permitted here");
         return;
     }
-    eventually(NOTICES, "it serves", || match get(cluster.web(0), "/") {
+    eventually(DETECTION_TIMEOUT, "it serves", || match get(cluster.web(0), "/") {
         Ok(response) if response.text() == "echo" => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    eventually(NOTICES, "it is ready", || match get(cluster.admin(0), "/readyz") {
+    eventually(DETECTION_TIMEOUT, "it is ready", || match get(cluster.admin(0), "/readyz") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    says(&cluster, 0, "[-] consensus").unwrap();
+    readyz_contains(&cluster, 0, "[-] consensus").unwrap();
     cluster.make_disk_writable(0);
-    eventually(RETURNS, "it takes part", || says(&cluster, 0, "[+] quorum"));
+    eventually(RECOVERY_TIMEOUT, "it takes part", || readyz_contains(&cluster, 0, "[+] quorum"));
     cluster.register(0, "b", "api", service.address);
     assert_eq!(cluster.instances(0).unwrap().len(), 2);
 }
 
 #[test]
-fn a_damaged_store_is_never_served_and_its_node_lives_and_says_what_to_do() {
+fn node_with_a_corrupt_store_stays_live_serves_no_data_and_reports_the_remedy() {
     let mut cluster = TestCluster::start(1);
     for number in 0..20 {
         cluster.register(0, &format!("i{number}"), "api", "127.0.0.1:9".parse().unwrap());
@@ -148,14 +150,14 @@ fn a_damaged_store_is_never_served_and_its_node_lives_and_says_what_to_do() {
     cluster.kill(0);
     damage(&cluster.data_dir(0));
     cluster.start_node(0);
-    eventually(NOTICES, "it says what to do", || says(&cluster, 0, "move it away and restart"));
+    eventually(DETECTION_TIMEOUT, "it says what to do", || readyz_contains(&cluster, 0, "move it away and restart"));
     assert_eq!(get(cluster.admin(0), "/livez").unwrap().status, 200);
     assert_eq!(get(cluster.admin(0), "/readyz").unwrap().status, 503);
     let (status, response) = json(cluster.admin(0), "GET", "/v1/services?stale", "");
     assert_eq!((status, response.as_array().map(Vec::len)), (200, Some(0)));
 }
 
-/// Overwrites the middle of the largest file below `folder`, as a disk that lies does.
+/// Corrupts the largest file below `folder`.
 fn damage(folder: &std::path::Path) {
     let mut folders = vec![folder.to_owned()];
     let mut largest = (0, folder.to_owned());
@@ -170,7 +172,7 @@ fn damage(folder: &std::path::Path) {
         }
     }
     let mut bytes = std::fs::read(&largest.1).unwrap();
-    // Records lie at the front of a young store: every byte there that is not zero is turned over.
+    // A new store is mostly zeros, so invert the non-zero bytes to hit its records.
     for byte in bytes.iter_mut().filter(|byte| **byte != 0).skip(256) {
         *byte = !*byte;
     }

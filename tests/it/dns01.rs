@@ -1,4 +1,5 @@
-//! What a node tells a name server or a command for dns-01. That a real server accepts its signature, `.ci/acme` shows.
+//! Tests the DNS updates and hook commands of dns-01. `.ci/acme` checks that a real name server accepts the
+//! signatures.
 
 use std::{
     fs,
@@ -16,7 +17,7 @@ use crate::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A server of `example.com` that accepts every update, and passes it on.
+/// Starts a name server for `example.com` that accepts every update and sends it to the returned channel.
 fn name_server() -> (SocketAddr, mpsc::Receiver<Vec<u8>>) {
     let (listener, (updates, received)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
     let address = listener.local_addr().unwrap();
@@ -26,7 +27,7 @@ fn name_server() -> (SocketAddr, mpsc::Receiver<Vec<u8>>) {
             stream.read_exact(&mut length).unwrap();
             let mut message = vec![0; u16::from_be_bytes(length).into()];
             stream.read_exact(&mut message).unwrap();
-            // No question, and the zone's SOA record as the authority.
+            // The response has no question section, and the zone's SOA record in its authority section.
             let rest = b"\x84\0\0\0\0\0\0\x01\0\0\x07example\x03com\0\0\x06\0\x01\0\0\0\0\0\x16";
             let response = [&message[..2], &rest[..], &[0; 22][..]].concat();
             if message[2] >> 3 == 5 {
@@ -39,7 +40,7 @@ fn name_server() -> (SocketAddr, mpsc::Receiver<Vec<u8>>) {
     (address, received)
 }
 
-fn orders(cluster: &TestCluster, dns: &str, state: &str) -> String {
+fn order_and_await_state(cluster: &TestCluster, dns: &str, state: &str) -> String {
     let ca = AcmeServer::start();
     ca.state().offers_dns = true;
     let acme = format!(
@@ -57,12 +58,12 @@ fn orders(cluster: &TestCluster, dns: &str, state: &str) -> String {
 #[test]
 fn a_name_server_gets_a_signed_update_that_adds_the_record_and_one_that_deletes_it() {
     let (cluster, (server, updates)) = (TestCluster::start(1), name_server());
-    orders(
+    order_and_await_state(
         &cluster,
         &format!("server: '{server}', key_name: Ours., key: c2VjcmV0, algorithm: hmac-sha512"),
         "active",
     );
-    // Of the class IN, then NONE.
+    // The first update adds the record (class IN), and the second deletes it (class NONE).
     for class in [1, 254] {
         let update = updates.recv_timeout(PATIENCE).unwrap();
         let record = [&b"\x0f_acme-challenge\x07example\x03com\0\0\x10\0"[..], &[class][..]].concat();
@@ -86,9 +87,9 @@ fn a_command_runs_only_where_the_node_file_allows_it() {
         .unwrap();
     cluster.start_node(0);
     cluster.wait_until_ready();
-    let error = orders(&cluster, &format!("command: '{}'", other.display()), "failing");
+    let error = order_and_await_state(&cluster, &format!("command: '{}'", other.display()), "failing");
     assert!(error.contains("acme.dns_commands") && !calls.exists(), "{error}");
-    orders(&cluster, &format!("command: '{}'", allowed.display()), "active");
+    order_and_await_state(&cluster, &format!("command: '{}'", allowed.display()), "active");
     let last = "present _acme-challenge.example.com. 43\ncleanup _acme-challenge.example.com. 43\n";
     assert!(fs::read_to_string(&calls).unwrap().ends_with(last));
 }

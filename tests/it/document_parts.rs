@@ -1,4 +1,5 @@
-//! A node starts, and something that the current document names is not there: the rest runs, and nothing opens.
+//! Tests a node that starts while a file or port of its document is unavailable. Affected routes fail closed,
+//! and the others keep working.
 
 use std::{fs, net::TcpListener, time::Duration};
 
@@ -9,19 +10,19 @@ use crate::{
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A path's response, and what it does not say.
-fn is_closed(cluster: &TestCluster, node: usize, path: &str) {
+/// Asserts that `path` returns 503 without revealing the missing file.
+fn assert_fails_closed(cluster: &TestCluster, node: usize, path: &str) {
     let response = get(cluster.web(node), path).unwrap();
     assert_eq!(response.status, 503, "{}", response.text());
     assert!(!response.text().contains("users"), "the reason is for the operator: {}", response.text());
 }
 
 #[test]
-fn a_guard_whose_file_is_gone_refuses_and_everything_else_goes_on() {
+fn missing_users_file_fails_closed_without_affecting_other_routes() {
     let mut cluster = TestCluster::start(1);
     let [users, page] = ["users", "sorry.html"].map(|name| cluster.dir.path().join(name));
     fs::write(&page, "<p>sorry</p>").unwrap();
-    // When the route was open.
+    // Apply an earlier version with an unprotected route, which the node must never fall back to.
     cluster.apply(0, "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: admin, match: { path: /admin }, respond: { body: open } }]\n");
     fs::write(&users, format!("a:{BCRYPT}\n")).unwrap();
     let document = format!(
@@ -34,21 +35,21 @@ fn a_guard_whose_file_is_gone_refuses_and_everything_else_goes_on() {
     );
     cluster.apply(0, &document);
     let wants_login = |cluster: &TestCluster| {
-        eventually(SOON, "it asks who it is", || match get(cluster.web(0), "/admin") {
+        eventually(SOON, "the route requires authentication", || match get(cluster.web(0), "/admin") {
             Ok(response) if response.status == 401 => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
     wants_login(&cluster);
     let away = users.with_extension("away");
-    // Again: what is right once may be wrong the next time.
+    // Run twice to check that the first recovery leaves no stale state.
     for _ in 0..2 {
         cluster.stop(0);
         fs::rename(&users, &away).unwrap();
         fs::remove_file(&page).unwrap();
         cluster.start_node(0);
         cluster.wait_until_ready();
-        is_closed(&cluster, 0, "/admin");
+        assert_fails_closed(&cluster, 0, "/admin");
         assert_eq!(get(cluster.web(0), "/other").unwrap().text(), "other");
         let said = get(cluster.admin(0), "/readyz?verbose").unwrap().text();
         assert!(said.contains("policy login") && said.contains("/users"), "{said}");

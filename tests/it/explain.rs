@@ -1,4 +1,4 @@
-//! `/v1/explain` and `gogate explain`: what they say of a request is what becomes of it.
+//! Tests that `/v1/explain` and `gogate explain` predict how the proxy handles a request.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -54,12 +54,12 @@ const HEADS: [(&str, &[(&str, &str)]); 5] = [
     ("OPTIONS", &[("origin", "https://app.example"), ("access-control-request-method", "PUT")]),
 ];
 
-/// Listeners for `web`, which the node opens elsewhere, and `side`.
+/// Returns the `listeners` section with `side`, and `web`, whose address the node file overrides.
 fn listeners(side: SocketAddr) -> String {
     format!("listeners: {{ web: {{ address: '127.0.0.1:80' }}, side: {{ address: '{side}' }} }}\n")
 }
 
-/// What is said of a request.
+/// Calls `/v1/explain` for a request and returns the status and the explanation.
 fn explained(cluster: &TestCluster, method: &str, url: &str, headers: &[(&str, &str)]) -> (u16, Value) {
     let headers: String = headers
         .iter()
@@ -69,7 +69,7 @@ fn explained(cluster: &TestCluster, method: &str, url: &str, headers: &[(&str, &
     harness::json(cluster.admin(0), "GET", &path, "")
 }
 
-/// Sends the request and compares what becomes of it with what is said; returns that.
+/// Sends the request, asserts that the response matches its explanation, and returns the explanation.
 fn compare(
     cluster: &TestCluster,
     listener: (&str, SocketAddr),
@@ -78,37 +78,37 @@ fn compare(
 ) -> Value {
     let authority = format!("{host}:{}", listener.1.port());
     let request = format!("{method} {authority}{target} {headers:?}");
-    let (status, told) = explained(cluster, method, &format!("http://{authority}{target}"), headers);
-    assert_eq!(status, 200, "{request}: {told}");
-    assert!(!told.to_string().contains("hunter2"), "{told}");
+    let (status, explanation) = explained(cluster, method, &format!("http://{authority}{target}"), headers);
+    assert_eq!(status, 200, "{request}: {explanation}");
+    assert!(!explanation.to_string().contains("hunter2"), "{explanation}");
 
     let fields: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let mut client = Peer::connect(listener.1);
     client.send(&format!("{method} {target} HTTP/1.1\r\nHost: {authority}\r\n{fields}\r\n"));
     let response = client.response();
 
-    assert_eq!(told["listener"], listener.0, "{request}");
-    if told["response"].is_null() {
-        // The endpoint says what it was asked for.
-        let start = format!("{method} {}", told["path"].as_str().unwrap());
+    assert_eq!(explanation["listener"], listener.0, "{request}");
+    if explanation["response"].is_null() {
+        // The echo endpoint returns the request line that it received.
+        let start = format!("{method} {}", explanation["path"].as_str().unwrap());
         assert!(
             response.status() == 200 && response.text().starts_with(&start),
-            "{request}: {told}\n{response:?}"
+            "{request}: {explanation}\n{response:?}"
         );
-        assert!(told["service"] == "api" && told["route"].is_string(), "{request}: {told}");
+        assert!(explanation["service"] == "api" && explanation["route"].is_string(), "{request}: {explanation}");
     } else {
-        assert_eq!(told["response"]["status"], response.status(), "{request}: {told}\n{response:?}");
-        assert_eq!(told["response"]["allow"].as_str(), response.field("allow"), "{request}");
-        assert_eq!(told["response"]["location"].as_str(), response.field("location"), "{request}");
+        assert_eq!(explanation["response"]["status"], response.status(), "{request}: {explanation}\n{response:?}");
+        assert_eq!(explanation["response"]["allow"].as_str(), response.field("allow"), "{request}");
+        assert_eq!(explanation["response"]["location"].as_str(), response.field("location"), "{request}");
         if matches!(response.status(), 200 | 201 | 203) {
-            assert_eq!(told["route"], response.text(), "{request}");
+            assert_eq!(explanation["route"], response.text(), "{request}");
         }
     }
-    told
+    explanation
 }
 
 #[test]
-fn what_is_said_of_a_request_is_what_becomes_of_it() {
+fn explanation_matches_actual_proxy_behaviour() {
     let cluster = TestCluster::start(1);
     let side = free_address();
     let api = Upstream::echo().address;
@@ -124,9 +124,9 @@ routes:{ROUTES}",
         for head in HEADS {
             for host in HOSTS {
                 for target in TARGETS {
-                    let told = compare(&cluster, listener, head, (host, target));
-                    routes.extend(told["route"].as_str().map(str::to_owned));
-                    responses.extend(told["response"]["status"].as_u64());
+                    let explanation = compare(&cluster, listener, head, (host, target));
+                    routes.extend(explanation["route"].as_str().map(str::to_owned));
+                    responses.extend(explanation["response"]["status"].as_u64());
                 }
             }
         }
@@ -135,9 +135,9 @@ routes:{ROUTES}",
     assert_eq!(responses.into_iter().collect::<Vec<_>>(), [200, 201, 203, 204, 308, 400, 404, 405, 501]);
 }
 
-/// Its routes, and the table of the requests that they take.
+/// Checks the example routes in docs/configuration.md against the table of requests that follows them.
 #[test]
-fn the_examples_of_the_documentation_take_the_routes_that_it_says() {
+fn documented_example_requests_match_the_documented_routes() {
     let page = include_str!("../../docs/configuration.md");
     let (_, section) = page.split_once("#### Which route applies\n").unwrap();
     let (document, table) =
@@ -151,13 +151,13 @@ fn the_examples_of_the_documentation_take_the_routes_that_it_says() {
     for [method, url, route] in rows {
         let (host, path) = url.split_once('/').unwrap();
         let url = format!("http://{host}:{}/{path}", cluster.web(0).port());
-        let (_, told) = explained(&cluster, method, &url, &[]);
-        assert_eq!(told["route"], route, "{method} {url}: {told}");
+        let (_, explanation) = explained(&cluster, method, &url, &[]);
+        assert_eq!(explanation["route"], route, "{method} {url}: {explanation}");
     }
 }
 
 #[test]
-fn it_names_the_policies_of_the_listener_and_those_that_the_route_leaves_out() {
+fn explanation_lists_listener_policies_and_route_exclusions() {
     let cluster = TestCluster::start(1);
     cluster.apply(
         0,
@@ -166,19 +166,19 @@ policies:
   { inside: { any_of: [a, b] }, a: { ip_allow: ['::1'] }, b: { ip_allow: [127.0.0.1] }, small: { body_limit: 1 }, large: { body_limit: 2 } }
 routes: [{ name: a, respond: {}, policies: [large], without: [small] }]",
     );
-    let (_, told) = explained(&cluster, "GET", &format!("http://{}/", cluster.web(0)), &[]);
+    let (_, explanation) = explained(&cluster, "GET", &format!("http://{}/", cluster.web(0)), &[]);
     let steps = json!([
         { "policy": "inside", "kind": "any_of", "from": "listener", "members": ["a", "b"] },
         { "policy": "large", "kind": "body_limit", "from": "route" },
     ]);
     assert_eq!(
-        [&told["steps"], &told["listener_policies"], &told["without"]],
+        [&explanation["steps"], &explanation["listener_policies"], &explanation["without"]],
         [&steps, &json!(["inside"]), &json!(["small"])]
     );
 }
 
 #[test]
-fn it_names_policies_shares_and_the_routes_that_do_not_take_the_request() {
+fn explanation_lists_policies_split_shares_and_rejected_routes() {
     let cluster = TestCluster::start(1);
     let side = free_address();
     let document = format!(
@@ -198,13 +198,13 @@ routes:
     );
     let url = format!("http://any.example:{}/v1/x", cluster.web(0).port());
 
-    let (_, told) = explained(&cluster, "GET", &url, &[]);
+    let (_, explanation) = explained(&cluster, "GET", &url, &[]);
     assert_eq!(
-        (&told["route"], &told["service"], &told["version"]),
+        (&explanation["route"], &explanation["service"], &explanation["version"]),
         (&json!("new"), &json!("new"), &json!(2))
     );
     let path = format!("/v1/explain?version=1&url={}", encode(&url));
-    let (status, told) = harness::json(cluster.admin(0), "GET", &path, "");
+    let (status, explanation) = harness::json(cluster.admin(0), "GET", &path, "");
     let expected = json!({
         "version": 1,
         "listener": "web",
@@ -227,15 +227,15 @@ routes:
             { "route": "old", "because": "its path is /v2, not /v1/x" },
         ],
     });
-    assert_eq!((status, told), (200, expected));
+    assert_eq!((status, explanation), (200, expected));
 
     let (code, table, _) = cluster.cli(Some(0), &["explain", "post", &url, "--version", "1"]);
     let lines =
         ["api 95%, canary 5%", "pages.cors, fair.rate_limit, fair.compress", "its path is /v2, not /v1/x"];
     assert!(code == Some(0) && lines.iter().all(|line| table.contains(line)), "{table}");
     let (code, text, _) = cluster.cli(Some(0), &["explain", &url, "-H", "Host: b.example", "-o", "json"]);
-    let told: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!((code, &told["route"]), (Some(0), &json!("new")));
+    let explanation: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!((code, &explanation["route"]), (Some(0), &json!("new")));
     let (code, _, said) = cluster.cli(Some(0), &["explain"]);
     assert!(code == Some(2) && said.contains("[METHOD] URL"), "{said}");
     let (code, _, said) = cluster.cli(Some(0), &["explain", "any.example/v1"]);
@@ -243,7 +243,7 @@ routes:
 }
 
 #[test]
-fn a_listener_is_found_by_port_or_scheme_and_answers_for_its_certificates() {
+fn explain_selects_a_listener_by_port_or_scheme() {
     let cluster = TestCluster::start(1);
     let (secure, redis) = (free_address(), free_address());
     let certificate = |name: &str| {
@@ -261,29 +261,29 @@ fn a_listener_is_found_by_port_or_scheme_and_answers_for_its_certificates() {
         "routes": [{ "name": "all", "service": "s" }],
     });
     cluster.apply(0, &document.to_string());
-    let told = |url: &str, headers: &[(&str, &str)]| {
-        let (status, told) = explained(&cluster, "GET", url, headers);
-        assert!(!told.to_string().contains("PRIVATE KEY"), "{told}");
+    let explanation = |url: &str, headers: &[(&str, &str)]| {
+        let (status, explanation) = explained(&cluster, "GET", url, headers);
+        assert!(!explanation.to_string().contains("PRIVATE KEY"), "{explanation}");
         let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
-        let code = told["response"]["status"].as_u64().unwrap_or(u64::from(status));
-        (text(&told["listener"]), text(&told["service"]), code)
+        let code = explanation["response"]["status"].as_u64().unwrap_or(u64::from(status));
+        (text(&explanation["listener"]), text(&explanation["service"]), code)
     };
     let expected = |listener: &str, service: &str, code| (listener.to_owned(), service.to_owned(), code);
-    // A load balancer may stand before the only listener of a scheme.
-    assert_eq!(told("http://a.example/", &[]), expected("web", "s", 200));
-    assert_eq!(told("https://a.example/", &[]), expected("secure", "s", 200));
-    assert_eq!(told("https://a.example/", &[("Host", "b.example")]), expected("secure", "s", 200));
-    assert_eq!(told(&format!("http://a.example:{}/", secure.port()), &[]), expected("secure", "-", 400));
-    assert_eq!(told(&format!("http://a.example:{}/", redis.port()), &[]), expected("redis", "cache", 200));
-    assert_eq!(told(&format!("https://a.example:{}/", cluster.web(0).port()), &[]), expected("-", "-", 400));
+    // If a scheme has only one listener, the port need not match, because a load balancer may be in front.
+    assert_eq!(explanation("http://a.example/", &[]), expected("web", "s", 200));
+    assert_eq!(explanation("https://a.example/", &[]), expected("secure", "s", 200));
+    assert_eq!(explanation("https://a.example/", &[("Host", "b.example")]), expected("secure", "s", 200));
+    assert_eq!(explanation(&format!("http://a.example:{}/", secure.port()), &[]), expected("secure", "-", 400));
+    assert_eq!(explanation(&format!("http://a.example:{}/", redis.port()), &[]), expected("redis", "cache", 200));
+    assert_eq!(explanation(&format!("https://a.example:{}/", cluster.web(0).port()), &[]), expected("-", "-", 400));
 }
 
 #[test]
-fn a_question_that_makes_no_sense_gets_a_clear_error() {
+fn invalid_explain_query_gets_a_clear_error() {
     let cluster = TestCluster::start(1);
     let ask = |query: &str| {
-        let (status, told) = harness::json(cluster.admin(0), "GET", &format!("/v1/explain?{query}"), "");
-        let detail = told["detail"].as_str().unwrap_or_default().to_owned();
+        let (status, explanation) = harness::json(cluster.admin(0), "GET", &format!("/v1/explain?{query}"), "");
+        let detail = explanation["detail"].as_str().unwrap_or_default().to_owned();
         assert!(!detail.contains(['\n', '\u{1b}']), "{detail:?}");
         (status, detail)
     };

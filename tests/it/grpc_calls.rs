@@ -1,4 +1,4 @@
-//! gRPC calls through the gateway: by browsers, made again, and with services that break them off.
+//! Tests proxied gRPC calls: gRPC-Web, retries and calls that the service aborts.
 
 use std::{
     net::SocketAddr,
@@ -23,15 +23,15 @@ use crate::{
     upstream::{Gateway, Message, PATIENCE, Peer, Upstream, document, service, yaml},
 };
 
-/// A message with "hi", as calls carry them.
+/// A length-prefixed gRPC message with the payload "hi".
 const MESSAGE: &[u8] = b"\0\0\0\0\x02hi";
 
-/// A gateway in front of services of gRPC that are this endpoint; the one in between speaks HTTP/2.
+/// Starts a gRPC-Web gateway, and a second gateway behind it that exposes the HTTP/1 `endpoint` over HTTP/2.
 fn gateway(endpoint: &Upstream, retries: Option<Retries>) -> (Gateway, Gateway) {
     let behind = Gateway::start(&document(&[endpoint.address]));
     let mut document = document(&[behind.address()]);
     service(&mut document).protocol = ServiceProtocol::Http2;
-    // Calls are never compressed.
+    // Enable compression to check that it is never applied to gRPC calls.
     let policies =
         "policies: { browsers: { grpc_web: true, compress: { min_bytes: 0, types: [application/*] } } }";
     document.policies = yaml(policies).policies;
@@ -41,7 +41,7 @@ fn gateway(endpoint: &Upstream, retries: Option<Retries>) -> (Gateway, Gateway) 
     (Gateway::start(&document), behind)
 }
 
-/// Responds to calls with what they were sent, if that is whole.
+/// Starts an endpoint that expects [`MESSAGE`] and sends it back with gRPC trailers.
 fn echo() -> Upstream {
     Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
@@ -53,7 +53,7 @@ fn echo() -> Upstream {
     })
 }
 
-/// Makes a browser's call by HTTP/1.1.
+/// Makes a gRPC-Web call over HTTP/1.1.
 fn call(client: &mut Peer, path: &str, kind: &str, body: &[u8]) -> Message {
     let body = String::from_utf8(body.to_vec()).unwrap();
     let length = body.len();
@@ -64,7 +64,7 @@ fn call(client: &mut Peer, path: &str, kind: &str, body: &[u8]) -> Message {
 }
 
 #[test]
-fn a_browser_reads_the_trailers_in_the_body() {
+fn grpc_web_encodes_trailers_in_the_body() {
     let endpoint = echo();
     let (gateway, _behind) = gateway(&endpoint, None);
     let mut client = gateway.client();
@@ -75,7 +75,7 @@ fn a_browser_reads_the_trailers_in_the_body() {
     let text = BASE64.encode(MESSAGE);
     let response = call(&mut client, "/shop.Cart/Add", "application/grpc-web-text+proto", text.as_bytes());
     assert_eq!(response.field("content-type"), Some("application/grpc-web-text+proto"));
-    // Each piece is padded by itself.
+    // The message and the trailers are base64-encoded and padded separately.
     let pieces = response.text();
     let cut = pieces.find("gAAA").unwrap();
     let decoded = [&pieces[..cut], &pieces[cut..]].map(|piece| BASE64.decode(piece).unwrap()).concat();
@@ -84,7 +84,7 @@ fn a_browser_reads_the_trailers_in_the_body() {
 }
 
 #[test]
-fn a_browser_whose_call_fails_is_told_so_in_the_head() {
+fn grpc_web_failure_is_reported_in_response_headers() {
     let endpoint = Upstream::start(drop);
     let (gateway, _behind) = gateway(&endpoint, None);
     let mut client = gateway.client();
@@ -99,7 +99,7 @@ fn a_browser_whose_call_fails_is_told_so_in_the_head() {
 }
 
 #[test]
-fn a_call_is_made_again_whole_if_its_status_says_so() {
+fn call_is_retried_with_its_body_on_a_configured_status() {
     let calls = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&calls);
     let endpoint = Upstream::start(move |mut peer| {
@@ -121,7 +121,7 @@ fn a_call_is_made_again_whole_if_its_status_says_so() {
 }
 
 #[test]
-fn a_call_is_made_again_if_an_endpoint_takes_no_connection() {
+fn call_is_retried_after_a_connect_failure() {
     let endpoint = echo();
     let behind = Gateway::start(&document(&[endpoint.address]));
     let mut document = document(&[free_address(), behind.address()]);
@@ -130,7 +130,7 @@ fn a_call_is_made_again_if_an_endpoint_takes_no_connection() {
     document.routes[0].retries = Some(Retries { on, ..Retries::default() });
     let gateway = Gateway::start(&document);
     let mut client = Client::connect(gateway.address());
-    // Each endpoint has its turn.
+    // With two calls, round robin reaches the dead endpoint.
     for _ in 0..2 {
         let request = Request::post("http://a/shop.Cart/Add").header("te", "trailers");
         let request = request.header("content-type", "application/grpc+proto");
@@ -142,7 +142,7 @@ fn a_call_is_made_again_if_an_endpoint_takes_no_connection() {
 }
 
 #[test]
-fn a_call_without_a_status_is_counted_by_that_of_http() {
+fn missing_grpc_status_is_derived_from_the_http_status_in_metrics() {
     let endpoint = Upstream::start(|mut peer| {
         while peer.request().is_some() {
             peer.send("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
@@ -154,8 +154,8 @@ fn a_call_without_a_status_is_counted_by_that_of_http() {
     gateway.await_metric(r#"gogate_grpc_calls_total{route="all",service="service",grpc_status="14"} 1"#);
 }
 
-/// A service of gRPC whose calls end as their paths say.
-fn breaking(runtime: &Runtime) -> SocketAddr {
+/// Starts a gRPC service that ends or aborts each call as selected by the request path.
+fn faulty_service(runtime: &Runtime) -> SocketAddr {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     let has_refused = Arc::new(AtomicBool::new(false));
@@ -218,7 +218,7 @@ async fn serve_call(
         time_is_over().await;
         return sending.send_reset(Reason::CANCEL);
     }
-    // The client has seen that.
+    // The client ends its request only after it has received the first message.
     assert!(body.data().await.is_none_or(|end| end.unwrap().is_empty()));
     match &*path {
         "/begun/dies" => die.send(()).unwrap(),
@@ -231,9 +231,9 @@ async fn serve_call(
     }
 }
 
-/// A gateway before [`breaking`], whose route waits so long for the head of a response.
-fn before_breaking(runtime: &Runtime, timeout: Option<Duration>) -> Gateway {
-    let mut document = document(&[breaking(runtime)]);
+/// Starts a gateway in front of [`faulty_service`], with the given route timeout.
+fn gateway_to_faulty_service(runtime: &Runtime, timeout: Option<Duration>) -> Gateway {
+    let mut document = document(&[faulty_service(runtime)]);
     service(&mut document).protocol = ServiceProtocol::Http2;
     document.routes[0].timeout = timeout;
     Gateway::start(&document)
@@ -249,9 +249,9 @@ fn call_within(client: &mut Client, path: &str, timeout: &str) -> (HeaderMap, Op
 #[test]
 fn a_call_that_its_service_resets_at_the_deadline_ends_with_deadline_exceeded() {
     let runtime = Runtime::new().unwrap();
-    let gateway = before_breaking(&runtime, None);
+    let gateway = gateway_to_faulty_service(&runtime, None);
     let mut client = Client::connect(gateway.address());
-    // Whether the service or the gateway notices first depends on when in a tick the call began.
+    // Repeat, because timer granularity decides whether the service or the gateway sees the deadline first.
     for path in ["/at-once/late", "/begun/late"].repeat(10) {
         let (head, trailers) = call_within(&mut client, path, "60m");
         assert_eq!(trailers.unwrap_or(head)["grpc-status"], "4", "{path}");
@@ -259,24 +259,24 @@ fn a_call_that_its_service_resets_at_the_deadline_ends_with_deadline_exceeded() 
 }
 
 #[test]
-fn a_service_is_told_the_time_of_the_call_and_not_that_of_the_route() {
+fn forwarded_grpc_timeout_is_the_calls_deadline_not_the_route_timeout() {
     let runtime = Runtime::new().unwrap();
-    let gateway = before_breaking(&runtime, Some(Duration::from_secs(60)));
+    let gateway = gateway_to_faulty_service(&runtime, Some(Duration::from_secs(60)));
     let (head, _) = call_within(&mut Client::connect(gateway.address()), "/begun/well", "1H");
     let left = head["left"].to_str().unwrap();
     assert!(left.strip_suffix('m').is_some_and(|ms| ms.parse::<u32>().unwrap() > 3_500_000), "{left}");
 }
 
 #[test]
-fn a_call_that_its_service_breaks_off_ends_with_a_status() {
+fn call_aborted_by_the_service_ends_with_a_grpc_status() {
     let runtime = Runtime::new().unwrap();
-    let gateway = before_breaking(&runtime, None);
+    let gateway = gateway_to_faulty_service(&runtime, None);
     let mut client = Client::connect(gateway.address());
     for (path, expected) in [
         ("/at-once/dies", "14"),
         ("/at-once/resets", "14"),
         ("/at-once/ends", "2"),
-        // What it has not looked at is sent again.
+        // A refused stream was not processed, so the gateway retries it.
         ("/at-once/refuses", "0"),
         ("/begun/dies", "14"),
         ("/begun/resets", "14"),
@@ -306,14 +306,14 @@ fn a_call_that_its_service_breaks_off_ends_with_a_status() {
 }
 
 #[test]
-fn a_body_that_is_sent_again_is_whole_even_if_the_response_comes_first() {
+fn retried_body_is_sent_completely_despite_an_early_response() {
     let runtime = Runtime::new().unwrap();
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let mut document = document(&[listener.local_addr().unwrap()]);
     service(&mut document).protocol = ServiceProtocol::Http2;
     runtime.spawn(async move {
         let (tcp, _) = listener.accept().await.unwrap();
-        // Less than the body, so that most of it has to wait.
+        // The window is smaller than the body, so that most of the body waits for flow control.
         let mut connection =
             h2::server::Builder::new().initial_window_size(500).handshake(tcp).await.unwrap();
         let (_, mut refused) = connection.accept().await.unwrap().unwrap();
@@ -340,7 +340,7 @@ fn a_body_that_is_sent_again_is_whole_even_if_the_response_comes_first() {
 }
 
 #[test]
-fn a_service_that_takes_no_calls_does_not_wait_for_them() {
+fn request_timeout_applies_to_grpc_calls_to_an_http1_service() {
     let silent = Upstream::start(|mut peer| while peer.request().is_some() {});
     let mut document = document(&[silent.address]);
     service(&mut document).timeouts.request = Duration::from_millis(50);

@@ -8,16 +8,17 @@ use crate::harness::{Response, TestCluster, call, eventually, gogate, run};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// From the least to the most.
+/// The roles in order of increasing privilege. `nobody` means no token.
 pub const ROLES: [&str; 5] = ["nobody", "read", "register", "write", "admin"];
 
-/// One node whose admin API asks for tokens: one for each role, called like it, and `shop`, limited to `shop-*`.
+/// A node whose admin API requires tokens. There is one token named after each role, and `shop`, which may
+/// register only `shop-*`.
 pub struct Guarded {
     pub cluster: TestCluster,
     pub tokens: Vec<(&'static str, String)>,
 }
 
-/// A token and its entry, by the command.
+/// Runs `gogate token new` to add an entry to `file`, and returns the token.
 pub fn new_token(file: &str, arguments: &[&str]) -> String {
     let (code, token, said) = run(gogate().args(["token", "new", "--file", file]).args(arguments));
     assert_eq!(code, Some(0), "{said}");
@@ -31,7 +32,7 @@ impl Guarded {
         Self::start_with(|content| content)
     }
 
-    /// `change` is done to the node file.
+    /// Starts the node after applying `change` to its node file.
     pub fn start_with(change: impl Fn(String) -> String) -> Self {
         let mut cluster = TestCluster::prepare(1);
         let file = cluster.dir.path().join("tokens.yaml").display().to_string();
@@ -47,7 +48,7 @@ impl Guarded {
         let listen = format!("listen: \"{}\"", cluster.admin(0));
         let with_tokens = content.replace(&listen, &format!("{listen}, tokens_file: \"{file}\""));
         assert_ne!(with_tokens, content);
-        // Whoever protects the admin API protects the peers' port.
+        // A node with admin tokens also requires a peer secret.
         let secret = cluster.dir.path().join("peer-secret");
         std::fs::write(&secret, "peer-hunter2\n").unwrap();
         let secret = format!("peer:    {{ secret_file: \"{}\",", secret.display());
@@ -71,7 +72,7 @@ impl Guarded {
         self.cluster.dir.path().join("tokens.yaml")
     }
 
-    /// A call as somebody.
+    /// Sends a request with the token called `name`, and returns the status and body.
     #[track_caller]
     pub fn json(&self, name: &str, method: &str, path: &str, body: &str) -> (u16, Value) {
         let bearer = format!("Bearer {}", self.token(name));
@@ -81,13 +82,13 @@ impl Guarded {
         (response.status, if is_json { response.json() } else { response.text().into() })
     }
 
-    /// The status and what goes with it of a call with a token of any kind.
+    /// Sends a read request with `token`, which need not be valid.
     pub fn with(&self, token: &str) -> Response {
         let bearer = format!("Bearer {token}");
         call(self.admin(), "GET", "/v1/config/versions", &[("authorization", &bearer)], "").unwrap()
     }
 
-    /// A new token that the node knows.
+    /// Creates a token named `leaver` and waits until the node accepts it.
     pub fn leaver(&self, role: &str) -> String {
         let token =
             new_token(&self.tokens_file().display().to_string(), &["--name", "leaver", "--role", role]);
@@ -98,7 +99,8 @@ impl Guarded {
         token
     }
 
-    /// Returns once the cluster has come to this format, as a new one does by itself.
+    /// Waits until the cluster has upgraded to at least format `wanted`, which a new cluster does
+    /// automatically.
     pub fn wait_for_format(&self, wanted: u64) {
         eventually(WITHIN, "the cluster writes the format", || {
             let (_, status) = self.json("read", "GET", "/v1/cluster", "");

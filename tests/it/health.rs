@@ -1,4 +1,4 @@
-//! Active health checks, with endpoints that come and go and hang.
+//! Tests active health checks against endpoints that fail, recover, hang or are removed.
 
 use std::{
     sync::{
@@ -19,31 +19,31 @@ use crate::{
     upstream::{Gateway, PATIENCE, Upstream, eventually, yaml},
 };
 
-/// An endpoint that is probed at `/healthz`: it notes when, and responds as it is told to.
-struct Probed {
+/// An endpoint that records probes of `/healthz` and answers them according to `healthy`.
+struct ProbedEndpoint {
     upstream: Upstream,
-    well: Arc<AtomicBool>,
+    healthy: Arc<AtomicBool>,
     probes: Arc<Mutex<Vec<(Instant, String)>>>,
 }
 
-impl Probed {
-    fn start() -> Probed {
-        let well = Arc::new(AtomicBool::new(true));
+impl ProbedEndpoint {
+    fn start() -> ProbedEndpoint {
+        let healthy = Arc::new(AtomicBool::new(true));
         let probes = Arc::new(Mutex::new(Vec::new()));
-        let (is_well, noted) = (Arc::clone(&well), Arc::clone(&probes));
+        let (is_healthy, noted) = (Arc::clone(&healthy), Arc::clone(&probes));
         let upstream = Upstream::start(move |mut peer| {
             while let Some(request) = peer.request() {
                 if request.start.starts_with("GET /healthz") {
                     let agent = request.field("user-agent").unwrap_or_default().to_owned();
                     noted.lock().unwrap().push((Instant::now(), agent));
-                    let status = if is_well.load(Ordering::SeqCst) { "204 OK" } else { "500 Not Well" };
+                    let status = if is_healthy.load(Ordering::SeqCst) { "204 OK" } else { "500 Not Well" };
                     peer.send(&format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n"));
                 } else {
                     peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
                 }
             }
         });
-        Probed { upstream, well, probes }
+        ProbedEndpoint { upstream, healthy, probes }
     }
 
     fn count(&self) -> usize {
@@ -68,37 +68,37 @@ routes: [{{ name: all, service: service }}]",
     ))
 }
 
-fn health(gateway: &Gateway, address: &str, value: u8) {
+fn await_health(gateway: &Gateway, address: &str, value: u8) {
     gateway.await_metric(&format!(
         "gogate_backend_health{{service=\"service\",endpoint=\"{address}\"}} {value}"
     ));
 }
 
 #[test]
-fn an_unhealthy_endpoint_has_no_requests_until_it_is_well_again() {
-    let (sick, well) = (Probed::start(), Upstream::echo());
-    let [one, other] = [sick.upstream.address.to_string(), well.address.to_string()];
+fn unhealthy_endpoint_gets_no_requests_until_it_recovers() {
+    let (failing, healthy) = (ProbedEndpoint::start(), Upstream::echo());
+    let [one, other] = [failing.upstream.address.to_string(), healthy.address.to_string()];
     let check =
         "path: /healthz, interval: 10ms, unhealthy_after: 2, healthy_after: 2, expect: [200-299, 404]";
     let gateway = Gateway::start(&document(check, &[&one, &other]));
-    // The echo responds with 200 to anything.
-    sick.await_probes(3);
-    health(&gateway, &one, 1);
-    sick.well.store(false, Ordering::SeqCst);
-    health(&gateway, &one, 0);
+    // The echo endpoint always stays healthy, because it returns 200 for every path.
+    failing.await_probes(3);
+    await_health(&gateway, &one, 1);
+    failing.healthy.store(false, Ordering::SeqCst);
+    await_health(&gateway, &one, 0);
     let mut client = gateway.client();
     for _ in 0..10 {
         assert!(client.get("/x").text().starts_with("GET /x"), "only the other endpoint echoes");
     }
-    sick.well.store(true, Ordering::SeqCst);
-    health(&gateway, &one, 1);
+    failing.healthy.store(true, Ordering::SeqCst);
+    await_health(&gateway, &one, 1);
     let responses: Vec<_> = (0..4).map(|_| client.get("/x").text()).collect();
     assert!(responses.iter().any(|response| response == "ok"), "{responses:?}");
 }
 
 #[test]
-fn there_is_one_prober_however_many_workers_and_reloads_there_are() {
-    let probed = Probed::start();
+fn endpoint_has_one_prober_regardless_of_workers_and_reloads() {
+    let probed = ProbedEndpoint::start();
     let address = probed.upstream.address.to_string();
     let check = "type: http, path: /healthz, interval: 60ms";
     let started = Instant::now();
@@ -109,7 +109,7 @@ fn there_is_one_prober_however_many_workers_and_reloads_there_are() {
         if seen >= 8 { Ok(()) } else { Err(seen.to_string()) }
     });
     let probes = probed.probes.lock().unwrap();
-    // Seven intervals, each at least nine tenths of what is written; two probers would take half as long.
+    // Eight probes span seven intervals, each at least 90 % of 60 ms. Two probers would take half as long.
     let took = probes[7].0 - started;
     assert!(took >= Duration::from_millis(7 * 54), "eight probes in {took:?}");
     assert!(probes[0].1.starts_with("gogate-health/"), "{probes:?}");
@@ -117,7 +117,7 @@ fn there_is_one_prober_however_many_workers_and_reloads_there_are() {
 
 #[test]
 fn an_endpoint_that_is_gone_is_not_probed() {
-    let (gone, stays) = (Probed::start(), Probed::start());
+    let (gone, stays) = (ProbedEndpoint::start(), ProbedEndpoint::start());
     let [one, other] = [gone.upstream.address.to_string(), stays.upstream.address.to_string()];
     let check = "path: /healthz, interval: 10ms";
     let gateway = Gateway::start(&document(check, &[&one, &other]));
@@ -142,9 +142,9 @@ fn a_hanging_endpoint_has_one_probe_at_a_time_and_is_unhealthy() {
     let address = hanging.address.to_string();
     let gateway =
         Gateway::start(&document("interval: 10ms, timeout: 100ms, unhealthy_after: 3", &[&address]));
-    health(&gateway, &address, 0);
+    await_health(&gateway, &address, 0);
     assert!(hanging.connections.load(Ordering::SeqCst) >= 3);
-    // The endpoint may hear of the end of one after the beginning of the next.
+    // Allow two, because the endpoint may accept the next probe before it sees the previous one close.
     assert!(most.load(Ordering::SeqCst) <= 2, "{most:?}");
 }
 
@@ -160,11 +160,11 @@ fn without_a_healthy_endpoint_requests_get_503() {
         free_address().to_string(),
     ] {
         let gateway = Gateway::start(&document("interval: 10ms, unhealthy_after: 1", &[&address]));
-        health(&gateway, &address, 0);
+        await_health(&gateway, &address, 0);
         let response = gateway.client().get("/");
         assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{address}");
         assert!(has_metric(&gateway.metrics(), "reason=\"no_healthy_endpoint\"} 1"));
-        // A check that is no longer written says nothing any more.
+        // Removing the health check also removes its gauge.
         gateway.publish(&yaml(&format!(
             "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ service: {{ endpoints: [{{ address: '{address}' }}] }} }}
@@ -195,7 +195,7 @@ fn an_endpoint_that_joins_gets_no_request_before_its_first_good_probe() {
     });
     let [old, new] = [old, new].map(|upstream| upstream.address.to_string());
     let gateway = Gateway::start(&document("path: /, interval: 20ms, unhealthy_after: 1000", &[&*old]));
-    health(&gateway, &old, 1);
+    await_health(&gateway, &old, 1);
     gateway.publish(&document("path: /, interval: 20ms, unhealthy_after: 1000", &[&*old, &*new]));
     let mut client = gateway.client();
     for _ in 0..50 {
@@ -209,7 +209,7 @@ fn an_endpoint_that_joins_gets_no_request_before_its_first_good_probe() {
 }
 
 #[test]
-fn a_probe_asks_for_the_host_that_the_routes_name_and_has_the_fields_that_are_written() {
+fn probe_sends_the_routes_host_and_the_configured_headers() {
     let hosts = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&hosts);
     let upstream = Upstream::start(move |mut peer| {
@@ -227,7 +227,7 @@ fn a_probe_asks_for_the_host_that_the_routes_name_and_has_the_fields_that_are_wr
 services: {{ service: {{ health_check: {{ interval: 10ms{check} }}, endpoints: ['{address}'] }}, other: {{}} }}
 routes: [{{ name: other, match: {{ host: x.example }}, service: other }}, {routes}]"
         )));
-        // The last probe of the gateway before this one may still come.
+        // Poll, because a late probe from the previous gateway may arrive first.
         eventually("such a probe comes", || {
             let hosts = hosts.lock().unwrap();
             if hosts.contains(&(host.to_owned(), probe.to_owned())) {
@@ -245,15 +245,15 @@ routes: [{{ name: other, match: {{ host: x.example }}, service: other }}, {route
 }
 
 #[test]
-fn a_tcp_check_opens_a_connection_and_asks_nothing() {
+fn tcp_check_connects_without_sending_data() {
     let silent = Upstream::start(|mut peer| {
         assert!(peer.0.get_ref().set_read_timeout(Some(PATIENCE)).is_ok());
-        assert!(peer.is_closed(), "a probe said something");
+        assert!(peer.is_closed(), "the TCP probe sent data");
     });
     let [up, down] = [silent.address.to_string(), free_address().to_string()];
     let gateway = Gateway::start(&document("type: tcp, interval: 10ms, unhealthy_after: 2", &[&down, &up]));
-    health(&gateway, &down, 0);
-    health(&gateway, &up, 1);
+    await_health(&gateway, &down, 0);
+    await_health(&gateway, &up, 1);
     let probed = silent.connections.load(Ordering::SeqCst);
     eventually("more probes", || {
         let seen = silent.connections.load(Ordering::SeqCst);
@@ -261,8 +261,8 @@ fn a_tcp_check_opens_a_connection_and_asks_nothing() {
     });
 }
 
-/// A gRPC server that serves `shop.Cart` and knows no other name.
-fn shop(runtime: &Runtime) -> String {
+/// Starts a gRPC health server that reports `grpc_health_server.Cart` as serving and any other service as not found.
+fn grpc_health_server(runtime: &Runtime) -> String {
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap().to_string();
     runtime.spawn(async move {
@@ -287,9 +287,9 @@ fn shop(runtime: &Runtime) -> String {
 }
 
 #[test]
-fn a_grpc_check_asks_about_the_service_that_it_names() {
+fn grpc_check_queries_the_configured_service() {
     let runtime = Runtime::new().unwrap();
-    let address = shop(&runtime);
+    let address = grpc_health_server(&runtime);
     for (service, expected) in [("shop.Cart", 1), ("shop.Gone", 0)] {
         let check = format!("type: grpc, grpc_service: {service}, interval: 10ms, unhealthy_after: 1");
         let mut document = document("type: tcp", &[&address]);
@@ -298,6 +298,6 @@ fn a_grpc_check_asks_about_the_service_that_it_names() {
         let checked = document.services.get_mut("service").unwrap();
         checked.protocol = with_check.services["s"].protocol;
         checked.health_check.clone_from(&with_check.services["s"].health_check);
-        health(&Gateway::start(&document), &address, expected);
+        await_health(&Gateway::start(&document), &address, expected);
     }
 }

@@ -6,7 +6,7 @@ use crate::harness::{TestCluster, TestService, eventually, get, json};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Waits until requests through each node get this response: the name of a service, or 503 without one.
+/// Waits until every node responds with `expected`, which is a service name or a status code.
 fn wait_for(cluster: &TestCluster, expected: &str) {
     for node in 0..2 {
         eventually(SOON, &format!("node {node} responds with {expected}"), || {
@@ -18,19 +18,19 @@ fn wait_for(cluster: &TestCluster, expected: &str) {
 }
 
 #[test]
-fn a_disabled_instance_gets_no_requests_through_new_registrations_until_it_is_enabled() {
+fn disabled_instance_stays_disabled_across_registrations_until_enabled() {
     let cluster = TestCluster::start(2);
     let (first, second) = (TestService::start("first"), TestService::start("second"));
     cluster.apply(0, "services: { api: {} }\nroutes: [{ name: api, service: api }]\n");
     let command = |arguments: &[&str]| {
-        let (code, said, errors) = cluster.cli(None, arguments);
+        let (code, output, errors) = cluster.cli(None, arguments);
         assert_eq!(code, Some(0), "{arguments:?}: {errors}");
-        said
+        output
     };
     cluster.register(0, "api-1", "api", first.address);
     wait_for(&cluster, "first");
 
-    // A cluster that has just begun writes the oldest format for a moment.
+    // Retry, because a new cluster briefly uses the oldest format, which does not support disabling.
     eventually(SOON, "it is disabled", || match cluster.cli(None, &["service", "disable", "api-1"]) {
         (Some(0), ..) => Ok(()),
         (_, _, errors) => Err(errors),
@@ -49,7 +49,7 @@ fn a_disabled_instance_gets_no_requests_through_new_registrations_until_it_is_en
     command(&["service", "enable", "api-1"]);
     command(&["service", "disable", "api-2", "--for", "1h"]);
     wait_for(&cluster, "second");
-    // Another end takes the place of the one before.
+    // Disabling an instance again replaces the previous expiry time.
     command(&["service", "disable", "api-2", "--for", "1s"]);
     command(&["service", "deregister", "api-1"]);
     wait_for(&cluster, "first");
@@ -57,7 +57,7 @@ fn a_disabled_instance_gets_no_requests_through_new_registrations_until_it_is_en
     assert_eq!(seen["held_back"], serde_json::Value::Null, "its time is over");
 
     for (body, status) in [(r#"{"for":"soon"}"#, 422), (r#"{"for":"9000h"}"#, 422), ("{", 400), ("", 404)] {
-        let (found, said) = json(cluster.admin(0), "PUT", "/v1/services/none/disabled", body);
-        assert_eq!(found, status, "{body}: {said}");
+        let (found, output) = json(cluster.admin(0), "PUT", "/v1/services/none/disabled", body);
+        assert_eq!(found, status, "{body}: {output}");
     }
 }

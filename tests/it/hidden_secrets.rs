@@ -1,4 +1,4 @@
-//! Who sees the secrets of a gateway document, and that the log has none.
+//! Tests that secrets in the gateway document are redacted in the admin API and never logged.
 
 use crate::{
     guarded::Guarded,
@@ -16,11 +16,11 @@ policies:
 routes: [{ name: a, match: { path_prefix: /a }, service: api, policies: [login, onward] }]
 ";
 
-/// What must not be shown of [`SECRETS`].
+/// Fragments of [`SECRETS`] that must be redacted.
 const HIDDEN: [&str; 4] = ["jwt-hunter2", "2bb80d53", "CCCCCCCCCCCC", "b253YXJk"];
 
 #[test]
-fn secrets_are_shown_to_admins_who_ask() {
+fn secrets_are_shown_only_to_admins_on_request() {
     let node = Guarded::start();
     let (code, response) = node.json("write", "PUT", "/v1/config", SECRETS);
     assert_eq!(code, 200, "{response}");
@@ -75,7 +75,7 @@ routes:
 ";
 
 #[test]
-fn a_document_is_edited_by_who_may_not_see_what_it_injects_and_matches() {
+fn writer_can_edit_a_document_with_redacted_values() {
     let node = Guarded::start();
     assert_eq!(node.json("write", "PUT", "/v1/config", INJECTED).0, 200);
     let (_, shown) = node.json("read", "GET", "/v1/config", "");
@@ -93,8 +93,8 @@ fn a_document_is_edited_by_who_may_not_see_what_it_injects_and_matches() {
             .env("EDITOR", editor)
             .args(edit))
     };
-    let (code, told, said) = edit("sed -i s/no-store/no-cache/");
-    assert!(code == Some(0) && told.contains("version 2 runs"), "{told}{said}");
+    let (code, stdout, said) = edit("sed -i s/no-store/no-cache/");
+    assert!(code == Some(0) && stdout.contains("version 2 runs"), "{stdout}{said}");
     let edited = INJECTED.replace("no-store", "no-cache");
     assert_eq!(whole(), edited);
 
@@ -116,7 +116,7 @@ fn a_document_is_edited_by_who_may_not_see_what_it_injects_and_matches() {
 }
 
 #[test]
-fn without_tokens_secrets_must_still_be_asked_for() {
+fn secrets_are_redacted_by_default_even_without_tokens() {
     let cluster = TestCluster::start(1);
     cluster.apply(0, SECRETS);
     let shown = |path: &str| call(cluster.admin(0), "GET", path, &[], "").unwrap();
@@ -126,10 +126,10 @@ fn without_tokens_secrets_must_still_be_asked_for() {
 }
 
 #[test]
-fn the_log_has_no_secret_whatever_it_is_given() {
+fn secrets_never_appear_in_the_trace_log() {
     let node = Guarded::start_with(|content| format!("{content}log: {{ level: \"trace\" }}\n"));
     assert_eq!(node.json("write", "PUT", "/v1/config", SECRETS).0, 200);
-    // A document that is wrong beside its secrets, and in them.
+    // Submit a document with one error next to a secret and another inside a secret.
     let wrong = SECRETS.replace("HS256", "RS256").replace("2bb80d53", "zz");
     let (code, said) = node.json("write", "PUT", "/v1/config", &wrong);
     assert_eq!(code, 422);
@@ -153,7 +153,7 @@ fn the_log_has_no_secret_whatever_it_is_given() {
 }
 
 #[test]
-fn the_hash_of_a_document_is_that_of_the_text_that_the_caller_may_see() {
+fn version_hash_covers_the_text_visible_to_the_caller() {
     let node = Guarded::start();
     assert_eq!(node.json("admin", "PUT", "/v1/config", SECRETS).0, 200);
     for (role, path) in

@@ -1,8 +1,8 @@
-//! Two tables of messages that parsers read differently: what becomes of each, and what the other side sees.
+//! Table-driven tests with HTTP messages that parsers disagree on.
 //!
-//! `hostile.json` has requests: refused, or forwarded as exactly one request that a strict parser, written here
-//! and sharing nothing with the gateway, reads. `hostile_answers.json` has endpoints' responses. `benches/hostile`
-//! shows the same tables to nginx and HAProxy; docs/security.md has what came of it.
+//! Each request in `hostile.json` must be rejected, or forwarded in a form that the independent strict parser
+//! in this file accepts. `hostile_answers.json` contains upstream responses. `benches/hostile` runs the same
+//! tables against nginx and HAProxy, and docs/security.md has the results.
 
 use std::{
     collections::BTreeMap,
@@ -25,18 +25,19 @@ struct Case {
     /// Where the rule comes from: an RFC and its section.
     #[serde(rename = "rule")]
     _rule: String,
-    /// Text whose characters are bytes, or a list of such texts and of `[text, times]`.
+    /// The bytes to send: a Latin-1 string, or a list of such strings and `[text, repetitions]` pairs.
     send: Value,
-    /// `"forwarded"`, a status, or one for each request.
+    /// The expected outcome: `"forwarded"`, a status code, or a list with one status code per request.
     expect: Value,
-    /// What the endpoint sees, where that is not plain from the request.
+    /// The request line that the endpoint must receive, if the case checks it.
     start: Option<String>,
     #[serde(default)]
     fields: BTreeMap<String, String>,
     #[serde(default)]
     absent: Vec<String>,
     body: Option<String>,
-    /// How many requests the endpoint sees; as many as are forwarded.
+    /// The number of requests that the endpoint must receive. Defaults to the number of expected 200
+    /// responses.
     requests: Option<usize>,
     /// Whether the connection ends after a request that is forwarded.
     #[serde(default)]
@@ -53,13 +54,13 @@ struct ResponseCase {
     #[serde(default)]
     head: bool,
     send: Value,
-    /// Whether the endpoint closes after it.
+    /// Whether the endpoint closes the connection after sending the response.
     #[serde(default)]
     closes: bool,
-    /// A status, or `"cut"`: a head that came too early to take back, and no end.
+    /// The expected status code, or `"cut"` if the head is forwarded and the body is then truncated.
     expect: Value,
     body: Option<String>,
-    /// Whether the connection carries the next request.
+    /// Whether the upstream connection is reused for the next request.
     #[serde(default)]
     reused: bool,
 }
@@ -68,16 +69,16 @@ struct ResponseCase {
 #[derive(Debug, PartialEq, Eq)]
 struct Request {
     start: String,
-    /// In order, trailers last, names in lower case.
+    /// Headers in order, followed by trailers, with lowercase names.
     fields: Vec<(String, String)>,
     body: Vec<u8>,
 }
 
-/// What an endpoint saw.
+/// The result of parsing the bytes that the endpoint received.
 #[derive(Debug, PartialEq, Eq)]
-enum Seen {
+enum ParseOutcome {
     Request(Request),
-    /// No request, or one that could be read in another way.
+    /// The bytes were invalid or ambiguous.
     Bad(String),
 }
 
@@ -110,13 +111,13 @@ impl Case {
         }
     }
 
-    /// Judges what the endpoint saw of it.
+    /// Asserts that the endpoint received the requests that this case expects.
     #[track_caller]
-    fn check(&self, seen: &[Seen]) {
+    fn check(&self, seen: &[ParseOutcome]) {
         let forwarded = self.statuses().iter().filter(|status| **status == 200).count();
         assert_eq!(seen.len(), self.requests.unwrap_or(forwarded), "{}: {seen:#?}", self.name);
         for one in seen {
-            let Seen::Request(request) = one else { panic!("{}: {one:?}", self.name) };
+            let ParseOutcome::Request(request) = one else { panic!("{}: {one:?}", self.name) };
             if let Some(start) = &self.start {
                 assert_eq!(&request.start, start, "{}", self.name);
             }
@@ -138,7 +139,8 @@ impl Case {
 
 // === a strict parser ===
 
-/// The first request of `bytes` and its length; none: it has not ended. Whatever the RFCs leave to the recipient is an error.
+/// Parses the first request in `bytes` and returns it with its length, or `None` if it is incomplete. Any
+/// leniency that the RFCs permit is treated as an error.
 fn parse(bytes: &[u8]) -> Result<Option<(Request, usize)>, String> {
     let mut at = 0;
     let Some(start) = line(bytes, &mut at)? else { return Ok(None) };
@@ -189,7 +191,7 @@ fn parse(bytes: &[u8]) -> Result<Option<(Request, usize)>, String> {
     Ok(Some((Request { start, fields, body }, at)))
 }
 
-/// The next line, of bytes that are text for whoever does not look closely.
+/// Reads the next CRLF-terminated line as Latin-1, rejecting control characters other than tab.
 fn line(bytes: &[u8], at: &mut usize) -> Result<Option<String>, String> {
     let rest = &bytes[*at..];
     let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
@@ -201,7 +203,7 @@ fn line(bytes: &[u8], at: &mut usize) -> Result<Option<String>, String> {
     Ok(Some(text.iter().map(|byte| char::from(*byte)).collect()))
 }
 
-/// The fields up to the empty line.
+/// Parses header lines up to the blank line.
 fn fields(bytes: &[u8], at: &mut usize) -> Result<Option<Vec<(String, String)>>, String> {
     let mut fields = Vec::new();
     loop {
@@ -222,8 +224,8 @@ fn is_token(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(token)
 }
 
-/// An endpoint that responds to what it reads strictly, and writes down what it saw.
-fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<Seen>>>) {
+/// Starts an endpoint that parses requests strictly and records the results.
+fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<ParseOutcome>>>) {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&seen);
     let upstream = Upstream::start(move |mut peer| {
@@ -232,17 +234,18 @@ fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<Seen>>>) {
             match parse(&held) {
                 Ok(Some((request, length))) => {
                     held.drain(..length);
-                    log.lock().unwrap().push(Seen::Request(request));
+                    log.lock().unwrap().push(ParseOutcome::Request(request));
                     peer.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
                 }
                 Ok(None) => match peer.0.read(&mut piece) {
                     Ok(read) if read > 0 => held.extend_from_slice(&piece[..read]),
-                    // Half a request, of one that was refused later, is none.
+                    // Ignore an incomplete request, which the gateway leaves behind when it rejects a body
+                    // midway.
                     _ => return,
                 },
                 Err(why) => {
                     let bytes = String::from_utf8_lossy(&held);
-                    log.lock().unwrap().push(Seen::Bad(format!("{why}: {bytes:?}")));
+                    log.lock().unwrap().push(ParseOutcome::Bad(format!("{why}: {bytes:?}")));
                     return;
                 }
             }
@@ -251,7 +254,7 @@ fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<Seen>>>) {
     (upstream, seen)
 }
 
-/// The next response that is not an interim one.
+/// Returns the status of the next response, skipping `100 Continue`.
 fn status_of(client: &mut Peer) -> u16 {
     loop {
         let status = client.response().status();
@@ -262,7 +265,7 @@ fn status_of(client: &mut Peer) -> u16 {
 }
 
 #[test]
-fn no_request_is_forwarded_that_can_be_read_in_two_ways() {
+fn ambiguous_requests_are_never_forwarded() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("hostile.json")).unwrap();
     assert!(cases.len() >= 120, "{} cases", cases.len());
     let (upstream, seen) = strict_endpoint();
@@ -276,20 +279,21 @@ fn no_request_is_forwarded_that_can_be_read_in_two_ways() {
         if refused || case.closes {
             assert!(client.is_closed(), "{}", case.name);
         } else {
-            // Nothing is left over that would come before the next request.
+            // Check that no leftover bytes precede the next request.
             assert_eq!(client.get("/next").status(), 200, "{}", case.name);
             let last = seen.lock().unwrap().pop();
             let next =
-                |seen: &Seen| matches!(seen, Seen::Request(request) if request.start == "GET /next HTTP/1.1");
+                |seen: &ParseOutcome| matches!(seen, ParseOutcome::Request(request) if request.start == "GET /next HTTP/1.1");
             assert!(last.as_ref().is_some_and(next), "{}: {last:?}", case.name);
         }
         case.check(&std::mem::take(&mut *seen.lock().unwrap()));
     }
 }
 
-/// In single bytes a body that goes wrong is found out after its head was forwarded: the endpoint may see half of it, never a whole.
+/// When sent byte by byte, an invalid body is detected after the head was forwarded. The endpoint may receive
+/// a partial request, but never a complete one.
 #[test]
-fn nor_is_one_that_comes_byte_by_byte() {
+fn ambiguous_requests_sent_byte_by_byte_are_never_forwarded() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("hostile.json")).unwrap();
     let (upstream, seen) = strict_endpoint();
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
@@ -299,7 +303,7 @@ fn nor_is_one_that_comes_byte_by_byte() {
             continue;
         }
         let mut client = gateway.client();
-        // A refusal may come before the last byte.
+        // Ignore write errors, because the gateway may reject the request before its last byte.
         let _ = bytes.chunks(1).try_for_each(|byte| client.0.get_mut().write_all(byte));
         for expected in case.statuses() {
             let status = status_of(&mut client);
@@ -310,15 +314,15 @@ fn nor_is_one_that_comes_byte_by_byte() {
         } else {
             assert!(client.is_closed(), "{}", case.name);
             let seen = std::mem::take(&mut *seen.lock().unwrap());
-            let whole = seen.iter().filter(|seen| matches!(seen, Seen::Request(_))).count();
+            let whole = seen.iter().filter(|seen| matches!(seen, ParseOutcome::Request(_))).count();
             assert!(whole <= case.requests.unwrap_or(0), "{}: {seen:?}", case.name);
-            assert!(!seen.iter().any(|seen| matches!(seen, Seen::Bad(_))), "{}: {seen:?}", case.name);
+            assert!(!seen.iter().any(|seen| matches!(seen, ParseOutcome::Bad(_))), "{}: {seen:?}", case.name);
         }
     }
 }
 
 #[test]
-fn no_response_is_passed_on_that_can_be_read_in_two_ways() {
+fn ambiguous_responses_are_never_forwarded() {
     const GOOD: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
     let cases: Vec<ResponseCase> = serde_json::from_str(include_str!("hostile_answers.json")).unwrap();
     assert!(cases.len() >= 30, "{} cases", cases.len());

@@ -1,4 +1,4 @@
-//! HTTP/2 from clients: the same requests, many at a time.
+//! Tests HTTP/2 between clients and the gateway, and between the gateway and endpoints.
 
 use std::{
     future::poll_fn,
@@ -22,7 +22,7 @@ use gogate::config::document::ServiceProtocol;
 
 use crate::upstream::{Gateway, PATIENCE, Upstream, document, eventually, service, yaml};
 
-/// A client with prior knowledge, and the runtime that it lives on.
+/// A prior-knowledge (h2c) client with its own runtime.
 pub struct Client {
     pub runtime: tokio::runtime::Runtime,
     pub requests: SendRequest<Bytes>,
@@ -36,7 +36,7 @@ impl Client {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let requests = runtime.block_on(async {
             let tcp = tokio::net::TcpStream::connect(address).await.unwrap();
-            // Tests read one response after the other.
+            // Use a large connection window, so that unread responses do not block the one being read.
             let mut builder = h2::client::Builder::new();
             let greeted = builder.initial_connection_window_size(16 << 20).handshake(tcp).await;
             let (requests, connection) = greeted.unwrap();
@@ -46,9 +46,10 @@ impl Client {
         Client { runtime, requests }
     }
 
-    /// Sends a request whose body is all here.
+    /// Sends a request with a complete body.
     pub fn send(&mut self, request: http::request::Builder, body: &str) -> ResponseFuture {
-        // A handle takes no further request while its last one waits to be opened.
+        // Clone the handle, because a `SendRequest` accepts no new request while its previous stream is
+        // pending.
         let (response, mut sending) =
             self.requests.clone().send_request(request.body(()).unwrap(), body.is_empty()).unwrap();
         if !body.is_empty() {
@@ -57,7 +58,7 @@ impl Client {
         response
     }
 
-    /// The head, the body and the trailers of a response; or why there is none.
+    /// Reads the head, body and trailers of a response, or returns the HTTP/2 error code.
     pub fn read(
         &self,
         response: ResponseFuture,
@@ -83,7 +84,7 @@ impl Client {
     }
 }
 
-/// An endpoint that responds to requests of this path only while nobody has the lock.
+/// Starts an endpoint that delays responses to `path` while the returned mutex is locked.
 fn held_upstream(path: &'static str) -> (Upstream, Arc<Mutex<()>>) {
     let held = Arc::new(Mutex::new(()));
     let lock = Arc::clone(&held);
@@ -103,7 +104,7 @@ fn get(path: &str) -> http::request::Builder {
 }
 
 #[test]
-fn services_see_a_request_as_of_http_1() {
+fn http2_request_is_translated_to_http1() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
@@ -138,7 +139,7 @@ fn a_slow_stream_holds_up_no_other() {
 }
 
 #[test]
-fn bodies_are_as_long_as_they_are() {
+fn request_bodies_are_forwarded_completely() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
@@ -149,9 +150,9 @@ fn bodies_are_as_long_as_they_are() {
     }
 }
 
-/// The client is a library with tables and a Huffman code of its own.
+/// The `h2` client has an independent HPACK implementation, so this also checks interoperability.
 #[test]
-fn fields_pass_in_both_directions_however_often_and_however_large() {
+fn repeated_and_large_headers_pass_in_both_directions() {
     let upstream = Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
             let [same, other] = ["x-same", "x-other"].map(|name| request.field(name).unwrap());
@@ -177,9 +178,9 @@ fn large_bodies_pass_in_both_directions_at_once() {
     let mut client = Client::connect(gateway.address());
     let bodies: Vec<String> = (0..12).map(|number| format!("{number}-").repeat(40_000 * number)).collect();
     for _ in 0..2 {
-        let under_way: Vec<_> =
+        let in_flight: Vec<_> =
             bodies.iter().map(|body| client.send(Request::post("http://a.example/"), body)).collect();
-        for (response, body) in under_way.into_iter().zip(&bodies).rev() {
+        for (response, body) in in_flight.into_iter().zip(&bodies).rev() {
             assert!(client.read(response).unwrap().1.ends_with(body));
         }
     }
@@ -204,7 +205,7 @@ fn trailers_pass_in_both_directions() {
 }
 
 #[test]
-fn the_rules_of_requests_hold() {
+fn invalid_http2_requests_are_rejected_without_closing_the_connection() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
@@ -251,7 +252,7 @@ fn a_response_that_breaks_off_is_reset() {
 }
 
 #[test]
-fn a_client_that_only_resets_is_sent_away() {
+fn rapid_reset_client_gets_enhance_your_calm() {
     let upstream = Upstream::start(|mut peer| while peer.request().is_some() {});
     let mut document = document(&[upstream.address]);
     service(&mut document).pool.max_connections = 10_000;
@@ -264,7 +265,8 @@ fn a_client_that_only_resets_is_sent_away() {
                 .and_then(|()| client.requests.send_request(get("/").body(()).unwrap(), true));
             match sent {
                 Ok((response, _)) => {
-                    // Mostly it has left by then; one that has not costs the gateway nothing, and another one follows.
+                    // Give the request time to be sent before resetting it. If it was not sent, the loop just
+                    // needs another iteration.
                     tokio::time::sleep(Duration::from_micros(100)).await;
                     drop(response);
                 }
@@ -277,7 +279,7 @@ fn a_client_that_only_resets_is_sent_away() {
 }
 
 #[test]
-fn a_client_whose_deadlines_pass_keeps_its_connection() {
+fn client_that_cancels_timed_out_requests_keeps_its_connection() {
     const STREAMS: usize = 120;
     let upstream = Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
@@ -293,7 +295,7 @@ fn a_client_whose_deadlines_pass_keeps_its_connection() {
     for round in 1..=4 {
         let slow: Vec<_> = (0..STREAMS).map(|_| client.send(get("/slow"), "")).collect();
         assert_eq!(client.ask(get("/"), "").0, 204, "all of them have arrived");
-        // The client's deadline.
+        // Simulate the client's timeout elapsing.
         std::thread::sleep(Duration::from_millis(200));
         assert_eq!(client.ask(get("/"), "").0, 204);
         drop(slow);
@@ -303,7 +305,7 @@ fn a_client_whose_deadlines_pass_keeps_its_connection() {
 }
 
 #[test]
-fn an_upload_that_its_client_gives_up_is_no_malformed_request() {
+fn cancelled_upload_is_counted_as_499() {
     let (arrived, arrivals) = std::sync::mpsc::channel();
     let upstream = Upstream::start(move |mut peer| {
         let _ = peer.0.read(&mut [0]);
@@ -334,14 +336,14 @@ fn a_new_document_and_a_drain_lose_no_stream() {
     let mut document = document(&[upstream.address]);
     let service = service(&mut document);
     service.pool.max_connections = CLIENTS * STREAMS;
-    // The endpoint's queue is shorter than all that connect at once: the system tries the others again after seconds.
+    // The endpoint's accept backlog overflows, and the kernel retries those connects only after seconds.
     service.timeouts.connect = Duration::from_secs(60);
     let gateway = Gateway::start(&document);
     let mut clients: Vec<_> = (0..CLIENTS).map(|_| Client::connect(gateway.address())).collect();
     let closed = held.lock().unwrap();
-    let mut under_way = Vec::new();
+    let mut in_flight = Vec::new();
     for client in &mut clients {
-        under_way.push((0..STREAMS).map(|_| client.send(get("/"), "")).collect::<Vec<_>>());
+        in_flight.push((0..STREAMS).map(|_| client.send(get("/"), "")).collect::<Vec<_>>());
     }
     eventually("all are at the endpoint", || match upstream.connections.load(Ordering::SeqCst) {
         all if all == CLIENTS * STREAMS => Ok(()),
@@ -352,7 +354,7 @@ fn a_new_document_and_a_drain_lose_no_stream() {
     let proxy = gateway.proxy.clone();
     let drained = gateway.runtime.spawn(async move { proxy.drain().await });
     drop(closed);
-    for (client, responses) in clients.iter().zip(under_way) {
+    for (client, responses) in clients.iter().zip(in_flight) {
         for response in responses {
             assert_eq!(client.read(response).unwrap().1, "ok");
         }
@@ -362,7 +364,8 @@ fn a_new_document_and_a_drain_lose_no_stream() {
 
 #[test]
 fn the_last_response_of_a_connection_reaches_a_client_that_writes_while_it_reads() {
-    // More than the client's receive buffer takes, so the rest waits in the gateway's socket, which holds 128 KiB.
+    // The body exceeds the client's receive buffer, so the remainder waits in the gateway's 128 KiB send
+    // buffer.
     const LENGTH: usize = 200_000;
     let upstream = Upstream::start(|mut peer| {
         peer.request();
@@ -374,7 +377,7 @@ fn the_last_response_of_a_connection_reaches_a_client_that_writes_while_it_reads
         [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, id], payload].concat()
     };
     let window_update = frame(8, 0, 0, &[0, 0x10, 0, 0]);
-    // SETTINGS with a large window, the same for the connection, a request, and GOAWAY.
+    // Send SETTINGS with a large stream window, a connection WINDOW_UPDATE, a request and GOAWAY.
     let frames = [
         frame(4, 0, 0, &[0, 4, 0, 0x10, 0, 0]),
         window_update.clone(),
@@ -393,7 +396,7 @@ fn the_last_response_of_a_connection_reaches_a_client_that_writes_while_it_reads
 }
 
 #[test]
-fn a_request_beyond_the_streams_of_its_connection_waits_and_is_counted() {
+fn request_above_the_stream_limit_waits_and_is_counted() {
     let (upstream, held) = held_upstream("/slow");
     let mut document = document(&[upstream.address]);
     document.limits = yaml("limits: { streams: 3 }").limits;
@@ -401,17 +404,17 @@ fn a_request_beyond_the_streams_of_its_connection_waits_and_is_counted() {
     let mut client = Client::connect(gateway.address());
     assert_eq!(client.ask(get("/"), "").0, 200, "by now it knows the limit");
     let closed = held.lock().unwrap();
-    let under_way: Vec<_> = (0..4).map(|_| client.send(get("/slow"), "")).collect();
+    let in_flight: Vec<_> = (0..4).map(|_| client.send(get("/slow"), "")).collect();
     gateway.await_metric(r#"gogate_http2_streams_full_total{listener="web"} 1"#);
     gateway.await_metric(r#"gogate_http2_streams_active{listener="web"} 3"#);
     drop(closed);
-    for response in under_way {
+    for response in in_flight {
         assert_eq!(client.read(response).unwrap().0.status(), 200);
     }
 }
 
 #[test]
-fn an_old_connection_is_replaced_and_what_is_under_way_on_it_ends_well() {
+fn connection_age_limit_lets_in_flight_requests_finish() {
     let (upstream, held) = held_upstream("/slow");
     let mut document = document(&[upstream.address]);
     document.limits = yaml("limits: { connection_age: 2s }").limits;
@@ -439,7 +442,7 @@ fn an_old_connection_is_replaced_and_what_is_under_way_on_it_ends_well() {
     assert!(http1.is_closed());
 }
 
-/// A gateway that speaks HTTP/2 to another one, which has this endpoint.
+/// Starts two gateways connected by HTTP/2. The second one forwards to `endpoint`.
 fn chain(endpoint: SocketAddr) -> (Gateway, Gateway) {
     let behind = Gateway::start(&document(&[endpoint]));
     let mut document = document(&[behind.address()]);
@@ -474,7 +477,7 @@ fn a_response_head_above_the_limit_from_an_http2_service_becomes_502() {
 fn many_requests_share_one_connection_to_an_endpoint() {
     let upstream = Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
-            // So that they overlap; nothing depends on how long it is.
+            // Delay the response so that requests overlap. The exact duration does not matter.
             std::thread::sleep(Duration::from_millis(50));
             let body = request.text();
             peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
@@ -484,9 +487,9 @@ fn many_requests_share_one_connection_to_an_endpoint() {
     let mut client = Client::connect(gateway.address());
     for _ in 0..2 {
         let bodies: Vec<String> = (0..60).map(|number| format!("{number}-").repeat(2000)).collect();
-        let under_way: Vec<_> =
+        let in_flight: Vec<_> =
             bodies.iter().map(|body| client.send(Request::post("http://a.example/"), body)).collect();
-        for (response, expected) in under_way.into_iter().zip(&bodies) {
+        for (response, expected) in in_flight.into_iter().zip(&bodies) {
             assert_eq!(client.read(response).unwrap().1, *expected);
         }
     }
@@ -494,7 +497,7 @@ fn many_requests_share_one_connection_to_an_endpoint() {
 }
 
 #[test]
-fn an_endpoint_that_drains_costs_no_request() {
+fn draining_http2_endpoint_fails_no_request() {
     let upstream = Upstream::echo();
     let (gateway, behind) = chain(upstream.address);
     let next = Gateway::start(&document(&[upstream.address]));
@@ -532,7 +535,7 @@ fn trailers_and_broken_responses_come_through_two_gateways() {
 }
 
 #[test]
-fn subscriptions_may_be_ended_by_their_clients() {
+fn cancelling_streamed_responses_does_not_close_the_connection() {
     let upstream = Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
             if request.start.contains("/events") {
@@ -552,7 +555,7 @@ fn subscriptions_may_be_ended_by_their_clients() {
 }
 
 #[test]
-fn who_waits_to_send_a_body_is_told_to_go_on_only_if_it_is_wanted() {
+fn continue_is_sent_only_if_the_request_is_routed() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     document.routes[0].matches.path = gogate::config::document::PathPattern::Exact("/".to_owned());
@@ -564,8 +567,8 @@ fn who_waits_to_send_a_body_is_told_to_go_on_only_if_it_is_wanted() {
             client.requests.send_request(request.body(()).unwrap(), false).unwrap();
         let head = client.runtime.block_on(async {
             if expected == 200 {
-                let told = poll_fn(|cx| response.poll_informational(cx)).await.unwrap().unwrap();
-                assert_eq!(told.status(), 100);
+                let interim = poll_fn(|cx| response.poll_informational(cx)).await.unwrap().unwrap();
+                assert_eq!(interim.status(), 100);
                 sending.send_data(Bytes::from_static(b"hello"), true).unwrap();
             }
             response.await.unwrap()
@@ -574,7 +577,7 @@ fn who_waits_to_send_a_body_is_told_to_go_on_only_if_it_is_wanted() {
     }
 }
 
-/// An endpoint of WebSockets that responds to their keys with this, and then echoes.
+/// Starts a WebSocket echo endpoint that computes `Sec-WebSocket-Accept` with `accept`.
 fn websocket(accept: fn(&str) -> String) -> Upstream {
     Upstream::start(move |mut peer| {
         let Some(request) = peer.request() else { return };
@@ -598,16 +601,16 @@ fn websocket(accept: fn(&str) -> String) -> Upstream {
     })
 }
 
-/// As RFC 6455 has it, section 4.2.2.
-fn accepted(key: &str) -> String {
+/// Computes `Sec-WebSocket-Accept` (RFC 6455, section 4.2.2).
+fn websocket_accept(key: &str) -> String {
     let text = format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
     BASE64.encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes()))
 }
 
 impl Client {
-    /// Asks for a WebSocket.
+    /// Opens a WebSocket with an extended CONNECT request.
     fn websocket(&mut self) -> (ResponseFuture, SendStream<Bytes>) {
-        eventually("the gateway's settings say that it may", || {
+        eventually("the gateway enables extended CONNECT", || {
             if self.requests.is_extended_connect_protocol_enabled() {
                 Ok(())
             } else {
@@ -621,8 +624,8 @@ impl Client {
 }
 
 #[test]
-fn a_websocket_is_a_stream() {
-    let upstream = websocket(accepted);
+fn websocket_is_tunnelled_over_an_http2_stream() {
+    let upstream = websocket(websocket_accept);
     let mut document = document(&[upstream.address]);
     document.routes[0].matches.path = gogate::config::document::PathPattern::Exact("/chat".to_owned());
     let gateway = Gateway::start(&document);
@@ -639,7 +642,7 @@ fn a_websocket_is_a_stream() {
             }
         }
         sending.send_data(Bytes::new(), true).unwrap();
-        // The endpoint's end is the stream's.
+        // The stream ends when the endpoint closes its connection.
         while let Some(data) = body.data().await {
             echoed.extend_from_slice(&data.unwrap());
         }
@@ -654,14 +657,14 @@ fn a_websocket_is_a_stream() {
                 break error.reason();
             }
         };
-        assert_eq!(reason, Some(Reason::CANCEL), "a reset is no end");
+        assert_eq!(reason, Some(Reason::CANCEL), "a TCP reset must reset the stream");
     });
     let (response, mut sending) = client.websocket();
     client.runtime.block_on(async {
         let mut body = response.await.unwrap().into_body();
         sending.send_data(Bytes::from("leave"), false).unwrap();
         while body.data().await.is_some() {}
-        // Nobody is there to take it, which ends the stream, too.
+        // Sending data after the endpoint has closed also ends the stream.
         sending.send_data(Bytes::from("more"), false).unwrap();
     });
     gateway.await_metric(r#"gogate_http2_streams_active{listener="web"} 0"#);
@@ -669,7 +672,7 @@ fn a_websocket_is_a_stream() {
 }
 
 #[test]
-fn an_endpoint_that_does_not_answer_the_key_or_does_not_switch_is_no_websocket() {
+fn invalid_upstream_websocket_handshake_becomes_502() {
     for upstream in [websocket(|_| "x".to_owned()), Upstream::echo()] {
         let gateway = Gateway::start(&document(&[upstream.address]));
         let mut client = Client::connect(gateway.address());
@@ -695,12 +698,12 @@ fn early_hints_come_before_the_response() {
         assert_eq!(hints.headers()["link"], "</a.css>; rel=preload");
         assert_eq!(client.read(response).unwrap().1, "ok");
     }
-    assert_eq!(behind.client().get("/").text(), "ok", "clients of HTTP/1.1 are spared them");
+    assert_eq!(behind.client().get("/").text(), "ok", "HTTP/1.1 clients get no early hints");
 }
 
 #[test]
 fn a_websocket_counts_as_a_connection() {
-    let upstream = websocket(accepted);
+    let upstream = websocket(websocket_accept);
     let mut document = document(&[upstream.address]);
     document.listeners.values_mut().for_each(|listener| listener.connections = Some(2));
     let gateway = Gateway::start(&document);
@@ -713,7 +716,7 @@ fn a_websocket_counts_as_a_connection() {
 }
 
 #[test]
-fn a_page_is_no_websocket() {
+fn plain_200_response_to_a_websocket_request_becomes_502() {
     let upstream = Upstream::start(|mut peer| {
         while peer.request().is_some() {
             peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");

@@ -1,4 +1,4 @@
-//! `jwt`: which tokens let a request pass, and where their keys come from.
+//! Tests the `jwt` policy: token validation and key sources.
 
 use std::{
     fs,
@@ -45,7 +45,7 @@ fn token(header: &Value, claims: &Value, algorithm: Algorithm, key: &EncodingKey
     format!("{message}.{signature}")
 }
 
-/// What an issuer that knows [`SECRET`] makes.
+/// Returns a token signed with [`SECRET`].
 pub fn hs256(claims: &Value) -> String {
     token(&json!({ "alg": "HS256" }), claims, Algorithm::HS256, &EncodingKey::from_secret(SECRET.as_bytes()))
 }
@@ -54,7 +54,7 @@ pub fn good_claims() -> Value {
     json!({ "sub": "ada", "exp": in_seconds(60) })
 }
 
-/// A key pair's token, and its JWK.
+/// Returns a token signed with the Ed25519 test key.
 fn eddsa(key_id: &str, claims: &Value) -> String {
     let key = EncodingKey::from_ed_pem(include_bytes!("../data/ed25519.private.pem")).unwrap();
     token(&json!({ "alg": "EdDSA", "kid": key_id }), claims, Algorithm::EdDSA, &key)
@@ -63,13 +63,13 @@ fn eddsa(key_id: &str, claims: &Value) -> String {
 fn eddsa_jwk(key_id: &str) -> Value {
     let pem = include_str!("../data/ed25519.public.pem");
     let der = STANDARD.decode(pem.lines().filter(|line| !line.starts_with('-')).collect::<String>()).unwrap();
-    // The key is the end of its DER.
+    // The raw public key is the last 32 bytes of the DER encoding.
     let x = URL_SAFE_NO_PAD.encode(&der[der.len() - 32..]);
     json!({ "kty": "OKP", "crv": "Ed25519", "kid": key_id, "x": x })
 }
 
 #[test]
-fn a_good_token_passes_and_anything_else_is_told_why() {
+fn valid_token_passes_and_invalid_tokens_are_rejected_with_a_reason() {
     let (gateway, _upstream) = gateway(&format!(
         "jwt: {{ algorithms: [HS256], secret: '{SECRET}', issuer: me, audience: [shop], realm: shop }}"
     ));
@@ -82,7 +82,7 @@ fn a_good_token_passes_and_anything_else_is_told_why() {
 
     let response = ask(&mut client, "/", "");
     assert_eq!(response.status(), 401);
-    // RFC 6750, section 3.1: no error where there was no token.
+    // A request without a token gets no error code (RFC 6750, section 3.1).
     assert_eq!(response.field("www-authenticate"), Some("Bearer realm=\"shop\""));
     assert_eq!(response.field("content-type"), Some("application/problem+json"));
     assert_eq!(response.field("proxy-status"), Some("gogate; error=http_request_denied"));
@@ -126,7 +126,7 @@ fn a_good_token_passes_and_anything_else_is_told_why() {
 }
 
 #[test]
-fn a_policy_says_how_exact_clocks_are_and_whether_tokens_must_end() {
+fn clock_skew_and_require_exp_are_configurable() {
     let status = |keys: &str, claims: Value| {
         let (gateway, _upstream) =
             gateway(&format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', {keys} }}"));
@@ -139,19 +139,19 @@ fn a_policy_says_how_exact_clocks_are_and_whether_tokens_must_end() {
 }
 
 #[test]
-fn claims_reach_the_endpoint_from_the_gateway_alone() {
+fn forwarded_claim_headers_cannot_be_spoofed() {
     let (gateway, _upstream) = gateway(&format!(
         "jwt: {{ algorithms: [HS256], secret: '{SECRET}', optional: true, skip_paths: [/health, /public/*],
         forward_claims: {{ sub: X-User, roles: X-Roles }}, forward_credential: false }}"
     ));
     let mut client = gateway.client();
-    let lies = "X-User: root\r\nx_user: root\r\nX-Roles: admin\r\nConnection: X-User\r\n";
+    let spoofed = "X-User: root\r\nx_user: root\r\nX-Roles: admin\r\nConnection: X-User\r\n";
     let claims = json!({ "sub": "ada", "roles": ["a", "b"], "exp": in_seconds(60) });
-    let seen = ask(&mut client, "/", &format!("{lies}{}", bearer(&hs256(&claims)))).text();
+    let seen = ask(&mut client, "/", &format!("{spoofed}{}", bearer(&hs256(&claims)))).text();
     assert!(seen.contains("x-user: ada\n") && seen.contains("x-roles: [\"a\",\"b\"]\n"), "{seen}");
     assert!(!seen.contains("root") && !seen.contains("admin") && !seen.contains("authorization"), "{seen}");
     for path in ["/", "/health", "/public/x"] {
-        let response = ask(&mut client, path, lies);
+        let response = ask(&mut client, path, spoofed);
         assert_eq!(response.status(), 200, "{path}");
         assert!(
             !response.text().contains("root") && !response.text().contains("admin"),
@@ -159,15 +159,15 @@ fn claims_reach_the_endpoint_from_the_gateway_alone() {
             response.text()
         );
     }
-    // A claim that would end the field, or change on its way, is not sent.
+    // A claim is not forwarded if it contains control characters or would be altered as a header value.
     for name in ["a\r\nX-Roles: admin", "a\u{0}", " ada", "a\u{7f}"] {
         let response = ask(&mut client, "/", &bearer(&hs256(&json!({ "sub": name, "exp": in_seconds(60) }))));
         assert!(response.status() == 200 && !response.text().contains("x-user"), "{name:?}: {response:?}");
     }
-    // Only the subject would be somebody else without its spaces.
+    // Other claims are trimmed. Only `sub` is dropped, because trimming would change the identity.
     let padded = bearer(&hs256(&json!({ "roles": " a b ", "exp": in_seconds(60) })));
     assert!(ask(&mut client, "/", &padded).text().contains("x-roles: a b\n"));
-    // No token is no lie; a bad one is.
+    // With `optional`, a missing token is allowed but an invalid token is still rejected.
     assert_eq!(ask(&mut client, "/", &bearer("x")).status(), 401);
     assert_eq!(ask(&mut client, "/", &basic("ada", "x")).status(), 200);
 }
@@ -234,7 +234,7 @@ fn keys_in_files_are_read_again_when_they_change() {
 }
 
 #[test]
-fn every_source_of_keys_lets_in_its_own_tokens() {
+fn secret_files_and_public_keys_verify_tokens() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         let path = folder.path().join(name);
@@ -260,7 +260,7 @@ fn every_source_of_keys_lets_in_its_own_tokens() {
 }
 
 #[test]
-fn a_file_that_cannot_be_used_stops_the_document_and_is_named() {
+fn unusable_key_file_rejects_the_document_with_a_reason() {
     let document = |path: &str| {
         yaml(&document(
             &format!("jwt: {{ algorithms: [RS256], jwks_file: '{path}' }}"),
@@ -287,7 +287,7 @@ fn a_file_that_cannot_be_used_stops_the_document_and_is_named() {
     assert!(error.contains("this is not a JWK set") && !error.contains("s3cr3t"), "{error}");
 }
 
-/// An issuer's server: its response can be changed, and it counts.
+/// A mock JWKS server with a replaceable response and a fetch counter.
 struct Issuer {
     response: Arc<Mutex<String>>,
     fetches: Arc<AtomicUsize>,
@@ -321,7 +321,7 @@ impl Issuer {
         )
     }
 
-    fn says(&self, response: &str) {
+    fn set_response(&self, response: &str) {
         *self.response.lock().unwrap() = response.to_owned();
     }
 
@@ -335,7 +335,7 @@ impl Issuer {
 }
 
 #[test]
-fn fetched_keys_are_kept_and_fetched_again_for_a_key_that_is_new() {
+fn jwks_is_cached_and_refetched_for_an_unknown_key_id() {
     let issuer = Issuer::with_keys(&["one"]);
     let (gateway, _upstream) = gateway(&issuer.policy());
     let mut client = gateway.client();
@@ -344,19 +344,20 @@ fn fetched_keys_are_kept_and_fetched_again_for_a_key_that_is_new() {
     assert_eq!(status("one"), 200);
     assert_eq!(status("one"), 200);
     assert_eq!(issuer.fetches(), 1);
-    // The issuer changes its keys: the first token of the new one makes the node ask.
-    issuer.says(&Issuer::keys(&["one", "two"]));
+    // After a key rotation, the first token with the new key ID triggers a fetch.
+    issuer.set_response(&Issuer::keys(&["one", "two"]));
     assert_eq!(status("two"), 200);
     assert_eq!((status("one"), issuer.fetches()), (200, 2));
-    // Stale tokens ask once in ten seconds, and are not in the way of the next key.
+    // A repeated unknown key ID triggers one fetch in ten seconds, and does not block the fetch for a new
+    // key.
     let began = Instant::now();
     for _ in 0..20 {
         assert_eq!(status("stale"), 401);
     }
-    issuer.says(&Issuer::keys(&["two", "three"]));
+    issuer.set_response(&Issuer::keys(&["two", "three"]));
     assert_eq!(status("three"), 200);
     assert!(issuer.fetches() as u64 <= 4 + began.elapsed().as_secs() / 10, "{}", issuer.fetches());
-    // Keys that nobody has ask once a second, however many they are.
+    // Distinct unknown key IDs together trigger at most one fetch per second.
     let (began, before) = (Instant::now(), issuer.fetches());
     let mut clients: Vec<_> = (0..20).map(|_| gateway.client()).collect();
     for (number, client) in clients.iter_mut().enumerate() {
@@ -367,13 +368,13 @@ fn fetched_keys_are_kept_and_fetched_again_for_a_key_that_is_new() {
     assert!((issuer.fetches() - before) as u64 <= 1 + began.elapsed().as_secs());
     // A reload that does not change the policy keeps the keys.
     let document = document(&issuer.policy(), "other: {}", _upstream.address);
-    issuer.says("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
+    issuer.set_response("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
     gateway.publish(&yaml(&document));
     assert_eq!(status("two"), 200);
 }
 
 #[test]
-fn the_token_of_another_issuer_waits_for_no_keys() {
+fn token_of_another_issuer_triggers_no_jwks_fetch() {
     let issuer = Issuer::with_keys(&["one"]);
     let (gateway, _upstream) = gateway(&issuer.policy().replace("jwt: {", "jwt: { issuer: ours,"));
     let token = |key_id, issuer| bearer(&eddsa(key_id, &json!({ "iss": issuer, "exp": in_seconds(60) })));
@@ -384,7 +385,7 @@ fn the_token_of_another_issuer_waits_for_no_keys() {
 }
 
 #[test]
-fn a_failed_fetch_keeps_the_keys_that_are_known() {
+fn failed_jwks_fetch_retains_the_cached_keys() {
     for response in [
         "HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
@@ -399,7 +400,7 @@ fn a_failed_fetch_keeps_the_keys_that_are_known() {
         let mut status =
             |key_id: &str| ask(&mut client, "/", &bearer(&eddsa(key_id, &good_claims()))).status();
         assert_eq!(status("one"), 200);
-        issuer.says(response);
+        issuer.set_response(response);
         let began = Instant::now();
         assert_eq!([status("two"), status("one")], [401, 200], "{response}");
         // A fetch that has failed is tried again, after half a second at the earliest.
@@ -409,29 +410,30 @@ fn a_failed_fetch_keeps_the_keys_that_are_known() {
 }
 
 #[test]
-fn without_keys_the_gateway_says_come_back_later_and_recovers() {
+fn requests_get_503_until_the_first_jwks_fetch_succeeds() {
     let issuer = Issuer::start("HTTP/1.1 503 Later\r\nContent-Length: 0\r\n\r\n");
     let (gateway, _upstream) = gateway(&issuer.policy());
     let mut client = gateway.client();
     let mut ask = || ask(&mut client, "/", &bearer(&eddsa("one", &good_claims())));
     let response = ask();
     assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{response:?}");
-    // Once the first fetch has failed nobody waits for the next. The best of some: other work on the machine only ever adds.
+    // After the first failed fetch, requests must not wait for a retry. Use the fastest of ten to exclude
+    // machine load.
     let took = |_| {
         let begun = Instant::now();
         assert_eq!(ask().status(), 503);
         begun.elapsed()
     };
     assert!((0..10).map(took).min() < Some(Duration::from_millis(500)));
-    issuer.says(&Issuer::keys(&["one"]));
+    issuer.set_response(&Issuer::keys(&["one"]));
     eventually("keys", || match ask().status() {
         200 => Ok(()),
         other => Err(other.to_string()),
     });
 }
 
-/// Takes connections with this certificate and key, and passes on to `server` what comes over TLS.
-fn tls_before(server: SocketAddr, (cert, key): &(String, String)) -> SocketAddr {
+/// Starts a TLS-terminating proxy in front of `server` and returns its address.
+fn tls_proxy(server: SocketAddr, (cert, key): &(String, String)) -> SocketAddr {
     let config = certificates::server(Path::new(cert), Path::new(key), Clients::Unasked, &[]).unwrap();
     let acceptor = TlsAcceptor::from(config);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -455,7 +457,7 @@ fn tls_before(server: SocketAddr, (cert, key): &(String, String)) -> SocketAddr 
 }
 
 #[test]
-fn keys_are_fetched_over_tls_from_whom_the_ca_has_certified_alone() {
+fn jwks_fetch_verifies_the_server_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let (ca, other) = (Authority::new(folder.path(), "ca"), Authority::new(folder.path(), "other"));
     for (certificate, trusted, status) in [
@@ -465,31 +467,31 @@ fn keys_are_fetched_over_tls_from_whom_the_ca_has_certified_alone() {
         (ca.issue("issuer", "127.0.0.1", false), &other, 503),
     ] {
         let issuer = Issuer::with_keys(&["one"]);
-        let address = tls_before(issuer.upstream.address, &certificate);
+        let address = tls_proxy(issuer.upstream.address, &certificate);
         let (gateway, _upstream) = gateway(&format!(
             "jwt: {{ algorithms: [EdDSA], jwks_url: 'https://{address}/keys', ca_file: '{}' }}",
             trusted.file()
         ));
         let response = ask(&mut gateway.client(), "/", &bearer(&eddsa("one", &good_claims())));
         assert_eq!(response.status(), status, "{certificate:?}");
-        // Who is not certified is not even asked.
+        // A server that fails certificate verification receives no request.
         assert_eq!(issuer.fetches(), usize::from(status == 200), "{certificate:?}");
     }
 }
 
 #[test]
-fn keys_that_came_over_tls_outlive_a_redirect_to_http_and_a_ca_that_is_lost() {
+fn cached_keys_survive_a_redirect_to_http_and_a_missing_ca_file() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new(folder.path(), "ca");
     let (issuer, plain) = (Issuer::with_keys(&["one"]), Issuer::with_keys(&["one", "two"]));
-    let address = tls_before(issuer.upstream.address, &ca.issue("issuer", "127.0.0.1", false));
+    let address = tls_proxy(issuer.upstream.address, &ca.issue("issuer", "127.0.0.1", false));
     let policy = format!(
         "jwt: {{ algorithms: [EdDSA], jwks_url: 'https://{address}/keys', ca_file: '{}' }}",
         ca.file()
     );
     for loses_its_ca in [false, true] {
-        // Before the gateway starts, which fetches them at once.
-        issuer.says(&Issuer::keys(&["one"]));
+        // Reset the response first, because the gateway fetches the keys when it starts.
+        issuer.set_response(&Issuer::keys(&["one"]));
         let (gateway, _upstream) = gateway(&policy);
         let mut client = gateway.client();
         let mut status =
@@ -500,10 +502,10 @@ fn keys_that_came_over_tls_outlive_a_redirect_to_http_and_a_ca_that_is_lost() {
             fs::remove_file(ca.file()).unwrap();
         }
         let elsewhere = plain.upstream.address;
-        issuer.says(&format!(
+        issuer.set_response(&format!(
             "HTTP/1.1 302 Found\r\nLocation: http://{elsewhere}/keys\r\nContent-Length: 0\r\n\r\n"
         ));
-        // A key that is not known has it fetch again.
+        // An unknown key ID triggers another fetch.
         assert_eq!((status("two"), status("one")), (401, 200));
         assert_eq!(issuer.fetches() > fetches, !loses_its_ca);
         assert_eq!(plain.fetches(), 0, "a redirect was followed");
@@ -511,11 +513,11 @@ fn keys_that_came_over_tls_outlive_a_redirect_to_http_and_a_ca_that_is_lost() {
 }
 
 #[test]
-fn without_a_ca_file_the_systems_cas_are_trusted_and_a_system_without_any_is_named() {
+fn jwks_fetch_defaults_to_system_cas_and_reports_if_there_are_none() {
     let mut cluster = TestCluster::prepare(1);
     let ca = Authority::new(cluster.dir.path(), "ca");
     let (issuer, echo) = (Issuer::with_keys(&["one"]), Upstream::echo());
-    let address = tls_before(issuer.upstream.address, &ca.issue("issuer", "127.0.0.1", false));
+    let address = tls_proxy(issuer.upstream.address, &ca.issue("issuer", "127.0.0.1", false));
     let policy = format!("jwt: {{ algorithms: [EdDSA], jwks_url: 'https://{address}/keys' }}");
     let document = document(&policy, "", echo.address);
     let start = |cluster: &mut TestCluster, file: &str| {
@@ -535,7 +537,7 @@ fn without_a_ca_file_the_systems_cas_are_trusted_and_a_system_without_any_is_nam
 }
 
 #[test]
-fn what_a_lenient_endpoint_takes_for_another_path_is_not_skipped() {
+fn skip_paths_does_not_match_ambiguous_paths() {
     let (gateway, _upstream) =
         gateway(&format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', skip_paths: [/pub/*] }}"));
     let mut client = gateway.client();
@@ -551,7 +553,7 @@ fn what_a_lenient_endpoint_takes_for_another_path_is_not_skipped() {
 }
 
 #[test]
-fn nothing_encoded_leads_out_of_a_path_that_is_skipped() {
+fn encoded_traversal_cannot_escape_a_skipped_path() {
     let upstream = Upstream::echo();
     let text = document(
         &format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', skip_paths: [/public/*] }}"),

@@ -1,4 +1,4 @@
-//! Policies of a listener: they hold for all its routes, and for no other listener's.
+//! Tests that a listener's policies apply to all its routes and to no other listener.
 
 use gogate::config::document::Document;
 
@@ -37,7 +37,7 @@ fn statuses(gateway: &Gateway, listener: &str, lines: &str) -> [u16; 4] {
 }
 
 #[test]
-fn a_listeners_policies_hold_for_its_routes_but_those_that_leave_them_out() {
+fn listener_policies_apply_unless_a_route_opts_out() {
     let echo = Upstream::echo();
     let gateway = Gateway::start(&document(&echo));
     assert_eq!(statuses(&gateway, "inner", ""), [200, 401, 401, 401]);
@@ -53,7 +53,7 @@ fn a_listeners_policies_hold_for_its_routes_but_those_that_leave_them_out() {
 }
 
 #[test]
-fn a_route_without_the_login_is_no_way_to_the_others() {
+fn exempt_route_does_not_bypass_authentication_of_other_routes() {
     let echo = Upstream::echo();
     let gateway = Gateway::start(&document(&echo));
     for path in
@@ -69,7 +69,7 @@ fn a_route_without_the_login_is_no_way_to_the_others() {
 }
 
 #[test]
-fn policies_move_between_listeners_also_for_open_connections() {
+fn listener_policy_changes_apply_to_open_connections() {
     let echo = Upstream::echo();
     let mut document = document(&echo);
     let gateway = Gateway::start(&document);
@@ -83,7 +83,7 @@ fn policies_move_between_listeners_also_for_open_connections() {
 }
 
 #[test]
-fn a_listeners_key_may_be_in_a_field_that_another_route_sets() {
+fn listener_api_key_header_may_also_be_set_by_another_route() {
     let echo = Upstream::echo();
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0', policies: [key] }} }}
@@ -102,9 +102,9 @@ routes:
     assert!(!get(&gateway, "web", "/open", "X-API-Key: forged\r\n").text().contains("forged"));
 }
 
-/// A node takes a policy out of the document whose file it lacks.
+/// Removing the policy simulates a node that cannot read a file that the policy needs.
 #[test]
-fn where_a_guard_cannot_run_the_routes_of_its_listener_refuse() {
+fn unavailable_listener_policy_fails_closed() {
     let echo = Upstream::echo();
     for missing in ["inside", "login"] {
         let mut document = document(&echo);

@@ -1,4 +1,5 @@
-//! Several ways in, tokens outside of `Authorization`, and what services believe: each with the ways round it.
+//! Tests `any_of`, tokens in cookies and queries, and identity headers, including attempts to bypass each of
+//! them.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,25 +12,25 @@ use crate::{
 };
 
 const OFFICE: &str = "X-Forwarded-For: 10.0.0.7\r\n";
-const LIES: &str = "X-User: boss\r\nX_User: boss\r\nX-Subject: boss\r\nX-Consumer: boss\r\nX-Email: boss\r\n";
+const SPOOFED_IDENTITY: &str = "X-User: boss\r\nX_User: boss\r\nX-Subject: boss\r\nX-Consumer: boss\r\nX-Email: boss\r\n";
 const OTHER_SECRET: &str = "another secret of 32 bytes, no!!";
 
-/// An echo behind these routes, and a login service that knows the cookie `sid=1`.
+/// A gateway with an echo endpoint and a forward-auth service that accepts the cookie `sid=1`.
 struct Site {
     gateway: Gateway,
-    /// What the login service was asked.
-    questions: Arc<Mutex<Vec<Message>>>,
+    /// The requests that the forward-auth service has received.
+    auth_requests: Arc<Mutex<Vec<Message>>>,
     _servers: [Upstream; 2],
 }
 
 impl Site {
-    /// `policies`: further ones.
+    /// Starts a site with `routes`, adding `policies` to the predefined ones.
     fn new(policies: &str, routes: &str) -> Self {
-        let questions = Arc::new(Mutex::new(Vec::new()));
-        let asked = Arc::clone(&questions);
-        let sso = guard(move |question| {
-            asked.lock().unwrap().push(question.clone());
-            match question.field("cookie") {
+        let auth_requests = Arc::new(Mutex::new(Vec::new()));
+        let recorder = Arc::clone(&auth_requests);
+        let sso = guard(move |auth_request| {
+            recorder.lock().unwrap().push(auth_request.clone());
+            match auth_request.field("cookie") {
                 Some("sid=1") => {
                     "HTTP/1.1 204 Yes\r\nX-Email: ada@example.com\r\nAuthorization: Inner ada\r\n\r\n"
                 }
@@ -68,10 +69,10 @@ policies:
             echo = echo.address,
             sso = sso.address
         ));
-        Self { gateway: Gateway::start(&document), questions, _servers: [echo, sso] }
+        Self { gateway: Gateway::start(&document), auth_requests, _servers: [echo, sso] }
     }
 
-    /// One route with one policy that accepts whom any of these accept.
+    /// Starts a site whose only route has an `any_of` policy with these members.
     fn any_of(members: &str) -> Self {
         Self::new(&format!("p: {{ any_of: [{members}] }}"), "{ name: a, service: api, policies: [p] }")
     }
@@ -80,7 +81,7 @@ policies:
         Self::new(more, &format!("{{ name: a, service: api, policies: [{policies}] }}"))
     }
 
-    /// `start`: method and target.
+    /// Sends a request. `start` is the method and target, such as `GET /`.
     fn send(&self, start: &str, lines: &str) -> Message {
         let mut client = self.gateway.client();
         client.send(&format!("{start} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
@@ -91,7 +92,7 @@ policies:
         self.send("GET /", lines).status()
     }
 
-    /// What the service got of a request that must pass.
+    /// Sends a request that must succeed, and returns it as the endpoint received it.
     #[track_caller]
     fn seen(&self, start: &str, lines: &str) -> String {
         let response = self.send(start, lines);
@@ -108,7 +109,7 @@ fn challenges(response: &Message) -> Vec<&str> {
 // === any_of ===
 
 #[test]
-fn the_first_policy_that_accepts_suffices_and_alone_says_who_it_is() {
+fn any_of_forwards_only_the_identity_from_the_first_accepting_member() {
     let token = bearer(&hs256(&good_claims()));
     for members in ["office, login, token, key, sso", "sso, key, token, login, office"] {
         let site = Site::any_of(members);
@@ -119,7 +120,7 @@ fn the_first_policy_that_accepts_suffices_and_alone_says_who_it_is() {
             ("X-API-Key: k-shop\r\n", Some("x-consumer: shop")),
             ("Cookie: sid=1\r\n", Some("x-email: ada@example.com")),
         ] {
-            let seen = site.seen("GET /", &format!("{LIES}{lines}"));
+            let seen = site.seen("GET /", &format!("{SPOOFED_IDENTITY}{lines}"));
             let is_identity = |line: &&str| {
                 ["x-user", "x-subject", "x-consumer", "x-email"].iter().any(|name| line.starts_with(name))
             };
@@ -130,22 +131,22 @@ fn the_first_policy_that_accepts_suffices_and_alone_says_who_it_is() {
             );
             assert!(!seen.contains("boss"), "{seen}");
         }
-        assert!(!format!("{:?}", site.questions.lock().unwrap()).contains("boss"));
+        assert!(!format!("{:?}", site.auth_requests.lock().unwrap()).contains("boss"));
     }
 }
 
 #[test]
-fn whoever_no_member_accepts_stays_out() {
+fn any_of_rejects_a_request_that_no_member_accepts() {
     let site = Site::any_of("office, login, token, key");
     let forged = format!("{}x", hs256(&good_claims()));
     for lines in [
         String::new(),
-        LIES.to_owned(),
+        SPOOFED_IDENTITY.to_owned(),
         "X-Forwarded-For: 10.0.0.7, 192.0.2.1\r\nX-Real-IP: 10.0.0.7\r\n".to_owned(),
         basic("ada", "wrong"),
         basic("eve", "secret"),
         bearer(&forged),
-        // Authorization is the token's here.
+        // The API key is not accepted as a bearer token, because the JWT policy owns `Authorization`.
         bearer("k-shop"),
         "X-API-Key: wrong\r\n".to_owned(),
     ] {
@@ -158,7 +159,7 @@ fn whoever_no_member_accepts_stays_out() {
 }
 
 #[test]
-fn a_credential_that_nobody_verified_does_not_reach_the_service() {
+fn unverified_credentials_are_not_forwarded() {
     let site = Site::any_of("office, login, browser, key");
     for way_in in [OFFICE, "X-API-Key: k-shop\r\n"] {
         for forged in [
@@ -174,18 +175,18 @@ fn a_credential_that_nobody_verified_does_not_reach_the_service() {
     }
     let seen = site.seen("GET /?key=forged", &format!("{OFFICE}X_API_Key: forged\r\n"));
     assert!(!seen.contains("forged"), "{seen}");
-    // What the login service would have replaced.
+    // A header that forward auth would have replaced is removed even if another member accepts.
     let site = Site::any_of("office, sso");
     assert!(!site.seen("GET /", &format!("{OFFICE}Authorization: Inner boss\r\n")).contains("boss"));
     let seen = site.seen("GET /", "Cookie: sid=1\r\nAuthorization: Inner boss\r\n");
     assert!(seen.contains("authorization: Inner ada\n") && !seen.contains("boss"), "{seen}");
-    // What no member reads is the service's own affair.
+    // A credential that no member reads is forwarded unchanged.
     let seen = Site::any_of("office, login").seen("GET /", &format!("{OFFICE}{}", bearer("its-own")));
     assert!(seen.contains("authorization: Bearer its-own\n"), "{seen}");
 }
 
 #[test]
-fn a_verified_token_stays_where_a_login_service_would_have_replaced_it() {
+fn verified_token_is_forwarded_even_if_forward_auth_lists_its_header() {
     let site = Site::with(
         "p",
         "p: { any_of: [browser, swap] }
@@ -199,18 +200,18 @@ fn a_verified_token_stays_where_a_login_service_would_have_replaced_it() {
 }
 
 #[test]
-fn no_service_learns_a_credential_from_a_policy_that_came_first() {
+fn credentials_of_later_policies_do_not_leak_to_services() {
     let site = Site::any_of("office, key");
     assert!(!site.seen("GET /", &format!("{OFFICE}{}", bearer("k-shop"))).contains("k-shop"));
     assert!(site.seen("GET /", &format!("{OFFICE}{}", bearer("its-own"))).contains("its-own"));
     let site =
         Site::with("p, browser", "p: { any_of: [office, ask] }\n  ask: { forward_auth: { service: sso } }");
     site.seen(&format!("GET /?a&access_token={}", hs256(&good_claims())), "Cookie: sid=1\r\n");
-    assert_eq!(site.questions.lock().unwrap()[0].field("x-forwarded-uri"), Some("/?a"));
+    assert_eq!(site.auth_requests.lock().unwrap()[0].field("x-forwarded-uri"), Some("/?a"));
 }
 
 #[test]
-fn a_refusal_is_that_of_the_member_that_the_client_tried() {
+fn any_of_reports_the_error_of_the_member_whose_credential_was_sent() {
     let expired = hs256(&json!({ "sub": "ada", "exp": in_seconds(-600) }));
     for members in ["theirs, token, login", "login, token, theirs"] {
         let site = Site::any_of(members);
@@ -233,12 +234,12 @@ fn a_refusal_is_that_of_the_member_that_the_client_tried() {
         }
         assert_eq!(site.status("X-API-Key: wrong\r\n"), 401);
         site.send("GET /?access_token=private", "");
-        assert!(!format!("{:?}", site.questions.lock().unwrap()).contains("private"));
+        assert!(!format!("{:?}", site.auth_requests.lock().unwrap()).contains("private"));
     }
 }
 
 #[test]
-fn a_member_that_cannot_be_asked_lets_nobody_in_and_keeps_nobody_out() {
+fn unavailable_any_of_member_neither_grants_access_nor_blocks_other_members() {
     for members in ["down, login", "login, down"] {
         let site = Site::any_of(members);
         assert_eq!(
@@ -249,7 +250,7 @@ fn a_member_that_cannot_be_asked_lets_nobody_in_and_keeps_nobody_out() {
 }
 
 #[test]
-fn other_guards_of_the_route_hold_beside_any_of() {
+fn other_route_policies_apply_in_addition_to_any_of() {
     let site = Site::with(
         "p, key, not-seven",
         "p: { any_of: [office, login] }\n  not-seven: { ip_deny: [10.0.0.7] }",
@@ -260,14 +261,14 @@ fn other_guards_of_the_route_hold_beside_any_of() {
 }
 
 #[test]
-fn a_path_with_several_meanings_is_not_put_to_a_service_in_any_of() {
+fn ambiguous_path_is_rejected_if_any_of_includes_forward_auth() {
     assert_eq!(Site::any_of("sso, login").send("GET /a%2Fb", "Cookie: sid=1\r\n").status(), 400);
 }
 
 // === tokens in cookies and queries ===
 
 #[test]
-fn a_cookie_changes_nothing_for_a_page_of_another_origin() {
+fn cookie_token_is_rejected_for_cross_origin_writes() {
     let cookie = format!("Cookie: a=1; session={}\r\n", hs256(&good_claims()));
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n";
     let named = "pages: { cors: { allowed_origins: ['https://app.example'], credentials: true } }";
@@ -333,7 +334,7 @@ fn the_service_gets_the_verified_token_and_no_other() {
             "{seen}"
         );
     }
-    // A wrong token is not made up for by a right one elsewhere.
+    // An invalid token in `Authorization` is rejected even if the cookie has a valid token.
     assert_eq!(site.status(&format!("{}Cookie: session={token}\r\n", bearer("x"))), 401);
     let lines = format!("{}Cookie: session={token}\r\n", bearer(&token));
     let hidden = Site::with("hidden", "");
@@ -386,7 +387,7 @@ fn an_api_key_may_be_a_bearer_token() {
 }
 
 #[test]
-fn a_budget_knows_a_credential_wherever_it_is_sent() {
+fn budget_counts_a_credential_the_same_in_header_query_and_cookie() {
     let site = Site::with("key, few", "few: { rate_limit: { budget: by-key } }");
     assert_eq!(site.status("X-API-Key: k-shop\r\n"), 200);
     assert_eq!([site.status(&bearer("k-shop")), site.send("GET /?key=k-shop", "").status()], [429; 2]);
@@ -400,10 +401,10 @@ fn a_budget_knows_a_credential_wherever_it_is_sent() {
     }
 }
 
-// === what services believe ===
+// === identity and forwarding headers ===
 
 #[test]
-fn no_route_to_a_service_lets_a_client_say_who_it_is() {
+fn identity_headers_cannot_be_spoofed_through_another_route_to_the_service() {
     let site = Site::new(
         "inside: { any_of: [login, token] }",
         "{ name: a, match: { path: /a }, service: api, policies: [inside] },
@@ -415,18 +416,19 @@ fn no_route_to_a_service_lets_a_client_say_who_it_is() {
     for (start, lines) in
         [("GET /", ""), ("GET /a", &*basic("ada", "secret")), ("GET /b", "X-API-Key: k-shop\r\n")]
     {
-        let seen = site.seen(start, &format!("{LIES}{lines}"));
+        let seen = site.seen(start, &format!("{SPOOFED_IDENTITY}{lines}"));
         assert!(!seen.contains("boss"), "{seen}");
     }
     let trailers = "Transfer-Encoding: chunked\r\nTrailer: x-user\r\n\r\n1\r\na\r\n0\r\nx-user: boss\r\n";
     assert!(!site.seen("POST /", trailers).contains("boss"));
-    // Authorization is the client's on all routes but the one that sets it, and another service has no such fields.
+    // Two exceptions: `Authorization` passes on routes that do not set it, and other services receive all
+    // headers.
     assert!(site.seen("GET /", &bearer("its-own")).contains("authorization: Bearer its-own\n"));
-    assert!(site.seen("GET /other", LIES).contains("x-user: boss\n"));
+    assert!(site.seen("GET /other", SPOOFED_IDENTITY).contains("x-user: boss\n"));
 }
 
 #[test]
-fn a_trusted_proxy_is_believed_in_what_it_sets() {
+fn proxy_is_trusted_only_for_the_headers_in_sets() {
     let echo = Upstream::echo();
     let seen = |proxies: &str, lines: &str| {
         let gateway = Gateway::start(&yaml(&format!(
@@ -438,11 +440,11 @@ trusted_proxies: [{proxies}]",
         )));
         ask(&mut gateway.client(), "/", lines).text()
     };
-    let said = "X-Forwarded-For: 192.0.2.7\r\nX-Real-IP: 10.0.0.1\r\nX-Forwarded-Proto: https\r\n\
+    let forwarded = "X-Forwarded-For: 192.0.2.7\r\nX-Real-IP: 10.0.0.1\r\nX-Forwarded-Proto: https\r\n\
                 X-Forwarded-Host: evil\r\nX-Forwarded-User: evil\r\nForwarded: for=192.0.2.8;host=evil\r\n";
     let listed = "{ address: 127.0.0.1, sets: [X-Forwarded-Proto] }";
     for proxies in [listed.to_owned(), format!("127.0.0.0/8, {listed}"), format!("{listed}, 127.0.0.0/8")] {
-        let seen = seen(&proxies, said);
+        let seen = seen(&proxies, forwarded);
         for line in
             ["x-real-ip: 192.0.2.7\n", "x-forwarded-proto: https\n", "x-forwarded-host: gate.example\n"]
         {
@@ -450,8 +452,8 @@ trusted_proxies: [{proxies}]",
         }
     }
     assert!(seen(listed, "Forwarded: for=10.0.0.1\r\n").contains("x-real-ip: 127.0.0.1\n"));
-    assert!(seen("{ address: 127.0.0.1, sets: [Forwarded] }", said).contains("x-real-ip: 192.0.2.8\n"));
-    let without_list = seen("{ address: 127.0.0.0/8, sets: [] }, 127.0.0.1", said);
+    assert!(seen("{ address: 127.0.0.1, sets: [Forwarded] }", forwarded).contains("x-real-ip: 192.0.2.8\n"));
+    let without_list = seen("{ address: 127.0.0.0/8, sets: [] }, 127.0.0.1", forwarded);
     assert!(
         without_list.contains("x-forwarded-host: evil\n") && without_list.contains("x-real-ip: 192.0.2.7\n")
     );

@@ -1,4 +1,4 @@
-//! Running a cluster of real nodes: planned stops, drains, nodes that come and go.
+//! Tests cluster operations on real nodes: planned stops, drains, and adding and removing members.
 
 use std::{
     net::SocketAddr,
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::harness::{Events, TestCluster, TestService, call, eventually, get, gogate, json, run};
 
-/// How long a node may take, on a busy machine.
+/// Timeout for a node to reach an expected state on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const DOCUMENT: &str = "listeners: { web: { address: \"127.0.0.1:8080\" } }\nservices: { echo: {} }\n\
@@ -22,33 +22,33 @@ fn serving(nodes: usize) -> (TestCluster, TestService) {
     cluster.apply(0, DOCUMENT);
     cluster.register(0, "i", "echo", service.address);
     for node in 0..nodes {
-        serves(&cluster, node);
+        await_serving(&cluster, node);
     }
     (cluster, service)
 }
 
 #[track_caller]
-fn serves(cluster: &TestCluster, node: usize) {
+fn await_serving(cluster: &TestCluster, node: usize) {
     eventually(PATIENCE, "it serves", || match get(cluster.web(node), "/") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
 }
 
-/// What `node` knows of the node at `place`.
-fn known(cluster: &TestCluster, node: usize, place: usize) -> Option<Value> {
+/// Returns the entry for node `index` in the cluster status reported by `node`.
+fn member(cluster: &TestCluster, node: usize, index: usize) -> Option<Value> {
     let status = cluster.status(node).ok()?;
     let nodes = status["nodes"].as_array()?;
-    nodes.iter().find(|known| known["peer"] == cluster.peer(place)).cloned()
+    nodes.iter().find(|entry| entry["peer"] == cluster.peer(index)).cloned()
 }
 
-fn id(cluster: &TestCluster, node: usize, place: usize) -> u64 {
+fn id(cluster: &TestCluster, node: usize, index: usize) -> u64 {
     eventually(PATIENCE, "it is a member", || {
-        known(cluster, node, place).and_then(|node| node["id"].as_u64()).ok_or_else(|| "not yet".to_owned())
+        member(cluster, node, index).and_then(|node| node["id"].as_u64()).ok_or_else(|| "not yet".to_owned())
     })
 }
 
-fn verbose(cluster: &TestCluster, node: usize) -> (u16, String) {
+fn readyz_verbose(cluster: &TestCluster, node: usize) -> (u16, String) {
     match get(cluster.admin(node), "/readyz?verbose") {
         Ok(response) => (response.status, response.text()),
         Err(error) => (0, error.to_string()),
@@ -87,32 +87,32 @@ fn a_planned_stop_of_the_leader_fails_no_write_and_costs_no_election() {
 }
 
 #[test]
-fn a_drained_node_lives_on_and_is_no_more_ready_and_no_leader() {
+fn drained_node_keeps_running_but_is_not_ready_or_leader() {
     let (mut cluster, _service) = serving(3);
     let leader = cluster.leader();
     let (code, _, error) = cluster.cli(None, &["cluster", "drain"]);
-    assert_eq!(code, Some(2), "which one? {error}");
+    assert_eq!(code, Some(2), "drain requires a single node: {error}");
     let (code, out, error) = cluster.cli(Some(leader), &["cluster", "drain"]);
     assert_eq!(code, Some(0), "{error}");
     assert!(out.contains("can be stopped"), "{out}");
-    let (status, text) = verbose(&cluster, leader);
+    let (status, text) = readyz_verbose(&cluster, leader);
     assert_eq!(status, 503);
     assert!(text.contains("draining") && text.contains("[+] quorum"), "{text}");
     assert!(get(cluster.web(leader), "/").is_err(), "it takes no connection");
     let other = (leader + 1) % 3;
-    eventually(PATIENCE, "another leads", || match known(&cluster, other, leader) {
+    eventually(PATIENCE, "another leads", || match member(&cluster, other, leader) {
         Some(node) if node["state"] == "follower" && node["draining"] == true => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    serves(&cluster, other);
-    // It still takes calls, and again is as good as once.
+    await_serving(&cluster, other);
+    // A drained node still serves the admin API, and draining is idempotent.
     cluster.register(leader, "j", "echo", "127.0.0.1:1".parse().unwrap());
     assert_eq!(json(cluster.admin(leader), "POST", "/v1/node/drain", "").0, 200);
     cluster.stop(leader);
 }
 
 #[test]
-fn a_node_is_let_in_serves_is_taken_out_and_knows_it() {
+fn node_is_added_serves_and_reports_its_removal() {
     let (mut cluster, _service) = serving(3);
     let fourth = cluster.prepare_waiting("voter");
     let (code, _, error) = cluster.cli(None, &["cluster", "add", cluster.peer(fourth)]);
@@ -132,7 +132,7 @@ fn a_node_is_let_in_serves_is_taken_out_and_knows_it() {
         "[-] state: waiting to be added to the cluster: run `gogate cluster add {}`",
         cluster.peer(fourth)
     );
-    eventually(PATIENCE, "it says what it waits for", || match verbose(&cluster, fourth) {
+    eventually(PATIENCE, "it says what it waits for", || match readyz_verbose(&cluster, fourth) {
         (503, text) if text.contains(&waits) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -145,19 +145,19 @@ fn a_node_is_let_in_serves_is_taken_out_and_knows_it() {
     let (_, _, error) = cluster.cli(Some(1), &["cluster", "add", &admin]);
     assert!(error.contains("admin port of node") && error.contains(cluster.peer(fourth)), "{error}");
     let id = id(&cluster, 0, fourth);
-    eventually(PATIENCE, "it votes", || match known(&cluster, 0, fourth) {
+    eventually(PATIENCE, "it votes", || match member(&cluster, 0, fourth) {
         Some(node) if node["role"] == "voter" => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    serves(&cluster, fourth);
+    await_serving(&cluster, fourth);
 
     let (code, _, error) = cluster.cli(Some(0), &["cluster", "remove", &id.to_string()]);
     assert_eq!(code, Some(0), "{error}");
-    // The leader took it out; the node that passed the call on hears of it like any.
-    eventually(PATIENCE, "it is gone", || {
-        known(&cluster, 0, fourth).map_or(Ok(()), |node| Err(node.to_string()))
+    // Poll, because the node that forwarded the call learns of the removal through replication.
+    eventually(PATIENCE, "the member is removed", || {
+        member(&cluster, 0, fourth).map_or(Ok(()), |node| Err(node.to_string()))
     });
-    eventually(PATIENCE, "it knows", || match verbose(&cluster, fourth) {
+    eventually(PATIENCE, "the node reports its removal", || match readyz_verbose(&cluster, fourth) {
         (503, text) if text.contains("[-] member") => Ok(()),
         (_, text) => Err(text),
     });
@@ -166,12 +166,12 @@ fn a_node_is_let_in_serves_is_taken_out_and_knows_it() {
     let (code, _, error) = cluster.cli(Some(0), &["cluster", "remove", &id.to_string()]);
     assert_eq!(code, Some(1));
     assert!(error.contains("no longer a member"), "{error}");
-    // Whoever repeats the call with its key finds it done; an id that never was is none to them either.
+    // With an idempotency key, a repeated removal succeeds. An ID that never existed still gets 404.
     for (id, status) in [(id, 204), (99, 404)] {
         let (path, key) = (format!("/v1/cluster/members/{id}"), [("idempotency-key", "k")]);
         assert_eq!(call(cluster.admin(0), "DELETE", &path, &key, "").unwrap().status, status);
     }
-    // Its id and its disk are gone for good; an empty disk is a new node.
+    // A removed ID is never reused. With an empty data directory, the node joins under a new ID.
     cluster.stop(fourth);
     cluster.wipe(fourth);
     cluster.start_node(fourth);
@@ -203,13 +203,13 @@ fn a_command_about_a_node_takes_its_name_and_lists_the_names_when_it_is_unknown(
     }
     let (code, _, error) = cluster.cli(None, &["cluster", "remove", &name]);
     assert_eq!(code, Some(0), "{error}");
-    eventually(PATIENCE, "it is gone", || {
-        known(&cluster, 1 - follower, follower).map_or(Ok(()), |node| Err(node.to_string()))
+    eventually(PATIENCE, "the member is removed", || {
+        member(&cluster, 1 - follower, follower).map_or(Ok(()), |node| Err(node.to_string()))
     });
 }
 
 #[test]
-fn the_leader_is_removed_through_itself() {
+fn leader_can_be_removed_through_its_own_admin_api() {
     let cluster = TestCluster::start(3);
     let leader = cluster.leader();
     let id = id(&cluster, leader, leader);
@@ -217,7 +217,7 @@ fn the_leader_is_removed_through_itself() {
     let response = call(cluster.admin(leader), "DELETE", &format!("/v1/cluster/members/{id}"), &[], "");
     assert_eq!(response.unwrap().status, 204);
     let other = (leader + 1) % 3;
-    // What it knows is old for ever: whoever has another address goes on there, at once.
+    // The removed node's state is permanently stale, so it ends watches and clients fail over immediately.
     let end = std::iter::from_fn(|| watch.next().unwrap()).last().unwrap();
     assert_eq!((end.name.as_str(), &end.data["status"]), ("end", &503.into()));
     let admins = format!("http://{},http://{}", cluster.admin(leader), cluster.admin(other));
@@ -225,19 +225,19 @@ fn the_leader_is_removed_through_itself() {
     assert_eq!(code, Some(0), "{said}");
     assert!(!out.contains(cluster.peer(leader)), "{out}");
     cluster.register(other, "i", "echo", "127.0.0.1:1".parse().unwrap());
-    eventually(PATIENCE, "it is gone", || {
-        known(&cluster, other, leader).map_or(Ok(()), |node| Err(node.to_string()))
+    eventually(PATIENCE, "the member is removed", || {
+        member(&cluster, other, leader).map_or(Ok(()), |node| Err(node.to_string()))
     });
 }
 
-/// Registers `id` at the first node that takes it, as a client with several addresses does.
+/// Registers `id`, trying the nodes in turn as a client with several addresses does.
 fn write(admins: &[SocketAddr], first: usize, id: &str) {
     let body = format!(r#"{{"id":"{id}","name":"w","address":"127.0.0.1:1","ttl":"0s"}}"#);
     let deadline = Instant::now() + PATIENCE;
     for at in first.. {
         match call(admins[at % admins.len()], "POST", "/v1/services", &[], &body) {
             Ok(response) if matches!(response.status, 200 | 201) => return,
-            // Nothing was written; the same id may be registered again in any case.
+            // A 503 means that nothing was written, so try the next node.
             Ok(response) if response.status == 503 => {}
             Ok(response) => panic!("{}", response.text()),
             Err(_) => {}
@@ -274,7 +274,7 @@ fn a_rolling_restart_fails_no_write() {
 }
 
 #[test]
-fn what_would_do_harm_is_refused_with_its_reason() {
+fn invalid_or_unsafe_membership_changes_are_rejected_with_a_reason() {
     let mut cluster = TestCluster::start(3);
     let leader = cluster.leader();
     let refused = |method: &str, path: &str, body: &str| {
@@ -299,9 +299,9 @@ fn what_would_do_harm_is_refused_with_its_reason() {
     assert!(response["detail"].as_str().unwrap().contains("no majority"), "{response}");
     let path = format!("/v1/cluster/members/{dead_id}");
     assert_eq!(call(cluster.admin(leader), "DELETE", &path, &[], "").unwrap().status, 204);
-    // When it comes back it is told, disturbs nobody and stays out.
+    // A removed node that restarts learns of its removal and does not disrupt the cluster.
     cluster.start_node(dead);
-    eventually(PATIENCE, "it is told", || match verbose(&cluster, dead) {
+    eventually(PATIENCE, "the node reports its removal", || match readyz_verbose(&cluster, dead) {
         (503, text) if text.contains("[-] member") => Ok(()),
         (_, text) => Err(text),
     });
@@ -309,7 +309,7 @@ fn what_would_do_harm_is_refused_with_its_reason() {
 }
 
 #[test]
-fn without_a_majority_a_removal_is_refused_at_once_and_the_status_says_what_is_missing() {
+fn removal_without_a_quorum_fails_fast_and_status_reports_missing_voters() {
     let mut cluster = TestCluster::start(2);
     let leader = cluster.leader();
     let dead = id(&cluster, leader, 1 - leader);
@@ -318,10 +318,10 @@ fn without_a_majority_a_removal_is_refused_at_once_and_the_status_says_what_is_m
         json(cluster.admin(leader), "DELETE", &format!("/v1/cluster/members/{dead}?timeout=30s"), "");
     assert_eq!(status, 409, "{response}");
     assert!(response["detail"].as_str().unwrap().contains("only 1 of 2 respond"), "{response}");
-    // Started anew it has nobody to lead.
+    // Restart the leader, which cannot be re-elected without a quorum.
     cluster.kill(leader);
     cluster.start_node(leader);
-    eventually(PATIENCE, "it is said", || match cluster.cli(Some(leader), &["cluster", "status"]) {
+    eventually(PATIENCE, "the missing quorum is reported", || match cluster.cli(Some(leader), &["cluster", "status"]) {
         (Some(0), _, said) if said.contains("1 of 2 voters respond, 2 are required") => Ok(()),
         (_, _, said) => Err(said),
     });
@@ -342,7 +342,7 @@ fn a_learner_gateway_serves_takes_calls_and_outlives_the_voters() {
     let (code, out, error) = cluster.cli(Some(0), &["cluster", "add", cluster.peer(learner), "--learner"]);
     assert_eq!(code, Some(0), "{error}");
     assert!(out.contains("learner"), "{out}");
-    serves(&cluster, learner);
+    await_serving(&cluster, learner);
     cluster.register(learner, "j", "other", "127.0.0.1:1".parse().unwrap());
     assert!(cluster.instances(learner).unwrap().contains("j"));
     let reply = cluster.apply(learner, &DOCUMENT.replace("path_prefix: /", "path_prefix: /echo"));
@@ -372,19 +372,19 @@ fn a_temporary_learner_leaves_when_it_stops_and_joins_as_a_new_node() {
     let mut last = 0;
     for _ in 0..2 {
         cluster.start_node(learner);
-        serves(&cluster, learner);
+        await_serving(&cluster, learner);
         let now = id(&cluster, 0, learner);
         assert!(now > last, "{now}, {last}");
         last = now;
         cluster.stop(learner);
-        assert_eq!(known(&cluster, 0, learner), None);
+        assert_eq!(member(&cluster, 0, learner), None);
     }
 }
 
 #[test]
-fn scaling_a_stateful_set_down_spares_nodes_that_are_none_of_it() {
+fn scale_down_ignores_nodes_outside_the_stateful_set() {
     let cluster = TestCluster::start(3);
-    // n1 and so on are nobody's ordinals.
-    let (code, _, told) = cluster.cli(Some(0), &["cluster", "scale-down", "n", "--replicas", "1"]);
-    assert_eq!((code, told.trim()), (Some(0), "no member is beyond n-0"));
+    // The names n1 to n3 do not match the StatefulSet pattern `n-ORDINAL`.
+    let (code, _, stderr) = cluster.cli(Some(0), &["cluster", "scale-down", "n", "--replicas", "1"]);
+    assert_eq!((code, stderr.trim()), (Some(0), "no member is beyond n-0"));
 }

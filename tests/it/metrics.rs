@@ -1,4 +1,4 @@
-//! The metrics: each has the value that the traffic gave it, and stands on its page of the documentation.
+//! Tests that metrics reflect the traffic and match docs/metrics.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use crate::{
 
 const PAGE: &str = include_str!("../../docs/metrics.md");
 
-/// The page's rows by metric: labels and type.
+/// Returns the labels and type of each metric in docs/metrics.md.
 fn rows() -> BTreeMap<&'static str, (BTreeSet<&'static str>, &'static str)> {
     let row =
         Regex::new(r"(?m)^\| `(gogate_\w+)(?:\{([\w,]+)\})?` \| (counter|gauge|histogram) \| .").unwrap();
@@ -30,7 +30,7 @@ fn rows() -> BTreeMap<&'static str, (BTreeSet<&'static str>, &'static str)> {
     rows.collect()
 }
 
-/// Panics unless a scrape has the types and labels that the page gives its metrics.
+/// Panics unless the metrics in `scrape` have their documented types and labels.
 #[track_caller]
 pub fn is_as_documented(scrape: &str) {
     let rows = rows();
@@ -49,7 +49,7 @@ pub fn is_as_documented(scrape: &str) {
 }
 
 #[test]
-fn every_metric_and_every_reason_is_documented_and_no_other() {
+fn documented_metrics_and_reasons_match_the_source() {
     let found = |pattern: &str, text: &'static str| -> BTreeSet<&str> {
         Regex::new(pattern).unwrap().captures_iter(text).map(|found| found.extract::<1>().1[0]).collect()
     };
@@ -63,7 +63,7 @@ fn every_metric_and_every_reason_is_documented_and_no_other() {
         "docs/metrics.md lacks {missing:?}: add rows `| `name{{labels}}` | type | meaning |`; \
          src/telemetry/metrics.rs lacks {gone:?}: remove their rows"
     );
-    // Expressions name the parts of histograms, too.
+    // Example queries may use the `_bucket`, `_sum` and `_count` series of a histogram.
     for name in found(r"(gogate_\w+)", PAGE) {
         let family = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
         assert!(names.contains(family.unwrap_or(name)), "there is no {name}");
@@ -71,7 +71,7 @@ fn every_metric_and_every_reason_is_documented_and_no_other() {
 
     let mut reasons = found(r#"row\(\s*\d+,\s*"(\w+)""#, include_str!("../../src/proxy/worker/error.rs"));
     assert!(reasons.len() > 30, "{reasons:?}");
-    // Those of connections that are closed without a response.
+    // Add the reasons for connections that are closed without a response.
     for text in [
         include_str!("../../src/proxy/downstream/permit.rs"),
         include_str!("../../src/proxy/downstream/http2.rs"),
@@ -82,7 +82,7 @@ fn every_metric_and_every_reason_is_documented_and_no_other() {
 }
 
 #[test]
-fn every_figure_has_the_value_that_the_traffic_gave_it() {
+fn metric_values_match_the_traffic() {
     let alive = Upstream::echo();
     let dead = free_address();
     let echo = Upstream::start(|mut peer| {
@@ -177,17 +177,18 @@ budgets: {{ few: {{ rate: 1, per: 1h, scope: node }} }}
 }
 
 #[test]
-fn the_gauges_of_an_endpoint_say_how_it_is_before_and_after_it_goes_bad() {
-    let well = Arc::new(AtomicBool::new(true));
-    let is_well = Arc::clone(&well);
+fn health_and_breaker_gauges_follow_failure_and_recovery() {
+    let healthy = Arc::new(AtomicBool::new(true));
+    let is_healthy = Arc::clone(&healthy);
     let shaky = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
-            let status = if is_well.load(Ordering::SeqCst) { "200 OK" } else { "503 Service Unavailable" };
+            let status = if is_healthy.load(Ordering::SeqCst) { "200 OK" } else { "503 Service Unavailable" };
             peer.send(&format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n"));
         }
     });
     let steady = Upstream::echo();
-    // One breaker stays open for the test, one is half-open at once.
+    // Once tripped, the `open` service's breaker stays open, while that of `half` becomes half-open
+    // immediately.
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services:
@@ -224,7 +225,7 @@ routes:
     breaker("open", 0);
     breaker("half", 0);
 
-    well.store(false, Ordering::SeqCst);
+    healthy.store(false, Ordering::SeqCst);
     health(&shaky, 0);
     health(&steady, 1);
     for path in ["/open", "/open", "/half", "/half"] {
@@ -233,7 +234,7 @@ routes:
     breaker("open", 2);
     breaker("half", 1);
 
-    well.store(true, Ordering::SeqCst);
+    healthy.store(true, Ordering::SeqCst);
     health(&shaky, 1);
     assert_eq!(client.get("/half").status(), 200);
     breaker("half", 0);

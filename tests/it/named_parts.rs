@@ -1,4 +1,4 @@
-//! Teams apply their parts of one document.
+//! Tests named parts, which let each team apply its own section of the gateway document.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -21,7 +21,7 @@ policies: { login: { jwt: { algorithms: [HS256], secret: platform-hunter2-platfo
 routes: [{ name: admin, match: { host: admin.test }, respond: {}, policies: [login] }]
 ";
 
-/// Two entries, both of which have the number.
+/// Returns a team's part with one service and one route, both tagged with `number`.
 fn team(name: &str, number: usize) -> String {
     format!(
         "services: {{ {name}-{number}: {{}} }}\n\
@@ -33,9 +33,9 @@ fn value(text: &str) -> Value {
     serde_json::from_str(&merge(text, &json!({})).unwrap()).unwrap()
 }
 
-/// A call that is repeated until its outcome is known, and done once.
+/// Calls `/v1/config` with an idempotency key, retrying until the outcome is known.
 #[track_caller]
-fn ask(admin: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
+fn config_call(admin: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
     let key = rand::random::<u64>().to_string();
     let own = headers.iter().any(|(name, _)| *name == "idempotency-key");
     let headers: Vec<_> =
@@ -47,10 +47,10 @@ fn ask(admin: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], bo
     })
 }
 
-/// The version that it made.
+/// Applies `text` at `path` and returns the resulting version.
 #[track_caller]
 fn put(admin: SocketAddr, path: &str, text: &str) -> u64 {
-    let response = ask(admin, "PUT", path, &[], text);
+    let response = config_call(admin, "PUT", path, &[], text);
     assert_eq!(response.status, 200, "{}", response.text());
     response.json()["version"].as_u64().unwrap()
 }
@@ -59,7 +59,7 @@ fn body_of(cluster: &TestCluster, host: &str) -> String {
     call(cluster.web(0), "GET", "/", &[("Host", host)], "").unwrap().text()
 }
 
-/// `TEAM_ROUNDS=1000` is the long form.
+/// Set `TEAM_ROUNDS=1000` for a longer run.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the variable is the test's own, not a node's")]
 fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
@@ -67,7 +67,7 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
     let cluster = TestCluster::start(3);
     let admins = [0, 1, 2].map(|node| cluster.admin(node));
     let first = put(admins[0], "", BASE);
-    // The number of a team in a version; 0: it has no entries yet.
+    // Returns the round number in a team's part, or 0 if the part does not exist yet.
     let number_of = |document: &Value, name: &str| {
         let routes = document["routes"].as_array().unwrap();
         let route = routes.iter().find(|route| route["name"] == name);
@@ -81,7 +81,7 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
     let (mut last, mut numbers) = (first, [0, 0]);
     for round in 1..=rounds {
         let mut versions = std::thread::scope(|scope| {
-            // At the same node in some rounds, and at different ones in the others.
+            // The teams use the same node in some rounds and different nodes in others.
             let teams = [("shop", round % 3), ("blog", round / 3 % 3)];
             let apply = |(name, node): (&'static str, usize)| {
                 scope.spawn(move || put(admins[node], &format!("/parts/{name}"), &team(name, round)))
@@ -90,16 +90,16 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
         });
         versions.sort_unstable();
         for version in versions {
-            let document = value(&ask(admins[0], "GET", &format!("?version={version}"), &[], "").text());
+            let document = value(&config_call(admins[0], "GET", &format!("?version={version}"), &[], "").text());
             let now = ["shop", "blog"].map(|name| number_of(&document, name));
             let is_next = [[numbers[0] + 1, numbers[1]], [numbers[0], numbers[1] + 1]].contains(&now);
             assert!(is_next && version > last, "version {version} has {now:?} after {numbers:?}");
             assert_eq!(document["routes"][0]["name"], "admin");
             (last, numbers) = (version, now);
         }
-        // No version came in between.
-        let kept = ask(admins[0], "GET", "/versions", &[], "").json();
-        assert_eq!([&kept[1]["version"], &kept[0]["version"]], [&json!(versions[0]), &json!(versions[1])]);
+        // The two applies created exactly the two latest versions.
+        let history = config_call(admins[0], "GET", "/versions", &[], "").json();
+        assert_eq!([&history[1]["version"], &history[0]["version"]], [&json!(versions[0]), &json!(versions[1])]);
     }
     assert_eq!(numbers, [rounds, rounds]);
     println!("{rounds} rounds: versions {first} to {last}");
@@ -110,45 +110,45 @@ fn a_part_has_its_own_versions_preconditions_and_rollback() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     put(admin, "/parts/default", BASE);
-    assert!(ask(admin, "GET", "", &[], "").text().starts_with("# the platform's"));
+    assert!(config_call(admin, "GET", "", &[], "").text().starts_with("# the platform's"));
     let shop_1 = put(admin, "/parts/shop", &team("shop", 1));
     let blog_1 = put(admin, "/parts/blog", &team("blog", 1));
     assert_eq!(put(admin, "/parts/shop", &team("shop", 1)), blog_1, "nothing changed");
-    let shop = ask(admin, "GET", "/parts/shop", &[], "");
+    let shop = config_call(admin, "GET", "/parts/shop", &[], "");
     assert_eq!(value(&shop.text()), value(&team("shop", 1)));
     let tag = format!("\"{shop_1}\"");
     assert_eq!(shop.header("etag"), Some(&*tag));
 
     let keyed = [("if-match", &*tag), ("idempotency-key", "once")];
-    let shop_2 = ask(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"].clone();
-    assert_eq!(ask(admin, "PUT", "/parts/shop", &keyed[..1], &team("shop", 3)).status, 412);
-    assert_eq!(ask(admin, "PUT", "/parts/shop", &[("if-match", "\"0\"")], &team("shop", 3)).status, 412);
+    let shop_2 = config_call(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"].clone();
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &keyed[..1], &team("shop", 3)).status, 412);
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &[("if-match", "\"0\"")], &team("shop", 3)).status, 412);
     let shop_3 = put(admin, "/parts/shop", &team("shop", 3));
-    assert_eq!(ask(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"], shop_2);
-    assert_eq!(ask(admin, "PUT", "/parts/shop?dry_run", &[], &team("shop", 4)).json()["changed"], true);
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"], shop_2);
+    assert_eq!(config_call(admin, "PUT", "/parts/shop?dry_run", &[], &team("shop", 4)).json()["changed"], true);
     assert_eq!(body_of(&cluster, "shop.test"), "shop-3");
 
     put(admin, "/parts/blog", &team("blog", 2));
-    let versions = ask(admin, "GET", "/versions?part=shop", &[], "").json();
+    let versions = config_call(admin, "GET", "/versions?part=shop", &[], "").json();
     let versions: Value =
         versions.as_array().unwrap().iter().map(|version| version["version"].clone()).collect();
     assert_eq!(versions, json!([shop_3, shop_2, shop_1]));
     let back = json!({ "version": shop_1, "part": "shop" }).to_string();
-    assert_eq!(ask(admin, "POST", "/rollback", &[], &back).status, 200);
+    assert_eq!(config_call(admin, "POST", "/rollback", &[], &back).status, 200);
     assert_eq!(["shop.test", "blog.test"].map(|host| body_of(&cluster, host)), ["shop-1", "blog-2"]);
 
-    let taken = ask(admin, "PUT", "/parts/other", &[], &team("shop", 9));
+    let taken = config_call(admin, "PUT", "/parts/other", &[], &team("shop", 9));
     assert!(taken.status == 422 && taken.text().contains("belongs to the part `shop`"), "{}", taken.text());
     for (method, path, status) in [("PUT", "shop", 422), ("PUT", "a%20b", 400), ("DELETE", "default", 409)] {
-        assert_eq!(ask(admin, method, &format!("/parts/{path}"), &[], "{}").status, status, "{path}");
+        assert_eq!(config_call(admin, method, &format!("/parts/{path}"), &[], "{}").status, status, "{path}");
     }
 
-    // The whole, with its secret hidden and without a word of parts.
-    let whole = ask(admin, "GET", "", &[], "").text();
+    // Applying the whole document, redacted and without `part` keys, must preserve the parts.
+    let whole = config_call(admin, "GET", "", &[], "").text();
     let bare: Vec<&str> = whole.lines().filter(|line| !line.contains("part: ")).collect();
     put(admin, "", &format!("{}\nforwarded: true\n", bare.join("\n")));
     let names = || -> Value {
-        ask(admin, "GET", "/parts", &[], "")
+        config_call(admin, "GET", "/parts", &[], "")
             .json()
             .as_array()
             .unwrap()
@@ -158,10 +158,10 @@ fn a_part_has_its_own_versions_preconditions_and_rollback() {
     };
     assert_eq!(names(), json!(["blog", "default", "shop"]));
     for (key, status) in [("gone", 200), ("gone", 200), ("again", 404)] {
-        assert_eq!(ask(admin, "DELETE", "/parts/blog", &[("idempotency-key", key)], "").status, status);
+        assert_eq!(config_call(admin, "DELETE", "/parts/blog", &[("idempotency-key", key)], "").status, status);
     }
     assert_eq!(
-        (names(), ask(admin, "GET", "/parts/blog", &[], "").status),
+        (names(), config_call(admin, "GET", "/parts/blog", &[], "").status),
         (json!(["default", "shop"]), 404)
     );
 }
@@ -205,7 +205,7 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
     serves(["third", "shop-1"]);
     assert_eq!(cli(&["diff", &base]) + &cli(&["diff", &shop, "--part", "shop"]), "");
     assert!(cli(&["diff", &base, "--part", "shop"]).contains("\n-      body: shop-1"));
-    // What `get` prints is the whole.
+    // `config get` prints all parts, so applying its output can change any of them.
     fs::write(&shop, cli(&["get"]).replace("shop-1", "shop-2")).unwrap();
     cli(&["apply", &shop]);
     serves(["third", "shop-2"]);
@@ -217,7 +217,7 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
         let (code, _, error) = cluster.cli(None, &["config", "rollback", version, "--part", part]);
         assert!(code != Some(0) && error.contains(&format!("has no part `{part}`")), "{error}");
     }
-    // A file that names one part has no say in the others.
+    // A gateway file that mentions one named part does not affect the other named parts.
     let blog = "routes: [{ name: blog, part: blog, match: { host: blog.test }, respond: {} }, ";
     fs::write(&base, with("fourth").replace("routes: [", blog)).unwrap();
     cluster.signal(0, Signal::HUP);
@@ -257,7 +257,7 @@ fn parts_are_applied_and_read_over_grpc() {
 }
 
 #[test]
-fn a_token_of_a_part_changes_that_part_and_nothing_else() {
+fn part_scoped_token_can_change_only_its_part() {
     let mut cluster = TestCluster::prepare(1);
     let [file, secret] =
         ["tokens.yaml", "secret"].map(|name| cluster.dir.path().join(name).display().to_string());
@@ -284,12 +284,12 @@ fn a_token_of_a_part_changes_that_part_and_nothing_else() {
     let admin = cluster.admin(0);
     let [root, shop] = [&root, &shop].map(|token| [("authorization", token.as_str())]);
     let base = format!("{BASE}services: {{ search: {{ shared: true }}, ledger: {{}} }}\n");
-    assert_eq!(ask(admin, "PUT", "", &root, &base).status, 200);
+    assert_eq!(config_call(admin, "PUT", "", &root, &base).status, 200);
     for (service, status) in [("search", 200), ("ledger", 422), ("undeclared", 422)] {
         let text = format!("routes: [{{ name: s, match: {{ host: shop.test }}, service: {service} }}]");
-        assert_eq!(ask(admin, "PUT", "/parts/shop", &shop, &text).status, status, "{service}");
+        assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &text).status, status, "{service}");
     }
-    assert_eq!(ask(admin, "PUT", "/parts/shop", &shop, &team("shop", 1)).status, 200);
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &team("shop", 1)).status, 200);
     assert_eq!(call(admin, "GET", "/v1/caller", &shop, "").unwrap().json()["part"], "shop");
 
     for (method, path, body) in [
@@ -310,7 +310,7 @@ fn a_token_of_a_part_changes_that_part_and_nothing_else() {
         let response = call(admin, method, path, &shop, body).unwrap();
         assert_eq!(response.status, 403, "{method} {path}: {}", response.text());
     }
-    assert!(!ask(admin, "GET", "/parts/default", &shop, "").text().contains("hunter2"));
+    assert!(!config_call(admin, "GET", "/parts/default", &shop, "").text().contains("hunter2"));
     let below = "routes: [{ name: s, match: { host: admin.test, path: /open }, respond: {} }]".to_owned();
     for (text, expected) in [
         (below.clone(), "a host of the part `default`"),
@@ -321,14 +321,14 @@ fn a_token_of_a_part_changes_that_part_and_nothing_else() {
             "belongs to the part",
         ),
     ] {
-        let response = ask(admin, "PUT", "/parts/shop", &shop, &text);
+        let response = config_call(admin, "PUT", "/parts/shop", &shop, &text);
         assert!(response.status == 422 && response.text().contains(expected), "{}", response.text());
     }
-    // Nor by going back to what somebody else once wrote there.
-    let old = ask(admin, "PUT", "/parts/shop", &root, &below).json()["version"].clone();
-    assert_eq!(ask(admin, "PUT", "/parts/shop", &shop, &team("shop", 2)).status, 200);
+    // A part's token cannot bypass its limits by rolling back to a version that an admin wrote.
+    let old = config_call(admin, "PUT", "/parts/shop", &root, &below).json()["version"].clone();
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &team("shop", 2)).status, 200);
     let back = json!({ "version": old, "part": "shop" }).to_string();
-    assert_eq!(ask(admin, "POST", "/rollback", &shop, &back).status, 422);
+    assert_eq!(config_call(admin, "POST", "/rollback", &shop, &back).status, 422);
     assert_eq!(get(cluster.web(0), "/").unwrap().status, 404);
-    assert_eq!(ask(admin, "DELETE", "/parts/shop", &shop, "").status, 200);
+    assert_eq!(config_call(admin, "DELETE", "/parts/shop", &shop, "").status, 200);
 }

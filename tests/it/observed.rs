@@ -1,4 +1,4 @@
-//! What the admin API tells of the whole cluster: traffic, failures, endpoints, routes, events.
+//! Tests the admin API's cluster-wide views of traffic, failures, endpoints, routes and events.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Three nodes with a service that works, one that nobody listens for, and one without a path for anybody else.
+/// Starts three nodes with a working service `good` and an unreachable service `dead`.
 fn start(service: &TestService) -> TestCluster {
     let cluster = TestCluster::start(3);
     let document = format!(
@@ -30,22 +30,22 @@ routes:
     cluster
 }
 
-fn ask(cluster: &TestCluster, node: usize, path: &str) -> Value {
+fn get_json(cluster: &TestCluster, node: usize, path: &str) -> Value {
     let response = get(cluster.admin(node), path).unwrap();
     assert_eq!(response.status, 200, "{path}: {}", response.text());
     response.json()
 }
 
-/// The row of this name.
+/// Returns the array element whose `name` matches, or JSON null.
 fn row<'a>(rows: &'a Value, name: &str) -> &'a Value {
     rows.as_array().unwrap().iter().find(|row| row["name"] == name).unwrap_or(&Value::Null)
 }
 
 #[test]
-fn any_node_adds_up_the_requests_of_all_and_names_who_is_missing() {
+fn stats_aggregate_all_nodes_and_list_unreachable_ones() {
     let service = TestService::start("good");
     let mut cluster = start(&service);
-    ask(&cluster, 1, "/v1/stats");
+    get_json(&cluster, 1, "/v1/stats");
     for node in 0..3 {
         for _ in 0..=node {
             assert_eq!(get(cluster.web(node), "/good/x?token=1").unwrap().status, 200);
@@ -53,7 +53,7 @@ fn any_node_adds_up_the_requests_of_all_and_names_who_is_missing() {
     }
     assert_eq!(get(cluster.web(0), "/nothing").unwrap().status, 404);
     let stats = eventually(WITHIN, "all requests are counted", || {
-        let stats = ask(&cluster, 1, "/v1/stats");
+        let stats = get_json(&cluster, 1, "/v1/stats");
         if row(&stats["routes"], "good")["requests"] == 6 { Ok(stats) } else { Err(stats.to_string()) }
     });
     let good = row(&stats["routes"], "good");
@@ -68,7 +68,7 @@ fn any_node_adds_up_the_requests_of_all_and_names_who_is_missing() {
 
     cluster.kill(2);
     eventually(WITHIN, "the lost node is named", || {
-        let stats = ask(&cluster, 1, "/v1/stats");
+        let stats = get_json(&cluster, 1, "/v1/stats");
         if stats["missing"] == json!(["n3"]) { Ok(()) } else { Err(stats.to_string()) }
     });
 }
@@ -80,9 +80,9 @@ fn a_failed_request_is_found_by_its_id_on_any_node_with_its_reason() {
     let refused = get(cluster.web(2), "/dead/end?secret=1").unwrap();
     assert_eq!(refused.status / 100, 5);
     let id = refused.header("x-request-id").unwrap().to_owned();
-    let failures = eventually(WITHIN, "it is told", || {
-        let told = ask(&cluster, 0, &format!("/v1/failures?id={id}"));
-        if told["failures"].as_array().unwrap().is_empty() { Err(told.to_string()) } else { Ok(told) }
+    let failures = eventually(WITHIN, "the failure is listed", || {
+        let listed = get_json(&cluster, 0, &format!("/v1/failures?id={id}"));
+        if listed["failures"].as_array().unwrap().is_empty() { Err(listed.to_string()) } else { Ok(listed) }
     });
     let failure = &failures["failures"][0];
     for (key, value) in [
@@ -99,17 +99,17 @@ fn a_failed_request_is_found_by_its_id_on_any_node_with_its_reason() {
     assert!(failure["host"].is_string(), "{failure}");
     assert!(failure["reason"].as_str().is_some_and(|reason| !reason.is_empty()), "{failure}");
     assert!(!failures.to_string().contains("secret"), "a query may hold a credential");
-    assert_eq!(ask(&cluster, 0, "/v1/failures?route=good")["failures"], json!([]));
+    assert_eq!(get_json(&cluster, 0, "/v1/failures?route=good")["failures"], json!([]));
     assert_eq!(get(cluster.admin(0), "/v1/failures?colour=red").unwrap().status, 400);
 }
 
 #[test]
-fn every_node_says_which_endpoint_is_ill_why_and_since_when() {
+fn backends_reports_unhealthy_endpoints_with_cause_and_time_per_node() {
     let service = TestService::start("good");
     let cluster = start(&service);
     cluster.register(0, "one", "good", free_address());
-    let dead = eventually(WITHIN, "all nodes find it ill", || {
-        let backends = ask(&cluster, 1, "/v1/backends?service=dead");
+    let dead = eventually(WITHIN, "all nodes report the endpoint as unhealthy", || {
+        let backends = get_json(&cluster, 1, "/v1/backends?service=dead");
         let endpoint = backends["services"][0]["endpoints"][0].clone();
         let is_ill = ["n1", "n2", "n3"].iter().all(|node| endpoint["nodes"][node]["health"] == "unhealthy");
         if is_ill { Ok(endpoint) } else { Err(backends.to_string()) }
@@ -119,7 +119,7 @@ fn every_node_says_which_endpoint_is_ill_why_and_since_when() {
     assert!(seen["last_error"].as_str().is_some_and(|error| error.contains("refused")), "{seen}");
     assert!(seen["since"].as_str().is_some_and(|since| since.starts_with("20")), "{seen}");
     eventually(WITHIN, "the instance is there, too", || {
-        let backends = ask(&cluster, 2, "/v1/backends?service=good");
+        let backends = get_json(&cluster, 2, "/v1/backends?service=good");
         let sources: Vec<_> = backends["services"][0]["endpoints"]
             .as_array()
             .unwrap()
@@ -132,7 +132,7 @@ fn every_node_says_which_endpoint_is_ill_why_and_since_when() {
 }
 
 #[test]
-fn an_endpoint_without_requests_says_since_when_and_why() {
+fn ejected_or_tripped_endpoint_reports_cause_and_time() {
     for settings in ["circuit_breaker: {}", "outlier: { consecutive_errors: 5, max_ejected_percent: 100 }"] {
         let busy = Upstream::says("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
         let cluster = TestCluster::start(1);
@@ -145,7 +145,7 @@ fn an_endpoint_without_requests_says_since_when_and_why() {
         );
         (0..5).for_each(|_| assert_eq!(get(cluster.web(0), "/").unwrap().status, 503));
         let seen = eventually(WITHIN, settings, || {
-            let backends = ask(&cluster, 0, "/v1/backends");
+            let backends = get_json(&cluster, 0, "/v1/backends");
             let seen = backends["services"][0]["endpoints"][0]["nodes"]["n1"].clone();
             if seen["breaker"] == "open" || seen["ejected"] == true {
                 Ok(seen)
@@ -158,7 +158,7 @@ fn an_endpoint_without_requests_says_since_when_and_why() {
 }
 
 #[test]
-fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
+fn truncated_backend_list_puts_failing_endpoints_first_and_counts_omissions() {
     let busy = Upstream::says("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
     let cluster = TestCluster::start(3);
     let many: Vec<String> = (1..=20).map(|host| format!("127.0.0.{host}:9")).collect();
@@ -179,7 +179,7 @@ fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
     cluster.apply(0, &document.to_string());
     let cut = eventually(WITHIN, "one node sees z fail, and the others say what they see", || {
         get(cluster.web(1), "/z").unwrap();
-        let cut = ask(&cluster, 0, "/v1/backends?limit=3");
+        let cut = get_json(&cluster, 0, "/v1/backends?limit=3");
         let is_there = row(&cut["services"], "z")["failing"] == 1 && cut["missing"] == json!([]);
         if is_there { Ok(cut) } else { Err(cut.to_string()) }
     });
@@ -194,10 +194,10 @@ fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
     assert_eq!(facts("judge"), ["0", "true", "false"]);
     assert_eq!(facts("spare"), ["0", "false", "false"]);
 
-    let found = ask(&cluster, 0, "/v1/backends?limit=1&search=0.20:");
+    let found = get_json(&cluster, 0, "/v1/backends?limit=1&search=0.20:");
     assert_eq!(found["services"][0]["endpoints"][0]["address"], "127.0.0.20:9");
     assert_eq!((found["services"].as_array().unwrap().len(), &found["omitted"]), (1, &json!(0)));
-    assert_eq!(ask(&cluster, 1, "/v1/backends?limit=0")["omitted_failing"], 1);
+    assert_eq!(get_json(&cluster, 1, "/v1/backends?limit=0")["omitted_failing"], 1);
     let (_, _, said) = cluster.cli(Some(0), &["backends"]);
     assert!(said.contains("service empty has no endpoint") && !said.contains("spare"), "{said}");
 }
@@ -205,7 +205,7 @@ fn a_list_that_is_cut_has_failing_endpoints_first_and_says_what_is_missing() {
 #[test]
 fn routes_are_listed_before_they_have_had_a_request_and_without_secrets() {
     let cluster = TestCluster::start(1);
-    assert_eq!(ask(&cluster, 0, "/v1/routes"), json!({ "version": 0, "routes": [] }));
+    assert_eq!(get_json(&cluster, 0, "/v1/routes"), json!({ "version": 0, "routes": [] }));
     for name in ["first", "second"] {
         let matches = r#"{ host: "*.shop.example", path_prefix: /v1, headers: { authorization: hunter2 } }"#;
         cluster.apply(
@@ -218,30 +218,30 @@ fn routes_are_listed_before_they_have_had_a_request_and_without_secrets() {
             "name": name, "listeners": [], "host": "*.shop.example", "path_prefix": "/v1", "methods": [],
             "headers": ["authorization"], "query": [], "policies": [], "services": ["api"],
         }]);
-        assert_eq!(ask(&cluster, 0, "/v1/routes")["routes"], expected);
+        assert_eq!(get_json(&cluster, 0, "/v1/routes")["routes"], expected);
     }
 }
 
 #[test]
-fn a_node_remembers_traffic_and_events_while_nobody_looks() {
+fn history_and_events_are_recorded_without_a_viewer() {
     let cluster = TestCluster::start(1);
     cluster.apply(0, "routes: [{ name: hello, respond: { status: 200 } }]");
     cluster.register(0, "one", "api", free_address());
     assert_eq!(get(cluster.web(0), "/").unwrap().status, 200);
     eventually(WITHIN, "the request is in the history", || {
-        let history = ask(&cluster, 0, "/v1/stats/history");
+        let history = get_json(&cluster, 0, "/v1/stats/history");
         let has_rate =
             |rates: &Value| rates.as_array().is_some_and(|all| all.iter().any(|rate| *rate != 0.0));
         let is_there = has_rate(&history["rate"]) && has_rate(&row(&history["routes"], "hello")["rate"]);
         if is_there { Ok(()) } else { Err(history.to_string()) }
     });
-    let events = ask(&cluster, 0, "/v1/events");
+    let events = get_json(&cluster, 0, "/v1/events");
     assert_eq!((&events[0]["event"], &events[0]["instance"]["id"]), (&json!("registered"), &json!("one")));
     assert_eq!((&events[1]["event"], &events[1]["version"]), (&json!("config"), &json!(1)));
 }
 
 #[test]
-fn instances_are_searched_before_the_list_is_cut_to_those_that_expire_next() {
+fn instance_search_is_applied_before_sort_and_limit() {
     let cluster = TestCluster::start(1);
     for (id, ttl) in [("Cart-1", "0s"), ("Cart-2", "2h"), ("Cart-3", "1h"), ("other", "10m")] {
         cluster.register_as(
@@ -255,7 +255,7 @@ fn instances_are_searched_before_the_list_is_cut_to_those_that_expire_next() {
 }
 
 #[test]
-fn pages_have_each_instance_once_whatever_comes_and_goes_in_between() {
+fn pagination_is_stable_across_registrations() {
     let cluster = TestCluster::start(1);
     let register = |id: &str, name: &str| {
         let instance = json!({ "id": id, "name": name, "address": "127.0.0.1:9", "ttl": "0s" });
@@ -272,7 +272,7 @@ fn pages_have_each_instance_once_whatever_comes_and_goes_in_between() {
     assert_eq!(page("limit=2"), json!([["b", "c"], "5"]));
     register("a", "blog");
     assert_eq!(page("limit=2&after=c"), json!([["d", "e"], "6"]));
-    assert_eq!(page("limit=2&after=ee"), json!([["f"], "6"]), "an id that is gone still says where");
+    assert_eq!(page("limit=2&after=ee"), json!([["f"], "6"]), "an unknown ID is a valid cursor");
     assert_eq!(page("after=f"), json!([[], "6"]));
     assert_eq!(page("name=shop&after=b&limit=1"), json!([["c"], "3"]));
     assert_eq!(page("search=SHOP&after=c"), json!([["d", "e"], "4"]));
@@ -283,7 +283,7 @@ fn pages_have_each_instance_once_whatever_comes_and_goes_in_between() {
 }
 
 #[test]
-fn a_budget_says_whom_it_refuses_most_or_would_and_shows_no_key() {
+fn budget_stats_list_top_rejected_clients_without_revealing_keys() {
     let cluster = TestCluster::start(1);
     let budget = |enforce| json!({ "rate": 1, "per": "1h", "key": "header:X-API-Key", "enforce": enforce });
     let route = |name, policies| json!({ "name": name, "match": { "path": format!("/{name}") }, "respond": {}, "policies": policies });
@@ -301,7 +301,7 @@ fn a_budget_says_whom_it_refuses_most_or_would_and_shows_no_key() {
     for path in ["/tried", "/strict"].repeat(4) {
         call(cluster.web(0), "GET", path, &[("x-api-key", "hunter2")], "").unwrap();
     }
-    let stats = ask(&cluster, 0, "/v1/stats");
+    let stats = get_json(&cluster, 0, "/v1/stats");
     let (tried, strict) = (row(&stats["budgets"], "tried"), row(&stats["budgets"], "strict"));
     assert_eq!((&tried["tolerated"], &strict["tolerated"]), (&json!(3), &json!(0)));
     assert_eq!(tried["top_keys"], json!([{ "key": format!("sha256:{}", &hash[..6]), "refused": 3 }]));

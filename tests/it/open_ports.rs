@@ -10,7 +10,7 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(60);
 
 #[test]
-fn an_address_beyond_loopback_needs_a_credential_unless_it_is_insisted() {
+fn non_loopback_admin_address_requires_credentials_or_the_insecure_flag() {
     let folder = tempfile::tempdir().unwrap();
     let anywhere = |port: u16| format!("0.0.0.0:{port}");
     let (admin, peer) = (free_address(), free_address());
@@ -26,19 +26,19 @@ fn an_address_beyond_loopback_needs_a_credential_unless_it_is_insisted() {
     assert!(said.contains("`admin.tokens_file` is missing") && said.contains("--insecure"), "{said}");
 
     let log = std::fs::File::create(folder.path().join("log")).unwrap();
-    let mut insisted = gogate();
-    insisted.args(["serve", "--insecure"]).args(&arguments).stdout(Stdio::null()).stderr(log);
-    let mut insisted = Program::start(&mut insisted);
+    let mut insecure = gogate();
+    insecure.args(["serve", "--insecure"]).args(&arguments).stdout(Stdio::null()).stderr(log);
+    let mut insecure = Program::start(&mut insecure);
     eventually(WITHIN, "it serves", || match get(admin, "/v1/cluster") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let log = std::fs::read_to_string(folder.path().join("log")).unwrap();
     assert!(log.contains("WARN") && log.contains("--insecure"), "{log}");
-    insisted.terminate();
+    insecure.terminate();
 }
 
-/// The node file without its line of this section.
+/// Removes the one-line `section` from the content of a node file.
 fn without_section(content: &str, section: &str) -> String {
     let start = format!("{section}:");
     let lines = content.lines().filter(|line| !line.starts_with(&start));
@@ -46,7 +46,7 @@ fn without_section(content: &str, section: &str) -> String {
 }
 
 #[test]
-fn nobody_joins_a_node_that_is_alone_unless_its_node_file_names_the_peers_port() {
+fn standalone_node_without_peer_listen_cannot_add_members() {
     let node = Guarded::start_with(|content| {
         let (before, peer) = content.split_once("peer:").unwrap();
         let (secret, after) = peer.split_once(", listen: \"").unwrap();
@@ -60,7 +60,7 @@ fn nobody_joins_a_node_that_is_alone_unless_its_node_file_names_the_peers_port()
 }
 
 #[test]
-fn credentials_of_the_admin_api_need_one_between_peers() {
+fn admin_tokens_require_peer_credentials() {
     let cluster = TestCluster::prepare(1);
     let file = cluster.dir.path().join("tokens.yaml").display().to_string();
     new_token(&file, &["--name", "me", "--role", "admin"]);
@@ -71,7 +71,7 @@ fn credentials_of_the_admin_api_need_one_between_peers() {
 }
 
 #[test]
-fn a_node_without_a_cluster_section_adds_others_at_the_port_that_it_names() {
+fn node_without_a_cluster_section_can_add_members_if_peer_listen_is_set() {
     let mut cluster = TestCluster::prepare(1);
     let second = cluster.prepare_waiting("voter");
     let edit = |node: usize, edit: &dyn Fn(&str) -> String| {
@@ -79,7 +79,7 @@ fn a_node_without_a_cluster_section_adds_others_at_the_port_that_it_names() {
         std::fs::write(cluster.file(node), edit(&content)).unwrap();
     };
     edit(0, &|content| without_section(content, "cluster"));
-    // Without a section, the cluster is called like the node.
+    // Without a `cluster` section, the cluster is named after the node.
     edit(second, &|content| content.replace("name: test", "name: n1"));
     [0, second].into_iter().for_each(|node| cluster.start_node(node));
     eventually(WITHIN, "the second node is a member", || {

@@ -1,4 +1,5 @@
-//! Protocols as programs really speak them: logins bound to connections, full services, devices, wrong settings.
+//! Tests real-world protocol behaviour: NTLM, HTTP/2 stream limits, upgrades, protocol mismatches and
+//! PostgreSQL.
 
 use std::{
     io::{Read, Write},
@@ -23,7 +24,7 @@ use crate::{
     upstream::{Gateway, Message, Peer, Upstream, document, eventually, service, yaml},
 };
 
-/// A service in the manner of IIS: who shows both tokens on a connection is alice, as long as the connection lasts.
+/// Mimics NTLM in IIS: after both handshake tokens, the connection stays authenticated as alice.
 fn windows_login(open: &Arc<AtomicUsize>) -> Upstream {
     let open = Arc::clone(open);
     Upstream::start(move |mut peer| {
@@ -55,7 +56,7 @@ fn get_as(client: &mut Peer, token: &str) -> Message {
 }
 
 #[test]
-fn a_login_of_a_connection_is_its_clients_alone() {
+fn ntlm_upstream_connection_is_not_shared_between_clients() {
     let open = Arc::default();
     let upstream = windows_login(&open);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
@@ -75,7 +76,7 @@ fn a_login_of_a_connection_is_its_clients_alone() {
 }
 
 #[test]
-fn a_login_over_http_2_is_nobodys() {
+fn ntlm_connection_of_an_http2_client_is_never_reused() {
     let open = Arc::default();
     let upstream = windows_login(&open);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
@@ -88,19 +89,19 @@ fn a_login_over_http_2_is_nobodys() {
     }
 }
 
-/// A service of HTTP/2 with room for so many streams, which it says only once it is told to, and that refuses the first of them
-/// for no reason.
-struct SmallService {
+/// An HTTP/2 service with a low stream limit. It delays its SETTINGS until `ready` is set, and can refuse its
+/// first streams.
+struct StreamLimitedService {
     address: SocketAddr,
     connections: Arc<AtomicUsize>,
-    speaks: watch::Sender<bool>,
+    ready: watch::Sender<bool>,
 }
 
-fn small_service(runtime: &Runtime, streams_max: u32, refused: usize) -> SmallService {
+fn stream_limited_service(runtime: &Runtime, streams_max: u32, refused: usize) -> StreamLimitedService {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     let (left, connections) = (Arc::new(AtomicUsize::new(refused)), Arc::new(AtomicUsize::new(0)));
-    let (speaks, may_speak) = watch::channel(false);
+    let (ready, may_speak) = watch::channel(false);
     let counted = Arc::clone(&connections);
     runtime.spawn(async move {
         while let Ok((tcp, _)) = listener.accept().await {
@@ -122,14 +123,14 @@ fn small_service(runtime: &Runtime, streams_max: u32, refused: usize) -> SmallSe
             });
         }
     });
-    SmallService { address, connections, speaks }
+    StreamLimitedService { address, connections, ready }
 }
 
 #[test]
-fn a_burst_waits_for_room_at_a_small_service() {
+fn request_burst_is_queued_at_the_upstream_stream_limit() {
     let runtime = Runtime::new().unwrap();
     for (streams_max, refused) in [(10, 0), (1, 0), (10, 30)] {
-        let small = small_service(&runtime, streams_max, refused);
+        let small = stream_limited_service(&runtime, streams_max, refused);
         let mut document = document(&[small.address]);
         service(&mut document).protocol = ServiceProtocol::Http2;
         service(&mut document).pool.max_connections = 3;
@@ -137,7 +138,7 @@ fn a_burst_waits_for_room_at_a_small_service() {
         let mut client = Client::connect(gateway.address());
         let calls: Vec<_> = (0..60).map(|_| client.send(Request::post("http://a/"), "")).collect();
         gateway.await_metric(r#"gogate_http2_streams_active{listener="web"} 60"#);
-        small.speaks.send_replace(true);
+        small.ready.send_replace(true);
         for call in calls {
             assert_eq!(
                 client.read(call).unwrap().0.status(),
@@ -155,8 +156,8 @@ fn a_request_may_be_slow_once_its_response_has_begun() {
         peer.head();
         peer.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n");
         for _ in 0..3 {
-            let said = String::from_utf8(peer.chunk()).unwrap();
-            peer.send(&format!("{:x}\r\n{said}\r\n", said.len()));
+            let received = String::from_utf8(peer.chunk()).unwrap();
+            peer.send(&format!("{:x}\r\n{received}\r\n", received.len()));
         }
         peer.send("0\r\n\r\n");
     });
@@ -188,9 +189,9 @@ fn an_upgrade_may_have_a_body() {
         let request = peer.request().unwrap();
         assert_eq!((request.field("upgrade"), request.text().as_str()), (Some("tcp"), "{\"Tty\":true}"));
         peer.send("HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\nhello ");
-        let mut said = [0; 3];
-        peer.0.read_exact(&mut said).unwrap();
-        peer.0.get_mut().write_all(&said).unwrap();
+        let mut received = [0; 3];
+        peer.0.read_exact(&mut received).unwrap();
+        peer.0.get_mut().write_all(&received).unwrap();
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
     let head = "POST /exec/1/start HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n";
@@ -202,9 +203,9 @@ fn an_upgrade_may_have_a_body() {
         client.send(&format!("{head}{body}"));
         assert_eq!(client.response().status(), 101);
         client.send("you");
-        let mut said = String::new();
-        client.0.read_to_string(&mut said).unwrap();
-        assert_eq!(said, "hello you");
+        let mut received = String::new();
+        client.0.read_to_string(&mut received).unwrap();
+        assert_eq!(received, "hello you");
     }
 }
 
@@ -219,8 +220,8 @@ fn a_response_without_a_body_has_no_length_over_http_2() {
 }
 
 #[test]
-fn an_error_names_the_key_that_a_service_needs() {
-    // What servers of TLS, of HTTP/2 and of HTTP/1 say to a client that speaks something else.
+fn protocol_mismatch_error_names_the_setting_to_change() {
+    // Mimic how TLS, HTTP/2 and HTTP/1 servers respond to a client that uses another protocol.
     let tls = Upstream::start(|mut peer| {
         peer.head();
         peer.0.get_mut().write_all(b"\x15\x03\x01\0\x02\x02\x46").unwrap();
@@ -232,7 +233,7 @@ fn an_error_names_the_key_that_a_service_needs() {
     let http1 = Upstream::start(|mut peer| {
         peer.head();
         peer.send("HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n");
-        // To close with bytes unread would reset the connection, which may overtake the response.
+        // Read until EOF, because closing with unread data sends a reset that may overtake the response.
         while !peer.is_closed() {}
     });
     for (endpoint, protocol, expected) in [
@@ -245,7 +246,7 @@ fn an_error_names_the_key_that_a_service_needs() {
         let reply = Gateway::start(&document).client().get("/");
         assert!(reply.status() == 502 && reply.text().contains(expected), "{expected}: {reply:?}");
     }
-    // Servers of gRPC end the connection without a word.
+    // gRPC servers close an HTTP/1 connection without responding.
     let silent = Upstream::start(|mut peer| peer.head());
     let gateway = Gateway::start(&document(&[silent.address]));
     let mut client = Client::connect(gateway.address());
@@ -254,12 +255,12 @@ fn an_error_names_the_key_that_a_service_needs() {
     assert!(head.headers()["grpc-message"].to_str().unwrap().contains("`protocol: h2c`"), "{head:?}");
 }
 
-/// What PostgreSQL clients begin with, in clear text.
+/// The plaintext `SSLRequest` message that a PostgreSQL client sends first.
 pub const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 pub const GSSAPI_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
 
 #[test]
-fn postgresql_services_are_told_apart_by_the_name_in_the_client_hello() {
+fn postgresql_connections_are_routed_by_sni() {
     let database = |name: &'static str, agrees: &'static str| {
         Upstream::start(move |mut peer| {
             let mut request = [0; 8];
@@ -292,12 +293,12 @@ services: {{ a: {{ endpoints: ['{a}'] }}, b: {{ endpoints: ['{b}'] }}, c: {{ end
             assert_eq!(response, expected.as_bytes());
         }
         client.0.get_mut().write_all(&hello(Some(name), 1 << 14)).unwrap();
-        let mut said = String::new();
-        let _ = client.0.read_to_string(&mut said);
-        assert_eq!(said, expected, "{name}");
+        let mut received = String::new();
+        let _ = client.0.read_to_string(&mut received);
+        assert_eq!(received, expected, "{name}");
     }
     gateway.await_metric(r#"gogate_rejections_total{reason="tls_failed"} 1"#);
-    // A client that wants no TLS says who it is at once.
+    // A client without TLS sends its startup message immediately.
     let mut client = gateway.client();
     client.0.get_mut().write_all(b"\0\0\0\x10\0\x03\0\0user\0me\0").unwrap();
     let mut error = String::new();

@@ -1,11 +1,11 @@
-//! `gogate proxy` with a certificate of gogate's own CA. With another CA: `acme`.
+//! Tests `gogate proxy` with the internal CA. The `acme` module tests it with an external CA.
 
 use std::{fs, process::Stdio, time::Duration};
 
 use crate::harness::{Program, eventually, free_address, get, gogate, run};
 
 #[test]
-fn a_second_one_in_the_same_folder_leaves_the_document_of_the_first_as_it_is() {
+fn second_proxy_in_the_same_directory_fails_without_changing_the_document() {
     let folder = tempfile::tempdir().unwrap();
     let (admin, to) = (free_address(), free_address().to_string());
     let proxy = |from: &[&str]| {
@@ -16,7 +16,7 @@ fn a_second_one_in_the_same_folder_leaves_the_document_of_the_first_as_it_is() {
         command.args(["--set", &format!("node.data_dir={}", folder.path().display())]);
         command
     };
-    // Both name one domain.
+    // Both `--from` values normalize to the same domain.
     let _first = Program::start(proxy(&["localhost", "https://LOCALHOST/"]).stderr(Stdio::null()));
     eventually(Duration::from_secs(60), "the first one runs", || {
         get(admin, "/readyz").map_err(|error| error.to_string())

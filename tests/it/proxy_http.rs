@@ -1,4 +1,4 @@
-//! What a client of the proxy sees, one rule a test.
+//! Tests the proxy's HTTP/1 behaviour as seen by clients.
 
 use std::{
     io::{Read, Write},
@@ -17,7 +17,7 @@ fn echo() -> (Gateway, Upstream) {
     (Gateway::start(&document(&[upstream.address])), upstream)
 }
 
-/// Sends bytes to a gateway in front of an echo, and expects this status and a closed connection.
+/// Sends `request` and asserts that it is rejected with `status` and that the connection closes.
 #[track_caller]
 fn check_refused(gateway: &Gateway, request: &str, status: u16) {
     let mut client = gateway.client();
@@ -31,7 +31,7 @@ fn check_refused(gateway: &Gateway, request: &str, status: u16) {
 }
 
 #[test]
-fn a_request_reaches_the_endpoint_with_who_asked() {
+fn request_is_normalized_and_gets_forwarding_headers() {
     let (gateway, _upstream) = echo();
     let mut client = gateway.client();
     client.send(
@@ -59,7 +59,7 @@ fn a_request_reaches_the_endpoint_with_who_asked() {
 }
 
 #[test]
-fn without_a_collector_what_a_client_says_of_its_trace_goes_on_as_it_came() {
+fn trace_headers_pass_unchanged_without_a_collector() {
     let (gateway, _upstream) = echo();
     let mut client = gateway.client();
     for trace in ["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00", "cc-of-another-kind"] {
@@ -70,7 +70,7 @@ fn without_a_collector_what_a_client_says_of_its_trace_goes_on_as_it_came() {
 }
 
 #[test]
-fn a_trusted_proxys_account_is_continued() {
+fn forwarding_headers_of_a_trusted_proxy_are_extended() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     document.trusted_proxies.push(IpNetwork { address: "127.0.0.0".parse().unwrap(), prefix: 8 }.into());
@@ -107,7 +107,7 @@ fn ambiguous_framing_is_refused_and_the_connection_closed() {
 }
 
 #[test]
-fn a_bad_request_behind_a_good_one_gets_a_response_after_it() {
+fn pipelined_bad_request_is_rejected_after_earlier_responses() {
     let (gateway, _upstream) = echo();
     const GET: &str = "GET /good HTTP/1.1\r\nHost: a\r\n\r\n";
     const PUT: &str = "PUT /good HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc";
@@ -130,7 +130,7 @@ fn a_bad_request_behind_a_good_one_gets_a_response_after_it() {
 
 #[test]
 fn a_bad_request_waits_until_the_response_before_it_is_written_out() {
-    // More than the sockets and hyper hold between them.
+    // The body exceeds the socket and proxy buffers, so the gateway has to wait for the client to read.
     const LENGTH: usize = 16 << 20;
     let upstream = Upstream::start(|mut peer| {
         peer.request();
@@ -140,7 +140,8 @@ fn a_bad_request_waits_until_the_response_before_it_is_written_out() {
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\nGET /bad HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n");
-    // Reads no more than it takes for the exchange to end with much of its response not yet written out.
+    // Read in small steps until the first request is counted, so that the end of its response is still
+    // buffered.
     let mut read = Vec::new();
     let mut piece = vec![0; 64 << 10];
     while !has_metric(&gateway.metrics(), "method=\"GET\",code=\"200\"} 1") {
@@ -157,7 +158,7 @@ fn a_bad_request_waits_until_the_response_before_it_is_written_out() {
 }
 
 #[test]
-fn bounds_of_the_document_are_kept() {
+fn configured_request_limits_are_enforced() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     let limits = "limits: { uri_bytes: 100, headers: 5, header_bytes: 8KiB, body_bytes: 10 }";
@@ -178,14 +179,14 @@ fn bounds_of_the_document_are_kept() {
 }
 
 #[test]
-fn too_many_connections_are_told_503() {
+fn connection_above_the_limit_gets_503() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     document.limits.connections = 1;
     let gateway = Gateway::start(&document);
     let mut first = gateway.client();
     assert_eq!(first.get("/").status(), 200);
-    // At work, so that it is not evicted.
+    // Keep a request in flight, so that the first connection is not evicted.
     first.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
     let mut second = gateway.client();
@@ -198,12 +199,12 @@ fn too_many_connections_are_told_503() {
 }
 
 #[test]
-fn a_client_that_waits_is_evicted_for_a_new_one() {
+fn idle_client_is_evicted_at_the_connection_limit() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     document.limits.connections = 1;
     let gateway = Gateway::start_with(1, Duration::ZERO, &document);
-    // Nor do those who never finish a head keep others out.
+    // A client with an incomplete request head is evicted too.
     for begun in ["", "GET / HT", "GET / HTTP/1.1\r\nHost: a\r\n"] {
         let mut idle = gateway.client();
         idle.send(begun);
@@ -217,7 +218,7 @@ fn a_client_that_waits_is_evicted_for_a_new_one() {
 }
 
 #[test]
-fn a_slow_head_is_told_408_and_an_empty_connection_is_closed() {
+fn header_timeout_sends_408_or_closes_an_unused_connection() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     document.limits.header_timeout = Duration::from_millis(100);
@@ -274,7 +275,7 @@ fn bodies_and_trailers_stream_both_ways() {
 }
 
 #[test]
-fn an_expecting_client_is_told_to_continue() {
+fn expect_header_gets_100_continue() {
     let (gateway, _upstream) = echo();
     let mut client = gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n");
@@ -331,7 +332,7 @@ fn an_http_1_0_client_is_served() {
 }
 
 #[test]
-fn a_request_in_single_bytes_is_a_request() {
+fn request_sent_byte_by_byte_is_forwarded() {
     let (gateway, _upstream) = echo();
     let mut client = gateway.client();
     for byte in "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n".bytes()
@@ -355,11 +356,11 @@ fn pipelined_requests_get_responses_in_order() {
 }
 
 #[test]
-fn a_client_that_leaves_takes_its_request_along() {
+fn client_disconnect_cancels_the_upstream_request() {
     let (left, is_left) = std::sync::mpsc::channel();
     let upstream = Upstream::start(move |mut peer| {
         peer.request();
-        // Never responds: the only end is that the gateway closes.
+        // Never respond, and wait for the gateway to close the connection.
         left.send(peer.is_closed()).unwrap();
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
@@ -372,7 +373,7 @@ fn a_client_that_leaves_takes_its_request_along() {
 }
 
 #[test]
-fn a_client_that_resets_is_noticed_whatever_it_sent_before() {
+fn client_reset_is_detected_despite_unread_data() {
     const GET: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
     const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n";
     let (asked, is_asked) = std::sync::mpsc::channel();
@@ -380,10 +381,11 @@ fn a_client_that_resets_is_noticed_whatever_it_sent_before() {
     let is_over = std::sync::Mutex::new(is_over);
     let upstream = Upstream::start(move |mut peer| {
         peer.head();
-        // Before it says so: the next one must not hear that this one is over.
+        // Lock before signalling, so that the next connection's handler cannot take this handler's release
+        // message.
         let is_over = is_over.lock().unwrap();
         asked.send(()).unwrap();
-        // Reads no more and never responds.
+        // Stop reading and never respond, until the test releases this handler.
         let _ = is_over.recv();
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
@@ -391,7 +393,8 @@ fn a_client_that_resets_is_noticed_whatever_it_sent_before() {
         format!("{GET}{GET}"),
         UPGRADE.to_owned(),
         format!("{UPGRADE}\0early, and not HTTP"),
-        // More than hyper and the sockets hold.
+        // The body exceeds the socket and proxy buffers, so the gateway has stopped reading when the reset
+        // arrives.
         format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{}", 1 << 30, "x".repeat(32 << 20)),
     ];
     for case in &cases {
@@ -408,7 +411,7 @@ fn a_client_that_resets_is_noticed_whatever_it_sent_before() {
 }
 
 #[test]
-fn a_client_that_leaves_before_its_upgrade_is_answered_takes_its_request_along() {
+fn client_disconnect_cancels_a_pending_upgrade() {
     let upstream = Upstream::start(|mut peer| {
         peer.request();
         peer.is_closed();
@@ -423,7 +426,7 @@ fn a_client_that_leaves_before_its_upgrade_is_answered_takes_its_request_along()
 }
 
 #[test]
-fn a_service_has_its_own_times() {
+fn service_and_route_timeouts_produce_504() {
     let upstream = Upstream::start(|mut peer| {
         peer.request();
         peer.is_closed();
@@ -435,7 +438,7 @@ fn a_service_has_its_own_times() {
     let response = client.get("/");
     assert_eq!(response.status(), 504);
     assert_eq!(response.field("proxy-status"), Some("gogate; error=http_response_timeout"));
-    // A route's own time goes before it.
+    // The route's timeout overrides the service's timeout.
     document.routes[0].timeout = Some(Duration::from_millis(100));
     service(&mut document).timeouts.request = Duration::from_secs(600);
     gateway.publish(&document);

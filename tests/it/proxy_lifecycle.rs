@@ -1,4 +1,4 @@
-//! Tables that come and go, and the end of a data plane.
+//! Tests routing table reloads, listener changes, draining and file descriptor exhaustion.
 
 use std::{
     collections::BTreeMap,
@@ -50,7 +50,7 @@ fn a_reload_under_load_drops_nothing() {
 }
 
 #[test]
-fn what_a_reload_does_not_change_keeps_its_connections_and_counters() {
+fn reload_preserves_connections_and_counters_of_unchanged_services() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document);
@@ -90,7 +90,7 @@ fn a_registered_instance_joins_and_leaves() {
 }
 
 #[test]
-fn a_port_in_use_changes_nothing_and_is_named() {
+fn port_in_use_fails_the_reload_and_is_reported() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     let gateway = Gateway::start(&document);
@@ -108,7 +108,7 @@ fn a_port_in_use_changes_nothing_and_is_named() {
 }
 
 #[test]
-fn an_exposed_listener_is_open_on_all_addresses_and_no_other_one() {
+fn only_the_exposed_listener_binds_all_addresses() {
     let mut document = document(&[]);
     document.listeners.insert("inner".to_owned(), Listener::http("127.0.0.1:0".parse().unwrap()));
     document.listeners.insert("elsewhere".to_owned(), Listener::http("127.0.0.2:0".parse().unwrap()));
@@ -120,15 +120,16 @@ fn an_exposed_listener_is_open_on_all_addresses_and_no_other_one() {
 }
 
 #[test]
-fn quiet_connections_to_both_sides_show_that_they_live() {
+fn client_and_upstream_connections_use_tcp_keepalive() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
     assert_eq!(client.get("/").status(), 200);
     let client_port = client.0.get_ref().local_addr().unwrap().port();
     for port in [client_port, upstream.address.port()] {
-        eventually("it is probed before anybody on the way forgets it", || {
-            // proc_net_tcp(5): the other side's port, and of the timers the one for keep-alive, in hundredths of a second.
+        eventually("the keep-alive timer is below 240 s", || {
+            // In /proc/net/tcp, column 2 is the remote address. In column 5, `02:` marks the keep-alive
+            // timer, in hundredths of a second.
             let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
             let times =
                 table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).filter_map(|line| {
@@ -144,13 +145,13 @@ fn quiet_connections_to_both_sides_show_that_they_live() {
 }
 
 #[test]
-fn a_listener_that_a_table_adds_opens_and_one_that_it_drops_closes() {
+fn reload_opens_added_listeners_and_closes_removed_ones() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     let gateway = Gateway::start(&document);
     let address = gateway.address();
-    let mut kept = gateway.client();
-    assert_eq!(kept.get("/").status(), 200);
+    let mut existing = gateway.client();
+    assert_eq!(existing.get("/").status(), 200);
     document.listeners.insert("extra".to_owned(), Listener::http("127.0.0.1:0".parse().unwrap()));
     gateway.publish(&document);
     let extra = gateway.proxy.addresses()["extra"];
@@ -162,11 +163,11 @@ fn a_listener_that_a_table_adds_opens_and_one_that_it_drops_closes() {
         Err(_) => Ok(()),
     });
     assert_eq!(gateway.address(), address);
-    assert_eq!(kept.get("/").status(), 200);
+    assert_eq!(existing.get("/").status(), 200);
 }
 
 #[test]
-fn routes_belong_to_their_listeners() {
+fn route_is_served_only_on_its_listeners() {
     let upstream = Upstream::echo();
     let mut document = document(&[upstream.address]);
     document.listeners.insert("inner".to_owned(), Listener::http("127.0.0.1:0".parse().unwrap()));
@@ -208,7 +209,7 @@ fn a_drain_lets_a_slow_request_finish_and_takes_no_new_one() {
 }
 
 #[test]
-fn a_listener_that_changes_its_name_only_never_stops_accepting() {
+fn renamed_listener_never_stops_accepting() {
     let upstream = Upstream::echo();
     let address = free_address();
     let mut documents = ["web", "front"].map(|name| {
@@ -218,14 +219,14 @@ fn a_listener_that_changes_its_name_only_never_stops_accepting() {
         document
     });
     let gateway = Gateway::start(&documents[0]);
-    let mut kept = gateway.client();
+    let mut existing = gateway.client();
     let (stop, connected) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::SeqCst) {
-                // Refused or reset while the listener is away.
+                // The connection would be refused or reset if the listener were reopened.
                 let response = Peer::connect(address).get("/");
-                // 404 where the old name meets the new table.
+                // A 404 would mean that the old listener name was looked up in the new table.
                 assert_eq!(response.status(), 200, "{response:?}");
                 connected.fetch_add(1, Ordering::SeqCst);
             }
@@ -235,7 +236,7 @@ fn a_listener_that_changes_its_name_only_never_stops_accepting() {
             let before = connected.load(Ordering::SeqCst);
             gateway.publish(&documents[0]);
             assert_eq!(gateway.proxy.addresses().into_values().collect::<Vec<_>>(), [address]);
-            assert_eq!(kept.get("/").status(), 200, "the new name is known when a publication returns");
+            assert_eq!(existing.get("/").status(), 200, "the new name is known when a publication returns");
             eventually("connections go on", || {
                 let now = connected.load(Ordering::SeqCst);
                 if now > before { Ok(()) } else { Err(now.to_string()) }
@@ -260,7 +261,7 @@ fn a_listener_may_have_an_ipv6_address() {
 }
 
 #[test]
-fn what_is_under_way_at_the_drain_deadline_is_cut() {
+fn in_flight_requests_are_aborted_at_the_drain_deadline() {
     let upstream = Upstream::start(|mut peer| {
         peer.request();
         peer.is_closed();
@@ -277,7 +278,7 @@ fn what_is_under_way_at_the_drain_deadline_is_cut() {
 }
 
 #[test]
-fn a_process_out_of_descriptors_goes_on_when_it_has_some_again() {
+fn node_recovers_from_descriptor_exhaustion() {
     let service = TestService::start("service");
     let mut cluster = TestCluster::prepare(1);
     cluster.start_node(0);
@@ -302,7 +303,7 @@ fn a_process_out_of_descriptors_goes_on_when_it_has_some_again() {
     cluster.limit_descriptors(0, 0);
     let refused = early.get("/");
     assert_eq!(refused.status(), 503, "the endpoint is not at fault: {refused:?}");
-    // They are queued by the kernel; the worker cannot take them.
+    // These connections stay in the kernel's backlog, because the worker cannot accept them.
     let mut waiting: Vec<Peer> = (0..8).map(|_| Peer::connect(web)).collect();
     let log = || cluster.log(0);
     eventually("it has tried", || if log().contains("cannot accept") { Ok(()) } else { Err(log()) });
@@ -338,11 +339,11 @@ fn without_descriptors_open_connections_go_on_and_new_ones_are_refused() {
     assert_eq!(open.get("/").status(), 200);
     let _idle = cluster.take_free_descriptors(0, web);
     let (started, mut new, mut refused) = (Instant::now(), Vec::new(), 0);
-    // So many health checks find no descriptor.
+    // Run long enough for several health checks to find no free descriptor.
     while started.elapsed() < Duration::from_millis(500) {
         let mut client = Peer::connect(web);
         match client.get("/").status() {
-            // It found the one of a health check that was under way.
+            // The client got a descriptor that a health check had just released.
             200 => new.push(client),
             status => {
                 assert_eq!(status, 503);
@@ -358,13 +359,13 @@ fn without_descriptors_open_connections_go_on_and_new_ones_are_refused() {
 }
 
 #[test]
-fn a_node_that_stops_right_after_it_had_no_descriptors_responds_to_who_has_queued() {
+fn shutdown_after_descriptor_exhaustion_answers_queued_clients() {
     let mut cluster = TestCluster::start(1);
     cluster
         .apply(0, "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: all, respond: {} }]\n");
     let web = cluster.web(0);
     let mut idle = cluster.take_free_descriptors(0, web);
-    // One may find a descriptor that the node needed for a moment.
+    // Try several clients, because one may get a descriptor that the node has just released.
     let refused = (0..10).find(|_| {
         let mut client = Peer::connect(web);
         let is_refused = client.get("/").status() == 503;
@@ -383,7 +384,7 @@ fn a_node_that_stops_right_after_it_had_no_descriptors_responds_to_who_has_queue
 }
 
 #[test]
-fn idle_clients_leave_descriptors_to_everyone_else() {
+fn idle_clients_cannot_exhaust_descriptors() {
     const DESCRIPTORS: usize = 512;
     const TOGETHER: usize = 80;
     let together = Barrier::new(TOGETHER);
@@ -421,7 +422,7 @@ fn idle_clients_leave_descriptors_to_everyone_else() {
     }
     eventually("idle connections to endpoints are closed", || {
         let metrics = call(cluster.admin(0), "GET", "/metrics", &[], "").unwrap().text();
-        // The last request's may stay.
+        // The upstream connection of the last request may remain in the pool.
         let idle = |count| format!("gogate_upstream_connections{{service=\"a\",state=\"idle\"}} {count}");
         if [0, 1].map(idle).iter().any(|line| has_metric(&metrics, line)) { Ok(()) } else { Err(metrics) }
     });
@@ -432,7 +433,7 @@ fn idle_clients_leave_descriptors_to_everyone_else() {
 }
 
 #[test]
-fn ten_thousand_routes_cost_what_ten_cost() {
+fn routing_time_is_similar_for_ten_and_ten_thousand_routes() {
     let upstream = Upstream::echo();
     let start = |routes: usize| {
         let mut document = document(&[upstream.address]);
@@ -451,7 +452,8 @@ fn ten_thousand_routes_cost_what_ten_cost() {
     };
     let gateways = [10, 10_000].map(start);
     let mut clients = gateways.each_ref().map(|(gateway, request)| (gateway.client(), request));
-    // The best of rounds that take turns: other work on the machine only ever adds, and meets both.
+    // Compare the fastest of alternating rounds, so that other load on the machine affects both gateways
+    // equally.
     let mut best = [Duration::MAX; 2];
     for _ in 0..16 {
         for ((client, request), best) in clients.iter_mut().zip(&mut best) {
@@ -464,6 +466,6 @@ fn ten_thousand_routes_cost_what_ten_cost() {
         }
     }
     let [ten, many] = best;
-    // A scan of 10,000 routes would take ten times what a request takes.
+    // A linear scan of 10,000 routes would make a request about ten times slower.
     assert!(many < ten * 3, "10 routes: {ten:?}, 10,000 routes: {many:?}");
 }

@@ -1,4 +1,4 @@
-//! PROXY headers: those that are believed, and those that endpoints are sent.
+//! Tests accepting PROXY protocol headers from trusted proxies and sending them to endpoints.
 
 use std::{
     io::{Read, Write},
@@ -23,8 +23,8 @@ fn v2_tcp4() -> Vec<u8> {
     v2(0x21, 0x11, &[192, 0, 2, 7, 198, 51, 100, 1, 0x10, 0, 0, 80, 4, 0, 1, 9])
 }
 
-/// The HTTP listener of a gateway that believes PROXY headers from `trusted`.
-fn announced(trusted: &str) -> (Gateway, Upstream) {
+/// Starts a gateway whose HTTP listener accepts PROXY headers from `trusted`.
+fn gateway_trusting(trusted: &str) -> (Gateway, Upstream) {
     let upstream = Upstream::echo();
     let document = yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0', proxy_protocol: true }} }}
@@ -41,8 +41,8 @@ trusted_proxies: [{trusted}]
 const REQUEST: &[u8] = b"GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
 
 #[test]
-fn a_proxy_header_says_who_the_client_is() {
-    let (gateway, _upstream) = announced("127.0.0.0/8");
+fn proxy_header_sets_the_client_address() {
+    let (gateway, _upstream) = gateway_trusting("127.0.0.0/8");
     for (header, client) in [
         (b"PROXY TCP4 192.0.2.7 198.51.100.1 4096 80\r\n".to_vec(), "192.0.2.7"),
         (b"PROXY TCP6 2001:db8::7 2001:db8::1 4096 80\r\n".to_vec(), "2001:db8::7"),
@@ -68,8 +68,8 @@ fn a_proxy_header_says_who_the_client_is() {
 }
 
 #[test]
-fn a_trusted_proxy_without_a_good_header_is_closed_and_counted() {
-    let (gateway, upstream) = announced("127.0.0.1");
+fn invalid_header_from_a_trusted_proxy_is_rejected_and_counted() {
+    let (gateway, upstream) = gateway_trusting("127.0.0.1");
     for (number, bytes) in [
         REQUEST.to_vec(),
         b"PROXY TCP4 192.0.2.7 198.51.100.1 4096\r\n".to_vec(),
@@ -93,8 +93,8 @@ fn a_trusted_proxy_without_a_good_header_is_closed_and_counted() {
 }
 
 #[test]
-fn a_header_from_anybody_else_is_not_believed() {
-    let (gateway, upstream) = announced("192.0.2.0/24");
+fn proxy_header_from_an_untrusted_peer_is_a_malformed_request() {
+    let (gateway, upstream) = gateway_trusting("192.0.2.0/24");
     assert!(gateway.client().get("/").text().contains("x-forwarded-for: 127.0.0.1\n"));
     let before = upstream.connections.load(std::sync::atomic::Ordering::SeqCst);
     let mut peer = gateway.client();
@@ -105,7 +105,7 @@ fn a_header_from_anybody_else_is_not_believed() {
 }
 
 #[test]
-fn a_stream_begins_behind_its_proxy_header() {
+fn proxy_header_is_stripped_from_a_tcp_stream_only_if_trusted() {
     for (trusted, expected) in [("127.0.0.1", &b"hello"[..]), ("192.0.2.1", b"PROXY UNKNOWN\r\nhello")] {
         let (endpoint, address) = listen();
         let mut document = streams(&[address], ", proxy_protocol: true");
@@ -122,8 +122,8 @@ fn a_stream_begins_behind_its_proxy_header() {
 }
 
 #[test]
-fn the_rate_counts_clients_behind_a_proxy_each_for_itself() {
-    let (gateway, _upstream) = announced("127.0.0.1");
+fn connection_rate_applies_per_client_behind_a_proxy() {
+    let (gateway, _upstream) = gateway_trusting("127.0.0.1");
     let mut document = yaml(
         "listeners: { web: { address: '127.0.0.1:0', proxy_protocol: true, connection_rate: { rate: 1, burst: 1 } } }
 services: { s: {} }
@@ -151,8 +151,9 @@ fn gateway_services(upstream: &Upstream) -> std::collections::BTreeMap<String, S
 
 // === PROXY headers for endpoints ===
 
-/// An endpoint's address with the header that it begins with, and one listener for each protocol.
-fn announcing(version: &str) -> (Gateway, TcpListener) {
+/// Starts a gateway with HTTP and TCP listeners that sends PROXY headers of `version` to the returned
+/// endpoint.
+fn gateway_sending(version: &str) -> (Gateway, TcpListener) {
     let (endpoint, address) = listen();
     let document = yaml(&format!(
         "listeners:
@@ -173,9 +174,9 @@ fn read_exactly(stream: &mut impl Read, count: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_stream_is_announced_to_an_endpoint_that_asks_for_it() {
+fn tcp_endpoint_receives_the_configured_proxy_header() {
     for version in ["v1", "v2"] {
-        let (gateway, endpoint) = announcing(version);
+        let (gateway, endpoint) = gateway_sending(version);
         let raw = gateway.proxy.addresses()["raw"];
         let mut client = patient(TcpStream::connect(raw).unwrap());
         let port = client.local_addr().unwrap().port();
@@ -193,8 +194,8 @@ fn a_stream_is_announced_to_an_endpoint_that_asks_for_it() {
 }
 
 #[test]
-fn each_request_is_announced_with_its_own_client() {
-    let (gateway, endpoint) = announcing("v1");
+fn each_request_gets_its_own_upstream_connection_and_proxy_header() {
+    let (gateway, endpoint) = gateway_sending("v1");
     let clients = ["192.0.2.7 198.51.100.1 4096 80", "192.0.2.8 198.51.100.1 4097 81"];
     let mut peers: Vec<Peer> = clients
         .iter()

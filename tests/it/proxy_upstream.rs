@@ -1,4 +1,4 @@
-//! Endpoints that misbehave, and what becomes of requests to them.
+//! Tests connection pooling and the handling of misbehaving endpoints.
 
 use std::{
     io::Read,
@@ -16,7 +16,8 @@ use crate::upstream::{Gateway, PATIENCE, Peer, Upstream, document, service, yaml
 
 #[test]
 fn a_stale_pooled_connection_never_gives_502() {
-    // Closes after a number of responses that varies, at once or a moment later, so that every race is met.
+    // The endpoint closes after a varying number of responses and a varying delay, to provoke races with
+    // connection reuse.
     let turns = AtomicUsize::new(0);
     let upstream = Upstream::start(move |mut peer| {
         let turn = turns.fetch_add(1, Ordering::SeqCst);
@@ -73,7 +74,7 @@ fn a_post_that_reached_the_endpoint_is_not_sent_again() {
 }
 
 #[test]
-fn an_endpoint_that_refuses_is_passed_over() {
+fn refused_connection_fails_over_to_the_next_endpoint() {
     let upstream = Upstream::echo();
     let refusing = {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -119,7 +120,7 @@ fn a_response_that_is_not_http_is_502_and_its_connection_not_used_again() {
 }
 
 #[test]
-fn half_a_response_is_not_made_whole() {
+fn truncated_response_stays_truncated_for_the_client() {
     for response in [
         "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n",
@@ -132,7 +133,7 @@ fn half_a_response_is_not_made_whole() {
 }
 
 #[test]
-fn a_body_that_stands_still_is_given_up() {
+fn stalled_response_body_hits_the_idle_timeout() {
     let upstream = Upstream::start(|mut peer| {
         peer.request();
         peer.send("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf");
@@ -146,9 +147,9 @@ fn a_body_that_stands_still_is_given_up() {
 }
 
 #[test]
-fn a_response_before_the_body_is_passed_on() {
+fn early_response_during_an_upload_is_forwarded() {
     const RESPONSE: &str = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nno!";
-    // What the endpoint does once it has responded; closing with bytes unread resets the connection.
+    // The endpoint's action after responding. Closing with unread data resets the connection.
     type After = fn(&mut Peer);
     let after: [(&str, After); 4] = [
         ("closes", |_| ()),
@@ -207,7 +208,7 @@ fn a_full_pool_makes_requests_wait_and_then_503() {
         for _ in 0..CLIENTS {
             scope.spawn(|| assert_eq!(gateway.client().get("/").text(), "ok"));
         }
-        // No response ends before all have asked.
+        // Hold back all responses until every client has connected.
         gateway.await_metric(&format!("gogate_connections_active{{listener=\"web\"}} {CLIENTS}"));
         (0..CLIENTS).for_each(|_| release.send(()).unwrap());
     });
@@ -240,14 +241,14 @@ fn idle_connections_are_closed_in_time() {
 }
 
 #[test]
-fn a_busy_worker_keeps_the_connections_it_needs_and_closes_the_rest_later() {
+fn pool_exceeds_max_idle_under_load_and_shrinks_later() {
     const CLIENTS: usize = 300;
     const ROUNDS: usize = 6;
-    // Nobody gets a response before all have asked, so that every round needs as many connections as there are clients.
-    let asked = Barrier::new(CLIENTS);
+    // Respond only once all requests have arrived, so that every round needs one connection per client.
+    let all_arrived = Barrier::new(CLIENTS);
     let upstream = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
-            asked.wait();
+            all_arrived.wait();
             peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
         }
     });
@@ -264,14 +265,14 @@ fn a_busy_worker_keeps_the_connections_it_needs_and_closes_the_rest_later() {
         }
     }
     let opened = upstream.connections.load(Ordering::SeqCst);
-    // As many as there are clients, unless the machine stood still for a second between two rounds. Closing at
-    // once would make it 1720.
+    // Expect one connection per client, or more if the machine stalls for a second between rounds. Enforcing
+    // `max_idle` immediately would open 1720.
     assert!(opened < 2 * CLIENTS, "{opened} connections for {CLIENTS} clients in {ROUNDS} rounds");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"idle\"} 16");
 }
 
 #[test]
-fn a_service_without_idle_connections_uses_each_once() {
+fn max_idle_zero_disables_connection_reuse() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -287,7 +288,7 @@ routes: [{{ name: all, service: service }}]",
 }
 
 #[test]
-fn an_endpoint_may_have_a_name() {
+fn endpoint_host_name_is_resolved() {
     // `localhost` may have an IPv6 address too, where nothing listens.
     let upstream = Upstream::echo();
     let mut document = document(&[]);
@@ -305,7 +306,7 @@ fn an_endpoint_may_have_a_name() {
 }
 
 #[test]
-fn an_instance_whose_address_cannot_be_read_is_left_out() {
+fn instance_with_an_invalid_address_is_skipped() {
     let upstream = Upstream::echo();
     let document = document(&[upstream.address]);
     let gateway = Gateway::start(&document);
@@ -325,12 +326,12 @@ fn an_instance_whose_address_cannot_be_read_is_left_out() {
 }
 
 #[test]
-fn a_client_that_leaves_while_it_uploads_takes_its_request_along() {
+fn client_disconnect_during_upload_aborts_the_upstream_request() {
     let (left, is_left) = std::sync::mpsc::channel();
     let upstream = Upstream::start(move |mut peer| {
         peer.head();
         let mut body = Vec::new();
-        // Ends early or with a reset; a body made whole would tell the endpoint what the client did not say.
+        // The read ends early or with a reset. The gateway must not make the partial body look complete.
         let _ = peer.0.read_to_end(&mut body);
         left.send(body).unwrap();
     });

@@ -15,7 +15,7 @@ use crate::{
     upstream::{Gateway, PATIENCE, Peer, Upstream, eventually, yaml},
 };
 
-/// Says its name to every request.
+/// Starts an upstream that responds to every request with `name`.
 fn named(name: &'static str) -> Upstream {
     Upstream::start(move |mut peer| {
         while peer.request().is_some() {
@@ -24,7 +24,8 @@ fn named(name: &'static str) -> Upstream {
     })
 }
 
-/// Reads requests, counts them, and responds with these bytes; nothing: it closes.
+/// Starts an upstream that counts requests and sends `response`, or closes the connection if `response` is
+/// empty.
 fn counting(response: &'static str) -> (Upstream, Arc<AtomicUsize>) {
     let count = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&count);
@@ -68,7 +69,7 @@ fn texts(client: &mut Peer, requests: usize) -> Vec<String> {
 // === outlier ===
 
 #[test]
-fn an_endpoint_that_fails_again_and_again_is_ejected_and_returns_by_time() {
+fn failing_endpoint_is_ejected_until_the_ejection_time_ends() {
     let ((bad, count), good) = (counting(UNAVAILABLE), named("good"));
     let outlier = "outlier: { consecutive_errors: 3, eject_for: 2s }";
     let gateway = Gateway::start(&document(outlier, "", &[&bad, &good]));
@@ -79,7 +80,7 @@ fn an_endpoint_that_fails_again_and_again_is_ejected_and_returns_by_time() {
         if gateway.metrics().contains(&ejected) { Ok(()) } else { Err(String::new()) }
     });
     assert_eq!(count.load(Ordering::SeqCst), 3, "errors in a row that it took");
-    // As long as it is out, nothing goes there; then it gets requests again.
+    // The endpoint gets no requests while it is ejected, and gets them again afterwards.
     eventually("it has returned", || {
         let response = client.get("/");
         if response.status() == 503 { Ok(()) } else { Err(response.text()) }
@@ -149,7 +150,7 @@ fn every_kind_of_failure_opens_the_breaker() {
         );
         assert!(has_metric(&metrics, &state), "{metrics}");
     }
-    // The endpoint's own failures and the client's are something else.
+    // An application error (500) does not count as a breaker failure.
     let fine = counting("HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n").0;
     let gateway = Gateway::start(&document("circuit_breaker: { failures: 1 }", "", &[&fine]));
     let mut client = gateway.client();
@@ -166,7 +167,7 @@ fn failures_that_are_a_window_apart_do_not_open_the_breaker() {
         let mut client = gateway.client();
         for _ in 0..REQUESTS {
             assert_eq!(client.get("/").status(), 503);
-            // Longer than the short window: what has passed is what the test is about, and more does no harm.
+            // Wait until the failure has left the 20 ms window. Sleeping longer is harmless.
             std::thread::sleep(Duration::from_millis(50));
         }
         count.load(Ordering::SeqCst)
@@ -178,12 +179,12 @@ fn failures_that_are_a_window_apart_do_not_open_the_breaker() {
 #[test]
 fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     const CLIENTS: usize = 12;
-    let (asked, asks) = mpsc::channel::<mpsc::Sender<&'static str>>();
+    let (arrived_tx, arrivals) = mpsc::channel::<mpsc::Sender<&'static str>>();
     let upstream = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
-            let (tell, told) = mpsc::channel();
-            asked.send(tell).unwrap();
-            match told.recv() {
+            let (reply_tx, reply_rx) = mpsc::channel();
+            arrived_tx.send(reply_tx).unwrap();
+            match reply_rx.recv() {
                 Ok(response) => peer.send(response),
                 Err(_) => return,
             }
@@ -197,15 +198,15 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
         client
     };
     let mut client = ask();
-    asks.recv_timeout(PATIENCE).unwrap().send(UNAVAILABLE).unwrap();
+    arrivals.recv_timeout(PATIENCE).unwrap().send(UNAVAILABLE).unwrap();
     assert_eq!(client.response().status(), 503);
     gateway.await_metric(&format!(
         "gogate_circuit_breaker_state{{service=\"service\",endpoint=\"{}\"}} 1",
         upstream.address
     ));
-    // Both workers are asked by many at once: one request arrives, the rest are refused.
+    // Of many concurrent requests on both workers, one reaches the endpoint and the others are rejected.
     let mut clients: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
-    let probe = asks.recv_timeout(PATIENCE).unwrap();
+    let probe = arrivals.recv_timeout(PATIENCE).unwrap();
     let refused = |clients: &mut Vec<Peer>| {
         eventually("all but one are refused", || {
             clients.retain_mut(|client| !client.has_input() || client.response().status() != 503);
@@ -215,12 +216,12 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     };
     let mut left = refused(&mut clients);
     assert_eq!(left.len(), 1, "requests that were let through");
-    assert!(asks.try_recv().is_err());
-    // Whose client leaves gives its place back, and the next one is the probe.
+    assert!(arrivals.try_recv().is_err());
+    // If the trial request's client disconnects, the next request becomes the trial.
     left.clear();
-    let mut next = eventually("the place is free", || {
+    let mut next = eventually("the trial slot is free", || {
         let client = ask();
-        let probe = eventually("it arrives or is refused", || match asks.try_recv() {
+        let probe = eventually("it arrives or is refused", || match arrivals.try_recv() {
             Ok(probe) => Ok(Some(probe)),
             Err(_) if client.has_input() => Ok(None),
             Err(error) => Err(error.to_string()),
@@ -230,16 +231,16 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     drop(probe);
     next.1.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
     assert_eq!(next.0.response().status(), 200);
-    // It takes two: still one at a time.
+    // Closing the breaker takes two successes, so it still admits one request at a time.
     let mut clients: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
-    let second = asks.recv_timeout(PATIENCE).unwrap();
+    let second = arrivals.recv_timeout(PATIENCE).unwrap();
     let mut left = refused(&mut clients);
     assert_eq!(left.len(), 1);
     second.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
     assert_eq!(left[0].response().status(), 200);
     let _open: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
-    // Kept: an endpoint that closes instead of responding would open it again.
-    let _asked: Vec<_> = (0..CLIENTS).map(|_| asks.recv_timeout(PATIENCE).unwrap()).collect();
+    // Hold the senders, because dropping one closes its connection, which would reopen the breaker.
+    let _pending: Vec<_> = (0..CLIENTS).map(|_| arrivals.recv_timeout(PATIENCE).unwrap()).collect();
 }
 
 #[test]
@@ -282,11 +283,11 @@ services: {{ s: {{ circuit_breaker: {{ failures: 1, open_for: 1h }}, endpoints: 
     ));
 }
 
-// === endpoints that are left alone ===
+// === backoff for dead or hanging endpoints ===
 
 #[test]
-fn a_dead_endpoint_costs_no_request_whatever_the_method_and_is_tried_again() {
-    // Bound and not listening: nobody else gets the port.
+fn dead_endpoints_are_skipped_without_failing_posts() {
+    // A socket that is bound but not listening refuses connections and reserves its port.
     let closed = [(); 2].map(|()| {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
@@ -308,14 +309,14 @@ fn a_dead_endpoint_costs_no_request_whatever_the_method_and_is_tried_again() {
         has_metric(&metrics, "gogate_retries_total{service=\"service\",reason=\"connect\"} 2"),
         "{metrics}"
     );
-    // Where all are left alone, all are tried.
+    // If all endpoints are in backoff, they are tried anyway.
     let gateway = one_worker(&document("", "", &[&dead[0], &dead[1]]));
     let mut client = gateway.client();
     assert_eq!([client.get("/").status(), client.get("/").status()], [502, 502]);
 }
 
 #[test]
-fn a_grpc_call_that_never_left_uses_up_none_of_its_retries() {
+fn connect_failures_do_not_consume_grpc_retry_attempts() {
     let (dead, good) = ([free_address(), free_address()], named("good"));
     let text = format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -332,7 +333,7 @@ routes: [{{ name: all, service: s, retries: {{ attempts: 1, on: ['grpc:unavailab
 }
 
 #[test]
-fn an_endpoint_that_hangs_is_passed_over_while_others_respond() {
+fn hanging_endpoint_is_skipped_while_others_respond() {
     let hanging = Upstream::start(|mut peer| {
         peer.request();
         peer.is_closed();
@@ -363,7 +364,7 @@ fn an_endpoint_that_hangs_is_passed_over_while_others_respond() {
 // === retries ===
 
 #[test]
-fn a_failed_request_is_sent_to_another_endpoint_when_the_route_says_so() {
+fn configured_failures_are_retried_on_another_endpoint() {
     for (response, on) in [
         (UNAVAILABLE, "'503'"),
         ("", "reset"),
@@ -376,7 +377,7 @@ fn a_failed_request_is_sent_to_another_endpoint_when_the_route_says_so() {
         assert_eq!(count.load(Ordering::SeqCst), 3, "{on}: every other request met it first");
         let reason = on.trim_matches('\'');
         gateway.await_metric(&format!("gogate_retries_total{{service=\"service\",reason=\"{reason}\"}} 3"));
-        // What is not in the list is passed on.
+        // A failure that is not listed in `on` is returned to the client.
         let gateway = one_worker(&document("", "retries: { on: [connect, '504'] }", &[&bad, &good]));
         let mut client = gateway.client();
         let good = (0..4).filter(|_| client.get("/").status() == 200).count();
@@ -391,7 +392,7 @@ fn a_request_is_sent_as_often_as_its_attempts_allow() {
     let mut client = gateway.client();
     assert_eq!(client.get("/").status(), 503, "the endpoint's own response is passed on in the end");
     assert_eq!(count.load(Ordering::SeqCst), 4);
-    // The fields are all there each time.
+    // A retried request has each of the original headers exactly once.
     let upstream = {
         let turn = AtomicUsize::new(0);
         Upstream::start(move |mut peer| {
@@ -415,7 +416,7 @@ fn a_request_is_sent_as_often_as_its_attempts_allow() {
 }
 
 #[test]
-fn what_reached_the_endpoint_and_is_not_safe_to_repeat_is_not_sent_again() {
+fn unrepeatable_request_is_not_retried_once_sent() {
     for response in [UNAVAILABLE, ""] {
         let ((bad, count), route) = (
             counting(response),
@@ -427,7 +428,7 @@ fn what_reached_the_endpoint_and_is_not_safe_to_repeat_is_not_sent_again() {
             "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n",
             "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc",
             "PATCH / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc",
-            // Idempotent, but its body is gone.
+            // PUT is idempotent, but the body has been streamed and cannot be replayed.
             "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc",
             "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
         ] {
@@ -440,7 +441,7 @@ fn what_reached_the_endpoint_and_is_not_safe_to_repeat_is_not_sent_again() {
         gateway.client().get("/");
         assert_eq!(count.load(Ordering::SeqCst), sent + 6);
     }
-    // What never left may be sent again, whatever it is.
+    // A request that was never sent may be retried regardless of its method.
     let good = named("good");
     let nobody = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -455,7 +456,7 @@ fn what_reached_the_endpoint_and_is_not_safe_to_repeat_is_not_sent_again() {
 }
 
 #[test]
-fn retries_stay_within_the_route_s_time() {
+fn retries_stay_within_the_route_timeout() {
     const ATTEMPTS: usize = 10;
     let tries = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&tries);
@@ -492,14 +493,15 @@ fn a_budget_bounds_the_retries_of_a_service_that_is_down() {
         assert_eq!(client.get("/").status(), 503);
     }
     let retried = count.load(Ordering::SeqCst) - REQUESTS;
-    // Ten for each of ten seconds and a tenth of the requests; a slow machine may have begun to forget.
+    // The budget allows 100 retries (10 per second over 10 s) plus 10 % of the requests. On a slow machine,
+    // old retries may leave the window.
     assert!((100..=160).contains(&retried), "{retried} retries of {REQUESTS} requests");
 }
 
 // === sticky ===
 
 #[test]
-fn a_cookie_keeps_a_client_at_its_endpoint_until_it_is_gone() {
+fn sticky_cookie_pins_a_client_until_its_endpoint_is_removed() {
     let upstreams = ["a", "b", "c"].map(named);
     let endpoints: Vec<_> = upstreams.iter().collect();
     let keys = "sticky: { cookie: sid, ttl: 1h, same_site: strict, secure: true }";
@@ -529,7 +531,7 @@ fn a_cookie_keeps_a_client_at_its_endpoint_until_it_is_gone() {
     assert_ne!(moved.text(), first.text());
     let new = moved.field("set-cookie").unwrap().split_once("; ").unwrap().0.to_owned();
     assert_eq!((send(&new).text(), send(&new).field("set-cookie")), (moved.text(), None));
-    // It comes back under the same name.
+    // The original cookie works again once its endpoint is restored.
     gateway.publish(&document(keys, "", &endpoints));
     assert_eq!(send(cookie).text(), first.text());
 }
@@ -573,7 +575,7 @@ fn a_new_endpoint_gets_a_small_share_at_first() {
         let responses = texts(&mut gateway.client(), 110);
         let share = responses.iter().filter(|response| *response == "new").count();
         assert!((9..=11).contains(&share), "{balance}: {share} of 110 with a tenth of the weight");
-        // Whoever is there from the beginning has its full share.
+        // Slow start does not apply to the service's initial endpoints.
         let gateway = one_worker(&document(&keys, "", &[&old, &new]));
         let responses = texts(&mut gateway.client(), 10);
         assert_eq!(responses.iter().filter(|response| *response == "new").count(), 5, "{balance}");
@@ -592,7 +594,7 @@ fn a_new_endpoint_gets_a_small_share_at_first() {
 // === priorities ===
 
 #[test]
-fn a_backup_takes_single_requests_until_too_few_are_left_of_those_before_it() {
+fn backup_endpoint_gets_traffic_only_below_min_healthy_percent() {
     let nobody = || {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         Upstream { address: listener.local_addr().unwrap(), connections: Arc::default() }
@@ -613,7 +615,7 @@ routes: [{{ name: all, service: service, retries: {{ attempts: 3, on: [connect],
     };
     let gateway = one_worker(&document(&[]));
     assert!(texts(&mut gateway.client(), 6).iter().all(|text| text == "first"));
-    // Two of three are down, once each of them has failed a request.
+    // Two of the three primary endpoints are ejected after their first failure.
     let gateway = one_worker(&document(&dead));
     let mut client = gateway.client();
     eventually("both are ejected", || {

@@ -1,4 +1,4 @@
-//! Which route takes a request, and what it does with it.
+//! Tests route matching and route actions: forwarding, redirects, fixed responses, splits and mirroring.
 
 use std::{
     net::SocketAddr,
@@ -26,7 +26,7 @@ fn named(name: &'static str) -> Upstream {
     })
 }
 
-/// Services `a` and `b`, whose endpoints say which they are, and these routes.
+/// Returns a document with `routes` and the services `a` and `b`, which respond with their names.
 fn document(routes: &str) -> Document {
     let (a, b) = (named("a").address, named("b").address);
     yaml(&format!(
@@ -43,7 +43,7 @@ fn gateway(routes: &str) -> Gateway {
     Gateway::start(&document(routes))
 }
 
-/// Sends a head without a body; `{host}` is asked for unless the head says otherwise.
+/// Sends a request without a body, adding `Host: gate.example` unless `head` has a `Host` header.
 fn ask(client: &mut Peer, head: &str) -> Message {
     let host = if head.contains("\nHost:") { "" } else { "\r\nHost: gate.example" };
     client.send(&format!("{}{host}\r\n\r\n", head.replace('\n', "\r\n")));
@@ -81,7 +81,7 @@ fn host_path_method_fields_and_query_choose_the_route() {
 }
 
 #[test]
-fn an_encoded_slash_leads_past_no_route() {
+fn encoded_slash_does_not_bypass_a_route() {
     let gateway = gateway(
         "- { name: files, match: { path_prefix: /files }, allow_encoded_slash: true, service: a }
 - { name: secret, match: { path: /files/secret/key }, service: b }
@@ -99,7 +99,7 @@ fn an_encoded_slash_leads_past_no_route() {
 }
 
 #[test]
-fn a_path_arrives_as_it_was_written_and_no_spelling_gets_past_a_guard() {
+fn path_is_forwarded_verbatim_and_no_spelling_bypasses_a_policy() {
     let gateway = gateway(
         "- { name: admin, match: { path_prefix: /admin }, service: b, policies: [office] }
 - { name: item, match: { path_regex: '/item/[^/]+' }, service: b, policies: [office] }
@@ -167,14 +167,14 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
 }
 
 #[test]
-fn a_redirect_repeats_what_was_asked_and_no_other_host() {
+fn redirect_templates_expand_without_open_redirects() {
     let gateway = gateway(
         "- { name: https, match: { host: old.example }, redirect: { to: 'https://{host}{uri}' } }
 - { name: moved, match: { path_prefix: /old }, redirect: { to: '/new{path}?{query}', status: 301 } }
 - { name: local, match: { path_prefix: /same }, redirect: { to: '{path}?again=1', status: 303 } }",
     );
     let mut client = gateway.client();
-    for (head, status, place) in [
+    for (head, status, location) in [
         ("GET /a/../b?c=d%0d%0ax HTTP/1.1\nHost: old.example:8080", 308, "https://old.example/b?c=d%0d%0ax"),
         ("GET /old/x HTTP/1.1", 301, "/new/old/x"),
         ("GET /old/x?y HTTP/1.1", 301, "/new/old/x?y"),
@@ -183,7 +183,7 @@ fn a_redirect_repeats_what_was_asked_and_no_other_host() {
         ("GET /same/%5Cevil.example HTTP/1.1", 303, "/same/%5Cevil.example?again=1"),
     ] {
         let response = ask(&mut client, head);
-        assert_eq!((response.status(), response.field("location")), (status, Some(place)), "{head}");
+        assert_eq!((response.status(), response.field("location")), (status, Some(location)), "{head}");
         assert_eq!(response.body, b"", "{head}");
     }
     let response = ask(&mut client, "GET /same/%0d%0aSet-Cookie:x HTTP/1.1");
@@ -192,7 +192,7 @@ fn a_redirect_repeats_what_was_asked_and_no_other_host() {
 }
 
 #[test]
-fn a_fixed_response_is_framed_as_its_status_and_method_want() {
+fn fixed_response_framing_depends_on_status_and_method() {
     let gateway = gateway(
         "- { name: hello, match: { path: /hello }, respond: { body: 'hello', headers: { Cache-Control: no-store } } }
 - { name: none, match: { path: /none }, respond: { status: 204 } }
@@ -233,7 +233,7 @@ fn a_split_is_exact_over_any_hundred_requests_of_all_workers() {
     for window in first.windows(100) {
         assert_eq!(of_b(window), 5);
     }
-    // The turns go on where they stood.
+    // A reload preserves the split's round-robin position.
     document.limits.headers += 1;
     gateway.publish(&document);
     let all: Vec<String> = first.into_iter().chain((0..150).map(&mut ask)).collect();
@@ -244,7 +244,7 @@ fn a_split_is_exact_over_any_hundred_requests_of_all_workers() {
         .await_metric("gogate_requests_total{route=\"canary\",service=\"b\",method=\"GET\",code=\"200\"} 15");
 }
 
-/// Everything goes to an endpoint that echoes; copies go to `shadow`.
+/// Starts a gateway to an echo endpoint that mirrors `percent` of the requests to `shadow`.
 fn mirroring(shadow: SocketAddr, percent: u32) -> Gateway {
     let echo = Upstream::echo().address;
     Gateway::start(&yaml(&format!(
@@ -257,7 +257,7 @@ routes:
     )))
 }
 
-/// An endpoint that hands over every request and responds as it likes.
+/// Starts an endpoint that sends each request to the returned channel and replies with `response`.
 fn recording(response: &'static str) -> (SocketAddr, Receiver<Message>) {
     let (sender, receiver) = mpsc::channel();
     let sender = Mutex::new(sender);
@@ -271,7 +271,7 @@ fn recording(response: &'static str) -> (SocketAddr, Receiver<Message>) {
 }
 
 #[test]
-fn a_copy_is_the_request_and_its_response_goes_nowhere() {
+fn mirror_receives_the_request_and_its_response_is_discarded() {
     let (shadow, copies) = recording("HTTP/1.1 500 No\r\nContent-Length: 3\r\n\r\nbad");
     let gateway = mirroring(shadow, 100);
     let mut client = gateway.client();
@@ -298,10 +298,10 @@ fn a_copy_is_the_request_and_its_response_goes_nowhere() {
 }
 
 #[test]
-fn a_copy_has_no_credentials_unless_the_document_says_so() {
+fn mirrored_request_omits_credentials_by_default() {
     let echo = Upstream::echo().address;
     let (shadow, copies) = recording("HTTP/1.1 204 No Content\r\n\r\n");
-    // SHA-256 of `abc`.
+    // The configured hash is the SHA-256 of the API key `abc`.
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ real: {{ endpoints: [{{ address: '{echo}' }}] }}, shadow: {{ endpoints: [{{ address: '{shadow}' }}] }} }}
@@ -337,7 +337,7 @@ routes:
 }
 
 #[test]
-fn so_many_of_a_hundred_requests_are_copied() {
+fn mirror_receives_the_configured_percentage() {
     let (shadow, copies) = recording("HTTP/1.1 204 No Content\r\n\r\n");
     let gateway = mirroring(shadow, 10);
     let mut clients: Vec<Peer> = (0..4).map(|_| gateway.client()).collect();
@@ -349,8 +349,8 @@ fn so_many_of_a_hundred_requests_are_copied() {
 }
 
 #[test]
-fn a_shadow_that_is_silent_dead_overrun_or_speaks_another_protocol_changes_nothing() {
-    // Takes connections and says nothing: its copies end with the time they have.
+fn mirror_failures_do_not_affect_clients() {
+    // This mirror never responds, so the mirrored requests time out.
     let silent = Upstream::start(|mut peer| while peer.request().is_some() {});
     let gateway = mirroring(silent.address, 100);
     let mut client = gateway.client();

@@ -1,4 +1,4 @@
-//! Who may do what at the admin API, and what the audit log says of it.
+//! Tests authentication, authorization and audit logging of the admin API.
 
 use std::{
     collections::BTreeSet,
@@ -20,8 +20,8 @@ use crate::harness::{Events, TestService, call, eventually, get};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Each route, a call of it, and the least role that it takes. Harmless to whoever may: nothing that the other
-/// calls need goes away.
+/// The method, route, example target, body and minimum role of every admin route. No example removes anything
+/// that a later one needs.
 const CALLS: &[(&str, &str, &str, &str, &str)] = &[
     ("GET", "/livez", "/livez", "", "nobody"),
     ("GET", "/readyz", "/readyz", "", "nobody"),
@@ -76,11 +76,12 @@ const CALLS: &[(&str, &str, &str, &str, &str)] = &[
     ("POST", "/v1/cluster/snapshot", "/v1/cluster/snapshot", "", "admin"),
     ("PUT", "/v1/cluster/hold", "/v1/cluster/hold", "", "admin"),
     ("DELETE", "/v1/cluster/hold", "/v1/cluster/hold", "", "admin"),
-    // The last, for afterwards there is nobody to ask.
+    // Keep this call last, because it drains the node.
     ("POST", "/v1/node/drain", "/v1/node/drain", "", "admin"),
 ];
 
-/// The status of a call whose response may have no end, and what of it came with the head.
+/// Sends a request and returns the status and the text received so far. Stops after the head, because a watch
+/// never ends.
 fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WITHIN)).unwrap();
@@ -103,7 +104,7 @@ fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str
 }
 
 #[test]
-fn every_route_takes_the_roles_that_it_should_and_no_other() {
+fn every_route_enforces_its_minimum_role() {
     let rows: BTreeSet<_> = calls::CALLS.iter().map(|call| (call.method, call.path)).collect();
     let tested: BTreeSet<_> = CALLS.iter().map(|(method, path, ..)| (*method, *path)).collect();
     assert_eq!(rows, tested, "every route is in this table, with the least role that it takes");
@@ -117,10 +118,10 @@ fn every_route_takes_the_roles_that_it_should_and_no_other() {
     assert_eq!((head.status, head.header("allow")), (405, Some("GET, HEAD, POST")));
     for (method, _, path, body, least) in CALLS {
         let least = ROLES.iter().position(|role| role == least).unwrap();
-        for (place, role) in ROLES.iter().enumerate() {
+        for (rank, role) in ROLES.iter().enumerate() {
             let (code, response) = status(node.admin(), method, path, node.token(role), body);
             let refused = matches!(code, 401 | 403 | 429);
-            assert_eq!(!refused, place >= least, "{method} {path} as {role}: {response}");
+            assert_eq!(!refused, rank >= least, "{method} {path} as {role}: {response}");
             if refused {
                 assert_eq!(code, if *role == "nobody" { 401 } else { 403 }, "{response}");
                 assert!(response.contains("application/problem+json"), "{response}");
@@ -131,7 +132,7 @@ fn every_route_takes_the_roles_that_it_should_and_no_other() {
 }
 
 #[test]
-fn a_valid_token_in_its_own_header_passes_beside_another_login_and_from_another_origin() {
+fn x_gogate_token_works_with_basic_auth_and_across_origins() {
     let node = Guarded::start();
     let (front, basic) = (("origin", "https://front.example"), ("authorization", "Basic YW5uOmh1bnRlcjI="));
     let ask = |path, headers: &[(&str, &str)]| call(node.admin(), "GET", path, headers, "").unwrap();
@@ -145,7 +146,7 @@ fn a_valid_token_in_its_own_header_passes_beside_another_login_and_from_another_
         ("/v1/caller", vec![own, own], 401),
         ("/v1/caller", vec![none, front], 403),
         ("/v1/caller", vec![("authorization", bearer.as_str()), front], 403),
-        // After 401 a browser would forget the proxy's password.
+        // Respond with 403, because a 401 would make the browser discard the front proxy's password.
         ("/v1/caller", vec![wrong, basic], 403),
         ("/v1/caller", vec![none, basic], 403),
     ] {
@@ -154,7 +155,7 @@ fn a_valid_token_in_its_own_header_passes_beside_another_login_and_from_another_
 }
 
 #[test]
-fn a_registrar_may_touch_its_own_services_only() {
+fn register_token_is_limited_to_its_own_services() {
     let node = Guarded::start();
     let instance = |id: &str, name: &str| format!(r#"{{"id":"{id}","name":"{name}","address":"h:1"}}"#);
     assert_eq!(node.json("write", "POST", "/v1/services", &instance("w", "web")).0, 201);
@@ -163,7 +164,7 @@ fn a_registrar_may_touch_its_own_services_only() {
     for (method, path, body) in [
         ("POST", "/v1/services", instance("x", "web")),
         ("POST", "/v1/services", instance("x", "shop")),
-        // It would take the place of somebody else's.
+        // Registering this ID would replace an instance of another service.
         ("POST", "/v1/services", instance("w", "shop-1")),
         ("DELETE", "/v1/services/w", String::new()),
         ("PUT", "/v1/services/w/heartbeat", String::new()),
@@ -183,14 +184,14 @@ fn a_registrar_may_touch_its_own_services_only() {
 }
 
 #[test]
-fn a_registrar_reaches_nothing_near_the_gateway_through_it() {
+fn register_token_cannot_route_to_the_gateways_own_ports() {
     let node = Guarded::start();
     node.wait_for_format(5);
     let apply = |settings: &str| {
         let services = format!("services: {{ shop-1: {{ {settings} }} }}");
         let document = format!("{services}\nroutes: [{{ name: all, service: shop-1 }}]");
-        let (code, said) = node.json("admin", "PUT", "/v1/config", &document);
-        assert_eq!(code, 200, "{said}");
+        let (code, reply) = node.json("admin", "PUT", "/v1/config", &document);
+        assert_eq!(code, 200, "{reply}");
     };
     apply("");
     let register = |who: &str, id: &str, address: &str| {
@@ -211,18 +212,18 @@ fn a_registrar_reaches_nothing_near_the_gateway_through_it() {
         format!("localhost:{port}"),
         format!("[::ffff:127.0.0.1]:{port}"),
     ] {
-        let (code, said) = register("shop", "a", &address);
-        assert_eq!(code, 403, "{address}: {said}");
-        assert!(said["detail"].as_str().unwrap().contains("allow_loopback"), "{said}");
+        let (code, reply) = register("shop", "a", &address);
+        assert_eq!(code, 403, "{address}: {reply}");
+        assert!(reply["detail"].as_str().unwrap().contains("allow_loopback"), "{reply}");
     }
     assert_eq!(through(), 503, "nothing was registered");
-    // Whoever can register reaches the services of this machine without the gateway.
+    // Other loopback services are allowed, because this local caller could reach them directly anyway.
     let service = TestService::start("near");
     assert_eq!(register("shop", "near", &service.address.to_string()).0, 201);
     comes_to(200);
     assert_eq!(node.json("shop", "DELETE", "/v1/services/near", "").0, 204);
 
-    // A name that the resolver takes for 127.0.0.1.
+    // The resolver interprets this host name as 127.0.0.1.
     assert_eq!(register("shop", "a", &format!("0x7f000001:{port}")).0, 201);
     comes_to(502);
     apply("allow_loopback: true");
@@ -230,7 +231,7 @@ fn a_registrar_reaches_nothing_near_the_gateway_through_it() {
     assert_eq!(register("shop", "b", &node.admin().to_string()).0, 201);
     apply("");
     assert_eq!(through(), 502, "and no longer");
-    // Health checks go by the same rule, and follow when it changes.
+    // Health checks also obey `allow_loopback`, including changes to it.
     let checks = "health_check: { type: tcp, interval: 20ms, unhealthy_after: 1, healthy_after: 1 }";
     apply(checks);
     comes_to(503);
@@ -241,7 +242,7 @@ fn a_registrar_reaches_nothing_near_the_gateway_through_it() {
         assert_eq!(node.json("shop", "DELETE", &format!("/v1/services/{id}"), "").0, 204);
     }
 
-    // Others may register it, and what they did is renewed.
+    // The `write` role may register the admin address, and a register token may then renew that instance.
     let admin = node.admin().to_string();
     assert_eq!(register("write", "c", &admin).0, 201);
     assert_eq!(register("shop", "c", &admin).0, 200);
@@ -250,7 +251,7 @@ fn a_registrar_reaches_nothing_near_the_gateway_through_it() {
 }
 
 #[test]
-fn a_registrar_has_only_so_much_registered() {
+fn register_token_quotas_are_enforced() {
     let mut node = Guarded::start();
     node.wait_for_format(5);
     let other_file = node.cluster.dir.path().join("small.yaml");
@@ -272,9 +273,9 @@ fn a_registrar_has_only_so_much_registered() {
         node.json("small", "POST", "/v1/services", &body.to_string())
     };
     let refused = |id: &str, bytes, key: &str| {
-        let (code, said) = register(id, bytes);
-        assert_eq!(code, 403, "{said}");
-        assert!(said["detail"].as_str().unwrap().contains(key), "{said}");
+        let (code, reply) = register(id, bytes);
+        assert_eq!(code, 403, "{reply}");
+        assert!(reply["detail"].as_str().unwrap().contains(key), "{reply}");
     };
     for id in ["a", "b", "c"] {
         assert_eq!(register(id, 0).0, 201);
@@ -284,7 +285,7 @@ fn a_registrar_has_only_so_much_registered() {
     refused("b", 15_000, "`max_bytes`");
     assert_eq!(node.json("small", "DELETE", "/v1/services/a", "").0, 204);
     assert_eq!(register("d", 15_000).0, 201);
-    // Another token has its own.
+    // Quotas are counted per token.
     assert_eq!(node.json("register", "POST", "/v1/services", r#"{"name":"api","address":"h:1"}"#).0, 201);
 }
 
@@ -301,7 +302,7 @@ fn tokens_are_read_again_and_a_broken_file_keeps_the_old_ones() {
     std::fs::write(&file, "tokens: [{ name: a, token: in-the-clear }]\n").unwrap();
     node.logs(&["ERROR", "admin.tokens_file", "a token is never written down"]);
     assert_eq!(node.with(&next).status, 200, "what was read before stays");
-    // The one that is gone from the file is not let in any more.
+    // A token that is removed from the file is rejected.
     std::fs::write(&file, good.lines().filter(|line| !line.contains("next")).collect::<Vec<_>>().join("\n"))
         .unwrap();
     node.cluster.signal(0, Signal::HUP);
@@ -360,7 +361,7 @@ fn a_call_that_was_begun_before_its_token_was_revoked_changes_nothing() {
 }
 
 #[test]
-fn who_guesses_tokens_is_told_to_wait_and_locks_out_nobody_else() {
+fn token_guessing_is_throttled_without_blocking_valid_tokens() {
     let node = Guarded::start();
     for _ in 0..30 {
         assert_eq!(node.with("the-same-old-one").status, 401, "an old token is no new guess");
@@ -377,7 +378,7 @@ fn who_guesses_tokens_is_told_to_wait_and_locks_out_nobody_else() {
     assert_eq!(refused.status, 429, "{}", refused.text());
     let seconds: u64 = refused.header("retry-after").unwrap().parse().unwrap();
     assert!((1..=61).contains(&seconds));
-    // Others may be behind the same address.
+    // Valid tokens still work, because other clients may share the address.
     assert_eq!(node.with(node.token("read")).status, 200);
     let instance = r#"{"id":"s","name":"shop-1","address":"h:1"}"#;
     assert_eq!(node.json("shop", "POST", "/v1/services", instance).0, 201);
@@ -387,7 +388,7 @@ fn who_guesses_tokens_is_told_to_wait_and_locks_out_nobody_else() {
 }
 
 #[test]
-fn who_asks_for_changes_too_fast_is_told_when_to_come_back() {
+fn exceeding_change_rate_returns_429_with_retry_after() {
     let node =
         Guarded::start_with(|content| content.replacen("admin:   { ", "admin:   { change_rate: 1, ", 1));
     let put = |role: &str| {
@@ -401,7 +402,7 @@ fn who_asks_for_changes_too_fast_is_told_when_to_come_back() {
     assert_eq!(refused.header("retry-after"), Some("1"));
     assert!(refused.text().contains("write from 127.0.0.1 exceeds `admin.change_rate` (1 per second)"));
     node.logs(&["audit: refused", "by=write", "path=/v1/config", "outcome=429"]);
-    assert_eq!(put("admin").status, 200, "whom others do not hold up");
+    assert_eq!(put("admin").status, 200, "the limit is per caller");
     for number in 0..20 {
         let body = format!(r#"{{"id":"i{number}","name":"api","address":"h:1"}}"#);
         assert_eq!(node.json("write", "POST", "/v1/services", &body).0, 201, "instances are not counted");
@@ -410,7 +411,7 @@ fn who_asks_for_changes_too_fast_is_told_when_to_come_back() {
 
 #[test]
 fn changes_and_refusals_are_audited_by_name() {
-    // Whatever else is silenced.
+    // Audit lines are written even at log level `warn`.
     let node = Guarded::start_with(|content| format!("{content}log: {{ level: warn }}\n"));
     let bearer = format!("Bearer {}", node.token("write"));
     let headers = [("authorization", bearer.as_str()), ("x-request-id", "r-7")];
@@ -437,9 +438,9 @@ fn changes_and_refusals_are_audited_by_name() {
 }
 
 #[test]
-fn who_leaves_before_the_response_is_audited_too() {
+fn request_is_audited_even_if_the_client_disconnects() {
     let guarded = Guarded::start();
-    // A member to be that takes the node's call and says nothing.
+    // A prospective member that accepts the connection and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let body = format!("{{\"address\":\"{}\"}}", silent.local_addr().unwrap());
     let mut client = TcpStream::connect(guarded.admin()).unwrap();
@@ -456,7 +457,7 @@ fn who_leaves_before_the_response_is_audited_too() {
 }
 
 #[test]
-fn files_that_never_end_hold_up_neither_calls_nor_the_node() {
+fn non_regular_key_files_are_rejected_without_blocking() {
     let node = Guarded::start();
     assert_eq!(node.json("write", "PUT", "/v1/config", "services: {}").0, 200);
     let pipe = node.cluster.dir.path().join("pipe");
@@ -472,7 +473,7 @@ fn files_that_never_end_hold_up_neither_calls_nor_the_node() {
 }
 
 #[test]
-fn a_text_that_is_too_long_for_an_id_is_not_agreed_on() {
+fn oversized_instance_id_is_rejected_before_replication() {
     let node = Guarded::start();
     let applied = || node.json("read", "GET", "/v1/cluster", "").1["applied"].as_u64().unwrap();
     let before = applied();
@@ -506,7 +507,7 @@ async fn calls_over_grpc_need_the_same_tokens() {
         let response = client.register(request).await;
         assert_eq!(response.map(drop).map_err(|status| status.code()), expected, "{name}");
     }
-    // What there is to call is for those who may see the index; a health check is a probe.
+    // Reflection requires the `read` role, while health checks need no token.
     assert_eq!(grpc::reflected(node.admin(), None).await, Err(Code::Unauthenticated));
     assert!(grpc::reflected(node.admin(), Some(node.token("read"))).await.is_ok());
     assert_eq!(grpc::health(node.admin(), "").await, Ok(ServingStatus::Serving));

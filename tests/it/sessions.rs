@@ -1,4 +1,4 @@
-//! TLS sessions: where they resume, and where they must not.
+//! Tests TLS session resumption across nodes, restarts and listeners.
 
 use std::{
     io::{Read, Write},
@@ -24,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 const HOST: &str = "shop.example";
 
-/// A CA, and a certificate of it that listeners and clients show.
+/// A CA and one certificate that both listeners and clients present.
 struct Site {
     ca: Authority,
     cert: String,
@@ -40,7 +40,7 @@ impl Site {
         Self { ca, cert, key }
     }
 
-    /// `keys` join the listener's `tls`.
+    /// Returns a document with one TLS listener, appending `keys` to its `tls` section.
     fn document(&self, listener: &str, address: &str, keys: &str) -> String {
         let Self { cert, key, .. } = self;
         format!(
@@ -50,12 +50,12 @@ impl Site {
         )
     }
 
-    /// It remembers its sessions by the host's name, whatever the address.
+    /// Returns a client configuration, which caches sessions by host name regardless of the address.
     fn client(&self, version: &'static SupportedProtocolVersion, has_certificate: bool) -> Arc<ClientConfig> {
         self.client_with(version, has_certificate.then_some((&self.cert, &self.key)))
     }
 
-    /// `own`: the files of its certificate and its key.
+    /// Returns a client configuration that presents the certificate and key files in `own`, if any.
     fn client_with(
         &self,
         version: &'static SupportedProtocolVersion,
@@ -70,7 +70,7 @@ impl Site {
     }
 }
 
-/// How a request that was served began.
+/// Sends a request on a new connection and returns whether the handshake was full or resumed.
 fn visit(address: SocketAddr, client: &Arc<ClientConfig>) -> Result<HandshakeKind, String> {
     let request = || {
         let tcp = TcpStream::connect(address)?;
@@ -109,7 +109,7 @@ fn a_session_resumes_on_every_node_and_after_all_have_restarted() {
 }
 
 #[test]
-fn a_session_resumes_only_at_a_listener_that_demands_the_same() {
+fn session_resumes_only_on_the_same_listener_with_the_same_client_auth() {
     let folder = tempfile::tempdir().unwrap();
     let site = Site::new(folder.path());
     let both = folder.path().join("both.pem");

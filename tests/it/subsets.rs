@@ -10,7 +10,7 @@ use crate::harness::{TestCluster, TestService, eventually, get, json};
 const SOON: Duration = Duration::from_secs(60);
 
 #[test]
-fn requests_go_to_the_instances_of_a_subset_as_they_come_change_and_go() {
+fn subset_routing_follows_instance_changes() {
     let cluster = TestCluster::start(1);
     let [fixed, one, two, three] = ["fixed", "one", "two", "three"].map(TestService::start);
     let register = |name: &str, id: &str, service: &TestService, tag: &str, zone: &str| {
@@ -23,11 +23,11 @@ fn requests_go_to_the_instances_of_a_subset_as_they_come_change_and_go() {
     let reaches = |path: &str, expected: &[&str]| {
         eventually(SOON, &format!("{path} reaches {expected:?}"), || {
             let responses = (0..12).map(|_| get(cluster.web(0), path).unwrap());
-            let said = responses.map(|response| {
+            let responders = responses.map(|response| {
                 if response.status == 200 { response.text() } else { response.status.to_string() }
             });
-            let said: BTreeSet<String> = said.collect();
-            if said.iter().eq(BTreeSet::from_iter(expected)) { Ok(()) } else { Err(format!("{said:?}")) }
+            let responders: BTreeSet<String> = responders.collect();
+            if responders.iter().eq(BTreeSet::from_iter(expected)) { Ok(()) } else { Err(format!("{responders:?}")) }
         });
     };
     register("api", "one", &one, "v1", "1");
@@ -59,7 +59,7 @@ routes:
     reaches("/all", &["fixed", "one", "two", "three"]);
     reaches("/new", &["two", "three"]);
     reaches("/split", &["one", "three"]);
-    // Only its tag changes.
+    // Register the instance again with only its tag changed.
     register("api", "two", &two, "v1", "1");
     reaches("/new", &["three"]);
     assert_eq!(cluster.cli(None, &["service", "deregister", "three"]).0, Some(0));
@@ -77,7 +77,7 @@ routes:
 }
 
 #[test]
-fn a_subset_that_cannot_be_meant_is_refused() {
+fn invalid_subsets_are_rejected() {
     let many = (0..65).map(|tag| {
         format!("{{ name: r{tag}, match: {{ path: /{tag} }}, service: a, subset: {{ tag: {tag} }} }}")
     });
@@ -95,7 +95,7 @@ fn a_subset_that_cannot_be_meant_is_refused() {
 }
 
 #[test]
-fn no_client_tells_a_subset_what_a_login_tells_its_service() {
+fn identity_headers_are_reserved_on_routes_to_subsets() {
     let text = "services: { a: }
 policies: { login: { basic_auth: { users_file: /users } } }
 routes:

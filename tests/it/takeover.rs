@@ -1,4 +1,4 @@
-//! The binary is replaced under load: SIGHUP, and another process takes over.
+//! Tests binary upgrades without downtime, in which a new process takes over on SIGHUP.
 
 use std::{
     os::unix::fs::PermissionsExt,
@@ -15,16 +15,16 @@ use crate::harness::{Connection, TestCluster, TestService, eventually, get};
 const SOON: Duration = Duration::from_secs(30);
 const LISTENER: &str = "listeners: { web: { address: '127.0.0.1:0' } }\nservices: { hello: {} }";
 
-/// A process that no harness started; it ends with the test.
+/// The process that took over from a node. It receives SIGTERM when this value is dropped.
 struct Successor(Pid);
 
 impl Successor {
-    /// The one that serves by this node file and took over.
+    /// Waits for a `--take-over` process that uses the node file `file`.
     fn of(file: &Path) -> Self {
         Self::after(file, None)
     }
 
-    /// The same; `old` may not have ended yet.
+    /// Like [`Self::of`], but ignores `old`, which may still be running.
     fn after(file: &Path, old: Option<&Self>) -> Self {
         let pid = eventually(SOON, "a new process runs", || {
             let processes = std::fs::read_dir("/proc").unwrap().flatten();
@@ -52,26 +52,26 @@ fn replace(binary: &Path) {
     replace_by(binary, env!("CARGO_BIN_EXE_gogate"));
 }
 
-/// By a process that copies: a file that this one has open to write, its children have too until they run something, and
-/// such a file cannot be started.
+/// Replaces `binary` with a copy of `other`. Uses `cp`, because concurrently forked children would inherit a
+/// write descriptor of this process, and executing the file would then fail with `ETXTBSY`.
 fn replace_by(binary: &Path, other: &str) {
     let new = binary.with_extension("new");
     assert!(Command::new("cp").arg(other).arg(&new).status().unwrap().success());
     std::fs::rename(new, binary).unwrap();
 }
 
-/// One node with a binary of its own, and an instance of the document's service.
+/// Starts one node from a private copy of the binary, applies `document` and registers `service`.
 fn start(service: &TestService, document: &str) -> (TestCluster, PathBuf) {
-    // Nobody listens there: what systemd would be told is not this test's business.
+    // The notify socket does not need to exist, because these tests do not check systemd notifications.
     start_under(Some("/nonexistent"), service, document)
 }
 
-/// The same, by a supervisor that can be told of another process there, or by one that cannot.
+/// Like [`start`], with `NOTIFY_SOCKET` set to `notify_socket` or unset.
 fn start_under(notify_socket: Option<&str>, service: &TestService, document: &str) -> (TestCluster, PathBuf) {
     let mut cluster = TestCluster::prepare(1);
     let binary = cluster.dir.path().join("gogate");
     replace(&binary);
-    // As a shell starts it: by a name that leads to it from nowhere but `PATH`.
+    // Start the binary by its bare name through `PATH`, as a shell does.
     let mut command = Command::new("gogate");
     command.env("PATH", cluster.dir.path()).env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
     command.envs(notify_socket.map(|socket| ("NOTIFY_SOCKET", socket)));
@@ -93,7 +93,7 @@ fn a_binary_that_does_not_start_changes_nothing() {
         start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
     replace_by(&binary, "/bin/false");
     cluster.signal(0, Signal::HUP);
-    eventually(SOON, "it is said", || match cluster.log(0) {
+    eventually(SOON, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("the new binary does not start") => Ok(()),
         log => Err(log),
     });
@@ -102,13 +102,13 @@ fn a_binary_that_does_not_start_changes_nothing() {
 }
 
 #[test]
-fn a_supervisor_that_would_lose_the_new_process_keeps_the_old_one() {
+fn takeover_is_refused_without_a_notify_socket() {
     let service = TestService::start("hello");
     let document = format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]");
     let (cluster, binary) = start_under(None, &service, &document);
     replace(&binary);
     cluster.signal(0, Signal::HUP);
-    eventually(SOON, "it is said", || match cluster.log(0) {
+    eventually(SOON, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("restart the node to run it") => Ok(()),
         log => Err(log),
     });
@@ -116,7 +116,7 @@ fn a_supervisor_that_would_lose_the_new_process_keeps_the_old_one() {
 }
 
 #[test]
-fn a_node_file_that_leads_to_no_data_changes_nothing() {
+fn takeover_is_refused_if_the_data_directory_is_missing() {
     let service = TestService::start("hello");
     let (cluster, binary) =
         start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
@@ -124,7 +124,7 @@ fn a_node_file_that_leads_to_no_data_changes_nothing() {
     std::fs::write(cluster.file(0), file.replace("data_dir: \"", "data_dir: \"/nonexistent")).unwrap();
     replace(&binary);
     cluster.signal(0, Signal::HUP);
-    eventually(SOON, "it is said", || match cluster.log(0) {
+    eventually(SOON, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("this node's data is not there") => Ok(()),
         log => Err(log),
     });
@@ -132,7 +132,7 @@ fn a_node_file_that_leads_to_no_data_changes_nothing() {
 }
 
 #[test]
-fn after_a_binary_that_fails_late_the_next_one_is_taken() {
+fn takeover_works_again_after_a_late_failure() {
     let service = TestService::start("hello");
     let (mut cluster, binary) =
         start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
@@ -155,7 +155,7 @@ fn after_a_binary_that_fails_late_the_next_one_is_taken() {
 }
 
 #[test]
-fn a_process_that_can_run_no_document_leaves_the_work_to_the_old_one() {
+fn old_process_serves_until_the_new_one_can_activate_the_document() {
     let (service, folder) = (TestService::start("hello"), tempfile::tempdir().unwrap());
     let page = folder.path().join("sorry.html");
     std::fs::write(&page, "sorry").unwrap();
@@ -225,7 +225,7 @@ fn a_new_binary_takes_over_without_a_failed_request_or_admin_call() {
         stop.store(true, Ordering::SeqCst);
         successor
     });
-    // Only now, as a process that is told to stop is not ready.
+    // Stop the successor only after the clients have finished, because a stopping process fails `/readyz`.
     drop(successor);
     cluster.await_log(0, &["a new process serves"], 1);
 }

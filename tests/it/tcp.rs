@@ -1,4 +1,4 @@
-//! Streams: listeners that are not for HTTP, from the first byte to the end of each direction.
+//! Tests TCP and TLS passthrough listeners, including half-closes, resets, limits and draining.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -11,13 +11,13 @@ use socket2::SockRef;
 
 use crate::upstream::{Gateway, PATIENCE, Peer, Upstream, eventually, yaml};
 
-/// A gateway with one stream listener, and the endpoint behind it in the test's hands.
-struct Line {
+/// A gateway with one TCP listener, and an endpoint socket that the test controls.
+struct TcpFixture {
     gateway: Gateway,
     endpoint: TcpListener,
 }
 
-/// A document with listener `web` for streams to service `s`. `keys` join the listener's.
+/// Returns a document whose TCP listener `web` forwards to service `s`. `keys` are extra listener settings.
 pub fn streams(endpoints: &[SocketAddr], keys: &str) -> Document {
     let mut document = yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: tcp, service: s{keys} }} }}\nservices: {{ s: {{}} }}\n"
@@ -51,10 +51,10 @@ pub fn patient(stream: TcpStream) -> TcpStream {
     stream
 }
 
-impl Line {
-    fn start(keys: &str) -> Line {
+impl TcpFixture {
+    fn start(keys: &str) -> TcpFixture {
         let (endpoint, address) = listen();
-        Line { gateway: Gateway::start(&streams(&[address], keys)), endpoint }
+        TcpFixture { gateway: Gateway::start(&streams(&[address], keys)), endpoint }
     }
 
     fn client(&self) -> TcpStream {
@@ -65,14 +65,14 @@ impl Line {
         patient(self.endpoint.accept().unwrap().0)
     }
 
-    /// Both ends of a new stream.
+    /// Opens a stream through the gateway and returns its client and endpoint sockets.
     fn stream(&self) -> (TcpStream, TcpStream) {
         let client = self.client();
         (client, self.accept())
     }
 }
 
-/// One byte through.
+/// Writes one byte to `from` and asserts that it arrives at `to`.
 pub fn pass(from: &mut TcpStream, to: &mut TcpStream, byte: u8) {
     from.write_all(&[byte]).unwrap();
     let mut read = [0];
@@ -96,7 +96,7 @@ fn assert_reset(stream: &mut TcpStream) {
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
-/// Whether the gateway has closed, either way.
+/// Returns whether the gateway closed the connection, by FIN or by reset.
 fn is_closed(stream: &mut TcpStream) -> bool {
     match stream.read(&mut [0]) {
         Ok(read) => read == 0,
@@ -115,8 +115,8 @@ fn is_probed_by_its_peer(stream: &TcpStream) -> Result<(), String> {
 
 #[test]
 fn quiet_connections_have_keep_alive_probes_on_both_sides() {
-    let line = Line::start("");
-    let (client, endpoint) = line.stream();
+    let fixture = TcpFixture::start("");
+    let (client, endpoint) = fixture.stream();
     let (service, address) = listen();
     let gateway = Gateway::start(&crate::upstream::document(&[address]));
     let mut browser = TcpStream::connect(gateway.address()).unwrap();
@@ -129,11 +129,11 @@ fn quiet_connections_have_keep_alive_probes_on_both_sides() {
 }
 
 #[test]
-fn each_direction_ends_by_itself_whoever_ends_first() {
-    let line = Line::start("");
+fn half_close_is_forwarded_from_either_side() {
+    let fixture = TcpFixture::start("");
     for client_ends_first in [true, false] {
         for other_goes_on in [true, false] {
-            let (client, endpoint) = line.stream();
+            let (client, endpoint) = fixture.stream();
             let (mut first, mut second) =
                 if client_ends_first { (client, endpoint) } else { (endpoint, client) };
             pass(&mut first, &mut second, 1);
@@ -152,13 +152,13 @@ fn each_direction_ends_by_itself_whoever_ends_first() {
             assert_ended(&mut first);
         }
     }
-    line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
+    fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
 }
 
 #[test]
 fn both_directions_may_end_at_once() {
-    let line = Line::start("");
-    let (mut client, mut endpoint) = line.stream();
+    let fixture = TcpFixture::start("");
+    let (mut client, mut endpoint) = fixture.stream();
     client.shutdown(Shutdown::Write).unwrap();
     endpoint.shutdown(Shutdown::Write).unwrap();
     assert_ended(&mut client);
@@ -166,22 +166,22 @@ fn both_directions_may_end_at_once() {
 }
 
 #[test]
-fn a_reset_is_passed_on_as_one() {
-    let line = Line::start("");
+fn reset_is_forwarded_as_a_reset() {
+    let fixture = TcpFixture::start("");
     for client_resets in [true, false] {
-        let (mut client, mut endpoint) = line.stream();
+        let (mut client, mut endpoint) = fixture.stream();
         pass(&mut client, &mut endpoint, 1);
         let (first, mut second) = if client_resets { (client, endpoint) } else { (endpoint, client) };
         reset(first);
         assert_reset(&mut second);
     }
-    line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
+    fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
 }
 
 #[test]
 fn a_reset_is_passed_on_to_a_side_that_still_sends() {
-    let line = Line::start("");
-    let (mut client, endpoint) = line.stream();
+    let fixture = TcpFixture::start("");
+    let (mut client, endpoint) = fixture.stream();
     client.write_all(&[7; 100_000]).unwrap();
     reset(endpoint);
     let ended = eventually("the client's writes fail", || match client.write(&[7; 1000]) {
@@ -191,24 +191,24 @@ fn a_reset_is_passed_on_to_a_side_that_still_sends() {
     assert!(matches!(ended, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{ended:?}");
 }
 
-/// Goes without an end.
+/// Closes the connection with a TCP reset.
 fn reset(stream: TcpStream) {
     SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
     drop(stream);
 }
 
 #[test]
-fn a_reset_after_an_end_is_noticed_though_the_other_side_is_silent() {
-    let line = Line::start("");
+fn reset_after_half_close_is_detected_while_the_other_side_is_idle() {
+    let fixture = TcpFixture::start("");
     for client_resets in [true, false] {
-        let (client, endpoint) = line.stream();
+        let (client, endpoint) = fixture.stream();
         let (mut first, mut second) = if client_resets { (client, endpoint) } else { (endpoint, client) };
         pass(&mut first, &mut second, 1);
         first.shutdown(Shutdown::Write).unwrap();
         assert_ended(&mut second);
         reset(first);
-        line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
-        line.gateway.await_metric("gogate_upstream_connections{service=\"s\",state=\"active\"} 0");
+        fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
+        fixture.gateway.await_metric("gogate_upstream_connections{service=\"s\",state=\"active\"} 0");
         eventually("what it sends is refused", || match second.write(&[7]) {
             Ok(_) => Err("it can still write".to_owned()),
             Err(_) => Ok(()),
@@ -217,34 +217,34 @@ fn a_reset_after_an_end_is_noticed_though_the_other_side_is_silent() {
 }
 
 #[test]
-fn what_was_sent_before_an_end_arrives_though_a_reset_follows() {
-    let line = Line::start("");
-    let (mut client, mut endpoint) = line.stream();
+fn data_sent_before_fin_is_delivered_despite_a_later_reset() {
+    let fixture = TcpFixture::start("");
+    let (mut client, mut endpoint) = fixture.stream();
     let sent = pattern(4, 300_000);
     client.write_all(&sent).unwrap();
     client.shutdown(Shutdown::Write).unwrap();
-    // The gateway has all of it, and the client's end, before the endpoint reads.
-    line.gateway.await_metric("gogate_stream_bytes_total{listener=\"web\",direction=\"in\"} 300000");
+    // Wait until the gateway has forwarded all the data before resetting the client.
+    fixture.gateway.await_metric("gogate_stream_bytes_total{listener=\"web\",direction=\"in\"} 300000");
     reset(client);
-    line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
+    fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
     let mut received = Vec::new();
     endpoint.read_to_end(&mut received).unwrap();
     assert!(received == sent, "{} bytes", received.len());
 }
 
 #[test]
-fn a_reset_by_a_client_whose_bytes_wait_for_a_silent_endpoint_is_noticed() {
-    let line = Line::start("");
-    let (mut client, mut endpoint) = line.stream();
+fn client_reset_is_detected_under_backpressure() {
+    let fixture = TcpFixture::start("");
+    let (mut client, mut endpoint) = fixture.stream();
     client.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
     let piece = vec![7; 1 << 20];
     while client.write(&piece).is_ok() {}
     reset(client);
-    line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
+    fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
     assert_reset(&mut endpoint);
 }
 
-/// Bytes that show when one is missing, doubled or in another place.
+/// Returns pseudo-random bytes, so that lost, duplicated or reordered data is detected.
 fn pattern(seed: u32, length: usize) -> Vec<u8> {
     let mut state = seed;
     let next = || {
@@ -257,14 +257,14 @@ fn pattern(seed: u32, length: usize) -> Vec<u8> {
 #[test]
 fn large_transfers_go_both_ways_at_once_and_arrive_as_they_were() {
     const BYTES: usize = 24 << 20;
-    let line = Line::start("");
-    let (client, endpoint) = line.stream();
+    let fixture = TcpFixture::start("");
+    let (client, endpoint) = fixture.stream();
     let (up, down) = (pattern(1, BYTES), pattern(2, BYTES));
     std::thread::scope(|scope| {
         for (stream, sent, expected) in [(&client, &up, &down), (&endpoint, &down, &up)] {
             scope.spawn(move || {
                 let mut stream = stream;
-                // Pieces of many sizes, so that copying and splicing take turns.
+                // Vary the write size, so that the gateway alternates between copying and splicing.
                 let mut rest = &sent[..];
                 for size in (0..).map(|turn| [1, 700, 16_384, 100_000, 1 << 20][turn % 5]) {
                     let (piece, after) = rest.split_at(size.min(rest.len()));
@@ -285,16 +285,16 @@ fn large_transfers_go_both_ways_at_once_and_arrive_as_they_were() {
         }
     });
     drop((client, endpoint));
-    line.gateway
+    fixture.gateway
         .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {BYTES}"));
-    line.gateway
+    fixture.gateway
         .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"out\"}} {BYTES}"));
 }
 
 #[test]
-fn a_reader_that_stands_still_stops_the_writer_and_loses_nothing() {
-    let line = Line::start("");
-    let (mut client, mut endpoint) = line.stream();
+fn stalled_reader_applies_backpressure_without_data_loss() {
+    let fixture = TcpFixture::start("");
+    let (mut client, mut endpoint) = fixture.stream();
     client.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
     let piece = pattern(3, 1 << 20);
     let mut sent = 0;
@@ -306,7 +306,7 @@ fn a_reader_that_stands_still_stops_the_writer_and_loses_nothing() {
         assert!(sent < 256 << 20, "the gateway takes more and more");
     };
     assert_eq!(blocked, ErrorKind::WouldBlock);
-    // The other direction is not concerned.
+    // The opposite direction is not blocked.
     pass(&mut endpoint, &mut client, 9);
     client.shutdown(Shutdown::Write).unwrap();
     let mut received = Vec::new();
@@ -317,12 +317,12 @@ fn a_reader_that_stands_still_stops_the_writer_and_loses_nothing() {
 
 #[test]
 fn an_endpoint_that_speaks_first_does_not_wait_for_a_delayed_acknowledgement() {
-    /// The kernel's delay is 200 ms. On a busy machine, too, one of many streams is faster.
+    /// A bound below the kernel's 200 ms ACK delay. Even on a busy machine, one of many streams meets it.
     const SOONER: Duration = Duration::from_millis(150);
-    let line = Line::start("");
+    let fixture = TcpFixture::start("");
     let is_soon = |_| {
         let began = Instant::now();
-        let _ends = line.stream();
+        let _ends = fixture.stream();
         began.elapsed() < SOONER
     };
     assert!((0..50).any(is_soon));
@@ -348,7 +348,7 @@ fn another_endpoint_is_tried_before_the_first_byte() {
 }
 
 #[test]
-fn a_stream_that_no_endpoint_takes_is_closed_and_counted() {
+fn stream_without_a_reachable_endpoint_is_closed_and_counted() {
     let mut document = streams(&[refused()], "");
     let gateway = Gateway::start(&document);
     assert!(Peer::connect(gateway.address()).is_closed());
@@ -361,7 +361,7 @@ fn a_stream_that_no_endpoint_takes_is_closed_and_counted() {
 }
 
 #[test]
-fn streams_to_an_endpoint_are_bounded_where_the_pool_says_so() {
+fn pool_max_connections_limits_streams() {
     let (endpoint, address) = listen();
     let mut document = yaml(
         "listeners: { web: { address: '127.0.0.1:0', protocol: tcp, service: s } }
@@ -381,24 +381,24 @@ services: { s: { pool: { max_connections: 1 } } }",
 }
 
 #[test]
-fn a_stream_on_which_nothing_moves_is_closed() {
-    let line = Line::start(", idle_timeout: 2s");
-    let (mut client, mut endpoint) = line.stream();
+fn idle_stream_is_closed() {
+    let fixture = TcpFixture::start(", idle_timeout: 2s");
+    let (mut client, mut endpoint) = fixture.stream();
     let started = Instant::now();
     let mut last = started;
     while started.elapsed() < Duration::from_secs(3) {
         last = Instant::now();
-        // One direction is enough.
+        // Traffic in one direction is enough to reset the idle timeout.
         pass(&mut client, &mut endpoint, 1);
         std::thread::sleep(Duration::from_millis(20));
     }
     assert!(is_closed(&mut client) && is_closed(&mut endpoint));
     assert!(last.elapsed() >= Duration::from_millis(1_800), "{:?}", last.elapsed());
-    line.gateway.await_metric("gogate_rejections_total{reason=\"stream_idle\"} 1");
+    fixture.gateway.await_metric("gogate_rejections_total{reason=\"stream_idle\"} 1");
 }
 
 #[test]
-fn the_service_says_how_long_a_stream_may_stand_still_if_the_listener_does_not() {
+fn stream_idle_timeout_defaults_to_that_of_the_service() {
     let (endpoint, address) = listen();
     let mut document = yaml(
         "listeners: { web: { address: '127.0.0.1:0', protocol: tcp, service: s } }
@@ -414,19 +414,19 @@ services: { s: { timeouts: { idle: 100ms } } }",
 
 #[test]
 fn a_listener_has_no_more_connections_than_its_bound() {
-    let line = Line::start(", connections: 2");
-    let (first, second) = (line.stream(), line.stream());
-    assert!(is_closed(&mut line.client()));
-    line.gateway.await_metric("gogate_rejections_total{reason=\"listener_full\"} 1");
+    let fixture = TcpFixture::start(", connections: 2");
+    let (first, second) = (fixture.stream(), fixture.stream());
+    assert!(is_closed(&mut fixture.client()));
+    fixture.gateway.await_metric("gogate_rejections_total{reason=\"listener_full\"} 1");
     drop(first);
-    line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 1");
-    let (mut client, mut endpoint) = line.stream();
+    fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 1");
+    let (mut client, mut endpoint) = fixture.stream();
     pass(&mut client, &mut endpoint, 1);
     drop(second);
 }
 
 #[test]
-fn a_full_http_listener_says_503() {
+fn full_http_listener_returns_503() {
     let upstream = Upstream::echo();
     let mut document = crate::upstream::document(&[upstream.address]);
     document.listeners.get_mut("web").unwrap().connections = Some(1);
@@ -440,13 +440,13 @@ fn a_full_http_listener_says_503() {
 
 #[test]
 fn a_client_opens_connections_no_faster_than_its_rate() {
-    let line = Line::start(", connection_rate: { rate: 1, burst: 3 }");
+    let fixture = TcpFixture::start(", connection_rate: { rate: 1, burst: 3 }");
     let started = Instant::now();
-    let streams: Vec<_> = (0..3).map(|_| line.stream()).collect();
-    // Another token comes a second after the first was taken.
-    let refused = is_closed(&mut line.client());
+    let streams: Vec<_> = (0..3).map(|_| fixture.stream()).collect();
+    // The token bucket gains a token one second after the first connection.
+    let refused = is_closed(&mut fixture.client());
     assert!(refused || started.elapsed() > Duration::from_secs(1));
-    line.gateway.await_metric("gogate_rejections_total{reason=\"connection_rate\"}");
+    fixture.gateway.await_metric("gogate_rejections_total{reason=\"connection_rate\"}");
     drop(streams);
 
     let upstream = Upstream::echo();
@@ -461,14 +461,14 @@ fn a_client_opens_connections_no_faster_than_its_rate() {
 }
 
 #[test]
-fn a_reload_leaves_streams_alone() {
+fn streams_survive_reloads() {
     let (endpoint, address) = listen();
     let mut document = streams(&[address], "");
     let gateway = Gateway::start(&document);
     let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
     let mut accepted = patient(endpoint.accept().unwrap().0);
     pass(&mut client, &mut accepted, 1);
-    // The listener's own settings, the service's endpoints, another service, and the listener's end.
+    // Change the listener's settings, then the endpoints, and finally remove the listener.
     for turn in 0..20 {
         let web = document.listeners.get_mut("web").unwrap();
         web.connections = Some(1 + turn);
@@ -493,7 +493,7 @@ fn a_reload_leaves_streams_alone() {
 }
 
 #[test]
-fn a_listener_may_change_what_it_speaks() {
+fn listener_protocol_can_change_on_reload() {
     let upstream = Upstream::echo();
     let http = crate::upstream::document(&[upstream.address]);
     let mut tcp = http.clone();
@@ -533,15 +533,15 @@ fn a_drain_waits_for_streams_until_its_deadline() {
 
 #[test]
 fn a_drain_ends_when_the_last_stream_has_ended() {
-    let line = Line::start("");
-    let (mut client, mut endpoint) = line.stream();
+    let fixture = TcpFixture::start("");
+    let (mut client, mut endpoint) = fixture.stream();
     pass(&mut client, &mut endpoint, 1);
-    let proxy = std::sync::Arc::clone(&line.gateway.proxy);
-    let drained = line.gateway.runtime.spawn(async move { proxy.drain().await });
+    let proxy = std::sync::Arc::clone(&fixture.gateway.proxy);
+    let drained = fixture.gateway.runtime.spawn(async move { proxy.drain().await });
     pass(&mut endpoint, &mut client, 2);
     assert!(!drained.is_finished());
     drop((client, endpoint));
-    line.gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
+    fixture.gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
 }
 
 #[test]
@@ -569,7 +569,7 @@ pub fn vector(length_bytes: usize, content: &[u8]) -> Vec<u8> {
     [&length[length.len() - length_bytes..], content].concat()
 }
 
-/// A ClientHello in records of so many bytes.
+/// Builds a ClientHello for `name`, split into TLS records of at most `record` bytes.
 pub fn hello(name: Option<&str>, record: usize) -> Vec<u8> {
     let names = name.map(|name| vector(2, &[&[0][..], &vector(2, name.as_bytes())].concat()));
     let extensions = names.map(|names| [&[0, 0][..], &vector(2, &names)].concat()).unwrap_or_default();
@@ -579,9 +579,10 @@ pub fn hello(name: Option<&str>, record: usize) -> Vec<u8> {
     message.chunks(record).flat_map(|piece| [&[22, 3, 1][..], &vector(2, piece)].concat()).collect()
 }
 
-/// A gateway with services `a`, `b` and `other` behind one TLS listener, each of which says its name, then echoes.
+/// Starts a passthrough gateway with services `a`, `b` and `other`. Each sends its initial letter and then
+/// echoes.
 fn passthrough(fallback: bool) -> (Gateway, Vec<Upstream>) {
-    let says = |name: &'static str| {
+    let named_echo = |name: &'static str| {
         Upstream::start(move |mut peer| {
             peer.send(name);
             let mut buffer = [0; 4096];
@@ -590,7 +591,7 @@ fn passthrough(fallback: bool) -> (Gateway, Vec<Upstream>) {
             }
         })
     };
-    let upstreams = vec![says("a"), says("b"), says("o")];
+    let upstreams = vec![named_echo("a"), named_echo("b"), named_echo("o")];
     let fallback = if fallback { ", service: other" } else { "" };
     let document = yaml(&format!(
         "listeners:
@@ -606,7 +607,7 @@ services:
     (Gateway::start(&document), upstreams)
 }
 
-/// Which endpoint a connection reached, and whether it got the bytes as they were sent.
+/// Returns the letter of the endpoint that the client reached, and asserts that it received `sent` unchanged.
 fn reached(client: &mut TcpStream, sent: &[u8]) -> Option<char> {
     let mut name = [0];
     client.read_exact(&mut name).ok()?;
@@ -617,7 +618,7 @@ fn reached(client: &mut TcpStream, sent: &[u8]) -> Option<char> {
 }
 
 #[test]
-fn the_name_that_a_tls_client_asks_for_says_where_its_stream_goes() {
+fn passthrough_routes_by_sni() {
     for (fallback, name, expected) in [
         (true, Some("a.example.com"), Some('a')),
         (true, Some("A.Example.COM"), Some('a')),
@@ -659,7 +660,7 @@ fn a_hello_may_come_byte_by_byte_and_in_several_records() {
 }
 
 #[test]
-fn what_is_no_client_hello_is_closed_and_counted() {
+fn invalid_client_hello_is_rejected_and_counted() {
     let (gateway, upstreams) = passthrough(true);
     let long = hello(Some(&"a.".repeat(10_000)), 1 << 14);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[22, 3, 1, 0, 5, 2, 0, 0, 1, 0], &long] {
@@ -669,12 +670,12 @@ fn what_is_no_client_hello_is_closed_and_counted() {
         assert!(is_closed(&mut client));
     }
     gateway.await_metric("gogate_rejections_total{reason=\"not_tls\"} 3");
-    // Half a hello, and no more in time.
+    // An incomplete ClientHello times out.
     let mut slow = patient(TcpStream::connect(gateway.address()).unwrap());
     slow.write_all(&hello(Some("a.example.com"), 1 << 14)[..20]).unwrap();
     assert!(is_closed(&mut slow));
     gateway.await_metric("gogate_rejections_total{reason=\"not_tls\"} 4");
-    // A port scan is not a client that did something wrong.
+    // A connection that closes without sending data, as in a port scan, is not counted as a rejection.
     drop(TcpStream::connect(gateway.address()).unwrap());
     gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
     gateway.await_metric("gogate_rejections_total{reason=\"not_tls\"} 4");

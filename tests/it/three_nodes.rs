@@ -1,4 +1,4 @@
-//! Three nodes: register anywhere, proxy everywhere, reload once, lose a node.
+//! Tests replication, node loss and restarts in a three-node cluster.
 
 use std::{
     io::{Read, Write},
@@ -17,7 +17,7 @@ const NODES: usize = 3;
 /// How long a node may take to catch up, on a busy machine.
 const CATCH_UP: Duration = Duration::from_secs(60);
 
-/// A document with services `s0` … that live by registration, each at its own path.
+/// Returns a document with services `s0`, `s1` and so on, each with its own route and no static endpoints.
 fn document(services: usize, prefix: &str) -> String {
     let mut text = String::from("listeners: { web: { address: \"127.0.0.1:8080\" } }\nservices:\n");
     for number in 0..services {
@@ -36,7 +36,7 @@ fn document(services: usize, prefix: &str) -> String {
 fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() {
     const EACH: usize = 10;
     let cluster = TestCluster::start(NODES);
-    // Half a service that is due at once would expire over several ticks: these are too small for that.
+    // Use small services, because mass expiry in a large service is spread over several ticks.
     std::thread::scope(|scope| {
         for service in 0..EACH {
             let cluster = &cluster;
@@ -50,7 +50,7 @@ fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() 
             });
         }
     });
-    let (lines, more) = eventually(CATCH_UP, "all of them are told of", || {
+    let (lines, more) = eventually(CATCH_UP, "all expiries are logged", || {
         let logs: String = (0..NODES).map(|node| cluster.log(node)).collect();
         let lines = logs.lines().filter(|line| line.contains("an instance expired"));
         let lines: Vec<String> = lines.map(str::to_owned).collect();
@@ -58,13 +58,13 @@ fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() 
         let more: usize = more.map(|(_, more)| more.parse::<usize>().unwrap()).sum();
         if lines.len() + more < EACH * EACH { Err(logs) } else { Ok((lines, more)) }
     });
-    assert_eq!(lines.len() + more, EACH * EACH, "each is told of once");
+    assert_eq!(lines.len() + more, EACH * EACH, "each expiry is logged once");
     assert!(more > 0, "{} lines", lines.len());
     assert!(lines[0].contains(" id=s") && lines[0].contains(" address=10.0.0.1:80"), "{}", lines[0]);
 }
 
 #[test]
-fn what_is_registered_at_one_node_is_routed_by_another() {
+fn instance_registered_at_one_node_is_routed_by_another() {
     const ROUNDS: usize = 5;
     let (cluster, service) = (TestCluster::start(NODES), TestService::start("echo"));
     cluster.apply(1, &document(ROUNDS, "s"));
@@ -91,7 +91,8 @@ fn a_document_applied_at_one_node_changes_what_all_serve() {
         let response = cluster.apply(1, &document(1, prefix));
         assert_eq!(response["nodes"], serde_json::json!({"n1": "active", "n2": "active", "n3": "active"}));
         for node in 0..NODES {
-            // At once: the response came when every node ran it.
+            // No polling is needed, because the apply returns only after every node has activated the
+            // version.
             assert_eq!(get(cluster.web(node), &format!("/{prefix}0")).unwrap().status, 200);
             assert_eq!(get(cluster.web(node), &format!("/{gone}0")).unwrap().status, 404);
         }
@@ -139,7 +140,7 @@ fn losing_any_node_costs_no_request_on_the_others_and_writes_go_on() {
     }
 }
 
-/// Writes until one is acknowledged. How soon is what the gate's `failover` faults measure.
+/// Retries a write until it is acknowledged. The `failover` faults in CI measure how long that takes.
 fn first_write(admin: SocketAddr) {
     let body = r#"{"id":"after","name":"other","address":"127.0.0.1:9","ttl":"0s"}"#;
     eventually(CATCH_UP, "a write is acknowledged", || {
@@ -150,7 +151,7 @@ fn first_write(admin: SocketAddr) {
     });
 }
 
-/// Requests without pause, and how they fared.
+/// Shared results of clients that send requests continuously.
 #[derive(Default)]
 struct Traffic {
     answered: AtomicU64,
@@ -176,7 +177,7 @@ impl Traffic {
         }
     }
 
-    /// Returns when so many got a response, or one failed.
+    /// Waits until `count` requests have succeeded or one has failed.
     fn wait_for(&self, count: u64) {
         eventually(Duration::from_secs(60), "requests are answered", || {
             let answered = self.answered.load(Ordering::SeqCst);
@@ -206,7 +207,7 @@ fn acknowledged_writes_survive_restarts_of_one_of_all_and_of_a_wiped_node() {
     let expected = write(&cluster, &[1, 2, 1, 2]);
     cluster.start_node(0);
     cluster.wait_until_ready();
-    has_all(&cluster, 0, &expected, &text);
+    await_caught_up(&cluster, 0, &expected, &text);
 
     for node in 0..NODES {
         cluster.kill(node);
@@ -216,7 +217,7 @@ fn acknowledged_writes_survive_restarts_of_one_of_all_and_of_a_wiped_node() {
     }
     cluster.wait_until_ready();
     for node in 0..NODES {
-        has_all(&cluster, node, &expected, &text);
+        await_caught_up(&cluster, node, &expected, &text);
     }
 
     let ids = |cluster: &TestCluster| -> Vec<u64> {
@@ -228,7 +229,7 @@ fn acknowledged_writes_survive_restarts_of_one_of_all_and_of_a_wiped_node() {
     cluster.wipe(2);
     let expected = write(&cluster, &[0, 1]);
     cluster.start_node(2);
-    has_all(&cluster, 2, &expected, &text);
+    await_caught_up(&cluster, 2, &expected, &text);
     let status = cluster.status(2).unwrap();
     let own = status["nodes"]
         .as_array()
@@ -238,11 +239,11 @@ fn acknowledged_writes_survive_restarts_of_one_of_all_and_of_a_wiped_node() {
     let own: Vec<u64> = own.filter_map(|node| node["id"].as_u64()).collect();
     assert!(own.len() == 1 && !before.contains(&own[0]), "ids before: {before:?}, now: {status}");
     let expected = write(&cluster, &[2]);
-    has_all(&cluster, 0, &expected, &text);
+    await_caught_up(&cluster, 0, &expected, &text);
 }
 
-/// Waits until `node` has all of this in its own state, and serves it.
-fn has_all(cluster: &TestCluster, node: usize, expected: &std::collections::BTreeSet<String>, text: &str) {
+/// Waits until `node` has the expected instances and document, and proxies requests.
+fn await_caught_up(cluster: &TestCluster, node: usize, expected: &std::collections::BTreeSet<String>, text: &str) {
     eventually(CATCH_UP, &format!("node {} has everything", node + 1), || {
         let found = cluster.instances(node)?;
         if found != *expected {
@@ -260,7 +261,7 @@ fn has_all(cluster: &TestCluster, node: usize, expected: &std::collections::BTre
 }
 
 #[test]
-fn a_node_that_slept_takes_no_heartbeat_of_what_expired_meanwhile() {
+fn resumed_node_rejects_heartbeats_for_an_instance_that_expired_while_paused() {
     const CALLS: usize = 20;
     let cluster = TestCluster::start(NODES);
     let leader = cluster.leader();
@@ -275,7 +276,7 @@ fn a_node_that_slept_takes_no_heartbeat_of_what_expired_meanwhile() {
             (status, seen) => Err(format!("{status} {seen}")),
         }
     });
-    // They lie in the sockets of the node that sleeps, and are what it finds when it wakes up.
+    // These heartbeats wait in the paused node's sockets, so it reads them as soon as it resumes.
     let mut calls: Vec<TcpStream> = (0..CALLS)
         .map(|_| {
             let mut stream = TcpStream::connect(cluster.admin(sleeper)).unwrap();
@@ -297,19 +298,19 @@ fn a_node_that_slept_takes_no_heartbeat_of_what_expired_meanwhile() {
 }
 
 #[test]
-fn a_node_without_a_quorum_serves_what_it_knew_and_says_so() {
+fn node_without_a_quorum_serves_its_last_state_and_reports_the_loss() {
     let (mut cluster, service) = (TestCluster::start(NODES), TestService::start("echo"));
     cluster.apply(0, &document(1, "s"));
     cluster.register(0, "i", "s0", service.address);
-    let known = |cluster: &TestCluster| {
+    let await_serving = |cluster: &TestCluster| {
         eventually(CATCH_UP, "node 1 serves", || match get(cluster.web(0), "/s0") {
             Ok(response) if response.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
-    known(&cluster);
-    // A node that starts alone knows what it knew to be committed; that follows the entry by the next one,
-    // which is at the latest the next tick.
+    await_serving(&cluster);
+    // A node that restarts alone has only the entries that it knew were committed. The stored commit index
+    // lags by one entry, so wait for further ticks.
     let applied = |cluster: &TestCluster| cluster.status(0).map(|status| status["applied"].as_u64());
     let registered = applied(&cluster).unwrap();
     eventually(CATCH_UP, "two more ticks were applied", || match applied(&cluster)? {
@@ -318,9 +319,9 @@ fn a_node_without_a_quorum_serves_what_it_knew_and_says_so() {
     });
     cluster.kill(1);
     cluster.kill(2);
-    // Alone with its memory, then alone with its disk.
+    // The first round serves from memory, and the second from disk after a restart.
     for _ in 0..2 {
-        known(&cluster);
+        await_serving(&cluster);
         eventually(CATCH_UP, "it is ready", || match get(cluster.admin(0), "/readyz") {
             Ok(response) if response.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),

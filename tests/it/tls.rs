@@ -1,4 +1,4 @@
-//! TLS from clients: which certificate they see, what services are told of them, and what happens when it changes.
+//! Tests TLS termination and TLS to endpoints: certificate selection, client certificates and reloads.
 
 use std::{
     io::{BufReader, Read, Write},
@@ -22,7 +22,7 @@ use crate::{
 
 type TlsPeer = Peer<StreamOwned<ClientConnection, TcpStream>>;
 
-/// A folder with a CA, and documents that name certificates in it.
+/// A temporary directory with a CA and certificates, and an echo endpoint.
 struct Site {
     folder: TempDir,
     ca: Authority,
@@ -41,7 +41,8 @@ impl Site {
         Site { folder, ca, upstream: Upstream::echo() }
     }
 
-    /// A listener with the certificates `a` and `b`; `keys` join its `tls`.
+    /// Returns a document whose listener has the certificates `a` and `b`, appending `keys` to its `tls`
+    /// section.
     fn document(&self, keys: &str) -> Document {
         let file = |name: &str| self.folder.path().join(name).display().to_string();
         yaml(&format!(
@@ -56,8 +57,8 @@ impl Site {
         ))
     }
 
-    /// A client that believes the CA, and shows the certificate and key of this name if there is one.
-    fn trust(&self, shown: Option<&str>) -> Arc<ClientConfig> {
+    /// Returns a client configuration that trusts the CA and presents the named certificate, if any.
+    fn trust(&self, presented: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca.file()).unwrap()).unwrap();
         let config = ClientConfig::builder().with_root_certificates(roots);
@@ -66,14 +67,14 @@ impl Site {
             let certificate = CertificateDer::from_pem_file(file("pem")).unwrap();
             (vec![certificate], PrivateKeyDer::from_pem_file(file("key")).unwrap())
         };
-        Arc::new(match shown.map(read) {
+        Arc::new(match presented.map(read) {
             Some((chain, key)) => config.with_client_auth_cert(chain, key).unwrap(),
             None => config.with_no_client_auth(),
         })
     }
 }
 
-/// A connection on which hands are shaken with the first request.
+/// Opens a TLS connection. The handshake happens with the first request.
 fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
     encrypt(TcpStream::connect(address).unwrap(), config, name)
 }
@@ -92,7 +93,7 @@ fn get(peer: &mut TlsPeer, host: &str) -> (u16, String) {
 }
 
 #[test]
-fn each_name_has_its_certificate_and_services_are_told_of_https() {
+fn certificate_is_selected_by_sni_and_forwarded_proto_is_https() {
     let site = Site::new();
     let gateway = Gateway::start(&site.document(""));
     let trust = site.trust(None);
@@ -119,7 +120,7 @@ fn a_connection_carries_requests_for_every_host_of_its_listener() {
 }
 
 #[test]
-fn what_came_before_a_broken_record_is_no_part_of_another_clients_request() {
+fn plaintext_before_a_corrupt_record_does_not_leak_into_another_connection() {
     let site = Site::new();
     let gateway = Gateway::start_with(1, std::time::Duration::ZERO, &site.document(""));
     let [mut first, mut second] =
@@ -128,7 +129,8 @@ fn what_came_before_a_broken_record_is_no_part_of_another_clients_request() {
         assert_eq!(get(client, "a.example").0, 200);
     }
     let (StreamOwned { conn, sock }, mut records) = (first.0.get_mut(), Vec::new());
-    // The second record is longer than what a session reads at once, so the first one is understood before it.
+    // The second record exceeds one TLS read, so the first record is decrypted before the corruption is
+    // detected.
     for text in [&b"GET /first HTTP/1.1\r\nX-Rest: "[..], &[0; 6_000]] {
         conn.writer().write_all(text).unwrap();
         conn.write_tls(&mut records).unwrap();
@@ -141,7 +143,7 @@ fn what_came_before_a_broken_record_is_no_part_of_another_clients_request() {
 }
 
 #[test]
-fn a_postgresql_client_is_told_to_go_on_by_tls() {
+fn postgresql_ssl_request_is_accepted_and_tls_is_terminated() {
     let site = Site::new();
     let mut document = site.document("");
     document.routes.clear();
@@ -171,30 +173,30 @@ fn a_client_that_comes_back_resumes_its_session() {
 }
 
 #[test]
-fn a_certificate_is_replaced_and_connections_go_on() {
+fn certificate_reload_preserves_open_connections() {
     let site = Site::new();
     let gateway = Gateway::start(&site.document(""));
     let trust = site.trust(None);
-    let mut before = connect(gateway.address(), &trust, "a.example");
-    assert_eq!(get(&mut before, "a.example").0, 200);
+    let mut existing = connect(gateway.address(), &trust, "a.example");
+    assert_eq!(get(&mut existing, "a.example").0, 200);
     site.ca.issue("a", "a.example", false);
     let new = CertificateDer::from_pem_file(site.folder.path().join("a.pem")).unwrap();
     eventually("the new certificate is shown", || {
         let mut client = connect(gateway.address(), &site.trust(None), "a.example");
         assert_eq!(get(&mut client, "a.example").0, 200);
-        let shown = client.0.get_ref().conn.peer_certificates().unwrap()[0].clone();
-        if shown == new { Ok(()) } else { Err("the old one".to_owned()) }
+        let presented = client.0.get_ref().conn.peer_certificates().unwrap()[0].clone();
+        if presented == new { Ok(()) } else { Err("the old one".to_owned()) }
     });
-    assert_eq!(get(&mut before, "a.example").0, 200);
+    assert_eq!(get(&mut existing, "a.example").0, 200);
 }
 
 #[test]
-fn services_are_told_which_certificate_a_client_has_shown_and_no_other() {
+fn client_certificate_header_is_forwarded_and_cannot_be_spoofed() {
     let site = Site::new();
     let keys = |auth: &str| format!(", client_auth: {auth}, client_ca_file: '{}'", site.ca.file());
     let gateway = Gateway::start(&site.document(&keys("optional")));
-    let ask = |shown: Option<&str>| {
-        let mut client = connect(gateway.address(), &site.trust(shown), "a.example");
+    let ask = |presented: Option<&str>| {
+        let mut client = connect(gateway.address(), &site.trust(presented), "a.example");
         client.send(
             "GET / HTTP/1.1\r\nHost: a.example\r\nX-Forwarded-Client-Cert: Subject=\"CN=boss\"\r\n\r\n",
         );
@@ -212,7 +214,7 @@ fn services_are_told_which_certificate_a_client_has_shown_and_no_other() {
 }
 
 #[test]
-fn clients_of_an_old_version_are_let_in_unless_the_listener_wants_a_newer_one() {
+fn tls_1_2_is_accepted_unless_min_version_forbids_it() {
     let site = Site::new();
     let trust = site.trust(None);
     let old = ClientConfig::builder_with_protocol_versions(&[&TLS12]);
@@ -227,7 +229,7 @@ fn clients_of_an_old_version_are_let_in_unless_the_listener_wants_a_newer_one() 
 }
 
 #[test]
-fn a_certificate_may_stand_in_the_document() {
+fn certificate_may_be_inline_in_the_document() {
     let site = Site::new();
     let text = |name: &str| {
         let text = std::fs::read_to_string(site.folder.path().join(name)).unwrap();
@@ -245,7 +247,7 @@ fn a_certificate_may_stand_in_the_document() {
 }
 
 #[test]
-fn clear_text_is_told_to_use_https() {
+fn plaintext_request_to_a_tls_listener_gets_an_https_hint() {
     let site = Site::new();
     let gateway = Gateway::start(&site.document(""));
     let response = gateway.client().get("/");
@@ -254,7 +256,7 @@ fn clear_text_is_told_to_use_https() {
 }
 
 #[test]
-fn bodies_and_upgrades_go_both_ways() {
+fn large_bodies_and_upgrades_work_over_tls() {
     let site = Site::new();
     let gateway = Gateway::start(&site.document(""));
     let mut client = connect(gateway.address(), &site.trust(None), "a.example");
@@ -277,9 +279,9 @@ fn bodies_and_upgrades_go_both_ways() {
     client.send("GET / HTTP/1.1\r\nHost: a.example\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n");
     assert_eq!(client.response().status(), 101);
     client.send("hello");
-    let mut heard = String::new();
-    client.0.read_to_string(&mut heard).unwrap();
-    assert_eq!(heard, "hello", "and then the end is said, not only there");
+    let mut received = String::new();
+    client.0.read_to_string(&mut received).unwrap();
+    assert_eq!(received, "hello", "the stream ends with close_notify");
 }
 
 #[test]
@@ -298,13 +300,13 @@ fn a_stream_is_decrypted_for_its_service() {
     client.send("hello");
     client.0.get_mut().conn.send_close_notify();
     client.0.get_mut().flush().unwrap();
-    let mut heard = String::new();
-    client.0.read_to_string(&mut heard).unwrap();
-    assert_eq!(heard, "HELLO");
+    let mut received = String::new();
+    client.0.read_to_string(&mut received).unwrap();
+    assert_eq!(received, "HELLO");
 }
 
 #[test]
-fn a_node_that_cannot_read_a_certificate_says_which() {
+fn load_error_names_the_certificate_and_file() {
     let site = Site::new();
     let document = site.document("");
     std::fs::copy(site.folder.path().join("a.key"), site.folder.path().join("b.key")).unwrap();
@@ -313,15 +315,16 @@ fn a_node_that_cannot_read_a_certificate_says_which() {
         let table = gogate::proxy::RoutingTable::compile(1, &document, &Default::default(), &previous);
         table.map(|_| ()).unwrap_err().to_string()
     };
-    let said = compile();
-    assert!(said.starts_with("certificate b: ") && said.contains("b.key"), "{said}");
-    assert!(said.contains("does not belong to the certificate"), "{said}");
+    let message = compile();
+    assert!(message.starts_with("certificate b: ") && message.contains("b.key"), "{message}");
+    assert!(message.contains("does not belong to the certificate"), "{message}");
     std::fs::remove_file(site.folder.path().join("b.key")).unwrap();
     assert!(compile().contains("cannot read"), "{}", compile());
 }
 
-/// A gateway whose service is another gateway: `keys` say how it is spoken to.
-fn before(site: &Site, endpoint: SocketAddr, keys: &str) -> Gateway {
+/// Starts a gateway in front of `endpoint`, with the service settings in `keys`. `CA` in `keys` is replaced
+/// by the CA's path.
+fn front_gateway(site: &Site, endpoint: SocketAddr, keys: &str) -> Gateway {
     Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\nroutes: [{{ name: all, service: s }}]\n\
          services: {{ s: {{ endpoints: ['{endpoint}'], {} }} }}\n",
@@ -335,7 +338,7 @@ fn services_are_reached_by_tls_over_both_versions_of_http() {
     let behind = Gateway::start(&site.document(""));
     for protocol in ["http1", "h2"] {
         let keys = format!("protocol: {protocol}, tls: {{ ca_file: 'CA', server_name: a.example }}");
-        let gateway = before(&site, behind.address(), &keys);
+        let gateway = front_gateway(&site, behind.address(), &keys);
         let mut client = gateway.client();
         for _ in 0..3 {
             client.send("POST /x HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhello");
@@ -358,20 +361,20 @@ fn an_endpoint_with_the_wrong_certificate_is_sent_nothing() {
         ("tls: { server_name: a.example }", "tls_certificate_error"),
         ("tls: { ca_file: 'CA' }", "tls_certificate_error"),
     ] {
-        let gateway = before(&site, behind.address(), keys);
+        let gateway = front_gateway(&site, behind.address(), keys);
         let response = gateway.client().get("/");
         assert_eq!(response.status(), 502, "{keys}");
         assert!(response.field("proxy-status").unwrap().contains(expected), "{keys}: {response:?}");
     }
-    let gateway = before(&site, behind.address(), "tls: { verify: false, server_name: a.example }");
+    let gateway = front_gateway(&site, behind.address(), "tls: { verify: false, server_name: a.example }");
     assert_eq!(gateway.client().get("/").status(), 200);
-    let gateway = before(&site, site.upstream.address, "tls: { verify: false }");
+    let gateway = front_gateway(&site, site.upstream.address, "tls: { verify: false }");
     let response = gateway.client().get("/");
     assert!(response.field("proxy-status").unwrap().contains("tls_protocol_error"), "{response:?}");
 }
 
 #[test]
-fn an_endpoint_is_shown_a_certificate_and_probed_the_same_way() {
+fn client_certificate_is_presented_in_requests_and_health_checks() {
     let site = Site::new();
     let keys = format!(", client_auth: required, client_ca_file: '{}'", site.ca.file());
     let behind = Gateway::start(&site.document(&keys));
@@ -381,7 +384,7 @@ fn an_endpoint_is_shown_a_certificate_and_probed_the_same_way() {
         file("b.pem"),
         file("b.key")
     );
-    let gateway = before(&site, behind.address(), &keys);
+    let gateway = front_gateway(&site, behind.address(), &keys);
     let seen = gateway.client().get("/").text();
     assert!(seen.contains("Subject=\"CN=b\""), "{seen}");
     eventually("the probe passes", || {
@@ -391,9 +394,9 @@ fn an_endpoint_is_shown_a_certificate_and_probed_the_same_way() {
     });
 }
 
-/// As `tests/data/openssl` has them: one signed by itself, and one that a CA has signed without any extension.
+/// Uses the files in `tests/data/openssl`: a self-signed certificate, and a CA-signed one without extensions.
 #[test]
-fn certificates_that_two_lines_of_openssl_make_are_good_for_whom_they_name() {
+fn minimal_openssl_certificates_are_accepted_only_for_their_name_and_ca() {
     const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/openssl");
     let (upstream, site) = (Upstream::echo(), Site::new());
     let shows = |name: &str, clients: &str| {
@@ -404,7 +407,7 @@ services: {{ s: {{ endpoints: ['{}'] }} }}\nroutes: [{{ name: all, service: s }}
             upstream.address
         )))
     };
-    for (shown, ca, host, status) in [
+    for (presented, ca, host, status) in [
         ("own", "own", "localhost", 200),
         ("v1", "ca", "localhost", 200),
         ("own", "own", "other.example", 502),
@@ -412,16 +415,16 @@ services: {{ s: {{ endpoints: ['{}'] }} }}\nroutes: [{{ name: all, service: s }}
         ("v1", "own", "localhost", 502),
         ("own", "ca", "localhost", 502),
     ] {
-        let behind = shows(shown, "");
+        let behind = shows(presented, "");
         let keys = format!("tls: {{ ca_file: {FOLDER}/{ca}.pem, server_name: {host} }}");
-        let response = before(&site, behind.address(), &keys).client().get("/");
-        assert_eq!(response.status(), status, "{shown} by {ca} for {host}: {response:?}");
+        let response = front_gateway(&site, behind.address(), &keys).client().get("/");
+        assert_eq!(response.status(), status, "{presented} by {ca} for {host}: {response:?}");
     }
     let behind = shows("own", &format!(", client_auth: required, client_ca_file: {FOLDER}/ca.pem"));
     for (own, status) in [("v1", 200), ("own", 502)] {
         let keys = format!(
             "tls: {{ ca_file: {FOLDER}/own.pem, server_name: localhost, cert_file: {FOLDER}/{own}.pem, key_file: {FOLDER}/{own}.key }}"
         );
-        assert_eq!(before(&site, behind.address(), &keys).client().get("/").status(), status, "{own}");
+        assert_eq!(front_gateway(&site, behind.address(), &keys).client().get("/").status(), status, "{own}");
     }
 }

@@ -1,4 +1,4 @@
-//! Traces: what a collector gets of real requests, and what endpoints are told.
+//! Tests the spans that a collector receives and the trace context that endpoints receive.
 
 use std::{
     collections::BTreeMap,
@@ -26,45 +26,44 @@ use crate::{
     upstream::{Gateway, Upstream, document, yaml},
 };
 
-const CLIENTS: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+const CLIENT_TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-/// Takes traces over HTTP, and keeps them.
+/// A mock OTLP/HTTP collector that stores the spans it receives.
 struct Collector {
     address: SocketAddr,
-    spans: Arc<Mutex<Vec<Seen>>>,
+    spans: Arc<Mutex<Vec<ExportedSpan>>>,
 }
 
-/// A span, with ids as a `traceparent` has them.
+/// An exported span, with IDs in hexadecimal as in `traceparent`.
 #[derive(Debug, Clone)]
-struct Seen {
+struct ExportedSpan {
     trace: String,
     id: String,
     parent: String,
     name: String,
-    /// As OTLP numbers them: 1 is internal, 2 a server's, 3 a client's.
+    /// The OTLP span kind: 1 is internal, 2 is server and 3 is client.
     kind: i32,
     attributes: BTreeMap<String, String>,
     nanoseconds: u64,
 }
 
 /// A gateway whose requests are traced.
-struct Traced {
+struct TracedGateway {
     gateway: Gateway,
     traces: Traces,
 }
 
-// === impl Collector ===
 
 impl Collector {
     fn start() -> Collector {
         let spans = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&spans);
+        let stored = Arc::clone(&spans);
         let server = Upstream::start(move |mut peer| {
             while let Some(request) = peer.request() {
                 assert_eq!(request.start, "POST /v1/traces HTTP/1.1");
                 let export = ExportTraceServiceRequest::decode(&*request.body).unwrap();
                 let scopes = export.resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
-                kept.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans).map(Seen::new));
+                stored.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans).map(ExportedSpan::new));
                 peer.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
             }
         });
@@ -81,20 +80,19 @@ impl Collector {
         }
     }
 
-    fn trace(&self, document: &Document) -> Traced {
+    fn trace(&self, document: &Document) -> TracedGateway {
         let (gateway, traces) = Gateway::start_tracing(&self.config(1.0), document);
-        Traced { gateway, traces }
+        TracedGateway { gateway, traces }
     }
 
-    fn spans(&self) -> Vec<Seen> {
+    fn spans(&self) -> Vec<ExportedSpan> {
         self.spans.lock().unwrap().clone()
     }
 }
 
-// === impl Seen ===
 
-impl Seen {
-    fn new(span: Span) -> Seen {
+impl ExportedSpan {
+    fn new(span: Span) -> ExportedSpan {
         let hex = |id: &[u8]| id.iter().map(|byte| format!("{byte:02x}")).collect();
         let attributes = span.attributes.into_iter().map(|attribute| {
             let value = match attribute.value.and_then(|value| value.value) {
@@ -104,7 +102,7 @@ impl Seen {
             };
             (attribute.key, value)
         });
-        Seen {
+        ExportedSpan {
             trace: hex(&span.trace_id),
             id: hex(&span.span_id),
             parent: hex(&span.parent_span_id),
@@ -120,17 +118,16 @@ impl Seen {
     }
 
     #[track_caller]
-    fn says(&self, attributes: &[(&str, &str)]) {
+    fn assert_attributes(&self, attributes: &[(&str, &str)]) {
         for (key, value) in attributes {
             assert_eq!(self.attributes.get(*key).map(String::as_str), Some(*value), "{key} of {self:#?}");
         }
     }
 }
 
-// === impl Traced ===
 
-impl Traced {
-    /// Ends, when all spans have left. Returns how many have not.
+impl TracedGateway {
+    /// Drains the gateway, flushes its spans and returns the number of dropped spans.
     fn end(self) -> u64 {
         let handle = self.traces.handle();
         self.gateway.runtime.block_on(async {
@@ -141,8 +138,8 @@ impl Traced {
     }
 }
 
-/// What an echoing endpoint was told.
-fn told(echoed: &str) -> String {
+/// Extracts the `traceparent` header from an echoed request.
+fn echoed_traceparent(echoed: &str) -> String {
     echoed.lines().find_map(|line| line.strip_prefix("traceparent: ")).unwrap().to_owned()
 }
 
@@ -152,7 +149,7 @@ fn a_request_through_two_gateways_is_one_trace() {
     let inner = collector.trace(&document(&[upstream.address]));
     let outer = collector.trace(&document(&[inner.gateway.address()]));
     let mut client = outer.gateway.client();
-    client.send(&format!("GET /a?b=c HTTP/1.1\r\nHost: gate.example\r\nTraceparent: {CLIENTS}\r\n\r\n"));
+    client.send(&format!("GET /a?b=c HTTP/1.1\r\nHost: gate.example\r\nTraceparent: {CLIENT_TRACEPARENT}\r\n\r\n"));
     let response = client.response();
     assert_eq!(response.status(), 200);
     drop(client);
@@ -160,21 +157,21 @@ fn a_request_through_two_gateways_is_one_trace() {
 
     let spans = collector.spans();
     assert_eq!(spans.len(), 4, "{spans:#?}");
-    // From the endpoint back to the client, each span names the one before.
-    let mut expected = told(&response.text());
+    // Follow the parent IDs from the endpoint back to the client.
+    let mut expected = echoed_traceparent(&response.text());
     for (kind, name) in [(3, "GET"), (2, "GET all"), (3, "GET"), (2, "GET all")] {
         let span = spans.iter().find(|span| span.traceparent() == expected).unwrap_or_else(|| {
             panic!("nobody has {expected}: {spans:#?}");
         });
         assert_eq!((span.kind, &*span.name), (kind, name));
-        span.says(&[("http.request.method", "GET"), ("http.response.status_code", "200")]);
+        span.assert_attributes(&[("http.request.method", "GET"), ("http.response.status_code", "200")]);
         assert!(span.nanoseconds > 0);
         expected = format!("00-{}-{}-01", span.trace, span.parent);
     }
-    assert_eq!(expected, CLIENTS);
+    assert_eq!(expected, CLIENT_TRACEPARENT);
     let server = spans.iter().find(|span| span.kind == 2).unwrap();
     assert!(!format!("{spans:?}").contains("b=c"), "a query may have tokens in it");
-    server.says(&[
+    server.assert_attributes(&[
         ("url.path", "/a"),
         ("url.scheme", "http"),
         ("server.address", "gate.example"),
@@ -187,13 +184,13 @@ fn a_request_through_two_gateways_is_one_trace() {
 }
 
 #[test]
-fn each_attempt_and_each_question_is_a_span_that_its_endpoint_is_told() {
+fn each_attempt_and_auth_request_has_a_span_that_is_propagated() {
     let collector = Collector::start();
     let seen: Arc<Mutex<Vec<String>>> = Arc::default();
-    let (asked, has_failed) = (Arc::clone(&seen), AtomicBool::new(false));
+    let (recorder, has_failed) = (Arc::clone(&seen), AtomicBool::new(false));
     let upstream = Upstream::start(move |mut peer| {
         while let Some(request) = peer.request() {
-            asked.lock().unwrap().push(request.field("traceparent").unwrap().to_owned());
+            recorder.lock().unwrap().push(request.field("traceparent").unwrap().to_owned());
             let fails = request.start.starts_with("GET /a") && !has_failed.swap(true, Ordering::SeqCst);
             let status = if fails { "503 Service Unavailable" } else { "200 OK" };
             peer.send(&format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n"));
@@ -210,32 +207,32 @@ routes: [{{ name: api, service: api, policies: [asked], retries: {{ attempts: 1,
     assert_eq!(traced.end(), 0);
 
     let spans = collector.spans();
-    let [own, policy, question, first, second] = &spans[..] else { panic!("{spans:#?}") };
+    let [own, policy, auth_request, first, second] = &spans[..] else { panic!("{spans:#?}") };
     assert_eq!((own.kind, &*own.parent, &*own.name), (2, "", "GET api"));
     assert_eq!((policy.kind, &policy.parent, &*policy.name), (1, &own.id, "forward_auth"));
-    assert_eq!((question.kind, &question.parent), (3, &policy.id));
+    assert_eq!((auth_request.kind, &auth_request.parent), (3, &policy.id));
     assert_eq!((&first.parent, &second.parent), (&own.id, &own.id));
-    first.says(&[("http.response.status_code", "503")]);
-    second.says(&[("http.response.status_code", "200"), ("http.request.resend_count", "1")]);
-    assert_eq!(*seen.lock().unwrap(), [question, first, second].map(Seen::traceparent));
+    first.assert_attributes(&[("http.response.status_code", "503")]);
+    second.assert_attributes(&[("http.response.status_code", "200"), ("http.request.resend_count", "1")]);
+    assert_eq!(*seen.lock().unwrap(), [auth_request, first, second].map(ExportedSpan::traceparent));
 }
 
 #[test]
-fn only_what_is_sampled_is_recorded_and_the_next_one_is_told() {
+fn only_sampled_requests_are_recorded_and_the_decision_is_propagated() {
     let (collector, upstream) = (Collector::start(), Upstream::echo());
     let mut document = document(&[upstream.address]);
     let (gateway, traces) = Gateway::start_tracing(&collector.config(0.0), &document);
-    let traced = Traced { gateway, traces };
+    let traced = TracedGateway { gateway, traces };
     let mut client = traced.gateway.client();
-    assert!(told(&client.get("/").text()).ends_with("-00"), "it begins here, and nobody records it");
+    assert!(echoed_traceparent(&client.get("/").text()).ends_with("-00"), "it begins here, and nobody records it");
     for (flags, is_trusted, is_recorded) in [("01", false, false), ("00", true, false), ("01", true, true)] {
         if is_trusted && document.trusted_proxies.is_empty() {
             document.trusted_proxies = vec![IpNetwork { address: [127, 0, 0, 1].into(), prefix: 32 }.into()];
             traced.gateway.publish(&document);
         }
-        let theirs = format!("{}{flags}", &CLIENTS[..53]);
+        let theirs = format!("{}{flags}", &CLIENT_TRACEPARENT[..53]);
         client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nTraceparent: {theirs}\r\n\r\n"));
-        let next = told(&client.response().text());
+        let next = echoed_traceparent(&client.response().text());
         assert_eq!(next != theirs, is_recorded, "{next}");
         assert!(next.ends_with(flags));
     }
@@ -245,7 +242,7 @@ fn only_what_is_sampled_is_recorded_and_the_next_one_is_told() {
 }
 
 #[test]
-fn what_a_policy_says_of_the_trace_stays_and_so_does_all_behind_it() {
+fn traceparent_set_by_a_policy_is_preserved_with_the_other_headers() {
     let (collector, upstream) = (Collector::start(), Upstream::echo());
     let traced = collector.trace(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -265,7 +262,7 @@ routes: [{{ name: api, service: api, policies: [own] }}]",
 }
 
 #[tokio::test]
-async fn a_collector_that_nobody_can_verify_is_an_error_and_no_panic() {
+async fn missing_collector_ca_file_is_an_error() {
     let config = TracesConfig {
         endpoint: "https://127.0.0.1:4317".parse().unwrap(),
         is_grpc: true,
@@ -278,7 +275,7 @@ async fn a_collector_that_nobody_can_verify_is_an_error_and_no_panic() {
 }
 
 #[test]
-fn requests_do_not_notice_that_the_collector_is_dead() {
+fn unreachable_collector_does_not_affect_requests() {
     let upstream = Upstream::echo();
     for is_grpc in [false, true] {
         let nobody = free_address();
@@ -296,6 +293,6 @@ fn requests_do_not_notice_that_the_collector_is_dead() {
         }
         gateway.await_metric("gogate_spans_dropped_total 40");
         drop(client);
-        Traced { gateway, traces }.end();
+        TracedGateway { gateway, traces }.end();
     }
 }

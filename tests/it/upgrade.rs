@@ -10,25 +10,25 @@ use gogate::config::document::Document;
 
 use crate::upstream::{Gateway, Message, PATIENCE, Peer, Upstream, document, eventually, service};
 
-const ASK: &str = "GET /chat HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: h2c, Chat/1, websocket\r\nSec-WebSocket-Key: k\r\n\r\n";
-const GRANT: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/1\r\nSec-WebSocket-Accept: x\r\n\r\n";
+const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: h2c, Chat/1, websocket\r\nSec-WebSocket-Key: k\r\n\r\n";
+const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/1\r\nSec-WebSocket-Accept: x\r\n\r\n";
 
-/// A gateway and the endpoint behind it, in the test's hands.
-struct Line {
+/// A gateway, and an endpoint socket that the test controls.
+struct TunnelFixture {
     gateway: Gateway,
     endpoint: TcpListener,
 }
 
-fn line(change: impl FnOnce(&mut Document)) -> Line {
+fn fixture(change: impl FnOnce(&mut Document)) -> TunnelFixture {
     let endpoint = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut document = document(&[endpoint.local_addr().unwrap()]);
     change(&mut document);
-    Line { gateway: Gateway::start(&document), endpoint }
+    TunnelFixture { gateway: Gateway::start(&document), endpoint }
 }
 
-impl Line {
-    /// A client that asked, and the endpoint with its request.
-    fn asked(&self, request: &str) -> (Peer, Peer, Message) {
+impl TunnelFixture {
+    /// Sends `request` and returns the client, the endpoint's connection and the request as it arrived.
+    fn forward(&self, request: &str) -> (Peer, Peer, Message) {
         let mut client = self.gateway.client();
         client.send(request);
         let mut endpoint = Peer::new(self.endpoint.accept().unwrap().0);
@@ -36,10 +36,10 @@ impl Line {
         (client, endpoint, request)
     }
 
-    /// Both ends of a tunnel.
+    /// Completes an upgrade and returns the client and endpoint sides of the tunnel.
     fn tunnel(&self) -> (Peer, Peer) {
-        let (mut client, mut endpoint, _) = self.asked(ASK);
-        endpoint.send(GRANT);
+        let (mut client, mut endpoint, _) = self.forward(UPGRADE_REQUEST);
+        endpoint.send(UPGRADE_RESPONSE);
         assert_eq!(client.response().status(), 101);
         (client, endpoint)
     }
@@ -61,14 +61,14 @@ fn end(peer: &mut Peer) {
 }
 
 #[test]
-fn an_upgrade_is_asked_for_and_granted_without_what_concerns_one_hop_only() {
-    let line = line(|_| {});
-    let (mut client, mut endpoint, request) = line.asked(ASK);
+fn upgrade_handshake_is_forwarded_without_hop_by_hop_options() {
+    let fixture = fixture(|_| {});
+    let (mut client, mut endpoint, request) = fixture.forward(UPGRADE_REQUEST);
     assert_eq!(request.field("upgrade"), Some("Chat/1, websocket"), "HTTP/2 is not offered");
     assert_eq!(request.field("connection"), Some("upgrade"));
     assert_eq!(request.field("sec-websocket-key"), Some("k"));
     assert_eq!(request.field("x-forwarded-for"), Some("127.0.0.1"));
-    endpoint.send(GRANT);
+    endpoint.send(UPGRADE_RESPONSE);
     let response = client.response();
     assert_eq!(response.status(), 101, "{response:?}");
     assert_eq!(response.field("upgrade"), Some("chat/1"));
@@ -81,10 +81,10 @@ fn an_upgrade_is_asked_for_and_granted_without_what_concerns_one_hop_only() {
 
 #[test]
 fn a_tunnel_ends_one_direction_at_a_time() {
-    let line = line(|_| {});
+    let fixture = fixture(|_| {});
     for client_ends_first in [true, false] {
         for other_goes_on in [true, false] {
-            let (client, endpoint) = line.tunnel();
+            let (client, endpoint) = fixture.tunnel();
             let (mut first, mut second) =
                 if client_ends_first { (client, endpoint) } else { (endpoint, client) };
             pass(&mut first, &mut second, "a");
@@ -100,29 +100,29 @@ fn a_tunnel_ends_one_direction_at_a_time() {
             assert!(first.is_closed());
         }
     }
-    line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
-    line.gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 0");
-    line.gateway.await_metric(
+    fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
+    fixture.gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 0");
+    fixture.gateway.await_metric(
         "gogate_requests_total{route=\"all\",service=\"service\",method=\"GET\",code=\"101\"} 4",
     );
 }
 
 #[test]
-fn a_tunnel_ends_with_a_reset_after_an_end_though_the_endpoint_is_silent() {
-    let line = line(|_| {});
-    let (mut client, mut endpoint) = line.tunnel();
+fn tunnel_closes_on_reset_after_half_close_while_the_endpoint_is_idle() {
+    let fixture = fixture(|_| {});
+    let (mut client, mut endpoint) = fixture.tunnel();
     end(&mut client);
     assert!(endpoint.is_closed());
     client.reset();
-    line.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
-    line.gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 0");
+    fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
+    fixture.gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 0");
 }
 
 #[test]
-fn what_either_side_sends_too_early_is_not_lost() {
-    let line = line(|_| {});
-    let (mut client, mut endpoint, _) = line.asked(&format!("{ASK}\0early, and not HTTP"));
-    endpoint.send(&format!("{GRANT}right behind"));
+fn data_sent_along_with_the_handshake_is_not_lost() {
+    let fixture = fixture(|_| {});
+    let (mut client, mut endpoint, _) = fixture.forward(&format!("{UPGRADE_REQUEST}\0early, and not HTTP"));
+    endpoint.send(&format!("{UPGRADE_RESPONSE}right behind"));
     assert_eq!(client.response().status(), 101);
     expect(&mut endpoint, "\0early, and not HTTP");
     expect(&mut client, "right behind");
@@ -130,20 +130,20 @@ fn what_either_side_sends_too_early_is_not_lost() {
 }
 
 #[test]
-fn what_follows_a_request_whose_upgrade_is_refused_is_read_as_http() {
-    let line = line(|_| {});
+fn data_after_a_declined_upgrade_is_parsed_as_http() {
+    let fixture = fixture(|_| {});
     let next = "GET /next HTTP/1.1\r\nHost: a\r\n\r\n";
-    let (mut client, mut endpoint, _) = line.asked(&format!("{ASK}{next}"));
+    let (mut client, mut endpoint, _) = fixture.forward(&format!("{UPGRADE_REQUEST}{next}"));
     endpoint.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno");
     assert_eq!(client.response().text(), "no");
     assert_eq!(endpoint.request().unwrap().start, "GET /next HTTP/1.1");
     endpoint.send("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nyes");
     assert_eq!(client.response().text(), "yes");
 
-    // What no two parsers read alike is refused as ever.
-    let line = self::line(|_| {});
-    let (mut client, mut endpoint, _) = line.asked(&format!(
-        "{ASK}POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+    // Ambiguous framing is also rejected after a declined upgrade.
+    let fixture = self::fixture(|_| {});
+    let (mut client, mut endpoint, _) = fixture.forward(&format!(
+        "{UPGRADE_REQUEST}POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
     ));
     endpoint.send("HTTP/1.1 426 Upgrade Required\r\nContent-Length: 0\r\n\r\n");
     assert_eq!(client.response().status(), 426);
@@ -152,13 +152,13 @@ fn what_follows_a_request_whose_upgrade_is_refused_is_read_as_http() {
 }
 
 #[test]
-fn a_101_that_nobody_asked_for_is_a_bad_response() {
+fn unsolicited_101_becomes_502() {
     for (request, response) in [
-        ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", GRANT),
-        (ASK, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n"),
-        (ASK, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/2\r\n\r\n"),
-        (ASK, "HTTP/1.1 101 Switching Protocols\r\n\r\n"),
-        ("GET / HTTP/1.0\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat/1\r\n\r\n", GRANT),
+        ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", UPGRADE_RESPONSE),
+        (UPGRADE_REQUEST, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n"),
+        (UPGRADE_REQUEST, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/2\r\n\r\n"),
+        (UPGRADE_REQUEST, "HTTP/1.1 101 Switching Protocols\r\n\r\n"),
+        ("GET / HTTP/1.0\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat/1\r\n\r\n", UPGRADE_RESPONSE),
     ] {
         let upstream = Upstream::says(response);
         let gateway = Gateway::start(&document(&[upstream.address]));
@@ -171,7 +171,7 @@ fn a_101_that_nobody_asked_for_is_a_bad_response() {
 }
 
 #[test]
-fn a_request_that_offers_http_2_only_is_a_request_as_any_other() {
+fn h2c_upgrade_offer_is_ignored() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
@@ -184,52 +184,52 @@ fn a_request_that_offers_http_2_only_is_a_request_as_any_other() {
 }
 
 #[test]
-fn reloads_leave_tunnels_alone() {
-    let line = line(|_| {});
-    let (mut client, mut endpoint) = line.tunnel();
+fn tunnels_survive_reloads() {
+    let fixture = fixture(|_| {});
+    let (mut client, mut endpoint) = fixture.tunnel();
     let other = Upstream::echo();
     for turn in 0..100 {
         let mut document = document(&[other.address]);
         document.listeners.get_mut("web").unwrap().connections = Some(100 + turn);
-        line.gateway.publish(&document);
+        fixture.gateway.publish(&document);
         pass(&mut client, &mut endpoint, "up");
         pass(&mut endpoint, &mut client, "down");
     }
-    assert_eq!(line.gateway.client().get("/").status(), 200);
+    assert_eq!(fixture.gateway.client().get("/").status(), 200);
     let mut document = document(&[other.address]);
     document.listeners.clear();
-    line.gateway.publish(&document);
+    fixture.gateway.publish(&document);
     pass(&mut client, &mut endpoint, "and on");
 }
 
 #[test]
-fn a_tunnel_on_which_nothing_moves_is_closed() {
-    let line = line(|document| {
+fn idle_tunnel_is_closed() {
+    let fixture = fixture(|document| {
         document.listeners.get_mut("web").unwrap().idle_timeout = Some(Duration::from_millis(200));
     });
-    let (mut client, mut endpoint) = line.tunnel();
+    let (mut client, mut endpoint) = fixture.tunnel();
     assert!(client.is_closed() && endpoint.is_closed());
-    line.gateway.await_metric("gogate_rejections_total{reason=\"stream_idle\"} 1");
+    fixture.gateway.await_metric("gogate_rejections_total{reason=\"stream_idle\"} 1");
 }
 
 #[test]
-fn a_tunnel_outlives_the_times_of_a_request() {
-    let line = line(|document| {
+fn request_timeouts_do_not_apply_to_tunnels() {
+    let fixture = fixture(|document| {
         document.routes[0].timeout = Some(Duration::from_secs(2));
         service(document).timeouts.idle = Duration::from_secs(1);
     });
-    let (mut client, mut endpoint) = line.tunnel();
-    assert_eq!(line.gateway.client().get("/").status(), 504, "a later request has run out of time");
+    let (mut client, mut endpoint) = fixture.tunnel();
+    assert_eq!(fixture.gateway.client().get("/").status(), 504, "a later request has run out of time");
     pass(&mut client, &mut endpoint, "still");
     pass(&mut endpoint, &mut client, "here");
 }
 
 #[test]
-fn a_tunnel_leaves_its_place_in_the_pool_to_requests() {
-    let line = line(|document| service(document).pool.max_connections = 1);
-    let (_client, _endpoint) = line.tunnel();
-    let (_second, _other) = line.tunnel();
-    line.gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 2");
+fn tunnel_does_not_count_against_pool_max_connections() {
+    let fixture = fixture(|document| service(document).pool.max_connections = 1);
+    let (_client, _endpoint) = fixture.tunnel();
+    let (_second, _other) = fixture.tunnel();
+    fixture.gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 2");
 }
 
 #[test]
@@ -237,21 +237,21 @@ fn a_drain_waits_for_tunnels_until_its_deadline() {
     let endpoint = TcpListener::bind("127.0.0.1:0").unwrap();
     let gateway =
         Gateway::start_draining(Duration::from_millis(500), &document(&[endpoint.local_addr().unwrap()]));
-    let line = Line { gateway, endpoint };
-    let (mut client, mut endpoint) = line.tunnel();
-    let proxy = std::sync::Arc::clone(&line.gateway.proxy);
+    let fixture = TunnelFixture { gateway, endpoint };
+    let (mut client, mut endpoint) = fixture.tunnel();
+    let proxy = std::sync::Arc::clone(&fixture.gateway.proxy);
     let started = std::time::Instant::now();
-    let drained = line.gateway.runtime.spawn(async move { proxy.drain().await });
-    refuses(line.gateway.address());
+    let drained = fixture.gateway.runtime.spawn(async move { proxy.drain().await });
+    await_refused(fixture.gateway.address());
     if started.elapsed() < Duration::from_millis(400) {
         pass(&mut client, &mut endpoint, "still here");
     }
     assert!(client.is_closed() && endpoint.is_closed());
     assert!(started.elapsed() >= Duration::from_millis(500));
-    line.gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
+    fixture.gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
 }
 
-fn refuses(address: SocketAddr) {
+fn await_refused(address: SocketAddr) {
     eventually("new connections are refused", || match TcpStream::connect(address) {
         Ok(_) => Err("still accepts".to_owned()),
         Err(_) => Ok(()),
@@ -259,10 +259,10 @@ fn refuses(address: SocketAddr) {
 }
 
 #[test]
-fn much_goes_through_a_tunnel_both_ways() {
+fn tunnel_carries_large_transfers_in_both_directions() {
     const BYTES: usize = 8 << 20;
-    let line = line(|_| {});
-    let (client, endpoint) = line.tunnel();
+    let fixture = fixture(|_| {});
+    let (client, endpoint) = fixture.tunnel();
     let (client, endpoint) = (client.0.into_inner(), endpoint.0.into_inner());
     std::thread::scope(|scope| {
         for (stream, fill) in [(&client, 1_u8), (&endpoint, 2)] {
@@ -280,28 +280,28 @@ fn much_goes_through_a_tunnel_both_ways() {
         }
     });
     drop((client, endpoint));
-    line.gateway
+    fixture.gateway
         .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {BYTES}"));
 }
 
 #[test]
 fn several_upgrades_and_requests_share_a_gateway() {
-    let line = line(|_| {});
-    let mut tunnels: Vec<_> = (0..20).map(|_| line.tunnel()).collect();
+    let fixture = fixture(|_| {});
+    let mut tunnels: Vec<_> = (0..20).map(|_| fixture.tunnel()).collect();
     for (client, endpoint) in &mut tunnels {
         pass(client, endpoint, "one");
         pass(endpoint, client, "two");
     }
     // A request before the upgrade, on the same connection.
-    let mut client = line.gateway.client();
+    let mut client = fixture.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
-    let mut endpoint = Peer::new(line.endpoint.accept().unwrap().0);
+    let mut endpoint = Peer::new(fixture.endpoint.accept().unwrap().0);
     endpoint.request().unwrap();
     endpoint.send("HTTP/1.1 204 No Content\r\n\r\n");
     assert_eq!(client.response().status(), 204);
-    client.send(ASK);
+    client.send(UPGRADE_REQUEST);
     assert_eq!(endpoint.request().unwrap().field("upgrade"), Some("Chat/1, websocket"));
-    endpoint.send(GRANT);
+    endpoint.send(UPGRADE_RESPONSE);
     assert_eq!(client.response().status(), 101);
     pass(&mut client, &mut endpoint, "three");
 }

@@ -1,5 +1,4 @@
-//! What the proxy's tests stand between: an endpoint that behaves as badly as a test wants, a data plane, and a
-//! client that sends bytes as they are.
+//! Support for proxy tests: a scriptable endpoint, an in-process gateway and a client that sends raw bytes.
 
 use std::{
     collections::BTreeMap,
@@ -25,19 +24,19 @@ use socket2::SockRef;
 
 use crate::harness::has_metric;
 
-/// Nothing in these tests takes longer, however busy the machine.
+/// The default timeout in proxy tests, long enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// One HTTP message.
 #[derive(Debug, Clone, Default)]
 pub struct Message {
-    /// The first line.
+    /// The request line or status line.
     pub start: String,
-    /// In order, names in lower case.
+    /// Headers in order, followed by trailers, with lowercase names.
     pub fields: Vec<(String, String)>,
-    /// After chunks are put together.
+    /// The body with any chunked encoding removed.
     pub body: Vec<u8>,
-    /// Whether it ended as its framing said.
+    /// Whether the message was complete according to its framing.
     pub whole: bool,
 }
 
@@ -48,7 +47,7 @@ pub struct Upstream {
     pub connections: Arc<AtomicUsize>,
 }
 
-/// A connection as an [`Upstream`]'s handler and a test's client see it.
+/// One side of a raw HTTP/1 connection, used by test clients and by [`Upstream`] handlers.
 #[derive(Debug)]
 pub struct Peer<S = TcpStream>(pub BufReader<S>);
 
@@ -131,7 +130,7 @@ impl Peer {
         Peer::new(TcpStream::connect(address).unwrap())
     }
 
-    /// Whether something has come, without waiting for it.
+    /// Returns whether input is available, without blocking.
     pub fn has_input(&self) -> bool {
         let stream = self.0.get_ref();
         stream.set_nonblocking(true).unwrap();
@@ -140,14 +139,14 @@ impl Peer {
         has_input
     }
 
-    /// Goes without an end.
+    /// Closes the connection with a TCP reset.
     pub fn reset(self) {
         SockRef::from(self.0.get_ref()).set_linger(Some(Duration::ZERO)).unwrap();
     }
 }
 
 impl<S: Read + Write> Peer<S> {
-    /// Sends bytes as they are; a peer that has gone is noticed when reading.
+    /// Sends raw text. Write errors are ignored, because the next read detects a closed connection.
     pub fn send(&mut self, text: &str) {
         let _ = self.0.get_mut().write_all(text.as_bytes());
     }
@@ -163,7 +162,7 @@ impl<S: Read + Write> Peer<S> {
         message.whole.then_some(message)
     }
 
-    /// The response to anything but HEAD.
+    /// Reads a response. Use [`Self::response_to_head`] after a HEAD request.
     pub fn response(&mut self) -> Message {
         self.message(false, false)
     }
@@ -233,7 +232,7 @@ impl<S: Read + Write> Peer<S> {
         chunk
     }
 
-    /// Reads chunks and trailers; trailers join the fields.
+    /// Reads a chunked body, appending trailers to the headers. Returns whether the body was complete.
     fn chunks(&mut self, message: &mut Message) -> bool {
         loop {
             let Some(size) = self.line().and_then(|line| usize::from_str_radix(&line, 16).ok()) else {
@@ -264,7 +263,7 @@ impl<S: Read + Write> Peer<S> {
 // === impl Gateway ===
 
 impl Gateway {
-    /// A data plane with this document in force.
+    /// Starts a two-worker proxy with `document` active.
     pub fn start(document: &Document) -> Gateway {
         Gateway::start_with(2, Duration::ZERO, document)
     }
@@ -273,12 +272,12 @@ impl Gateway {
         Gateway::start_config(workers, drain_wait, PATIENCE, document)
     }
 
-    /// One worker whose drain takes no longer than this.
+    /// Starts a one-worker proxy with the given drain deadline.
     pub fn start_draining(drain_deadline: Duration, document: &Document) -> Gateway {
         Gateway::start_config(1, Duration::ZERO, drain_deadline, document)
     }
 
-    /// One worker with an access log, which the test closes to read it.
+    /// Starts a one-worker proxy with an access log. Close the log before reading its file.
     pub fn start_logging(target: &AccessTarget, document: &Document) -> (Gateway, AccessLog) {
         let log = LogConfig { level: String::new(), json: true, access: target.clone(), disk_reserve: 0 };
         let log = AccessLog::open(&log).unwrap().unwrap();
@@ -286,14 +285,14 @@ impl Gateway {
         (Gateway::start_proxy(config, document), log)
     }
 
-    /// One worker that has its requests traced; the test closes that to have all spans.
+    /// Starts a one-worker proxy with tracing. Close the returned [`Traces`] to flush all spans.
     pub fn start_tracing(target: &TracesConfig, document: &Document) -> (Gateway, Traces) {
         let traces = Traces::open(target, "n1", "0.0.0").unwrap();
         let config = ProxyConfig { traces: Some(traces.handle()), ..config(1, Duration::ZERO, PATIENCE) };
         (Gateway::start_proxy(config, document), traces)
     }
 
-    /// Opens this listener on all addresses.
+    /// Starts a one-worker proxy that binds `listener` on all addresses.
     pub fn start_exposed(listener: &str, document: &Document) -> Gateway {
         let config =
             ProxyConfig { exposed: vec![listener.to_owned()], ..config(1, Duration::ZERO, PATIENCE) };
@@ -362,12 +361,12 @@ fn config(workers: usize, drain_wait: Duration, drain_deadline: Duration) -> Pro
     }
 }
 
-/// Asks until it is so, and says what was seen last if it never is.
+/// Polls `check` until it succeeds. Panics with the last error after the default timeout.
 #[track_caller]
-pub fn eventually<T>(what: &str, mut ask: impl FnMut() -> Result<T, String>) -> T {
+pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        match ask() {
+        match check() {
             Ok(response) => return response,
             Err(seen) if Instant::now() > deadline => panic!("not in time: {what}; last seen: {seen}"),
             Err(_) => std::thread::sleep(Duration::from_millis(5)),
@@ -375,7 +374,7 @@ pub fn eventually<T>(what: &str, mut ask: impl FnMut() -> Result<T, String>) -> 
     }
 }
 
-/// A document: everything on listener `web` goes to `service`, which has these endpoints.
+/// Returns a document that routes all requests on listener `web` to a service with these endpoints.
 pub fn document(endpoints: &[SocketAddr]) -> Document {
     let mut document = Document::default();
     document.listeners.insert("web".to_owned(), Listener::http("127.0.0.1:0".parse().unwrap()));
@@ -386,7 +385,7 @@ pub fn document(endpoints: &[SocketAddr]) -> Document {
     document
 }
 
-/// A document as an operator writes it; listeners have port 0.
+/// Parses a YAML gateway document. Panics if it is invalid.
 pub fn yaml(text: &str) -> Document {
     check::document(text).unwrap_or_else(|problems| panic!("{problems:#?}"))
 }

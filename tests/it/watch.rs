@@ -1,4 +1,4 @@
-//! Watches and blocking queries: at any node, in order, each change once, for as long as it takes.
+//! Tests that watches and blocking queries deliver each change once and in order, at any node.
 
 use std::{
     collections::BTreeSet,
@@ -18,13 +18,13 @@ use crate::harness::{Connection, Event, Events, TestCluster, call, eventually, g
 /// How long a change may take to be seen, on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-fn at() -> SocketAddr {
+fn instance_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 9))
 }
 
-/// Registers `id`; the index of the change.
+/// Registers `id` and returns the index of the change.
 fn register(cluster: &TestCluster, node: usize, id: &str, name: &str) -> u64 {
-    let body = format!(r#"{{"id":"{id}","name":"{name}","address":"{}","ttl":"0s"}}"#, at());
+    let body = format!(r#"{{"id":"{id}","name":"{name}","address":"{}","ttl":"0s"}}"#, instance_address());
     cluster.write_once(node, "POST", "/v1/services", &body, &[200, 201])["index"].as_u64().unwrap()
 }
 
@@ -51,7 +51,7 @@ fn a_watcher_begins_with_a_snapshot_and_sees_every_kind_of_change() {
     assert_eq!((snapshot.name.as_str(), snapshot.id), ("snapshot", Some(first)));
     assert_eq!(ids(&snapshot), BTreeSet::from(["a"]));
     assert_eq!((&snapshot.data["index"], &snapshot.data["config_version"]), (&first.into(), &0.into()));
-    assert_eq!(snapshot.data["instances"][0]["address"], at().to_string());
+    assert_eq!(snapshot.data["instances"][0]["address"], instance_address().to_string());
 
     let body = r#"{"id":"b","name":"api","address":"h:1","ttl":"4s","tags":["x"],"metadata":{"zone":"1"}}"#;
     let (_, response) = json(admin, "POST", "/v1/services", body);
@@ -69,7 +69,7 @@ fn a_watcher_begins_with_a_snapshot_and_sees_every_kind_of_change() {
 }
 
 #[test]
-fn a_watcher_of_a_service_sees_that_service_and_an_instance_that_moves_leaves_it() {
+fn service_watch_filters_events_and_reports_a_moved_instance_as_deregistered() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let mut api = Events::open(admin, "/v1/watch?name=api");
@@ -84,7 +84,7 @@ fn a_watcher_of_a_service_sees_that_service_and_an_instance_that_moves_leaves_it
 }
 
 #[test]
-fn every_node_tells_every_change_once_in_order_and_a_watcher_goes_on_at_another_node() {
+fn every_node_delivers_changes_once_in_order_and_watches_resume_elsewhere() {
     const CHANGES: usize = 300;
     let mut cluster = TestCluster::start(3);
     let mut watches: Vec<Events> =
@@ -102,21 +102,21 @@ fn every_node_tells_every_change_once_in_order_and_a_watcher_goes_on_at_another_
     let half = expected[CHANGES / 2];
     for node in 0..3 {
         let mut since = Events::open(cluster.admin(node), &format!("/v1/watch?since={half}"));
-        // What a browser sends when it comes back: the address that it began with, and where it was.
+        // A reconnecting browser sends the original URL together with `Last-Event-ID`.
         let mut last = Events::open_after(cluster.admin(node), "/v1/watch?since=0", Some(half));
         assert_eq!(seen(&mut since, CHANGES / 2 - 1), expected[CHANGES / 2 + 1..]);
         assert_eq!(seen(&mut last, CHANGES / 2 - 1), expected[CHANGES / 2 + 1..]);
     }
-    // An index that a node may not have heard of yet is waited for, not lied about.
+    // A node that has not applied the requested index yet waits for it.
     let newest = register(&cluster, 0, "last", "api");
     let mut ahead = Events::open(cluster.admin(2), &format!("/v1/watch?since={newest}"));
     let next = register(&cluster, 1, "next", "api");
     assert_eq!(seen(&mut ahead, 1), [next]);
-    // One that nobody has given yet is of another cluster.
+    // An index that this cluster never issued yields a new snapshot.
     let mut foreign = Events::open(cluster.admin(1), "/v1/watch?since=1000000");
     assert_eq!(foreign.expect().name, "snapshot");
 
-    // A node that stops says so, and a watcher goes on elsewhere.
+    // A stopping node sends an `end` event, and the watch resumes at another node.
     let leader = cluster.leader();
     cluster.stop(leader);
     let stopped = &mut watches[leader];
@@ -132,7 +132,7 @@ fn every_node_tells_every_change_once_in_order_and_a_watcher_goes_on_at_another_
 }
 
 #[test]
-fn a_watcher_that_does_not_read_is_told_and_cut_and_the_others_go_on() {
+fn slow_watcher_is_disconnected_with_410_without_affecting_others() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let mut quick = Events::open(admin, "/v1/watch?since=0");
@@ -143,8 +143,8 @@ fn a_watcher_that_does_not_read_is_told_and_cut_and_the_others_go_on() {
     let tags = tags.join(",");
     let mut connection = Connection::open(admin).unwrap();
     let (mut slow, mut last) = (None, 0);
-    // More than the ring and all buffers on the way hold. The system cuts off whoever does not read for a minute, which a busy
-    // machine takes for all of it: the slow one comes while the ring still has the first.
+    // Write more than the event ring and the socket buffers hold. The slow watcher joins late, while the ring
+    // still has the first event, because the kernel drops a connection that is not read for a minute.
     for number in 0..600 {
         if number == 200 {
             slow = Some(Events::open_small(admin, "/v1/watch?since=0"));
@@ -159,7 +159,7 @@ fn a_watcher_that_does_not_read_is_told_and_cut_and_the_others_go_on() {
         assert_eq!(quick.expect().id, Some(last), "one that reads misses nothing");
     }
     let mut slow = slow.unwrap();
-    // The index of a cluster without changes.
+    // A cluster without changes has index 1.
     let mut seen = 1;
     let end = loop {
         let event = slow.expect();
@@ -179,7 +179,7 @@ fn a_watcher_that_does_not_read_is_told_and_cut_and_the_others_go_on() {
 }
 
 #[test]
-fn a_blocking_query_wakes_at_a_change_of_what_it_asks_for_and_ends_in_time() {
+fn blocking_query_returns_on_a_matching_change_or_timeout() {
     let cluster = TestCluster::start(3);
     let index = register(&cluster, 0, "a", "api");
     let follower = (cluster.leader() + 1) % 3;
@@ -191,7 +191,7 @@ fn a_blocking_query_wakes_at_a_change_of_what_it_asks_for_and_ends_in_time() {
         let index: u64 = response.header("x-gogate-index").unwrap().parse().unwrap();
         (index, response.json().as_array().unwrap().len())
     };
-    assert_eq!(query("name=api", 0, "20s"), (index, 1), "what is newer already is told at once");
+    assert_eq!(query("name=api", 0, "20s"), (index, 1), "an old index returns immediately");
 
     let began = Instant::now();
     let other = register(&cluster, 0, "o", "other");
@@ -205,7 +205,7 @@ fn a_blocking_query_wakes_at_a_change_of_what_it_asks_for_and_ends_in_time() {
             let metrics = get(admin, "/metrics").unwrap().text();
             if has_metric(&metrics, "gogate_watchers 1") { Ok(()) } else { Err("nobody watches".into()) }
         });
-        // Of the service, but not of the tag.
+        // This instance matches the service but not the tag, so it must not wake the query.
         register(&cluster, 1, "b", "api");
         let body = r#"{"id":"c","name":"api","address":"h:1","ttl":"0s","tags":["blue"]}"#;
         let reply = call(cluster.admin(2), "POST", "/v1/services", &[], body).unwrap();
@@ -220,7 +220,7 @@ fn a_blocking_query_wakes_at_a_change_of_what_it_asks_for_and_ends_in_time() {
 }
 
 #[test]
-fn watchers_that_have_gone_are_forgotten() {
+fn disconnected_watchers_are_removed() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let watching = |count: usize| {
@@ -236,7 +236,8 @@ fn watchers_that_have_gone_are_forgotten() {
     watching(0);
 }
 
-/// A TCP proxy before a node's peer address: while it is shut, nothing reaches the node, and nobody is told so.
+/// A TCP proxy in front of a node's peer port. While it is closed, traffic stalls without errors, as in a
+/// network partition.
 struct Gate {
     address: String,
     open: tokio::sync::watch::Sender<bool>,
@@ -267,28 +268,29 @@ impl Gate {
     }
 }
 
-/// What it sees when it looks again: one more instance for each index after `known`, which had one. The index.
-async fn look(watcher: &mut Watcher, node: &Cluster, known: u64) -> u64 {
+/// Takes a new snapshot and returns its index. Asserts that there is one instance at `base_index` and one
+/// more per later index.
+async fn resync(watcher: &mut Watcher, node: &Cluster, base_index: u64) -> u64 {
     let render = || async { node.read(|state| (state.index(), state.registry().len().to_string().into())) };
     let deadline = tokio::time::Instant::now() + SOON;
     let snapshot = watcher.snapshot(Form::Json, deadline, node.read(State::index), render).await.unwrap();
-    let instances = snapshot.index - known + 1;
+    let instances = snapshot.index - base_index + 1;
     assert_eq!(snapshot.bytes, instances.to_string().as_bytes());
     snapshot.index
 }
 
-/// What it is told next, but for heartbeats: a busy machine takes longer than the time between two.
+/// Returns the next notification, skipping the heartbeats that may occur on a busy machine.
 async fn next_change(watcher: &mut Watcher) -> Notification {
     loop {
-        match tokio::time::timeout(SOON, watcher.next()).await.expect("it is told") {
+        match tokio::time::timeout(SOON, watcher.next()).await.expect("a notification arrives") {
             Notification::Heartbeat(_) => {}
-            told => return told,
+            notification => return notification,
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_gets_a_snapshot_tells_its_watchers_to_look_again_and_goes_on_from_there() {
+async fn installing_a_raft_snapshot_resets_watchers_which_then_resume() {
     const NODES: usize = 3;
     let dir = tempfile::tempdir().unwrap();
     let listeners: Vec<_> = (0..NODES).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
@@ -336,40 +338,40 @@ async fn a_node_that_gets_a_snapshot_tells_its_watchers_to_look_again_and_goes_o
     nodes[away].linearizable(SOON).await.unwrap();
 
     let changes = nodes[away].changes();
-    // With one instance.
-    let known = nodes[away].read(State::index);
-    let watches = Arc::new(Watches::new(known));
+    // At this index the registry has exactly one instance.
+    let base_index = nodes[away].read(State::index);
+    let watches = Arc::new(Watches::new(base_index));
     let running = tokio::spawn({
         let watches = watches.clone();
         async move { watches.run(changes).await }
     });
     let mut watcher = watches.join(Some("api")).unwrap();
-    assert!(watcher.resume(known));
+    assert!(watcher.resume(base_index));
     gates[away].open.send_replace(false);
-    // An entry each: they are proposed one after the other.
+    // Sequential proposals are not batched, so each creates its own log entry.
     for number in 0..150 {
         register(&nodes[leads], format!("i{number}")).await;
     }
     gates[away].open.send_replace(true);
 
     // The message that was in flight when the gate shut may still arrive before the snapshot.
-    let mut told = next_change(&mut watcher).await;
-    while matches!(told, Notification::Events(_)) {
-        told = next_change(&mut watcher).await;
+    let mut notification = next_change(&mut watcher).await;
+    while matches!(notification, Notification::Events(_)) {
+        notification = next_change(&mut watcher).await;
     }
-    assert!(matches!(told, Notification::Reset), "{told:?}");
-    let mut reached = look(&mut watcher, &nodes[away], known).await;
+    assert!(matches!(notification, Notification::Reset), "{notification:?}");
+    let mut reached = resync(&mut watcher, &nodes[away], base_index).await;
     assert!(reached > 40);
     let last = register(&nodes[leads], "last".to_owned()).await;
     while reached < last {
         let events = match next_change(&mut watcher).await {
             Notification::Events(events) => events,
-            // A slow node gets one snapshot after another.
+            // A slow node may receive several Raft snapshots in a row.
             Notification::Reset => {
-                reached = look(&mut watcher, &nodes[away], known).await;
+                reached = resync(&mut watcher, &nodes[away], base_index).await;
                 continue;
             }
-            told => panic!("{told:?}"),
+            notification => panic!("{notification:?}"),
         };
         for event in events {
             assert_eq!(event.index, reached + 1, "each once, and none is left out");

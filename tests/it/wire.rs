@@ -1,5 +1,4 @@
-//! What holds on the wire beside single messages: trailers, names with underscores, responses that do not end where
-//! they should, and clients that take their time.
+//! Tests HTTP/1 edge cases: trailers, underscores in header names, bad response framing and slow clients.
 
 use std::{
     io::{Read, Write},
@@ -14,7 +13,7 @@ use crate::{
     upstream::{Gateway, PATIENCE, Upstream, eventually, yaml},
 };
 
-/// Everything goes to `upstream`; `more` is the rest of the document.
+/// Returns a document that routes all requests to `upstream`, with `more` appended.
 fn document(upstream: &Upstream, more: &str) -> Document {
     yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n\
@@ -25,7 +24,7 @@ fn document(upstream: &Upstream, more: &str) -> Document {
 }
 
 #[test]
-fn a_name_with_underscores_does_not_stand_for_one_with_hyphens() {
+fn underscore_alias_of_a_forwarding_header_is_removed() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&upstream, ""));
     let mut client = gateway.client();
@@ -35,7 +34,7 @@ fn a_name_with_underscores_does_not_stand_for_one_with_hyphens() {
 }
 
 #[test]
-fn trailers_say_nothing_that_belongs_into_a_head() {
+fn forwarding_headers_are_removed_from_trailers() {
     let upstream = Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
             let trailer = request.fields.iter().filter(|(name, _)| name == "x-forwarded-for").count();
@@ -55,12 +54,12 @@ fn trailers_say_nothing_that_belongs_into_a_head() {
 }
 
 #[test]
-fn bytes_after_a_response_end_its_connection() {
+fn extra_bytes_after_a_response_close_the_upstream_connection() {
     const GOOD: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
     const EVIL: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
-    // At once, and when the connection is idle.
+    // Send the extra bytes either together with the response or in a separate write.
     for at_once in [true, false] {
-        let (said, both) = std::sync::mpsc::channel();
+        let (written, both) = std::sync::mpsc::channel();
         let upstream = Upstream::start(move |mut peer| {
             while peer.request().is_some() {
                 if at_once {
@@ -69,7 +68,7 @@ fn bytes_after_a_response_end_its_connection() {
                     peer.send(GOOD);
                     peer.send(EVIL);
                 }
-                said.send(()).unwrap();
+                written.send(()).unwrap();
             }
         });
         let gateway = Gateway::start_with(1, Duration::ZERO, &document(&upstream, ""));
@@ -87,7 +86,7 @@ fn bytes_after_a_response_end_its_connection() {
 }
 
 #[test]
-fn a_response_that_goes_wrong_after_its_head_is_cut_off() {
+fn malformed_response_chunk_truncates_the_response() {
     let (read, is_read) = std::sync::mpsc::channel();
     let is_read = std::sync::Mutex::new(is_read);
     let upstream = Upstream::start(move |mut peer| {
@@ -108,7 +107,7 @@ fn a_response_that_goes_wrong_after_its_head_is_cut_off() {
 }
 
 #[test]
-fn a_body_that_trickles_is_told_408() {
+fn upload_below_the_minimum_rate_gets_408() {
     let upstream = Upstream::echo();
     let limits = "limits: { body_rate_min: 100, body_rate_grace: 300ms }";
     let gateway = Gateway::start(&document(&upstream, limits));
@@ -116,7 +115,7 @@ fn a_body_that_trickles_is_told_408() {
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n");
     let mut trickle = client.0.get_ref().try_clone().unwrap();
     let sender = std::thread::spawn(move || {
-        // At most fifty bytes a second: no single wait is long.
+        // Send at most 50 bytes per second, with gaps too short to trigger an idle timeout.
         while trickle.write_all(b"x").is_ok() {
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -125,7 +124,7 @@ fn a_body_that_trickles_is_told_408() {
     assert_eq!(response.status(), 408, "{response:?}");
     assert!(client.is_closed());
     sender.join().unwrap();
-    // One that keeps up takes longer than the grace, and is served, though it may stall for seconds.
+    // An upload above the minimum rate succeeds even though it outlasts the grace period.
     let mut client = gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n");
     for _ in 0..10 {
@@ -136,7 +135,7 @@ fn a_body_that_trickles_is_told_408() {
 }
 
 #[test]
-fn an_upload_that_breaks_while_the_response_comes_is_not_the_endpoints_fault() {
+fn malformed_upload_during_the_response_does_not_trip_the_breaker() {
     const LENGTH: usize = 64 << 20;
     let upstream = Upstream::start(|mut peer| {
         peer.head();
@@ -164,13 +163,13 @@ fn an_upload_that_breaks_while_the_response_comes_is_not_the_endpoints_fault() {
 }
 
 #[test]
-fn a_response_that_began_before_the_upload_ended_may_take_its_time() {
+fn request_timeout_does_not_apply_after_an_early_response_head() {
     let (responds, is_responding) = std::sync::mpsc::channel();
     let upstream = Upstream::start(move |mut peer| {
         peer.head();
         peer.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n");
         peer.0.read_exact(&mut [0]).unwrap();
-        // Longer than a response may take to begin.
+        // Delay the body for longer than the request timeout.
         std::thread::sleep(Duration::from_millis(400));
         peer.send("late");
         responds.send(()).unwrap();
@@ -189,7 +188,7 @@ fn a_response_that_began_before_the_upload_ended_may_take_its_time() {
 }
 
 #[test]
-fn a_client_of_http_1_0_is_told_that_a_response_is_not_whole() {
+fn truncated_response_resets_an_http_1_0_client() {
     let upstream = Upstream::says("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n");
     let gateway = Gateway::start(&document(&upstream, ""));
     let mut client = gateway.client();
@@ -214,8 +213,8 @@ fn many_small_chunks_are_passed_on_whole() {
 }
 
 #[test]
-fn a_slow_endpoint_is_not_the_clients_fault() {
-    // Reads nothing for longer than the grace, then all.
+fn endpoint_backpressure_does_not_count_against_the_upload_rate() {
+    // The endpoint starts reading only after the grace period.
     let upstream = Upstream::start(|mut peer| {
         std::thread::sleep(Duration::from_millis(1_500));
         if peer.request().is_some() {
@@ -232,7 +231,7 @@ fn a_slow_endpoint_is_not_the_clients_fault() {
 }
 
 #[test]
-fn a_reader_that_trickles_is_given_up() {
+fn slow_reader_is_disconnected() {
     const LENGTH: usize = 64 << 20;
     let upstream = Upstream::start(|mut peer| {
         peer.request();
@@ -254,7 +253,7 @@ fn a_reader_that_trickles_is_given_up() {
 }
 
 #[test]
-fn an_idle_connection_is_kept_as_long_as_the_document_says() {
+fn idle_connection_closes_after_the_keep_alive_timeout() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&upstream, "limits: { keep_alive: 100ms }"));
     let mut client = gateway.client();
@@ -265,7 +264,7 @@ fn an_idle_connection_is_kept_as_long_as_the_document_says() {
 }
 
 #[test]
-fn forwarded_is_sent_where_the_document_asks_for_it() {
+fn forwarded_header_is_sent_only_if_enabled() {
     let upstream = Upstream::echo();
     for (more, expected) in [
         ("forwarded: true", "forwarded: for=127.0.0.1;host=\"a\";proto=http\n"),
@@ -289,7 +288,7 @@ fn forwarded_is_sent_where_the_document_asks_for_it() {
 }
 
 #[test]
-fn a_response_before_the_requests_end_ends_both_connections() {
+fn early_response_closes_client_and_upstream_connections() {
     let upstream = Upstream::start(|mut peer| {
         peer.head();
         peer.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno");

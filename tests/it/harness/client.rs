@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 client that hides nothing.
+//! A minimal HTTP/1.1 client without retries or redirects.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -13,7 +13,6 @@ use super::openapi;
 /// How long a response may take before a test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A response.
 #[derive(Debug, Clone)]
 pub struct Response {
     pub status: u16,
@@ -21,13 +20,13 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-/// A connection that is kept open.
+/// A keep-alive HTTP/1.1 connection.
 pub struct Connection {
     address: SocketAddr,
     reader: BufReader<TcpStream>,
 }
 
-/// One call on a connection of its own.
+/// Sends one request on a new connection.
 #[track_caller]
 pub fn call(
     address: SocketAddr,
@@ -39,13 +38,14 @@ pub fn call(
     Connection::open(address)?.call(method, path, headers, body)
 }
 
-/// A GET on a connection of its own.
+/// Sends a GET on a new connection.
 #[track_caller]
 pub fn get(address: SocketAddr, path: &str) -> io::Result<Response> {
     call(address, "GET", path, &[], "")
 }
 
-/// A call whose response is JSON; panics if there is none.
+/// Sends a request and returns the status and JSON body. Panics if the request fails or the body is invalid
+/// JSON.
 #[track_caller]
 pub fn json(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, Value) {
     let response =
@@ -63,7 +63,7 @@ impl Connection {
         Ok(Self { address, reader: BufReader::new(stream) })
     }
 
-    /// One call; panics if it is the admin API's and its document does not have this response.
+    /// Sends one request. Panics if an admin API response does not conform to the OpenAPI document.
     #[track_caller]
     pub fn call(
         &mut self,
@@ -129,7 +129,7 @@ impl Connection {
 // === impl Response ===
 
 impl Response {
-    /// The first header of this name, in lower case.
+    /// Returns the value of the first header called `name`, which must be lowercase.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
     }

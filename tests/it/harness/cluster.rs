@@ -1,4 +1,4 @@
-//! Real gogate processes, each with its own folder and ports.
+//! Runs real gogate processes, each with its own data directory and ports.
 
 use std::{
     collections::BTreeSet,
@@ -18,12 +18,12 @@ use super::{call, eventually, get, json, openapi};
 use crate::json_schema::Schema;
 
 /// How long a node may take to be ready, on a busy machine.
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a process may take to end after SIGTERM.
-const END: Duration = Duration::from_secs(60);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Nodes on loopback.
+/// A cluster of gogate processes on loopback.
 pub struct TestCluster {
     pub dir: TempDir,
     nodes: Vec<Node>,
@@ -43,22 +43,22 @@ pub struct Program {
     child: Child,
 }
 
-/// Why the schema does not take a document; none: it does.
+/// Validates a gateway document against the JSON schema. Returns `None` if it is valid.
 fn refusal(document: &str) -> Option<String> {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(config::check::schema()));
     let value = config::merge(document, &serde_json::json!({})).unwrap();
     SCHEMA.refusal(&serde_json::from_str(&value).unwrap())
 }
 
-/// The program under test.
+/// Returns a command for the `gogate` binary under test.
 pub fn gogate() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_gogate"));
     command.stdin(Stdio::null());
     command
 }
 
-/// An address that nothing listens on, given once. Not from the range that outgoing connections take their
-/// ports from: a node that restarts must find its port free.
+/// Returns an unused loopback address, never the same one twice. The port is below the ephemeral range, so
+/// that no outgoing connection takes it while a node restarts.
 pub fn free_address() -> SocketAddr {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let mut given = GIVEN.lock().unwrap();
@@ -88,17 +88,17 @@ impl TestCluster {
     pub fn prepare(count: usize) -> Self {
         let dir = TempDir::new().unwrap();
         let peers: Vec<String> = (0..count).map(|_| free_address().to_string()).collect();
-        let nodes = (0..count).map(|place| Node::prepare(dir.path(), place, &peers)).collect();
+        let nodes = (0..count).map(|index| Node::prepare(dir.path(), index, &peers)).collect();
         Self { dir, nodes }
     }
 
-    /// Waits until every node that runs is ready and knows the same leader.
+    /// Waits until every running node is ready and reports a quorum.
     pub fn wait_until_ready(&self) {
         for node in &self.nodes {
             if node.process.is_none() {
                 continue;
             }
-            eventually(READY, &format!("{} is ready", node.name), || {
+            eventually(READY_TIMEOUT, &format!("{} is ready", node.name), || {
                 match get(node.admin, "/readyz?verbose") {
                     Ok(response) if response.status == 200 && response.text().contains("[+] quorum") => {
                         Ok(())
@@ -110,21 +110,21 @@ impl TestCluster {
         }
     }
 
-    /// Writes the file of one more node, which waits to be added; returns its place.
+    /// Writes the file of a node that waits to be added to the cluster, and returns the node's index.
     pub fn prepare_waiting(&mut self, role: &str) -> usize {
-        let place = self.nodes.len();
+        let index = self.nodes.len();
         let cluster = format!("{{ name: test, join: true, role: {role} }}");
-        self.nodes.push(Node::write(self.dir.path(), place, &free_address().to_string(), &cluster));
-        place
+        self.nodes.push(Node::write(self.dir.path(), index, &free_address().to_string(), &cluster));
+        index
     }
 
-    /// Writes the file of a learner that leaves when it stops; returns its place.
+    /// Writes the file of a learner that leaves the cluster when it stops, and returns the node's index.
     pub fn prepare_temporary(&mut self) -> usize {
-        let place = self.nodes.len();
+        let index = self.nodes.len();
         let cluster =
             format!("{{ name: test, peers: [\"{}\"], role: learner, temporary: true }}", self.nodes[0].peer);
-        self.nodes.push(Node::write(self.dir.path(), place, &free_address().to_string(), &cluster));
-        place
+        self.nodes.push(Node::write(self.dir.path(), index, &free_address().to_string(), &cluster));
+        index
     }
 
     pub fn start_node(&mut self, node: usize) {
@@ -139,7 +139,8 @@ impl TestCluster {
         self.start_by(node, shell);
     }
 
-    /// Starts a node whose data folder is read-only, in a mount of its own; false: this system lets nobody have one.
+    /// Starts a node with its data directory mounted read-only. Returns `false` if the system does not permit
+    /// private mount namespaces.
     pub fn start_node_on_a_read_only_disk(&mut self, node: usize) -> bool {
         let unshare = || {
             let mut command = Command::new("unshare");
@@ -156,16 +157,16 @@ impl TestCluster {
         true
     }
 
-    /// Lets that node write.
+    /// Remounts the read-only data directory of a node as writable.
     pub fn make_disk_writable(&self, node: usize) {
-        let pid = self.nodes[node].process.as_ref().expect("it runs").child.id().to_string();
+        let pid = self.nodes[node].process.as_ref().expect("the node is running").child.id().to_string();
         let mut command = Command::new("nsenter");
         command.args(["--target", &pid, "--user", "--mount", "--preserve-credentials"]);
         command.args(["mount", "-o", "remount,bind,rw"]).arg(self.data_dir(node));
         assert!(command.status().unwrap().success());
     }
 
-    /// Starts a node by `gogate`, which may have an environment of its own.
+    /// Starts a node with the given command, which may set environment variables or wrap the binary.
     pub fn start_by(&mut self, node: usize, mut gogate: Command) {
         let Node { name, file, process, .. } = &mut self.nodes[node];
         let log = File::options()
@@ -178,54 +179,53 @@ impl TestCluster {
         *process = Some(Program { child });
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL to a node and waits for it to exit.
     pub fn kill(&mut self, node: usize) {
-        self.nodes[node].process.take().expect("it runs");
+        self.nodes[node].process.take().expect("the node is running");
     }
 
-    /// SIGTERM, and waits until it is gone.
+    /// Sends SIGTERM to a node and asserts that it exits successfully.
     pub fn stop(&mut self, node: usize) {
-        let mut process = self.nodes[node].process.take().expect("it runs");
+        let mut process = self.nodes[node].process.take().expect("the node is running");
         let status = process.terminate();
         assert!(status.success(), "{} ended with {status}", self.nodes[node].name);
     }
 
-    /// Returns when a node has ended by itself, and well.
+    /// Waits for a node to exit by itself and asserts that it succeeded.
     pub fn wait_for_end(&mut self, node: usize) {
-        let mut process = self.nodes[node].process.take().expect("it runs");
+        let mut process = self.nodes[node].process.take().expect("the node is running");
         assert!(process.ended().success());
     }
 
-    /// Sends a signal by its name.
     pub fn signal(&self, node: usize, signal: rustix::process::Signal) {
-        self.nodes[node].process.as_ref().expect("it runs").signal(signal);
+        self.nodes[node].process.as_ref().expect("the node is running").signal(signal);
     }
 
-    /// Bounds the descriptors that a node may have open from now on.
+    /// Sets the open-file limit of a running node.
     pub fn limit_descriptors(&self, node: usize, count: u64) {
-        let process = self.nodes[node].process.as_ref().expect("it runs");
+        let process = self.nodes[node].process.as_ref().expect("the node is running");
         let process = rustix::process::Pid::from_child(&process.child);
         let limit = rustix::process::Rlimit { current: Some(count), maximum: Some(1024) };
         rustix::process::prlimit(Some(process), rustix::process::Resource::Nofile, limit).unwrap();
     }
 
-    /// What a node has used of the processors.
+    /// Returns the CPU time used by a node's threads.
     pub fn cpu_time(&self, node: usize) -> Duration {
-        let process = self.nodes[node].process.as_ref().expect("it runs").child.id();
+        let process = self.nodes[node].process.as_ref().expect("the node is running").child.id();
         let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap();
         let used =
             threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("schedstat")).ok());
         Duration::from_nanos(used.filter_map(|used| used.split(' ').next()?.parse::<u64>().ok()).sum())
     }
 
-    /// Leaves a node no descriptor: it may have a few more than it needs, and idle clients of `port` take those.
+    /// Exhausts a node's file descriptors by lowering its limit and opening idle connections to `port`.
     pub fn take_free_descriptors(&self, node: usize, port: SocketAddr) -> Vec<TcpStream> {
         const MAX: usize = 64;
-        let process = self.nodes[node].process.as_ref().expect("it runs").child.id();
+        let process = self.nodes[node].process.as_ref().expect("the node is running").child.id();
         let is_used = |number: &usize| Path::new(&format!("/proc/{process}/fd/{number}")).is_symlink();
         self.limit_descriptors(node, MAX as u64);
         let mut idle = Vec::new();
-        eventually(END, "all descriptors are taken", || {
+        eventually(EXIT_TIMEOUT, "all descriptors are taken", || {
             let free = MAX - (0..MAX).filter(is_used).count();
             idle.extend((0..free).map(|_| TcpStream::connect(port).unwrap()));
             if free == 0 { Ok(()) } else { Err(format!("{free} are free")) }
@@ -233,17 +233,18 @@ impl TestCluster {
         idle
     }
 
-    /// Has every write of a node to a file fail, as on a full disk, or lets it write again.
+    /// Simulates a full disk by setting the node's file size limit to zero. Lifts the limit if `full` is
+    /// false.
     pub fn fill_disk(&self, node: usize, full: bool) {
-        let process = self.nodes[node].process.as_ref().expect("it runs");
+        let process = self.nodes[node].process.as_ref().expect("the node is running");
         let process = rustix::process::Pid::from_child(&process.child);
         let limit = rustix::process::Rlimit { current: full.then_some(0), maximum: None };
         rustix::process::prlimit(Some(process), rustix::process::Resource::Fsize, limit).unwrap();
     }
 
-    /// Removes what a node keeps on disk.
+    /// Deletes the data directory of a stopped node.
     pub fn wipe(&mut self, node: usize) {
-        assert!(self.nodes[node].process.is_none(), "it runs");
+        assert!(self.nodes[node].process.is_none(), "the node is still running");
         std::fs::remove_dir_all(self.data_dir(node)).unwrap();
     }
 
@@ -251,27 +252,28 @@ impl TestCluster {
         self.dir.path().join(&self.nodes[node].name)
     }
 
-    /// Where other nodes reach it.
+    /// Returns the node's peer address.
     pub fn peer(&self, node: usize) -> &str {
         &self.nodes[node].peer
     }
 
-    /// Waits until `times` lines of its log have all of `texts`: a thread of its own writes them, after the response.
+    /// Waits until `times` lines of the node's log contain all of `texts`. Logging is asynchronous, so a line
+    /// can appear after the response.
     #[track_caller]
     pub fn await_log(&self, node: usize, texts: &[&str], times: usize) {
-        eventually(READY, &format!("{texts:?} is logged"), || {
+        eventually(READY_TIMEOUT, &format!("{texts:?} is logged"), || {
             let log = self.log(node);
             let lines = log.lines().filter(|line| texts.iter().all(|text| line.contains(text)));
             if lines.count() >= times { Ok(()) } else { Err(log) }
         });
     }
 
-    /// What it has logged so far.
+    /// Returns the node's log so far.
     pub fn log(&self, node: usize) -> String {
         std::fs::read_to_string(self.dir.path().join(format!("{}.log", self.nodes[node].name))).unwrap()
     }
 
-    /// `gogate` with the nodes' admin addresses: all of them, or one.
+    /// Runs the CLI against one node, or against all nodes if `node` is `None`.
     pub fn cli(&self, node: Option<usize>, arguments: &[&str]) -> (Option<i32>, String, String) {
         let admins = node.map_or_else(|| self.admins(), |node| format!("http://{}", self.admin(node)));
         run(gogate().args(["--admin", &admins]).args(arguments))
@@ -289,13 +291,13 @@ impl TestCluster {
         self.nodes[node].web
     }
 
-    /// The admin addresses of all nodes, as the command line takes them.
+    /// Returns the admin URLs of all nodes in the format of `--admin`.
     pub fn admins(&self) -> String {
         let urls: Vec<String> = self.nodes.iter().map(|node| format!("http://{}", node.admin)).collect();
         urls.join(",")
     }
 
-    /// Applies a document at `node`; panics unless all nodes run it and the schema of documents takes it.
+    /// Applies a document at `node`. Panics unless all nodes activate it and it conforms to the JSON schema.
     #[track_caller]
     pub fn apply(&self, node: usize, document: &str) -> Value {
         let (status, response) = json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
@@ -311,10 +313,10 @@ impl TestCluster {
         self.register_as(node, &body)
     }
 
-    /// Registers what `body` says, and repeats it while the outcome is unknown: a leader may just have died.
+    /// Registers the instance in `body`. Retries on 503 and 504, because the leader may just have died.
     #[track_caller]
     pub fn register_as(&self, node: usize, body: &str) -> Value {
-        eventually(READY, "the instance is registered", || {
+        eventually(READY_TIMEOUT, "the instance is registered", || {
             match json(self.admin(node), "POST", "/v1/services?timeout=20s", body) {
                 (503 | 504, response) => Err(response.to_string()),
                 (status, response) => {
@@ -325,11 +327,12 @@ impl TestCluster {
         })
     }
 
-    /// Has a write carried out exactly once, also if a busy machine elects another leader meanwhile; panics unless it gets one of `statuses`.
+    /// Performs a write exactly once, retrying with an idempotency key across leader changes. Panics unless
+    /// the final status is one of `statuses`.
     #[track_caller]
     pub fn write_once(&self, node: usize, method: &str, path: &str, body: &str, statuses: &[u16]) -> Value {
         let key = rand::random::<u64>().to_string();
-        let response = eventually(READY, "the outcome is known", || {
+        let response = eventually(READY_TIMEOUT, "the outcome is known", || {
             let response = call(self.admin(node), method, path, &[("idempotency-key", &key)], body).unwrap();
             if matches!(response.status, 503 | 504) { Err(response.text()) } else { Ok(response) }
         });
@@ -337,7 +340,7 @@ impl TestCluster {
         response.json()
     }
 
-    /// The ids of all instances, as `node` knows them by a linearizable read.
+    /// Returns the IDs of all instances, using a linearizable read at `node`.
     pub fn instances(&self, node: usize) -> Result<BTreeSet<String>, String> {
         let response =
             call(self.admin(node), "GET", "/v1/services", &[], "").map_err(|error| error.to_string())?;
@@ -349,16 +352,16 @@ impl TestCluster {
         Ok(ids.map(str::to_owned).collect())
     }
 
-    /// What `GET /v1/cluster` says at `node`.
+    /// Returns the response of `GET /v1/cluster` at `node`.
     pub fn status(&self, node: usize) -> Result<Value, String> {
         get(self.admin(node), "/v1/cluster")
             .map(|response| response.json())
             .map_err(|error| error.to_string())
     }
 
-    /// The place of the leader among the nodes.
+    /// Waits for a leader and returns its node index.
     pub fn leader(&self) -> usize {
-        eventually(READY, "a leader stands", || {
+        eventually(READY_TIMEOUT, "a leader is elected", || {
             let Some(node) = self.nodes.iter().position(|node| node.process.is_some()) else {
                 return Err("no node runs".into());
             };
@@ -394,14 +397,14 @@ impl Drop for TestCluster {
 // === impl Node ===
 
 impl Node {
-    fn prepare(dir: &Path, place: usize, peers: &[String]) -> Self {
+    fn prepare(dir: &Path, index: usize, peers: &[String]) -> Self {
         let (expect, list) = (peers.len(), peers.join(", "));
         let cluster = format!("{{ name: test, expect: {expect}, peers: [{list}] }}");
-        Self::write(dir, place, &peers[place], &cluster)
+        Self::write(dir, index, &peers[index], &cluster)
     }
 
-    fn write(dir: &Path, place: usize, peer: &str, cluster: &str) -> Self {
-        let name = format!("n{}", place + 1);
+    fn write(dir: &Path, index: usize, peer: &str, cluster: &str) -> Self {
+        let name = format!("n{}", index + 1);
         let (admin, web, file) = (free_address(), free_address(), dir.join(format!("{name}.yaml")));
         openapi::expect_at(admin);
         let data = dir.join(&name);
@@ -431,21 +434,21 @@ impl Program {
         rustix::process::kill_process(rustix::process::Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// SIGTERM, then waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> std::process::ExitStatus {
         self.signal(rustix::process::Signal::TERM);
         self.ended()
     }
 
     fn ended(&mut self) -> std::process::ExitStatus {
-        eventually(END, "the process ends", || match self.child.try_wait() {
+        eventually(EXIT_TIMEOUT, "the process ends", || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Err("it runs".to_owned()),
             Err(error) => Err(error.to_string()),
         })
     }
 
-    /// What it has written to its piped stdout; takes it once.
+    /// Takes the process's piped stdout. Panics if called twice.
     pub fn stdout(&mut self) -> std::process::ChildStdout {
         self.child.stdout.take().expect("stdout is piped")
     }
@@ -458,7 +461,7 @@ impl Drop for Program {
     }
 }
 
-/// Runs a command to its end; its output as text.
+/// Runs a command to completion and returns its exit code, stdout and stderr.
 pub fn run(command: &mut Command) -> (Option<i32>, String, String) {
     let Output { status, stdout, stderr } = command.output().unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();

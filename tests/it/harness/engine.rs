@@ -12,7 +12,7 @@ use std::{
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// Serves until it is dropped.
+/// A mock Docker API that serves until it is dropped.
 pub struct TestEngine {
     folder: TempDir,
     state: Arc<Mutex<State>>,
@@ -21,7 +21,7 @@ pub struct TestEngine {
 #[derive(Default)]
 struct State {
     id: String,
-    /// By id, which is their name.
+    /// Containers by ID. The ID of a test container equals its name.
     containers: BTreeMap<String, Value>,
     watchers: Vec<UnixStream>,
     inspections: usize,
@@ -29,7 +29,7 @@ struct State {
     is_dropped: bool,
 }
 
-/// A container that listens at an address of the test. `labels`: `KEY=VALUE` on each line.
+/// Returns the inspect JSON of a container that listens on `address`. `labels` has one `KEY=VALUE` per line.
 pub fn container(name: &str, address: SocketAddr, labels: &str) -> Value {
     let labels: BTreeMap<&str, &str> =
         labels.lines().filter_map(|line| line.trim().split_once('=')).collect();
@@ -46,7 +46,7 @@ pub fn container(name: &str, address: SocketAddr, labels: &str) -> Value {
 }
 
 impl TestEngine {
-    /// Without an id, it refuses `/info`, as socket proxies do.
+    /// Starts the engine. If `id` is empty, `/info` returns 403, as it does behind socket proxies.
     pub fn start(id: &str) -> Self {
         let state = Arc::new(Mutex::new(State { id: id.to_owned(), ..State::default() }));
         let engine = Self { folder: TempDir::new().unwrap(), state: state.clone() };
@@ -78,37 +78,37 @@ impl TestEngine {
     pub fn run(&self, container: Value) {
         let id = container["Id"].as_str().unwrap().to_owned();
         self.state().containers.insert(id.clone(), container);
-        self.tell(&id, "start", "");
+        self.emit_event(&id, "start", "");
     }
 
     pub fn set_health(&self, id: &str, health: &str) {
         self.state().containers.get_mut(id).unwrap()["State"]["Health"] = json!({ "Status": health });
-        self.tell(id, &format!("health_status: {health}"), "");
+        self.emit_event(id, &format!("health_status: {health}"), "");
     }
 
-    /// It goes on running.
+    /// Emits a `kill` event and leaves the container running.
     pub fn signal(&self, id: &str, signal: &str) {
-        self.tell(id, "kill", signal);
+        self.emit_event(id, "kill", signal);
     }
 
     pub fn remove(&self, id: &str) {
         self.state().containers.remove(id);
-        self.tell(id, "die", "");
+        self.emit_event(id, "die", "");
     }
 
-    /// Ends all connections and takes no new ones, or takes them again.
+    /// Starts or ends a simulated outage, and closes all event streams.
     pub fn set_down(&self, is_down: bool) {
         let mut state = self.state();
         state.is_down = is_down;
         state.watchers.clear();
     }
 
-    /// How often a container was inspected.
+    /// Returns the total number of container inspect requests.
     pub fn inspections(&self) -> usize {
         self.state().inspections
     }
 
-    fn tell(&self, id: &str, action: &str, signal: &str) {
+    fn emit_event(&self, id: &str, action: &str, signal: &str) {
         let event = json!({ "Type": "container", "Action": action, "Actor": { "ID": id, "Attributes": { "signal": signal } } });
         self.state()
             .watchers
@@ -121,7 +121,7 @@ impl Drop for TestEngine {
         if let Ok(mut state) = self.state.lock() {
             state.is_dropped = true;
         }
-        // Wakes the thread that accepts.
+        // Wake the accept loop so that it exits.
         let _ = UnixStream::connect(self.socket());
     }
 }

@@ -1,4 +1,4 @@
-//! A reader of server-sent events that hides nothing, one chunk after the other.
+//! A minimal client for server-sent events, without automatic reconnects.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use super::openapi;
 
-/// How long the next bytes may take: there is a sign of life every 15 s.
+/// The read timeout. The server sends a keep-alive every 15 s.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// One event.
+/// A parsed server-sent event.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Event {
     pub id: Option<u64>,
@@ -21,38 +21,38 @@ pub struct Event {
     pub data: Value,
 }
 
-/// An open stream.
+/// An open stream of server-sent events.
 pub struct Events {
     reader: BufReader<TcpStream>,
-    /// What came of the next event.
+    /// Received text that has not been parsed into events yet.
     text: String,
-    /// Comments, as they came.
+    /// The SSE comment lines received so far.
     pub comments: Vec<String>,
 }
 
 // === impl Events ===
 
 impl Events {
-    /// Watches at `path`; panics unless it gets a stream.
+    /// Opens an event stream at `path`. Panics if the response is not an event stream.
     #[track_caller]
     pub fn open(address: SocketAddr, path: &str) -> Self {
         Self::open_after(address, path, None)
     }
 
-    /// The same, coming back after the event `last`.
+    /// Opens an event stream that resumes after the event ID `last`.
     #[track_caller]
     pub fn open_after(address: SocketAddr, path: &str, last: Option<u64>) -> Self {
         let last = last.map_or_else(String::new, |id| format!("last-event-id: {id}\r\n"));
         Self::open_with(address, path, &last)
     }
 
-    /// The same with more header fields, each with its line break.
+    /// Opens an event stream with extra header lines, each terminated by CRLF.
     #[track_caller]
     pub fn open_with(address: SocketAddr, path: &str, fields: &str) -> Self {
         Self::request(TcpStream::connect_timeout(&address, TIMEOUT).unwrap(), path, fields)
     }
 
-    /// Watches at `path` by a connection that holds little of what was not read.
+    /// Opens an event stream with a small receive buffer, so that backpressure starts early.
     #[track_caller]
     pub fn open_small(address: SocketAddr, path: &str) -> Self {
         let stream = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
@@ -82,7 +82,7 @@ impl Events {
         head
     }
 
-    /// The next event; none: the stream has ended in order.
+    /// Returns the next event, or `None` if the stream ended cleanly.
     pub fn next(&mut self) -> io::Result<Option<Event>> {
         loop {
             if let Some((block, rest)) = self.text.split_once("\n\n") {
@@ -108,13 +108,13 @@ impl Events {
         }
     }
 
-    /// The next event, which has to come.
+    /// Returns the next event. Panics if the stream ends.
     #[track_caller]
     pub fn expect(&mut self) -> Event {
         self.next().unwrap().expect("the stream goes on")
     }
 
-    /// The next `count` events, by name and id of the instance.
+    /// Returns the event name and instance ID of each of the next `count` events.
     #[track_caller]
     pub fn take(&mut self, count: usize) -> Vec<(String, String)> {
         let named = |event: Event| (event.name, event.data["id"].as_str().unwrap_or_default().to_owned());

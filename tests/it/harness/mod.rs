@@ -1,7 +1,7 @@
-//! What the tests of whole processes share: clusters, services, clients, waiting.
+//! Shared support for tests of whole processes: clusters, services, clients and polling.
 //!
-//! Invariants: nothing has a fixed port; nothing sleeps to be right; whatever was started ends with the test,
-//! and a test that fails shows the logs of its nodes.
+//! The harness uses no fixed ports and does not rely on sleeps. Processes end with their test, and a failing
+//! test prints the logs of its nodes.
 
 mod client;
 mod cluster;
@@ -17,15 +17,15 @@ pub use cluster::{Program, TestCluster, free_address, gogate, run};
 pub use events::{Event, Events};
 pub use service::TestService;
 
-/// Between two looks at a condition.
+/// The polling interval of [`eventually`].
 const POLL: Duration = Duration::from_millis(10);
 
-/// Returns what `look` finds as soon as it finds something; panics at the deadline with what was seen last.
+/// Polls `check` until it succeeds and returns its value. Panics with the last error after `within`.
 #[track_caller]
-pub fn eventually<T>(within: Duration, condition: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
+pub fn eventually<T>(within: Duration, condition: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + within;
     loop {
-        match look() {
+        match check() {
             Ok(found) => return found,
             Err(seen) if Instant::now() > deadline => {
                 panic!("not within {within:?}: {condition}\nlast seen: {seen}")
@@ -35,7 +35,8 @@ pub fn eventually<T>(within: Duration, condition: &str, mut look: impl FnMut() -
     }
 }
 
-/// Whether there is this series, or this end of a line: a value is compared as a whole.
+/// Returns whether a metrics line ends with `wanted` or is the series `wanted`. A value of 1 therefore does
+/// not match 10.
 pub fn has_metric(metrics: &str, wanted: &str) -> bool {
     let is_it = |line: &str| {
         line.ends_with(wanted) || line.rsplit_once(' ').is_some_and(|(series, _)| series == wanted)

@@ -1,6 +1,6 @@
-//! The admin API's OpenAPI document, to which every response is held that a test gets.
+//! Validates the admin API responses that tests receive against the OpenAPI document.
 //!
-//! Invariant: a member that the document does not have fails the test, though clients are to pass over what they do not know.
+//! An undocumented property fails the test, although real clients must ignore unknown properties.
 
 use std::{
     collections::BTreeSet,
@@ -14,40 +14,40 @@ use serde_json::{Map, Value};
 use super::Response;
 use crate::json_schema::Schema;
 
-/// The document, whose schemas take no member that they do not have.
+/// The OpenAPI document, with `additionalProperties: false` as the default for object schemas.
 pub static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let mut document = describe(CALLS, "");
-    close(&mut document);
+    forbid_additional_properties(&mut document);
     document
 });
 
 static SCHEMAS: LazyLock<Schema> = LazyLock::new(|| Schema::new(DOCUMENT.clone()));
 
-/// Where admin APIs are.
+/// The addresses of the admin APIs whose responses are validated.
 static ADMINS: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
 
-fn close(schema: &mut Value) {
+fn forbid_additional_properties(schema: &mut Value) {
     match schema {
         Value::Object(rules) => {
-            rules.values_mut().for_each(close);
+            rules.values_mut().for_each(forbid_additional_properties);
             if rules.contains_key("properties") {
                 rules.entry("additionalProperties").or_insert(false.into());
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(close),
+        Value::Array(items) => items.iter_mut().for_each(forbid_additional_properties),
         _ => {}
     }
 }
 
-/// What stands where a value refers to, or else the value.
+/// Returns the target of the value's `$ref`, or the value itself if it has none.
 pub fn resolved(value: &Value) -> &Value {
     match value["$ref"].as_str() {
-        Some(place) => DOCUMENT.pointer(&place[1..]).unwrap_or_else(|| panic!("{place} is not there")),
+        Some(reference) => DOCUMENT.pointer(&reference[1..]).unwrap_or_else(|| panic!("{reference} is not there")),
         None => value,
     }
 }
 
-/// The operations of a path as it is called; none: it is not in the document.
+/// Returns the operations for a request path, or `None` if the path is undocumented.
 fn operations(path: &str) -> Option<&'static Map<String, Value>> {
     let fits = |template: &str| {
         let parts = template.split('/').zip(path.split('/'));
@@ -55,31 +55,31 @@ fn operations(path: &str) -> Option<&'static Map<String, Value>> {
             && parts.into_iter().all(|(own, part)| own.starts_with('{') || own == part)
     };
     let paths = DOCUMENT["paths"].as_object().unwrap();
-    // One that is written out wins.
+    // A literal path takes precedence over a template.
     let found = paths.get(path).or_else(|| paths.iter().find(|(own, _)| fits(own)).map(|(_, found)| found));
     found.and_then(Value::as_object)
 }
 
-/// From now on what comes from there is held to the document.
+/// Enables OpenAPI validation for responses from `admin`.
 pub fn expect_at(admin: SocketAddr) {
     ADMINS.lock().unwrap().insert(admin);
 }
 
-/// Panics if the document has this call, but not this response to it.
+/// Panics if the response to a documented operation does not conform to the OpenAPI document.
 #[track_caller]
 pub fn check(address: SocketAddr, method: &str, target: &str, sent: &str, response: &Response) {
     if !ADMINS.lock().unwrap().contains(&address) {
         return;
     }
-    if let Some(why) = refusal(method, target, sent, response) {
+    if let Some(why) = violation(method, target, sent, response) {
         panic!("{method} {target}: {} {}\nby openapi.json: {why}", response.status, response.text());
     }
 }
 
-fn refusal(method: &str, target: &str, sent: &str, response: &Response) -> Option<String> {
+fn violation(method: &str, target: &str, sent: &str, response: &Response) -> Option<String> {
     let call = operations(target.split('?').next().unwrap())?.get(&method.to_ascii_lowercase())?;
     let Some(documented) = call["responses"].get(response.status.to_string()).map(resolved) else {
-        return Some("it does not have this status".into());
+        return Some("undocumented status".into());
     };
     let headers = documented["headers"].as_object().into_iter().flatten();
     let mut headers = headers.filter(|(_, header)| resolved(header)["required"] == true);
@@ -88,14 +88,14 @@ fn refusal(method: &str, target: &str, sent: &str, response: &Response) -> Optio
     }
     let kind = response.header("content-type").unwrap_or_default().split(';').next().unwrap();
     let wrong = match documented["content"].as_object() {
-        None => (!response.body.is_empty()).then(|| "it does not have a body".to_owned()),
-        Some(kinds) if !kinds.contains_key(kind) => Some(format!("it does not have the type `{kind}`")),
+        None => (!response.body.is_empty()).then(|| "undocumented body".to_owned()),
+        Some(kinds) if !kinds.contains_key(kind) => Some(format!("undocumented content type `{kind}`")),
         Some(kinds) if kind.ends_with("json") => {
             SCHEMAS.refusal_at("", &kinds[kind]["schema"], &response.json())
         }
         Some(_) => None,
     };
-    // What was accepted must be a request that the document allows.
+    // A request body that the server accepted must also conform to the document.
     wrong.or_else(|| {
         let schema = resolved(&call["requestBody"])["content"]["application/json"].get("schema")?;
         let sent = serde_json::from_str(sent).ok().filter(|_| response.status < 300)?;
@@ -103,7 +103,7 @@ fn refusal(method: &str, target: &str, sent: &str, response: &Response) -> Optio
     })
 }
 
-/// Panics unless the document has this event of `/v1/watch`.
+/// Panics unless a `/v1/watch` event conforms to its OpenAPI schema.
 #[track_caller]
 pub fn check_event(name: &str, data: &Value) {
     let schema = match name {
@@ -112,6 +112,6 @@ pub fn check_event(name: &str, data: &Value) {
         "end" => "Problem",
         _ => "Instance",
     };
-    let refusal = SCHEMAS.refusal_at("", &DOCUMENT["components"]["schemas"][schema], data);
-    assert_eq!(refusal, None, "{name}: {data}");
+    let violation = SCHEMAS.refusal_at("", &DOCUMENT["components"]["schemas"][schema], data);
+    assert_eq!(violation, None, "{name}: {data}");
 }

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-/// Serves until it is dropped.
+/// An HTTP server that accepts connections until it is dropped.
 pub struct TestService {
     pub address: SocketAddr,
     stopped: Arc<AtomicBool>,
@@ -44,7 +44,7 @@ impl TestService {
 impl Drop for TestService {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::SeqCst);
-        // Wakes the thread that accepts.
+        // Wake the accept loop so that it exits.
         let _ = TcpStream::connect(self.address);
     }
 }
