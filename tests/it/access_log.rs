@@ -26,7 +26,6 @@ struct LoggingGateway {
     folder: TempDir,
 }
 
-
 impl LoggingGateway {
     fn start(document: &gogate::config::document::Document) -> LoggingGateway {
         let folder = tempfile::tempdir().unwrap();
@@ -208,7 +207,7 @@ fn rejected_http2_request_is_logged() {
 
 #[test]
 fn log_line_distinguishes_upstream_abort_from_client_abort() {
-    let cuts = Upstream::says("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
+    let cuts = Upstream::replying("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
     let logged = LoggingGateway::start(&document(&[cuts.address]));
     let response = logged.gateway.client().get("/");
     assert!(!response.whole);
@@ -361,9 +360,9 @@ fn node_reopens_the_access_log_after_rotation() {
 #[test]
 fn node_fails_to_start_if_the_access_log_cannot_be_opened() {
     let cluster = TestCluster::prepare(1);
-    let (code, _, said) = run(gogate()
+    let (code, _, stderr) = run(gogate()
         .args(["serve", "--set", "log.access=/nowhere/access.log", "--config"])
         .arg(cluster.dir.path().join("n1.yaml")));
     assert_eq!(code, Some(1));
-    assert!(said.contains("log.access: /nowhere/access.log cannot be opened: No such file"), "{said}");
+    assert!(stderr.contains("log.access: /nowhere/access.log cannot be opened: No such file"), "{stderr}");
 }

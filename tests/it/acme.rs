@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const HOST: &str = "shop.example.com";
 
 /// A cluster with a plaintext listener `web` and a TLS listener `secure`, and a CA that validates challenges
@@ -85,7 +85,7 @@ impl Site {
     /// Waits until the first certificate is in `state`, and returns its entry in the admin API.
     #[track_caller]
     fn await_state(&self, state: &str) -> Value {
-        eventually(PATIENCE, state, || {
+        eventually(TIMEOUT, state, || {
             let listed =
                 get(self.cluster.admin(0), "/v1/certificates").map_err(|error| error.to_string())?.json();
             if listed[0]["state"] == state { Ok(listed[0].clone()) } else { Err(listed.to_string()) }
@@ -99,7 +99,7 @@ impl Site {
                 .then_some(())
                 .ok_or_else(|| format!("{:?}", self.ca.state().requests))
         };
-        eventually(PATIENCE, path, enough);
+        eventually(TIMEOUT, path, enough);
     }
 
     fn served(&self, node: usize) -> ServedCertificate {
@@ -130,7 +130,7 @@ fn served(address: SocketAddr, host: &str, root: Option<&str>) -> Result<ServedC
     let config: Arc<ClientConfig> = for_service(root.is_some(), root, None, &[]).unwrap();
     let mut session = ClientConnection::new(config, ServerName::try_from(host.to_owned()).unwrap()).unwrap();
     let mut tcp = TcpStream::connect(address).map_err(|error| error.to_string())?;
-    tcp.set_read_timeout(Some(PATIENCE)).unwrap();
+    tcp.set_read_timeout(Some(TIMEOUT)).unwrap();
     session.complete_io(&mut tcp).and_then(|_| tcp.flush()).map_err(|error| error.to_string())?;
     let der = session.peer_certificates().unwrap()[0].to_vec();
     Ok(ServedCertificate { issuer: X509Certificate::from_der(&der).unwrap().1.issuer().to_string(), der })
@@ -152,7 +152,7 @@ fn nodes_serve_a_self_signed_certificate_until_the_ca_issues() {
         "{failing}"
     );
     // Poll, because a node of a new cluster first reports that it is waiting for the secrets key.
-    eventually(PATIENCE, "n1 says what it shows", || {
+    eventually(TIMEOUT, "n1 says what it shows", || {
         let problem = site.await_state("failing")["nodes"]["n1"]["problem"].take();
         text(&problem).contains("self-signed").then_some(()).ok_or_else(|| problem.to_string())
     });
@@ -175,7 +175,7 @@ fn nodes_serve_a_self_signed_certificate_until_the_ca_issues() {
     // A node that restarts without a quorum serves the stored certificate from its first handshake.
     (0..3).for_each(|node| site.cluster.kill(node));
     site.cluster.start_node(1);
-    assert_eq!(eventually(PATIENCE, "it listens", || served(site.secure[1], HOST, None)), first);
+    assert_eq!(eventually(TIMEOUT, "it listens", || served(site.secure[1], HOST, None)), first);
     assert_eq!(site.ca.request_count("/finalize"), 1);
 }
 
@@ -215,7 +215,7 @@ fn validation_is_requested_only_when_every_live_node_can_answer() {
     (0..3).for_each(|node| std::fs::write(file(node), node.to_string().repeat(64)).unwrap());
     let site = Site::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
     site.apply("", "");
-    let has_key = eventually(PATIENCE, "the leader names the nodes that it waits for", || {
+    let has_key = eventually(TIMEOUT, "the leader names the nodes that it waits for", || {
         let reports_waiting = |node: &usize| {
             get(site.cluster.admin(*node), "/v1/certificates")
                 .unwrap()
@@ -245,7 +245,7 @@ fn leader_that_cannot_decrypt_certificates_transfers_leadership() {
     std::fs::write(file(2), "b".repeat(64)).unwrap();
     site.cluster.start_node(2);
     site.cluster.wait_until_ready();
-    eventually(PATIENCE, "n3 leads, and hands over", || {
+    eventually(TIMEOUT, "n3 leads, and hands over", || {
         if site.cluster.log(2).contains("another one is asked to lead") {
             return Ok(());
         }
@@ -258,7 +258,7 @@ fn leader_that_cannot_decrypt_certificates_transfers_leadership() {
         std::thread::sleep(Duration::from_millis(200));
         Err(site.cluster.log(2))
     });
-    eventually(PATIENCE, "the others know why", || {
+    eventually(TIMEOUT, "the others know why", || {
         let listed = get(site.cluster.admin(0), "/v1/certificates").unwrap().json();
         let problem = text(&listed[0]["nodes"]["n3"]["problem"]).to_owned();
         if problem.contains("secrets.") { Ok(()) } else { Err(problem) }
@@ -298,7 +298,8 @@ fn plaintext_requests_redirect_unless_a_route_names_the_listener() {
     ] {
         assert_eq!(site.get_plaintext(host, path), (status, expected), "{host} {path}");
     }
-    let explanation = get(site.cluster.admin(0), &format!("/v1/explain?url=http://{HOST}:{web}/a")).unwrap().json();
+    let explanation =
+        get(site.cluster.admin(0), &format!("/v1/explain?url=http://{HOST}:{web}/a")).unwrap().json();
     assert_eq!(explanation["response"]["location"], format!("https://{HOST}:{secure}/a"), "{explanation}");
 }
 
@@ -448,7 +449,7 @@ fn ari_triggers_a_renewal_that_names_the_replaced_certificate() {
     let first = site.served(0);
     assert_eq!((first.issuer.clone(), site.ca.state().orders.len()), (site.ca.name(), 1));
     site.ca.state().revoked = 1;
-    eventually(PATIENCE, "it is renewed", || (site.served(0) != first).then_some(()).ok_or_else(String::new));
+    eventually(TIMEOUT, "it is renewed", || (site.served(0) != first).then_some(()).ok_or_else(String::new));
     let state = site.ca.state();
     let advised = state.requests.iter().find_map(|path| path.strip_prefix("/ari/"));
     assert_eq!((state.orders[0].replaces.as_str(), state.orders[1].replaces.as_str()), (None, advised));
@@ -510,9 +511,10 @@ fn changed_domains_or_ca_trigger_an_order_but_a_restored_host_does_not() {
     assert_eq!(site.ca.state().orders.len(), 2);
 
     declare(&format!("{HOST}, www.example.com"), "internal");
-    let is_internal =
-        |served: ServedCertificate| if served.issuer.contains("internal CA") { Ok(()) } else { Err(served.issuer) };
-    eventually(PATIENCE, "the other CA has issued", || is_internal(site.served(0)));
+    let is_internal = |served: ServedCertificate| {
+        if served.issuer.contains("internal CA") { Ok(()) } else { Err(served.issuer) }
+    };
+    eventually(TIMEOUT, "the other CA has issued", || is_internal(site.served(0)));
 }
 
 #[test]
@@ -537,17 +539,17 @@ fn proxy_command_reuses_its_certificate_after_a_restart_with_other_flags() {
     };
     for service in [TestService::start("one"), TestService::start("two")] {
         let _node = Program::start(proxy(&format!("http://{}", service.address)).stderr(Stdio::null()));
-        eventually(PATIENCE, "it sends requests to this service", || {
+        eventually(TIMEOUT, "it sends requests to this service", || {
             let backends = get(admin, "/backends").map_err(|error| error.to_string())?.text();
             backends.contains(&service.address.to_string()).then_some(()).ok_or(backends)
         });
-        eventually(PATIENCE, "it shows the CA's certificate", || {
+        eventually(TIMEOUT, "it shows the CA's certificate", || {
             served(https, HOST, None)
                 .and_then(|served| (served.issuer == ca.name()).then_some(()).ok_or(served.issuer))
         });
         assert_eq!(call(http, "GET", "/", &[("Host", HOST)], "").unwrap().status, 308);
     }
     assert_eq!(ca.state().orders.len(), 1);
-    let (code, _, said) = run(&mut proxy("nowhere"));
-    assert!(code == Some(2) && said.contains("--to: "), "{said}");
+    let (code, _, stderr) = run(&mut proxy("nowhere"));
+    assert!(code == Some(2) && stderr.contains("--to: "), "{stderr}");
 }

@@ -310,7 +310,9 @@ impl State {
             CsrPublicKey(request.certification_request_info.subject_pki.subject_public_key.data.to_vec());
         let (mut domains, mut start) = (self.orders[order].domains.clone(), 0);
         match self.misissuance {
-            Some(Misissuance::OtherKey) => key = CsrPublicKey(KeyPair::generate().unwrap().der_bytes().to_vec()),
+            Some(Misissuance::OtherKey) => {
+                key = CsrPublicKey(KeyPair::generate().unwrap().der_bytes().to_vec())
+            }
             Some(Misissuance::OtherDomain) => domains = vec!["other.example".into()],
             Some(Misissuance::MoreDomains) => domains.push("other.example".into()),
             Some(Misissuance::Expired) => start = -100 * DAY,

@@ -143,7 +143,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let large = format!(r#"{{"name":"{}"}}"#, "x".repeat(70_000));
-    for (method, path, body, status, says) in [
+    for (method, path, body, status, expected_text) in [
         ("POST", "/v1/services", "{", 400, "EOF"),
         ("POST", "/v1/services", r#"{"name":"a","adress":"h:1"}"#, 422, "adress"),
         ("POST", "/v1/services", r#"{"name":"a"}"#, 422, "address"),
@@ -180,7 +180,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
         assert_eq!(response.status, status, "{method} {path} {body:.50}: {problem}");
         assert_eq!(response.header("content-type"), Some("application/problem+json"));
         assert_eq!(problem["status"], status);
-        assert!(problem.to_string().contains(says), "{method} {path}: {problem}");
+        assert!(problem.to_string().contains(expected_text), "{method} {path}: {problem}");
     }
     assert_eq!(json(admin, "GET", "/v1/services", "").1, serde_json::json!([]), "nothing changed");
 }

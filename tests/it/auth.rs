@@ -285,7 +285,7 @@ fn password_flood_from_one_network_does_not_starve_other_clients() {
 // === forward_auth ===
 
 /// Starts a forward-auth service that answers each request with the result of `responses`.
-pub fn guard(responses: impl Fn(&Message) -> String + Send + Sync + 'static) -> Upstream {
+pub fn auth_service(responses: impl Fn(&Message) -> String + Send + Sync + 'static) -> Upstream {
     Upstream::start(move |mut peer| {
         while let Some(auth_request) = peer.request() {
             let response = responses(&auth_request);
@@ -303,12 +303,14 @@ fn gateway_with_forward_auth(guard: &Upstream, keys: &str) -> (Gateway, Upstream
 fn forward_auth_allows_a_request_and_adds_identity_headers() {
     let received = Arc::new(Mutex::new(Vec::new()));
     let recorder = Arc::clone(&received);
-    let guard = guard(move |auth_request| {
+    let guard = auth_service(move |auth_request| {
         recorder.lock().unwrap().push(auth_request.clone());
         "HTTP/1.1 204 No Content\r\nX-User: ada\r\nX-Team: a\r\nX-Team: b\r\nX-Other: 1\r\n\r\n".to_owned()
     });
-    let (gateway, _upstream) =
-        gateway_with_forward_auth(&guard, "path: '/verify?full=1', response_headers: [X-User, X-Team, X-Gone]");
+    let (gateway, _upstream) = gateway_with_forward_auth(
+        &guard,
+        "path: '/verify?full=1', response_headers: [X-User, X-Team, X-Gone]",
+    );
     let mut client = gateway.client();
     client.send(
         "POST /a/../b?c=1 HTTP/1.1\r\nHost: gate.example\r\nContent-Length: 5\r\nContent-Type: text/plain\r\nCookie: s=1\r\n\
@@ -347,7 +349,7 @@ fn forward_auth_allows_a_request_and_adds_identity_headers() {
 
 #[test]
 fn forward_auth_sends_only_the_configured_headers() {
-    let guard = guard(|auth_request| {
+    let guard = auth_service(|auth_request| {
         let names: Vec<_> = auth_request.fields.iter().map(|(name, _)| name.clone()).collect();
         format!("HTTP/1.1 200 OK\r\nX-Seen: {}\r\nContent-Length: 2\r\n\r\nok", names.join(" "))
     });
@@ -363,7 +365,7 @@ fn forward_auth_sends_only_the_configured_headers() {
 
 #[test]
 fn forward_auth_denial_is_relayed_to_the_client() {
-    let guard = guard(|auth_request| {
+    let guard = auth_service(|auth_request| {
         let (status, more, body) = match auth_request.field("x-forwarded-uri").unwrap_or_default() {
             "/login" => (
                 "302 Found",
@@ -407,7 +409,7 @@ fn forward_auth_denial_is_relayed_to_the_client() {
 #[test]
 fn forward_auth_does_not_wait_for_the_body_of_an_approval() {
     // Announce a body but send none, as auth services do that honour `X-Forwarded-Method: HEAD`.
-    let guard = guard(|_| "HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n".to_owned());
+    let guard = auth_service(|_| "HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n".to_owned());
     let (gateway, _upstream) = gateway_with_forward_auth(&guard, "timeout: 1h");
     let mut client = gateway.client();
     for _ in 0..3 {
@@ -417,7 +419,7 @@ fn forward_auth_does_not_wait_for_the_body_of_an_approval() {
 
 #[test]
 fn forward_auth_omits_conditional_and_range_headers() {
-    let guard = guard(|auth_request| {
+    let guard = auth_service(|auth_request| {
         let is_conditional =
             ["if-match", "if-none-match", "range"].iter().any(|name| auth_request.field(name).is_some());
         format!("HTTP/1.1 {}\r\n\r\n", if is_conditional { "304 Not Modified" } else { "204 No Content" })
@@ -436,8 +438,8 @@ fn forward_auth_fails_closed_if_the_service_is_unavailable() {
         // Block until the gateway closes the connection.
         peer.is_closed();
     });
-    let half = Upstream::says("HTTP/1.1 200 OK\r\nContent-");
-    let nonsense = Upstream::says("yes, let them in\r\n\r\n");
+    let half = Upstream::replying("HTTP/1.1 200 OK\r\nContent-");
+    let nonsense = Upstream::replying("yes, let them in\r\n\r\n");
     for address in [gone, silent.address, half.address, nonsense.address] {
         let service = format!("guard: {{ endpoints: [{{ address: '{address}' }}] }}");
         let (gateway, upstream) = gateway_with("forward_auth: { service: guard, timeout: 200ms }", &service);
@@ -453,7 +455,7 @@ fn forward_auth_fails_closed_if_the_service_is_unavailable() {
 
 #[test]
 fn combined_authentication_policies_must_all_pass() {
-    let guard = guard(|auth_request| {
+    let guard = auth_service(|auth_request| {
         let status = if auth_request.field("x-user") == Some("ada") { "204 Yes" } else { "403 No" };
         format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n")
             .replace("204 Yes\r\nContent-Length: 0\r\n", "204 Yes\r\n")

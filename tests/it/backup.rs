@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::harness::{TestCluster, call, eventually, get, gogate, json, run};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const DOCUMENT: &str = "listeners: { web: { address: \"127.0.0.1:8080\" } }\n\
     routes: [{ name: hi, match: { path: /hi }, respond: { status: 200, body: hi } }]\n";
@@ -39,7 +39,7 @@ fn backup_can_be_restored_into_another_cluster() {
     let (code, _, error) = new.cli(Some(1), &["cluster", "restore", text(&file)]);
     assert_eq!(code, Some(0), "{error}");
     for node in 0..3 {
-        eventually(PATIENCE, "it serves what was restored", || match get(new.web(node), "/hi") {
+        eventually(TIMEOUT, "it serves what was restored", || match get(new.web(node), "/hi") {
             Ok(response) if response.text() == "hi" => Ok(()),
             other => Err(format!("{other:?}")),
         });

@@ -4,15 +4,15 @@ use std::process::Stdio;
 
 use crate::harness::{TestCluster, TestService, gogate, run};
 
-/// Asserts that a node fails to start and that its last line on stderr contains all fragments in `says`.
+/// Asserts that a node fails to start and that its last line on stderr contains all fragments in `fragments`.
 #[track_caller]
-fn assert_start_fails(arguments: &[&str], says: &[&str]) {
-    let (code, _, said) = run(gogate().arg("serve").args(arguments).stdout(Stdio::null()));
-    assert_eq!(code, Some(1), "{said}");
-    assert!(!said.contains("panicked") && !said.contains("backtrace"), "{said}");
-    let last = said.lines().last().unwrap_or_default();
-    for part in says {
-        assert!(last.contains(part), "`{part}` is not in `{last}`\n{said}");
+fn assert_start_fails(arguments: &[&str], fragments: &[&str]) {
+    let (code, _, stderr) = run(gogate().arg("serve").args(arguments).stdout(Stdio::null()));
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(!stderr.contains("panicked") && !stderr.contains("backtrace"), "{stderr}");
+    let last = stderr.lines().last().unwrap_or_default();
+    for part in fragments {
+        assert!(last.contains(part), "`{part}` is not in `{last}`\n{stderr}");
     }
 }
 
@@ -21,10 +21,10 @@ fn invalid_node_file_is_rejected_with_all_problems_listed() {
     let cluster = TestCluster::prepare(1);
     let file = cluster.dir.path().join("bad.yaml");
     std::fs::write(&file, "node: { nam: n1 }\nadmin: { listen: 7070 }\n").unwrap();
-    let (code, _, said) = run(gogate().args(["serve", "-c"]).arg(&file));
-    assert_eq!(code, Some(1), "{said}");
+    let (code, _, stderr) = run(gogate().args(["serve", "-c"]).arg(&file));
+    assert_eq!(code, Some(1), "{stderr}");
     for part in ["bad.yaml:1: node.nam", "bad.yaml:2: admin.listen", "name"] {
-        assert!(said.contains(part), "`{part}` is not in\n{said}");
+        assert!(stderr.contains(part), "`{part}` is not in\n{stderr}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::upstream::{Gateway, PATIENCE, Peer, Upstream, yaml};
+use crate::upstream::{Gateway, Peer, TIMEOUT, Upstream, yaml};
 
 /// Starts an upstream that responds to every request with `name`.
 fn named_upstream(name: &'static str) -> Upstream {
@@ -55,7 +55,7 @@ fn least_connections_picks_the_lowest_load_per_weight() {
             while let Some(request) = peer.request() {
                 arrived.send(name).unwrap();
                 if request.start.contains("/hold") {
-                    std::thread::park_timeout(PATIENCE);
+                    std::thread::park_timeout(TIMEOUT);
                 }
                 peer.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
             }
@@ -69,7 +69,7 @@ fn least_connections_picks_the_lowest_load_per_weight() {
         let mut client = gateway.client();
         client.send("GET /hold HTTP/1.1\r\nHost: a\r\n\r\n");
         held.push(client);
-        arrivals.recv_timeout(PATIENCE).unwrap()
+        arrivals.recv_timeout(TIMEOUT).unwrap()
     };
     let mut first_six: Vec<_> = (0..6).map(|_| hold()).collect();
     first_six.sort_unstable();
@@ -80,9 +80,9 @@ fn least_connections_picks_the_lowest_load_per_weight() {
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 5");
     let mut client = gateway.client();
     client.get("/");
-    let next = arrivals.recv_timeout(PATIENCE).unwrap();
+    let next = arrivals.recv_timeout(TIMEOUT).unwrap();
     client.get("/");
-    assert_eq!(arrivals.recv_timeout(PATIENCE).unwrap(), next);
+    assert_eq!(arrivals.recv_timeout(TIMEOUT).unwrap(), next);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
     let mut first = gateway.client();
     loop {
         first.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
-        if arrivals.recv_timeout(PATIENCE).unwrap() == "slow" {
+        if arrivals.recv_timeout(TIMEOUT).unwrap() == "slow" {
             break;
         }
         first.response();
@@ -184,7 +184,7 @@ fn reload_preserves_in_flight_counts() {
         Upstream::start(move |mut peer| {
             while peer.request().is_some() {
                 arrived.send(name).unwrap();
-                std::thread::park_timeout(PATIENCE);
+                std::thread::park_timeout(TIMEOUT);
             }
         })
     };
@@ -196,7 +196,7 @@ fn reload_preserves_in_flight_counts() {
         let mut client = gateway.client();
         client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
         held.push(client);
-        arrivals.recv_timeout(PATIENCE).unwrap()
+        arrivals.recv_timeout(TIMEOUT).unwrap()
     };
     assert_eq!([hold(), hold()], ["a", "a"]);
     gateway.publish(&document(keys, &[(&a, 1), (&b, 1)]));
@@ -210,5 +210,5 @@ fn reload_preserves_in_flight_counts() {
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 3");
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert_eq!(arrivals.recv_timeout(PATIENCE).unwrap(), "b", "b has one and c has two");
+    assert_eq!(arrivals.recv_timeout(TIMEOUT).unwrap(), "b", "b has one and c has two");
 }

@@ -66,7 +66,10 @@ fn preflight_matches_a_route_by_header_names() {
         for lines in [preflight("https://a.example", "x-other"), preflight("https://c.example", "x-version")]
         {
             let response = send(&gateway, "OPTIONS /", &lines);
-            assert!(response.text().starts_with("OPTIONS / "), "the preflight is forwarded to version 1: {response:?}");
+            assert!(
+                response.text().starts_with("OPTIONS / "),
+                "the preflight is forwarded to version 1: {response:?}"
+            );
         }
     }
 }
@@ -114,7 +117,7 @@ fn cors_wildcards_also_work_with_credentials() {
 #[test]
 fn two_services_of_one_site_share_a_sticky_cookie() {
     let servers = ["1", "2", "3", "4", "5", "6"].map(|name| {
-        crate::auth::guard(move |_| format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{name}"))
+        crate::auth::auth_service(move |_| format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{name}"))
     });
     let document = |shop: &[Upstream]| {
         let list = |servers: &[Upstream]| {
@@ -194,7 +197,7 @@ fn http2_tolerates_a_burst_of_cancellations_but_not_a_flood() {
 
 #[test]
 fn request_id_is_returned_with_upstream_errors_and_direct_responses() {
-    let failing = Upstream::says("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
+    let failing = Upstream::replying("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ api: {{ endpoints: ['{}'] }} }}

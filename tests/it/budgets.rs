@@ -9,7 +9,7 @@ use std::{
 use crate::harness::{Connection, TestCluster, TestService, call, eventually, get, has_metric, json};
 
 /// Timeout for leases to be rebalanced or to expire on a busy machine.
-const SETTLED: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn document(budget: &str) -> String {
     format!(
@@ -35,7 +35,7 @@ fn admitted(cluster: &TestCluster, node: usize, count: usize) -> usize {
 /// busy machine, because if the budget's owner takes 0.1 s to respond, the next node admits its own burst.
 fn admits_one_burst(cluster: &TestCluster, burst: usize, spend: impl Fn(&str) -> usize) {
     let mut minutes = 24 * 60;
-    eventually(SETTLED, "one node counts for all", || {
+    eventually(SETTLE_TIMEOUT, "one node counts for all", || {
         minutes -= 1;
         let document = document(&format!("{{ rate: {burst}, per: {minutes}m }}"));
         cluster.apply(0, &document);
@@ -68,7 +68,7 @@ fn a_node_that_gets_all_requests_gets_all_of_the_budget() {
     let began = Instant::now();
     let mut sum = 0;
     for node in [2, 0] {
-        eventually(SETTLED, "nearly all of the budget is this node's", || {
+        eventually(SETTLE_TIMEOUT, "nearly all of the budget is this node's", || {
             let begun = Instant::now();
             let mut connection = Connection::open(cluster.web(node)).unwrap();
             let mut admitted = 0;
@@ -107,7 +107,7 @@ routes:
     assert_eq!(["/floor", "/open", "/shut"].map(|path| status(&cluster, path)), [200; 3]);
     cluster.kill(1);
     cluster.kill(2);
-    eventually(SETTLED, "the lease ends", || match status(&cluster, "/shut") {
+    eventually(SETTLE_TIMEOUT, "the lease ends", || match status(&cluster, "/shut") {
         429 => Ok(()),
         other => Err(other.to_string()),
     });
@@ -118,7 +118,7 @@ routes:
     let admitted = (0..300).filter(|_| ask("/floor")).count() as f64;
     let bound = 2.0 + begun.elapsed().as_secs_f64() * 1000.0 / 128.0;
     assert!((1.0..=bound).contains(&admitted), "{admitted} of {bound}");
-    eventually(SETTLED, "the API shows it", || {
+    eventually(SETTLE_TIMEOUT, "the API shows it", || {
         let (_, budget) = json(cluster.admin(0), "GET", "/v1/budgets/floor", "");
         let own = budget["nodes"].as_array().unwrap().iter().find(|node| node["floor_ms"].is_u64());
         if own.is_some_and(|own| own["node"] == "n1") { Ok(()) } else { Err(budget.to_string()) }
@@ -130,14 +130,14 @@ routes:
     let table = cluster.cli(Some(0), &["budget", "list"]).1;
     assert!(["n1", "n2", "n3"].iter().all(|name| table.contains(name)), "{table}");
     cluster.start_node(1);
-    eventually(SETTLED, "there are leases again", || match status(&cluster, "/shut") {
+    eventually(SETTLE_TIMEOUT, "there are leases again", || match status(&cluster, "/shut") {
         200 => Ok(()),
         other => Err(other.to_string()),
     });
     cluster.await_log(0, &["no leases of cluster-wide budgets"], 1);
     let log = cluster.log(0);
     assert_eq!(log.matches("no leases of cluster-wide budgets").count(), 1, "the loss is logged once");
-    eventually(SETTLED, "the recovery is logged", || {
+    eventually(SETTLE_TIMEOUT, "the recovery is logged", || {
         let log = cluster.log(0);
         if log.contains("has leases of cluster-wide budgets again") { Ok(()) } else { Err(log) }
     });
@@ -172,7 +172,7 @@ fn per_client_budget_is_shared_by_all_nodes() {
     assert_eq!(spent, 30, "a node alone gives all of it");
     // Until they learn of the usage, the other nodes may admit up to one burst each.
     let mut more = 0;
-    eventually(SETTLED, "the others know", || {
+    eventually(SETTLE_TIMEOUT, "the others know", || {
         let admitted = [1, 2].into_iter().filter(|node| ask(*node, "a")).count();
         more += admitted;
         if admitted == 0 { Ok(()) } else { Err(format!("{more} more")) }
@@ -193,7 +193,7 @@ services: {{ echo: {{ endpoints: [{{ address: \"{}\" }}] }} }}",
     cluster.apply(0, &text);
     let connects = |node: usize| get(cluster.web(node), "/").is_ok_and(|response| response.status == 200);
     let (begun, mut opened) = (Instant::now(), 0);
-    eventually(SETTLED, "the burst is used, and more", || {
+    eventually(SETTLE_TIMEOUT, "the burst is used, and more", || {
         opened += (0..2).map(|node| (0..15).filter(|_| connects(node)).count()).sum::<usize>();
         if opened > 50 { Ok(()) } else { Err(format!("{opened} were let in")) }
     });
@@ -229,9 +229,10 @@ routes: [{{ name: slow, match: {{ path: / }}, service: slow, policies: [few] }}]
     // Runs one round: waits until every request is rejected or reaches the endpoint, then closes all
     // connections.
     let admits = |nodes: &[usize], least: usize| {
-        let sent: Vec<TcpStream> = nodes.iter().flat_map(|node| (0..MAX_IN_FLIGHT).map(|_| ask(*node))).collect();
+        let sent: Vec<TcpStream> =
+            nodes.iter().flat_map(|node| (0..MAX_IN_FLIGHT).map(|_| ask(*node))).collect();
         let mut accepted = Vec::new();
-        let in_flight = eventually(SETTLED, "each is refused or arrives", || {
+        let in_flight = eventually(SETTLE_TIMEOUT, "each is refused or arrives", || {
             accepted.extend(silent.incoming().map_while(Result::ok));
             let [refused, arrived] =
                 [&sent, &accepted].map(|all| all.iter().filter(|one| has_bytes(one)).count());
@@ -241,14 +242,16 @@ routes: [{{ name: slow, match: {{ path: / }}, service: slow, policies: [few] }}]
         drop(sent);
         for mut stream in accepted {
             stream.set_nonblocking(false).unwrap();
-            stream.set_read_timeout(Some(SETTLED)).unwrap();
+            stream.set_read_timeout(Some(SETTLE_TIMEOUT)).unwrap();
             let _ = stream.read_to_end(&mut Vec::new());
         }
         (in_flight >= least).then_some(()).ok_or(format!("{in_flight} of {MAX_IN_FLIGHT}"))
     };
-    eventually(SETTLED, "the nodes share the slots", || admits(&[0, 1, 2], MAX_IN_FLIGHT * 3 / 4));
+    eventually(SETTLE_TIMEOUT, "the nodes share the slots", || admits(&[0, 1, 2], MAX_IN_FLIGHT * 3 / 4));
     // One node can get all slots except the minimum reserved for the other nodes.
-    eventually(SETTLED, "the slots are free again, and go where they are needed", || admits(&[2], MAX_IN_FLIGHT - 5));
+    eventually(SETTLE_TIMEOUT, "the slots are free again, and go where they are needed", || {
+        admits(&[2], MAX_IN_FLIGHT - 5)
+    });
 }
 
 #[test]
@@ -265,7 +268,7 @@ fn small_budget_is_fully_usable_from_any_node() {
     assert!(more <= 5 * counting_nodes, "{more}");
     // Without a quorum, the last node admits nothing once its lease has expired.
     cluster.kill(left[0]);
-    eventually(SETTLED, "its lease is over", || match admitted(&cluster, left[1], 1) {
+    eventually(SETTLE_TIMEOUT, "its lease is over", || match admitted(&cluster, left[1], 1) {
         0 => Ok(()),
         _ => Err("it admits".into()),
     });

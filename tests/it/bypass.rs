@@ -35,7 +35,7 @@ trusted_proxies: [127.0.0.0/8]",
 fn ask(start: &str, host: &str, lines: &str) -> Message {
     let (upstream, guard) = (
         Upstream::echo(),
-        Upstream::says("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n"),
+        Upstream::replying("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n"),
     );
     let gateway = Gateway::start(&document(&upstream, &guard));
     let mut client = gateway.client();

@@ -21,7 +21,7 @@ use crate::{
     secrets::files_below,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts one node with the peer secret `secret`, appending `more` to its node file.
 fn start(secret: &str, more: &str) -> TestCluster {
@@ -47,7 +47,7 @@ fn document(hosts: &[&str]) -> String {
 #[track_caller]
 fn await_served_certificate(address: SocketAddr, host: &str, file: &str) {
     let expected = CertificateDer::from_pem_file(file).unwrap();
-    eventually(PATIENCE, &format!("{host} has {file}"), || {
+    eventually(TIMEOUT, &format!("{host} has {file}"), || {
         let config = for_service(false, None, None, &[]).unwrap();
         let mut session = ClientConnection::new(config, host.to_owned().try_into().unwrap()).unwrap();
         let shaken = TcpStream::connect(address).and_then(|mut tcp| session.complete_io(&mut tcp));
@@ -88,7 +88,10 @@ fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
         json!({ "le": { "Account": {}, "Certificates": entries } }).to_string(),
     )
     .unwrap();
-    link_files(&folder.join("letsencrypt/live/b"), [("fullchain.pem", &*certbot.0), ("privkey.pem", &*certbot.1)]);
+    link_files(
+        &folder.join("letsencrypt/live/b"),
+        [("fullchain.pem", &*certbot.0), ("privkey.pem", &*certbot.1)],
+    );
     let of_caddy = [("c.example.com.crt", &*caddy.0), ("c.example.com.key", &*caddy.1)];
     link_files(&folder.join("caddy/certificates/ca/c.example.com"), of_caddy);
     let import = |name: &str| cluster.cli(None, &["certificate", "import", text(&folder.join(name))]);
@@ -104,7 +107,7 @@ fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
     cluster.apply(0, &document(&["t.example.com", "a.b.example.com", "c.example.com"]));
     await_served_certificate(cluster.web(0), "t.example.com", &traefik.0);
     await_served_certificate(cluster.web(0), "a.b.example.com", &certbot.0);
-    eventually(PATIENCE, "the order for the third host fails", || {
+    eventually(TIMEOUT, "the order for the third host fails", || {
         let listed = get(cluster.admin(0), "/v1/certificates").unwrap().json();
         let states: Vec<_> = listed.as_array().unwrap().iter().map(|one| one["state"].clone()).collect();
         if states == ["active", "failing", "active"] { Ok(()) } else { Err(listed.to_string()) }
@@ -113,11 +116,11 @@ fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
     await_served_certificate(cluster.web(0), "c.example.com", &caddy.0);
 
     fs::create_dir(folder.join("empty")).unwrap();
-    for (name, says) in
+    for (name, expected_text) in
         [("empty", "no usable certificate"), ("t.pem", "not an acme.json"), ("missing", "missing: ")]
     {
         let (code, _, error) = import(name);
-        assert!(code == Some(1) && error.contains(says), "{error}");
+        assert!(code == Some(1) && error.contains(expected_text), "{error}");
     }
     let [cert, key] = [&traefik.0, &caddy.1].map(|file| fs::read_to_string(file).unwrap());
     let (status, refusal) =

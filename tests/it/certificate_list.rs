@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{TestCluster, eventually, get, gogate};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes `shop.pem` and `shop.key`, valid until the first day of `year`.
 fn issue(folder: &Path, year: i32) {
@@ -46,7 +46,7 @@ fn shop(cluster: &TestCluster) -> Value {
 
 /// Waits until `node` reports a certificate problem that contains `text`, and returns the node's entry.
 fn await_problem(cluster: &TestCluster, node: &str, text: &str) -> Value {
-    eventually(WITHIN, &format!("{node} says `{text}`"), || {
+    eventually(TIMEOUT, &format!("{node} says `{text}`"), || {
         let node = shop(cluster)["nodes"][node].clone();
         let is_said = node["problem"].as_str().is_some_and(|problem| problem.contains(text));
         if is_said { Ok(node) } else { Err(node.to_string()) }
@@ -72,7 +72,7 @@ fn each_node_reports_the_status_of_its_own_certificate_file() {
             "n3": { "not_after": day(2088) },
         },
     });
-    eventually(WITHIN, "all nodes report in time", || match shop(&cluster) {
+    eventually(TIMEOUT, "all nodes report in time", || match shop(&cluster) {
         shown if shown == expected => Ok(()),
         shown => Err(shown.to_string()),
     });
@@ -89,8 +89,8 @@ fn each_node_reports_the_status_of_its_own_certificate_file() {
     assert!(code == Some(0) && table.contains("2090-01-01") && table.contains("does not respond"), "{table}");
     let (_, text, _) = cluster.cli(Some(0), &["certificate", "get", "shop", "-o", "json"]);
     assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), shop(&cluster));
-    let (code, _, said) = cluster.cli(Some(0), &["certificate", "get", "shp"]);
-    assert!(code == Some(1) && said.contains("`shp`") && said.contains("certificate list"), "{said}");
+    let (code, _, stderr) = cluster.cli(Some(0), &["certificate", "get", "shp"]);
+    assert!(code == Some(1) && stderr.contains("`shp`") && stderr.contains("certificate list"), "{stderr}");
 
     // After a restart there is no previous certificate to fall back on.
     cluster.kill(1);
@@ -110,16 +110,16 @@ fn an_expired_certificate_that_replaces_a_good_one_is_reported() {
     cluster.apply(0, document);
     issue(&folder, 2020);
     await_problem(&cluster, "n1", "has expired");
-    eventually(WITHIN, "the log says so", || {
+    eventually(TIMEOUT, "the log says so", || {
         let log = cluster.log(0);
         if log.contains("has expired") { Ok(()) } else { Err(log) }
     });
     let file = folder.join("gateway.yaml");
     std::fs::write(&file, format!("{document}# again\n")).unwrap();
-    let (code, _, said) = cluster.cli(Some(0), &["config", "apply", &file.display().to_string()]);
+    let (code, _, stderr) = cluster.cli(Some(0), &["config", "apply", &file.display().to_string()]);
     assert!(
-        code == Some(0) && said.contains("certificate shop on n1: the certificate has expired"),
-        "{said}"
+        code == Some(0) && stderr.contains("certificate shop on n1: the certificate has expired"),
+        "{stderr}"
     );
 }
 

@@ -12,7 +12,7 @@ use crate::{
     harness::{TestCluster, eventually, get, gogate, run},
 };
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A test CA that writes the certificates it issues to files.
 pub struct Authority {
@@ -107,39 +107,39 @@ fn admin_api_requires_tls_and_authenticates_client_certificates() {
         run(gogate().args(["--admin", &admin, "--ca", ca]).args(more).args(command))
     };
     let ca = authority.file();
-    eventually(WITHIN, "it is ready", || match at(&ca, &["--token", &token], &["config", "log"]) {
+    eventually(TIMEOUT, "it is ready", || match at(&ca, &["--token", &token], &["config", "log"]) {
         (Some(0), ..) => Ok(()),
-        (_, _, said) => Err(said),
+        (_, _, stderr) => Err(stderr),
     });
     // A client certificate has only the role of its entry in the tokens file.
     let (cert, key) = authority.issue("scraper", "scraper.test", false);
     let shown = ["--cert", cert.as_str(), "--key", key.as_str()];
     assert_eq!(at(&ca, &shown, &["service", "list"]).0, Some(0));
-    let (code, _, said) = at(&ca, &shown, &["service", "deregister", "x"]);
-    assert!(code == Some(1) && said.contains("`scraper` has the role read"), "{said}");
+    let (code, _, stderr) = at(&ca, &shown, &["service", "deregister", "x"]);
+    assert!(code == Some(1) && stderr.contains("`scraper` has the role read"), "{stderr}");
     // A certificate that no entry names, one of another CA, and one that has expired.
-    let refused = |(cert, key): (String, String), says: &str| {
-        let (code, _, said) = at(&ca, &["--cert", &cert, "--key", &key], &["service", "list"]);
-        assert!(code == Some(1) && said.contains(says), "{said}");
+    let refused = |(cert, key): (String, String), expected_text: &str| {
+        let (code, _, stderr) = at(&ca, &["--cert", &cert, "--key", &key], &["service", "list"]);
+        assert!(code == Some(1) && stderr.contains(expected_text), "{stderr}");
     };
     refused(authority.issue("stranger", "stranger.test", false), "no entry for this certificate");
     refused(other.issue("forged", "scraper.test", false), "no gogate node responds");
     refused(authority.issue("old", "scraper.test", true), "no gogate node responds");
     // The CLI rejects an untrusted server, and the server rejects plaintext.
-    let (code, _, said) = at(&other.file(), &["--token", &token], &["service", "list"]);
-    assert!(code == Some(1) && said.contains("UnknownIssuer"), "{said}");
-    let (code, _, said) = run(gogate().args(["--admin", &admin, "service", "list"]));
-    assert!(code == Some(2) && said.contains("--ca FILE"), "{said}");
+    let (code, _, stderr) = at(&other.file(), &["--token", &token], &["service", "list"]);
+    assert!(code == Some(1) && stderr.contains("UnknownIssuer"), "{stderr}");
+    let (code, _, stderr) = run(gogate().args(["--admin", &admin, "service", "list"]));
+    assert!(code == Some(2) && stderr.contains("--ca FILE"), "{stderr}");
     assert!(get(cluster.admin(0), "/livez").is_err(), "nothing is answered without TLS");
 
     // Replace the server certificate with one for another name. New connections must get the replacement.
     authority.issue("server", "elsewhere.test", false);
-    eventually(WITHIN, "the new certificate is shown", || {
-        let (_, _, said) = at(&ca, &["--token", &token], &["service", "list"]);
-        if said.contains("not valid for name") { Ok(()) } else { Err(said) }
+    eventually(TIMEOUT, "the new certificate is shown", || {
+        let (_, _, stderr) = at(&ca, &["--token", &token], &["service", "list"]);
+        if stderr.contains("not valid for name") { Ok(()) } else { Err(stderr) }
     });
     std::fs::write(folder.join("server.pem"), "nothing\n").unwrap();
-    eventually(WITHIN, "the invalid file is logged", || {
+    eventually(TIMEOUT, "the invalid file is logged", || {
         let log = cluster.log(0);
         if log.contains("admin.tls") && log.contains("there is no certificate in PEM") {
             Ok(())
@@ -162,15 +162,15 @@ fn client_ca_without_tokens_file_grants_admin_to_all_its_certificates() {
     let admin = format!("https://{}", cluster.admin(0));
     let (cert, key) = authority.issue("me", "me.test", false);
     let command = |more: &[&str]| run(gogate().args(["--admin", &admin, "--ca", &ca]).args(more));
-    eventually(WITHIN, "it is ready", || match command(&["ready"]) {
+    eventually(TIMEOUT, "it is ready", || match command(&["ready"]) {
         (Some(0), ..) => Ok(()),
-        (_, _, said) => Err(said),
+        (_, _, stderr) => Err(stderr),
     });
     let register = ["service", "register", "--name", "api", "--address", "h:1"];
-    let (code, _, said) = command(&register);
-    assert!(code == Some(1) && said.contains("requires a client certificate"), "{said}");
-    let (code, _, said) = command(&[&["--cert", &cert, "--key", &key][..], &register].concat());
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = command(&register);
+    assert!(code == Some(1) && stderr.contains("requires a client certificate"), "{stderr}");
+    let (code, _, stderr) = command(&[&["--cert", &cert, "--key", &key][..], &register].concat());
+    assert_eq!(code, Some(0), "{stderr}");
     cluster.await_log(0, &["by=me.test", "outcome=201"], 1);
 }
 
@@ -195,7 +195,7 @@ fn peers_authenticate_by_certificate_and_reload_it_without_a_restart() {
     let peer: SocketAddr =
         content.split("peer:    { listen: \"").nth(1).unwrap().split('"').next().unwrap().parse().unwrap();
     let mut plain = TcpStream::connect(peer).unwrap();
-    plain.set_read_timeout(Some(WITHIN)).unwrap();
+    plain.set_read_timeout(Some(TIMEOUT)).unwrap();
     plain.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
     let mut response = Vec::new();
     let _ = plain.read_to_end(&mut response);
@@ -207,7 +207,7 @@ fn peers_authenticate_by_certificate_and_reload_it_without_a_restart() {
         authority.issue(&format!("peer-{node}"), "127.0.0.1", false);
     }
     for node in 0..3 {
-        eventually(WITHIN, "the new certificate is read", || {
+        eventually(TIMEOUT, "the new certificate is read", || {
             let log = cluster.log(node);
             let read = log.lines().any(|line| line.contains("files reloaded") && line.contains("peer.tls"));
             if read { Ok(()) } else { Err(log) }
@@ -251,21 +251,22 @@ fn peer_with_invalid_or_missing_certificate_is_rejected() {
         }
         cluster.start_node(0);
         cluster.start_node(1);
-        let says: &[&str] = match wrong {
+        let expected_text: &[&str] = match wrong {
             "another CA" => &["UnknownIssuer", "BadSignature"],
             "expired" => &["certificate expired"],
             "no TLS" => &["InvalidContentType"],
             _ => &["another secret"],
         };
-        eventually(WITHIN, wrong, || {
+        eventually(TIMEOUT, wrong, || {
             let mut log = cluster.log(0);
             if wrong == "mismatched secret" {
                 // Check both logs, because the node that connects first is rejected and exits before the
                 // other one connects.
                 log.push_str(&cluster.log(1));
             }
-            let is_logged =
-                log.lines().any(|line| line.contains("WARN") && says.iter().any(|text| line.contains(text)));
+            let is_logged = log
+                .lines()
+                .any(|line| line.contains("WARN") && expected_text.iter().any(|text| line.contains(text)));
             if is_logged { Ok(()) } else { Err(format!("{log}\n--- n2\n{}", cluster.log(1))) }
         });
         // With a mismatched secret the node may have exited, so `/readyz` may be unreachable.
@@ -291,7 +292,7 @@ fn peer_secret_can_be_rotated_without_interruption() {
             let new = file.with_extension("new");
             std::fs::write(&new, lines).unwrap();
             std::fs::rename(&new, file).unwrap();
-            eventually(WITHIN, "it is read", || {
+            eventually(TIMEOUT, "it is read", || {
                 let log = cluster.log(node);
                 let read = log.lines().filter(|line| line.contains("files reloaded")).count();
                 if read > step { Ok(()) } else { Err(log) }
@@ -316,7 +317,7 @@ fn peer_secret_can_be_rotated_without_interruption() {
     cluster.kill(2);
     std::fs::write(&files[2], "old\n").unwrap();
     cluster.start_node(2);
-    eventually(WITHIN, "it is refused", || {
+    eventually(TIMEOUT, "it is refused", || {
         let log = cluster.log(0);
         if log.contains("another secret") { Ok(()) } else { Err(log) }
     });
@@ -330,14 +331,14 @@ fn a_certificate_for_another_host_is_refused_at_the_start_and_by_peers() {
     let elsewhere = authority.issue("elsewhere", "n2.test", false);
     give_peer_tls(&cluster, 0, &good, &authority.file());
     give_peer_tls(&cluster, 1, &elsewhere, &authority.file());
-    let (code, _, said) = run(gogate().args(["serve", "--config"]).arg(cluster.file(1)));
+    let (code, _, stderr) = run(gogate().args(["serve", "--config"]).arg(cluster.file(1)));
     assert_eq!(code, Some(1));
-    assert!(said.contains("peer.tls") && said.contains("not for `127.0.0.1`"), "{said}");
+    assert!(stderr.contains("peer.tls") && stderr.contains("not for `127.0.0.1`"), "{stderr}");
     // The node advertises the name in its certificate, but its peer connects to it by IP address.
     add_keys(&cluster, 1, "peer", "advertise: \"n2.test:7170\"");
     cluster.start_node(0);
     cluster.start_node(1);
-    eventually(WITHIN, "the name mismatch is logged", || {
+    eventually(TIMEOUT, "the name mismatch is logged", || {
         let log = cluster.log(0);
         if log.contains("not valid for name") { Ok(()) } else { Err(log) }
     });

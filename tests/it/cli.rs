@@ -26,9 +26,9 @@ fn rotate_logs(program: &Program) {
 #[test]
 fn exit_codes_distinguish_failure_usage_error_and_unknown_outcome() {
     let nobody = format!("http://{}", free_address());
-    let (code, _, said) = run_at(&nobody, &["cluster", "status"]);
+    let (code, _, stderr) = run_at(&nobody, &["cluster", "status"]);
     assert_eq!(code, Some(1));
-    assert!(said.contains(&nobody) && said.contains("gogate dev"), "{said}");
+    assert!(stderr.contains(&nobody) && stderr.contains("gogate dev"), "{stderr}");
     assert_eq!(run_at(&nobody, &["cluster", "stats"]).0, Some(2));
     assert_eq!(run_at("nonsense", &["cluster", "status"]).0, Some(2));
     assert_eq!(run(gogate().arg("version")).0, Some(0));
@@ -43,16 +43,16 @@ fn exit_codes_distinguish_failure_usage_error_and_unknown_outcome() {
             let _ = std::io::Read::read(&mut stream, &mut [0; 1024]);
         }));
     });
-    let (code, _, said) = run_at(&address, &["service", "deregister", "a"]);
-    assert_eq!(code, Some(3), "{said}");
+    let (code, _, stderr) = run_at(&address, &["service", "deregister", "a"]);
+    assert_eq!(code, Some(3), "{stderr}");
 }
 
 #[test]
 fn cli_fails_over_to_the_next_node() {
     let cluster = TestCluster::start(1);
     let admin = format!("http://{},http://{}", free_address(), cluster.admin(0));
-    let (code, response, said) = run_at(&admin, &["cluster", "status"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, response, stderr) = run_at(&admin, &["cluster", "status"]);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(response.contains("n1") && response.contains("leader"), "{response}");
     assert!(!response.contains('\x1b'), "no colour unless on a terminal");
 }
@@ -62,8 +62,8 @@ fn cli_manages_services_and_documents() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     let admin = cluster.admins();
     let ok = |arguments: &[&str]| {
-        let (code, response, said) = run_at(&admin, arguments);
-        assert_eq!(code, Some(0), "{arguments:?}: {said}");
+        let (code, response, stderr) = run_at(&admin, arguments);
+        assert_eq!(code, Some(0), "{arguments:?}: {stderr}");
         response
     };
     let address = service.address.to_string();
@@ -99,9 +99,9 @@ fn cli_manages_services_and_documents() {
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "echo");
 
     std::fs::write(&file, "routes: [{ name: e, servce: echo }]\n").unwrap();
-    let (code, _, said) = run_at(&admin, &["config", "apply", &file_name]);
+    let (code, _, stderr) = run_at(&admin, &["config", "apply", &file_name]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("servce") && said.contains("service"), "{said}");
+    assert!(stderr.contains("servce") && stderr.contains("service"), "{stderr}");
     assert_eq!(run_at(&admin, &["check", &file_name]).0, Some(1));
     assert_eq!(run_at(&admin, &["config", "rollback", "7"]).0, Some(1));
     assert!(ok(&["config", "log"]).contains("VERSION"));
@@ -110,7 +110,11 @@ fn cli_manages_services_and_documents() {
     for _ in 0..2 {
         ok(&["service", "register", "--name", "echo", "--address", &address]);
     }
-    assert_eq!(cluster.instances(0).unwrap(), [format!("echo-{address}")].into(), "registration is idempotent");
+    assert_eq!(
+        cluster.instances(0).unwrap(),
+        [format!("echo-{address}")].into(),
+        "registration is idempotent"
+    );
     let held =
         ["service", "register", "--keep", "--name", "echo", "--address", "127.0.0.1:9", "--id", "held"];
     let mut keeper = Program::start(gogate().args(["--admin", &admin]).args(held));
@@ -151,32 +155,32 @@ fn sample_service_registers_and_deregisters_itself() {
 fn dev_cluster_starts_serves_and_stops() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Program::start(gogate().args(["dev", "--dir"]).arg(dir.path()).stdout(Stdio::piped()));
-    let mut said = Vec::new();
+    let mut banner = Vec::new();
     for line in BufReader::new(dev.stdout()).lines() {
         let line = line.unwrap();
         let done = line.contains("Ctrl-C stops all");
-        said.push(line);
+        banner.push(line);
         if done {
             break;
         }
     }
-    let said = said.join("\n");
+    let banner = banner.join("\n");
     let addresses = |column: usize| -> Vec<SocketAddr> {
-        let rows = said.lines().filter(|line| line.starts_with('n') && line.contains("http://"));
+        let rows = banner.lines().filter(|line| line.starts_with('n') && line.contains("http://"));
         rows.map(|row| {
             row.split_whitespace().nth(column).unwrap().trim_start_matches("http://").parse().unwrap()
         })
         .collect()
     };
     let (webs, admins) = (addresses(2), addresses(3));
-    assert_eq!((webs.len(), admins.len()), (3, 3), "{said}");
+    assert_eq!((webs.len(), admins.len()), (3, 3), "{banner}");
     for web in &webs {
         assert_eq!(get(*web, "/hello").unwrap().json()["service"], "hello");
         assert_eq!(get(*web, "/time").unwrap().json()["service"], "time");
     }
     let commands: Vec<&str> =
-        said.lines().filter(|line| line.contains(". ") && line.trim_start().starts_with('#')).collect();
-    assert_eq!(commands.len(), 5, "{said}");
+        banner.lines().filter(|line| line.contains(". ") && line.trim_start().starts_with('#')).collect();
+    assert_eq!(commands.len(), 5, "{banner}");
     let shared = free_address();
     let next = format!(
         "listeners: {{ more: {{ address: '{shared}' }} }}\nroutes: [{{ name: a, respond: {{ status: 204 }} }}]"
@@ -207,20 +211,20 @@ fn a_document_is_read_from_the_standard_input() {
         run(gogate().args(["--admin", &cluster.admins()]).args(arguments).stdin(input))
     };
     assert!(with_input(&["check", "-"]).1.starts_with("-: a valid gateway document"));
-    let (code, output, said) = with_input(&["config", "apply", "-"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output, stderr) = with_input(&["config", "apply", "-"]);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(output.contains("version 1 runs"), "{output}");
     assert_eq!(get(cluster.admin(0), "/v1/config").unwrap().text(), document);
     std::fs::write(&file, "routes:\n- nam: a\n").unwrap();
-    let (code, _, said) = with_input(&["config", "apply", "-"]);
+    let (code, _, stderr) = with_input(&["config", "apply", "-"]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("unknown key `nam`"), "{said}");
+    assert!(stderr.contains("unknown key `nam`"), "{stderr}");
 }
 
 #[test]
 fn schema_printed_offline_matches_the_served_schema() {
-    let (code, printed, said) = run_at(&format!("http://{}", free_address()), &["config", "schema"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed, stderr) = run_at(&format!("http://{}", free_address()), &["config", "schema"]);
+    assert_eq!(code, Some(0), "{stderr}");
     let schema: serde_json::Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(schema["$schema"], "https://json-schema.org/draft/2020-12/schema");
     let cluster = TestCluster::start(1);
@@ -235,13 +239,13 @@ fn a_document_is_compared_and_edited_by_command() {
     let admin = cluster.admins();
     cluster.apply(0, "routes: [{ name: a, match: { path: /a }, respond: { status: 200 } }]\n");
     cluster.apply(0, "routes: [{ name: b, match: { path: /b }, respond: { status: 200 } }]\n");
-    let (code, output, said) = run_at(&admin, &["config", "diff"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output, stderr) = run_at(&admin, &["config", "diff"]);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(output.contains("--- version 1") && output.contains("\n+routes: [{ name: b"), "{output}");
     let file = dir.path().join("next.yaml");
     std::fs::write(&file, "routes: []\n").unwrap();
-    let (_, output, said) = run_at(&admin, &["config", "diff", file.to_str().unwrap()]);
-    assert!(output.contains("--- current version") && output.ends_with("+routes: []\n"), "{output}{said}");
+    let (_, output, stderr) = run_at(&admin, &["config", "diff", file.to_str().unwrap()]);
+    assert!(output.contains("--- current version") && output.ends_with("+routes: []\n"), "{output}{stderr}");
     assert_eq!(run_at(&admin, &["config", "diff", "1", "9"]).0, Some(1), "there is no version 9");
 
     let edit = |editor: &str| {
@@ -249,14 +253,14 @@ fn a_document_is_compared_and_edited_by_command() {
     };
     let (code, output, _) = edit("true");
     assert_eq!((code, output.as_str()), (Some(0), "no edits: nothing was changed\n"));
-    let (code, output, said) = edit("sed -i s,/b,/c,");
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output, stderr) = edit("sed -i s,/b,/c,");
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(output.contains("version 3 runs"), "{output}");
     assert_eq!(get(cluster.web(0), "/c").unwrap().status, 200);
     assert_eq!(edit("false").0, Some(1));
-    let (code, _, said) = edit("sed -i s,respond,respand,");
+    let (code, _, stderr) = edit("sed -i s,respond,respand,");
     assert_eq!(code, Some(1));
-    let saved_file = said.split_once("gogate config apply ").expect(&said).1.split('`').next().unwrap();
+    let saved_file = stderr.split_once("gogate config apply ").expect(&stderr).1.split('`').next().unwrap();
     assert!(std::fs::read_to_string(saved_file).unwrap().contains("respand"));
     std::fs::remove_file(saved_file).unwrap();
 }
@@ -268,34 +272,34 @@ fn config_apply_reports_removed_routes_and_services() {
     let file = cluster.dir.path().join("gateway.yaml");
     let apply = |document: &str| {
         std::fs::write(&file, document).unwrap();
-        let (code, output, said) = run_at(&admin, &["config", "apply", &file.display().to_string()]);
-        assert_eq!(code, Some(0), "{said}");
-        (output, said)
+        let (code, output, stderr) = run_at(&admin, &["config", "apply", &file.display().to_string()]);
+        assert_eq!(code, Some(0), "{stderr}");
+        (output, stderr)
     };
     let register = ["service", "register", "--name", "shop", "--address", "127.0.0.1:1", "--ttl", "0s"];
     assert_eq!(run_at(&admin, &register).0, Some(0));
-    let (_, said) = apply(
+    let (_, stderr) = apply(
         "services: { shop: {} }\nroutes:\n- { name: a, service: shop }\n- { name: b, match: { path: /b }, respond: {} }\n",
     );
-    assert_eq!(said, "");
-    let (output, said) = apply("services: { store: {} }\nroutes: [{ name: a, service: store }]\n");
+    assert_eq!(stderr, "");
+    let (output, stderr) = apply("services: { store: {} }\nroutes: [{ name: a, service: store }]\n");
     let changes =
         "removes 1 route, 1 service; adds 1 service; changes 1 route\nremoved: route b; service shop\n";
     assert!(output.starts_with("version 2 runs\n") && output.ends_with(changes), "{output}");
     assert!(
-        said.contains("`store` has no instance; 1 is registered as `shop`, which is not in this document"),
-        "{said}"
+        stderr.contains("`store` has no instance; 1 is registered as `shop`, which is not in this document"),
+        "{stderr}"
     );
     // A similar name is not suggested if the document already defines that service.
-    let (_, said) = apply("services: { shop: {}, shops: {} }\nroutes: [{ name: a, service: shops }]\n");
+    let (_, stderr) = apply("services: { shop: {}, shops: {} }\nroutes: [{ name: a, service: shops }]\n");
     assert!(
-        said.contains("`shops` has no endpoint and no instance yet") && !said.contains("`shop`"),
-        "{said}"
+        stderr.contains("`shops` has no endpoint and no instance yet") && !stderr.contains("`shop`"),
+        "{stderr}"
     );
 
-    let (code, output, said) = run_at(&admin, &["config", "rollback"]);
+    let (code, output, stderr) = run_at(&admin, &["config", "rollback"]);
     assert_eq!(code, Some(2));
-    assert!(output.contains("VERSION") && said.contains("gogate config rollback N"), "{output}{said}");
-    let (_, _, said) = run_at(&admin, &["apply", "gateway.yaml"]);
-    assert!(said.contains("'config apply'"), "{said}");
+    assert!(output.contains("VERSION") && stderr.contains("gogate config rollback N"), "{output}{stderr}");
+    let (_, _, stderr) = run_at(&admin, &["apply", "gateway.yaml"]);
+    assert!(stderr.contains("'config apply'"), "{stderr}");
 }

@@ -18,7 +18,7 @@ use tokio::{
 use crate::harness::{Program, TestCluster, eventually, free_address, gogate, json};
 
 /// How long a change may take to be seen, on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a client for all nodes of `cluster`. Registrations and watches may start at any node.
 fn client(cluster: &TestCluster) -> Client {
@@ -26,7 +26,7 @@ fn client(cluster: &TestCluster) -> Client {
 }
 
 fn wait_for(cluster: &TestCluster, node: usize, id: &str, there: bool) {
-    eventually(SOON, &format!("{id} is {}there", if there { "" } else { "not " }), || {
+    eventually(TIMEOUT, &format!("{id} is {}there", if there { "" } else { "not " }), || {
         let ids = cluster.instances(node)?;
         if ids.contains(id) == there { Ok(()) } else { Err(format!("{ids:?}")) }
     });
@@ -80,8 +80,7 @@ fn address_of(cluster: &TestCluster, id: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn superseded_registration_yields_to_the_new_one_and_resumes_when_it_closes()
- {
+async fn superseded_registration_yields_to_the_new_one_and_resumes_when_it_closes() {
     let cluster = TestCluster::start(1);
     let client = client(&cluster);
     let at = |address: &str| Instance {
@@ -104,7 +103,7 @@ async fn superseded_registration_yields_to_the_new_one_and_resumes_when_it_close
     let failing = client.register(at("10.0.0.3:80")).await.unwrap();
     wait_one_ttl(&cluster, 0);
     failing.close().await.unwrap();
-    eventually(SOON, "it is registered again", || match address_of(&cluster, "api-1") {
+    eventually(TIMEOUT, "it is registered again", || match address_of(&cluster, "api-1") {
         address if address == "10.0.0.2:80" => Ok(()),
         other => Err(other.to_string()),
     });
@@ -130,8 +129,8 @@ fn calls_without_an_epoch_apply_to_the_current_registration() {
         ("?epoch=x".to_owned(), String::new(), 400),
         (String::new(), r#"{"epoch":"x"}"#.to_owned(), 400),
     ] {
-        let (found, said) = json(admin, "PUT", &format!("{heartbeat}{query}"), &body);
-        assert_eq!(found, status, "{query} {body}: {said}");
+        let (found, problem) = json(admin, "PUT", &format!("{heartbeat}{query}"), &body);
+        assert_eq!(found, status, "{query} {body}: {problem}");
     }
     let delete = |query: &str| json(admin, "DELETE", &format!("/v1/services/a{query}"), "").0;
     assert_eq!([delete(&format!("?epoch={first}")), delete(""), delete("")], [409, 204, 404]);
@@ -146,7 +145,7 @@ async fn registration_retries_until_a_node_is_available() {
     let early = registration.changed().await;
     assert!(matches!(early, Err(Error::Unreachable(_))), "{early:?}");
     cluster.start_node(0);
-    tokio::time::timeout(SOON, async { while registration.changed().await.is_err() {} }).await.unwrap();
+    tokio::time::timeout(TIMEOUT, async { while registration.changed().await.is_err() {} }).await.unwrap();
     assert_eq!(registration.status(), Ok(()));
     let id = registration.instance().id.clone();
     assert!(cluster.instances(0).unwrap().contains(&id));
@@ -217,7 +216,7 @@ async fn watch_resumes_at_another_node_without_losing_events() {
         // Read the events before the next restart, because a node retains only the changes since it started.
         if number % 10 == 9 {
             for index in expected.drain(..) {
-                let event = tokio::time::timeout(SOON, watch.next()).await.expect("it goes on").unwrap();
+                let event = tokio::time::timeout(TIMEOUT, watch.next()).await.expect("it goes on").unwrap();
                 assert!(
                     matches!(event, Event::Registered { .. }) && event.index() == index,
                     "{index}: {event:?}"

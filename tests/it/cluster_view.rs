@@ -60,9 +60,9 @@ fn response(target: &str) -> String {
 fn backends_lists_unhealthy_endpoints_first() {
     let admin = admin_api();
     let backends = |arguments: &[&str]| run(gogate().args(["--admin", &admin, "backends"]).args(arguments));
-    let (code, shown, said) = backends(&[]);
-    assert_eq!(code, Some(0), "{said}");
-    let rows: Vec<Vec<&str>> = shown.lines().skip(1).map(|row| row.split_whitespace().collect()).collect();
+    let (code, stdout, stderr) = backends(&[]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let rows: Vec<Vec<&str>> = stdout.lines().skip(1).map(|row| row.split_whitespace().collect()).collect();
     let unhealthy = [
         "api",
         "10.0.0.2:9000",
@@ -77,21 +77,21 @@ fn backends_lists_unhealthy_endpoints_first() {
     assert_eq!(rows[0], unhealthy);
     assert_eq!(rows[1], ["api", "10.0.0.2:9000", "n1", "healthy", "-", "-", "-", "-"]);
     assert_eq!(rows[2], ["api", "10.0.0.1:9000", "n1,n2", "healthy", "-", "-", "-", "-"]);
-    assert!(said.contains("no response from n3"), "{said}");
+    assert!(stderr.contains("no response from n3"), "{stderr}");
 
     let (_, printed, _) = backends(&["api", "-o", "json"]);
     let printed: serde_json::Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(printed["services"][0]["endpoints"][1]["nodes"]["n2"]["breaker"], "open");
-    let (code, shown, said) = backends(&["apy"]);
-    assert_eq!((code, shown.as_str()), (Some(1), ""));
-    assert!(said.contains("no service `apy`"), "{said}");
+    let (code, stdout, stderr) = backends(&["apy"]);
+    assert_eq!((code, stdout.as_str()), (Some(1), ""));
+    assert!(stderr.contains("no service `apy`"), "{stderr}");
 }
 
 #[test]
 fn top_requires_a_terminal() {
-    let (code, shown, said) = run(gogate().args(["--admin", &admin_api(), "top"]));
-    assert_eq!((code, shown.as_str()), (Some(2), ""));
-    assert!(said.contains("gogate backends") && said.contains("/v1/stats"), "{said}");
+    let (code, stdout, stderr) = run(gogate().args(["--admin", &admin_api(), "top"]));
+    assert_eq!((code, stdout.as_str()), (Some(2), ""));
+    assert!(stderr.contains("gogate backends") && stderr.contains("/v1/stats"), "{stderr}");
 }
 
 #[test]
@@ -110,19 +110,19 @@ fn top_restores_the_terminal_on_sigterm() {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped()),
     );
-    let (mut output, mut shown) = (terminal.stdout(), String::new());
+    let (mut output, mut stdout) = (terminal.stdout(), String::new());
     let mut read_until = |text: &str| {
         let mut bytes = [0; 4096];
-        while !shown.contains(text) {
+        while !stdout.contains(text) {
             let count = output.read(&mut bytes).unwrap();
-            assert!(count > 0, "`{text}` is missing: {shown:?}");
-            shown.push_str(&String::from_utf8_lossy(&bytes[..count]));
+            assert!(count > 0, "`{text}` is missing: {stdout:?}");
+            stdout.push_str(&String::from_utf8_lossy(&bytes[..count]));
         }
-        shown.clone()
+        stdout.clone()
     };
-    let shown = read_until("leader");
-    let pid = shown.split_once("pid=").unwrap().1.split_whitespace().next().unwrap();
+    let stdout = read_until("leader");
+    let pid = stdout.split_once("pid=").unwrap().1.split_whitespace().next().unwrap();
     kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::TERM).unwrap();
-    let shown = read_until("restored");
-    assert!(shown.contains("code=0") && shown.contains("\x1b[?1049l"), "{shown:?}");
+    let stdout = read_until("restored");
+    assert!(stdout.contains("code=0") && stdout.contains("\x1b[?1049l"), "{stdout:?}");
 }

@@ -96,8 +96,10 @@ fn bind_failure_is_reported_and_the_previous_version_stays_active() {
     let (status, problem) = json(cluster.admin(0), "PUT", "/v1/config", &with_listener(&good, taken.address));
     assert_eq!(status, 409, "{problem}");
     let detail = problem["detail"].as_str().unwrap();
-    for says in ["version 2 was refused by n1", "listener more", &taken.address.to_string(), "in use"] {
-        assert!(detail.contains(says), "{says}: {detail}");
+    for expected_text in
+        ["version 2 was refused by n1", "listener more", &taken.address.to_string(), "in use"]
+    {
+        assert!(detail.contains(expected_text), "{expected_text}: {detail}");
     }
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "echo");
     let current = get(cluster.admin(0), "/v1/config").unwrap();
@@ -139,8 +141,8 @@ fn a_document_that_one_node_cannot_run_takes_effect_on_none() {
     let (status, problem) = json(cluster.admin(0), "PUT", "/v1/config", &with_listener(&good, first));
     assert_eq!(status, 409, "{problem}");
     let detail = problem["detail"].as_str().unwrap();
-    for says in ["version 2 was refused by n3", &taken.address.to_string(), "in use"] {
-        assert!(detail.contains(says), "{says}: {detail}");
+    for expected_text in ["version 2 was refused by n3", &taken.address.to_string(), "in use"] {
+        assert!(detail.contains(expected_text), "{expected_text}: {detail}");
     }
     for node in 0..3 {
         assert_eq!(problem["nodes"][format!("n{}", node + 1)], "runs version 1", "{problem}");
@@ -163,10 +165,10 @@ fn dry_run_validates_on_every_node_and_changes_nothing() {
     let (status, problem) = dry_run(&bad);
     assert_eq!(status, 409, "{problem}");
     let detail = problem["detail"].as_str().unwrap();
-    for says in
+    for expected_text in
         ["refused by n3", "listener more", &taken.address.to_string(), "in use", "nothing was changed"]
     {
-        assert!(detail.contains(says), "{says}: {detail}");
+        assert!(detail.contains(expected_text), "{expected_text}: {detail}");
     }
     assert_eq!((&problem["nodes"]["n1"], &problem["nodes"]["n2"]), (&"ready".into(), &"ready".into()));
     for address in [first, second] {
@@ -355,9 +357,11 @@ fn node_reports_an_invalid_gateway_file_and_is_ready_once_a_document_is_active()
     let (mut cluster, file) = with_file(1, "routes: 7\n", "");
     cluster.start_node(0);
     let admin = cluster.admin(0);
-    let says = format!("{0} is not valid: `gogate check {0}` says why", file.display());
+    let expected_text = format!("{0} is not valid: `gogate check {0}` says why", file.display());
     eventually(Duration::from_secs(30), "it says what is wrong", || match get(admin, "/readyz?verbose") {
-        Ok(response) if response.text().contains("[+] quorum") && response.text().contains(&says) => {
+        Ok(response)
+            if response.text().contains("[+] quorum") && response.text().contains(&expected_text) =>
+        {
             assert_eq!(response.status, 503);
             assert!(response.text().contains("[-] config: there is no gateway document yet"));
             Ok(())
@@ -372,13 +376,13 @@ fn node_reports_an_invalid_gateway_file_and_is_ready_once_a_document_is_active()
             has_metric(&metrics, "gogate_gateway_file_refused 1"),
         )
     };
-    assert_eq!(refused(), (Some(says.clone()), true));
+    assert_eq!(refused(), (Some(expected_text.clone()), true));
     let (_, table, _) = cluster.cli(None, &["config", "status"]);
-    assert!(table.contains(&says), "{table}");
+    assert!(table.contains(&expected_text), "{table}");
 
     cluster.apply(0, "routes: []\n");
     assert_eq!(get(admin, "/readyz").unwrap().status, 200, "a document runs");
-    assert_eq!(refused(), (Some(says), true), "the file is as it was");
+    assert_eq!(refused(), (Some(expected_text), true), "the file is as it was");
     let service = TestService::start("echo");
     std::fs::write(&file, document("/mended", service.address)).unwrap();
     await_served(&cluster, "/mended");

@@ -18,7 +18,7 @@ use crate::{
     harness::{Response, TestCluster, TestService, call, eventually, free_address, get, gogate, run},
 };
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A Consul API client: the server address and the headers to send with each request.
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ impl Client<'_> {
     /// Sends a request, retrying on connection errors, 503 and 504.
     #[track_caller]
     fn call(self, method: &str, path: &str, body: &str) -> Response {
-        eventually(SOON, path, || match call(self.0, method, path, self.1, body) {
+        eventually(TIMEOUT, path, || match call(self.0, method, path, self.1, body) {
             Ok(response) if matches!(response.status, 503 | 504) => Err(response.text()),
             other => other.map_err(|error| error.to_string()),
         })
@@ -68,7 +68,7 @@ impl Client<'_> {
     /// Waits until the checks of `api` have these statuses.
     #[track_caller]
     fn wait_for(self, statuses: &[&str]) {
-        eventually(SOON, &format!("the checks are {statuses:?}"), || {
+        eventually(TIMEOUT, &format!("the checks are {statuses:?}"), || {
             let found = self.each("health/checks/api", "/Status");
             if found == json!(statuses) { Ok(()) } else { Err(found.to_string()) }
         });
@@ -94,7 +94,7 @@ fn start_with(cluster: &mut TestCluster, admin: &str, more: &str) {
 /// Waits until the gateway responds with the name of a service, or with a status.
 #[track_caller]
 fn wait_for_proxy(cluster: &TestCluster, expected: &str) {
-    eventually(SOON, &format!("the gateway responds with {expected}"), || {
+    eventually(TIMEOUT, &format!("the gateway responds with {expected}"), || {
         let response = get(cluster.web(0), "/").map_err(|error| error.to_string())?;
         let found = if response.status == 200 { response.text() } else { response.status.to_string() };
         if found == expected { Ok(()) } else { Err(found) }
@@ -128,7 +128,7 @@ fn ttl_check_is_critical_initially_and_after_expiry() {
     assert_eq!(second.call("GET", "/v1/services/a%2F1", "").status, 404);
     assert_eq!(second.read("health/service/api?passing"), json!([]));
     assert_eq!(second.read("catalog/services"), json!({ "api": ["a/1", "all"] }));
-    eventually(SOON, "a pass revives it", || {
+    eventually(TIMEOUT, "a pass revives it", || {
         second.put("check/update/service:a/1", r#"{"status":"passing"}"#);
         let response = get(cluster.web(0), "/").unwrap();
         if response.status == 200 { Ok(()) } else { Err(response.text()) }
@@ -147,7 +147,7 @@ fn redundant_passes_write_no_raft_entries_and_checks_survive_a_restore() {
     let pass = || ["service:a", "second"].map(|check| client.put(&format!("check/pass/{check}"), ""));
     pass();
     let lines = || cluster.log(0).lines().filter(|line| line.contains("a is passing")).count();
-    eventually(SOON, "changes are logged", || if lines() >= 1 { Ok(()) } else { Err(cluster.log(0)) });
+    eventually(TIMEOUT, "changes are logged", || if lines() >= 1 { Ok(()) } else { Err(cluster.log(0)) });
     let (applied, began) =
         (|| client.read("cluster")["applied"].as_u64().unwrap(), std::time::Instant::now());
     let before = applied();
@@ -160,7 +160,7 @@ fn redundant_passes_write_no_raft_entries_and_checks_survive_a_restore() {
     assert!(lines() <= 2, "{}", cluster.log(0));
     let file = cluster.dir.path().join("backup").display().to_string();
     for arguments in [&["cluster", "backup", &file][..], &["cluster", "restore", &file, "--force"]] {
-        eventually(SOON, arguments[1], || match cluster.cli(None, arguments) {
+        eventually(TIMEOUT, arguments[1], || match cluster.cli(None, arguments) {
             (Some(0), ..) => Ok(()),
             (_, _, errors) => Err(errors),
         });
@@ -227,7 +227,8 @@ fn leader_probes_report_the_status_but_never_the_body() {
     let (address, code) = (listener.local_addr().unwrap(), Arc::new(AtomicU16::new(200)));
     let served_code = code.clone();
     std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten().take_while(|_| served_code.load(Ordering::SeqCst) > 0) {
+        for mut stream in listener.incoming().flatten().take_while(|_| served_code.load(Ordering::SeqCst) > 0)
+        {
             let head: Vec<String> = BufReader::new(&stream)
                 .lines()
                 .map_while(Result::ok)
@@ -263,7 +264,7 @@ fn leader_probes_report_the_status_but_never_the_body() {
     client.register("a", cluster.admin(0), &check(cluster.admin(0).to_string()));
     client.wait_for(&["passing"]);
     client.register("a", cluster.admin(0), &check(format!("{}/no.Such", cluster.admin(0))));
-    eventually(SOON, "it is asked", || {
+    eventually(TIMEOUT, "it is asked", || {
         let output = client.each("health/checks/api", "/Output");
         if output == json!(["gRPC: not serving"]) { Ok(()) } else { Err(output.to_string()) }
     });
@@ -292,7 +293,7 @@ fn tokens_roles_and_origins_are_enforced_on_both_addresses() {
     let as_api = [("x-consul-token", api.as_str())];
     // An expired instance is still protected from the tokens of other services.
     let bearer = format!("Bearer {reader}");
-    eventually(SOON, "it has expired", || {
+    eventually(TIMEOUT, "it has expired", || {
         let response =
             Client(cluster.admin(0), &[("authorization", &bearer)]).call("GET", "/v1/services/a", "");
         if response.status == 404 { Ok(()) } else { Err(response.text()) }
@@ -334,7 +335,7 @@ fn tokens_roles_and_origins_are_enforced_on_both_addresses() {
         assert_eq!(client.call("PUT", "/v1/agent/service/register", &body).status, status, "{body}");
     }
     assert_eq!(client.call("GET", "/v1/config", "").status, 404, "only Consul's calls are there");
-    eventually(SOON, "it is logged", || {
+    eventually(TIMEOUT, "it is logged", || {
         if cluster.log(0).contains("a of api") { Ok(()) } else { Err(cluster.log(0)) }
     });
     assert!(!cluster.log(0).contains(&api));
@@ -365,7 +366,7 @@ fn dns_returns_only_non_critical_instances() {
         let (query, mut response) = (query.build_bytes_vec().unwrap(), vec![0; 1 << 16]);
         let length = if is_udp {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-            socket.set_read_timeout(Some(SOON)).unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             socket.send_to(b"no query", dns).unwrap();
             socket.send_to(&query, dns).unwrap();
             socket.recv(&mut response).unwrap()

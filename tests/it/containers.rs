@@ -9,7 +9,7 @@ use std::{
 
 use crate::harness::{TestCluster, eventually, get, gogate, run};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Replaces text in the node file of a stopped node.
 fn edit(cluster: &TestCluster, node: usize, old: &str, new: &str) {
@@ -38,7 +38,7 @@ fn exposed_port_reports_a_missing_gateway_document() {
     exposed.env("GOGATE_GATEWAY_EXPOSE", "web");
     cluster.start_by(0, exposed);
     cluster.wait_until_ready();
-    let response = eventually(SOON, "it responds", || get(web, "/").map_err(|error| error.to_string()));
+    let response = eventually(TIMEOUT, "it responds", || get(web, "/").map_err(|error| error.to_string()));
     assert!(response.status == 404 && response.text().contains("no gateway document"), "{}", response.text());
     // The first document takes over the placeholder's port under a different listener name.
     cluster.apply(0, &format!("listeners: {{ all: {{ address: '0.0.0.0:{}' }} }}", web.port()));
@@ -50,8 +50,8 @@ fn exposed_port_reports_a_missing_gateway_document() {
 fn ready_command_finds_the_node_through_environment_variables() {
     let cluster = TestCluster::start(1);
     let ready = |data_dir| run(gogate().arg("ready").env("GOGATE_NODE_DATA_DIR", data_dir));
-    let (code, _, said) = ready(cluster.data_dir(0));
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = ready(cluster.data_dir(0));
+    assert_eq!(code, Some(0), "{stderr}");
     assert_ne!(ready(cluster.dir.path().join("nobody")).0, Some(0));
 }
 
@@ -69,7 +69,7 @@ fn learner_on_a_wildcard_address_advertises_its_actual_address() {
     cluster.start_node(0);
     cluster.start_node(learner);
     cluster.wait_until_ready();
-    eventually(SOON, "it is a member by its own address", || {
+    eventually(TIMEOUT, "it is a member by its own address", || {
         let status = cluster.status(0)?;
         let is_there = status["nodes"].as_array().unwrap().iter().any(|node| node["peer"] == *peer);
         if is_there { Ok(()) } else { Err(status.to_string()) }

@@ -16,7 +16,7 @@ use crate::harness::{TestCluster, TestService, eventually, free_address, get, go
 
 const TTL: u32 = 1;
 /// Twice the promised refresh delay (TTL plus one second), to allow for a busy machine.
-const SOON: Duration = Duration::from_secs(2 * (TTL as u64 + 1));
+const TIMEOUT: Duration = Duration::from_secs(2 * (TTL as u64 + 1));
 
 /// DNS records by name and record type.
 type Records = BTreeMap<(&'static str, u16), Vec<RData<'static>>>;
@@ -113,7 +113,7 @@ fn responders(cluster: &TestCluster) -> BTreeSet<String> {
 
 fn await_responders(cluster: &TestCluster, expected: &[&str]) {
     let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
-    eventually(SOON, &format!("{expected:?} respond"), || {
+    eventually(TIMEOUT, &format!("{expected:?} respond"), || {
         let now = responders(cluster);
         if now == expected { Ok(()) } else { Err(format!("{now:?}")) }
     });
@@ -143,7 +143,7 @@ fn endpoints_follow_dns_changes_and_survive_a_dns_outage() {
 
 /// Waits until at least `times` lookups have failed.
 fn await_lookup_failures(cluster: &TestCluster, times: u64) {
-    eventually(4 * SOON, "lookups fail", || {
+    eventually(4 * TIMEOUT, "lookups fail", || {
         let metrics = get(cluster.admin(0), "/metrics").unwrap().text();
         let errors = metrics
             .lines()
@@ -174,7 +174,7 @@ fn instance_host_name_resolves_to_at_most_eight_endpoints() {
     let (cluster, _services, port) = start(&dns, |_| document("allow_loopback: true"));
     let instance = format!(r#"{{"name": "api", "address": "many.internal:{port}", "ttl": "1m"}}"#);
     assert_eq!(json(cluster.admin(0), "POST", "/v1/services", &instance).0, 201);
-    eventually(SOON, "its addresses are used", || {
+    eventually(TIMEOUT, "its addresses are used", || {
         let backends = get(cluster.admin(0), "/v1/backends").unwrap().json();
         match backends["services"][0]["endpoints"].as_array().map(Vec::len) {
             Some(8) => Ok(()),
@@ -203,7 +203,7 @@ fn srv_records_set_port_and_priority() {
     });
     await_responders(&cluster, &["two"]);
     drop(two);
-    eventually(SOON, "the second priority takes over", || match get(cluster.web(0), "/") {
+    eventually(TIMEOUT, "the second priority takes over", || match get(cluster.web(0), "/") {
         Ok(response) if response.text() == "three" => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -223,7 +223,7 @@ fn failed_srv_targets_do_not_affect_others_and_are_retried_before_the_ttl() {
         dns.set_records("_http._tcp.slow.internal", TYPE::SRV, records.into());
         document("discover: { srv: _http._tcp.slow.internal }")
     });
-    eventually(SOON, "the first host is found", || match get(cluster.web(0), "/") {
+    eventually(TIMEOUT, "the first host is found", || match get(cluster.web(0), "/") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -244,7 +244,7 @@ fn swapped_container_addresses_are_detected_before_the_ttl() {
         format!("services: {{ {} }}\nroutes: [{}]", services.join(", "), routes.join(", "))
     });
     let respond = |expected: [&str; 2]| {
-        eventually(3 * SOON + Duration::from_secs(5), &format!("{expected:?} respond"), || {
+        eventually(3 * TIMEOUT + Duration::from_secs(5), &format!("{expected:?} respond"), || {
             // Send several requests per service, so that round robin would reach a stale address.
             let paths = ["/shop", "/blog"].into_iter().cycle().take(8);
             let found: Vec<_> = paths.map(|path| get(cluster.web(0), path).unwrap().text()).collect();

@@ -22,8 +22,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(4);
 
 fn readyz_contains(cluster: &TestCluster, node: usize, what: &str) -> Result<(), String> {
-    let said = get(cluster.admin(node), "/readyz?verbose").map_err(|error| error.to_string())?.text();
-    if said.contains(what) { Ok(()) } else { Err(said) }
+    let report = get(cluster.admin(node), "/readyz?verbose").map_err(|error| error.to_string())?.text();
+    if report.contains(what) { Ok(()) } else { Err(report) }
 }
 
 /// Fills and then frees the disk of `victim`. Checks that the node keeps proxying, reports the failure, and
@@ -40,7 +40,9 @@ fn fill_and_empty(cluster: &TestCluster, service: &TestService, victim: usize, w
     if writer != victim {
         cluster.register(writer, &name("meanwhile"), "api", service.address);
     }
-    eventually(DETECTION_TIMEOUT, "it leaves the consensus", || readyz_contains(cluster, victim, "[-] consensus"));
+    eventually(DETECTION_TIMEOUT, "it leaves the consensus", || {
+        readyz_contains(cluster, victim, "[-] consensus")
+    });
     for _ in 0..50 {
         assert_eq!(get(cluster.web(victim), "/").unwrap().text(), "echo");
     }
@@ -150,7 +152,9 @@ fn node_with_a_corrupt_store_stays_live_serves_no_data_and_reports_the_remedy() 
     cluster.kill(0);
     damage(&cluster.data_dir(0));
     cluster.start_node(0);
-    eventually(DETECTION_TIMEOUT, "it says what to do", || readyz_contains(&cluster, 0, "move it away and restart"));
+    eventually(DETECTION_TIMEOUT, "it says what to do", || {
+        readyz_contains(&cluster, 0, "move it away and restart")
+    });
     assert_eq!(get(cluster.admin(0), "/livez").unwrap().status, 200);
     assert_eq!(get(cluster.admin(0), "/readyz").unwrap().status, 503);
     let (status, response) = json(cluster.admin(0), "GET", "/v1/services?stale", "");

@@ -15,7 +15,7 @@ use crate::{
     harness::{TestCluster, eventually, get},
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a name server for `example.com` that accepts every update and sends it to the returned channel.
 fn name_server() -> (SocketAddr, mpsc::Receiver<Vec<u8>>) {
@@ -49,7 +49,7 @@ fn order_and_await_state(cluster: &TestCluster, dns: &str, state: &str) -> Strin
     );
     let listener = "web: { address: '127.0.0.1:443', tls: { certificates: [all] } }";
     cluster.apply(0, &format!("listeners: {{ {listener} }}\ncertificates: {{ all: {{ acme: {acme} }} }}\n"));
-    eventually(PATIENCE, state, || {
+    eventually(TIMEOUT, state, || {
         let listed = get(cluster.admin(0), "/v1/certificates").unwrap().json();
         if listed[0]["state"] == state { Ok(listed[0]["error"].to_string()) } else { Err(listed.to_string()) }
     })
@@ -65,7 +65,7 @@ fn a_name_server_gets_a_signed_update_that_adds_the_record_and_one_that_deletes_
     );
     // The first update adds the record (class IN), and the second deletes it (class NONE).
     for class in [1, 254] {
-        let update = updates.recv_timeout(PATIENCE).unwrap();
+        let update = updates.recv_timeout(TIMEOUT).unwrap();
         let record = [&b"\x0f_acme-challenge\x07example\x03com\0\0\x10\0"[..], &[class][..]].concat();
         for part in [&record[..], &b"\x04ours\0\0\xfa"[..], &b"\x0bhmac-sha512\0"[..]] {
             assert!(memchr::memmem::find(&update, part).is_some(), "{part:?} is not in {update:?}");

@@ -8,7 +8,7 @@ use crate::{
     harness::{TestCluster, eventually, free_address, get, has_metric},
 };
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asserts that `path` returns 503 without revealing the missing file.
 fn assert_fails_closed(cluster: &TestCluster, node: usize, path: &str) {
@@ -35,7 +35,7 @@ fn missing_users_file_fails_closed_without_affecting_other_routes() {
     );
     cluster.apply(0, &document);
     let wants_login = |cluster: &TestCluster| {
-        eventually(SOON, "the route requires authentication", || match get(cluster.web(0), "/admin") {
+        eventually(TIMEOUT, "the route requires authentication", || match get(cluster.web(0), "/admin") {
             Ok(response) if response.status == 401 => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -51,17 +51,17 @@ fn missing_users_file_fails_closed_without_affecting_other_routes() {
         cluster.wait_until_ready();
         assert_fails_closed(&cluster, 0, "/admin");
         assert_eq!(get(cluster.web(0), "/other").unwrap().text(), "other");
-        let said = get(cluster.admin(0), "/readyz?verbose").unwrap().text();
-        assert!(said.contains("policy login") && said.contains("/users"), "{said}");
-        let (_, _, said) = cluster.cli(None, &["cluster", "status"]);
-        assert!(said.contains("n1") && said.contains("policy login"), "{said}");
+        let report = get(cluster.admin(0), "/readyz?verbose").unwrap().text();
+        assert!(report.contains("policy login") && report.contains("/users"), "{report}");
+        let (_, _, report) = cluster.cli(None, &["cluster", "status"]);
+        assert!(report.contains("n1") && report.contains("policy login"), "{report}");
         let metrics = get(cluster.admin(0), "/metrics").unwrap().text();
         assert!(has_metric(&metrics, "gogate_document_parts_failed{part=\"policy login\"} 1"), "{metrics}");
 
         fs::rename(&away, &users).unwrap();
         fs::write(&page, "<p>sorry</p>").unwrap();
         wants_login(&cluster);
-        eventually(SOON, "nothing is said to fail any more", || {
+        eventually(TIMEOUT, "nothing is said to fail any more", || {
             let metrics = get(cluster.admin(0), "/metrics").unwrap().text();
             if metrics.contains("gogate_document_parts_failed{") { Err(metrics) } else { Ok(()) }
         });
@@ -84,7 +84,7 @@ fn a_listener_whose_port_is_taken_opens_once_it_is_free() {
     cluster.wait_until_ready();
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "hello");
     drop(taken);
-    eventually(SOON, "the listener opens", || match get(other, "/") {
+    eventually(TIMEOUT, "the listener opens", || match get(other, "/") {
         Ok(response) if response.text() == "hello" => Ok(()),
         other => Err(format!("{other:?}")),
     });

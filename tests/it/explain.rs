@@ -95,9 +95,16 @@ fn compare(
             response.status() == 200 && response.text().starts_with(&start),
             "{request}: {explanation}\n{response:?}"
         );
-        assert!(explanation["service"] == "api" && explanation["route"].is_string(), "{request}: {explanation}");
+        assert!(
+            explanation["service"] == "api" && explanation["route"].is_string(),
+            "{request}: {explanation}"
+        );
     } else {
-        assert_eq!(explanation["response"]["status"], response.status(), "{request}: {explanation}\n{response:?}");
+        assert_eq!(
+            explanation["response"]["status"],
+            response.status(),
+            "{request}: {explanation}\n{response:?}"
+        );
         assert_eq!(explanation["response"]["allow"].as_str(), response.field("allow"), "{request}");
         assert_eq!(explanation["response"]["location"].as_str(), response.field("location"), "{request}");
         if matches!(response.status(), 200 | 201 | 203) {
@@ -236,10 +243,10 @@ routes:
     let (code, text, _) = cluster.cli(Some(0), &["explain", &url, "-H", "Host: b.example", "-o", "json"]);
     let explanation: Value = serde_json::from_str(&text).unwrap();
     assert_eq!((code, &explanation["route"]), (Some(0), &json!("new")));
-    let (code, _, said) = cluster.cli(Some(0), &["explain"]);
-    assert!(code == Some(2) && said.contains("[METHOD] URL"), "{said}");
-    let (code, _, said) = cluster.cli(Some(0), &["explain", "any.example/v1"]);
-    assert!(code == Some(1) && said.contains("http://"), "{said}");
+    let (code, _, stderr) = cluster.cli(Some(0), &["explain"]);
+    assert!(code == Some(2) && stderr.contains("[METHOD] URL"), "{stderr}");
+    let (code, _, stderr) = cluster.cli(Some(0), &["explain", "any.example/v1"]);
+    assert!(code == Some(1) && stderr.contains("http://"), "{stderr}");
 }
 
 #[test]
@@ -273,16 +280,26 @@ fn explain_selects_a_listener_by_port_or_scheme() {
     assert_eq!(explanation("http://a.example/", &[]), expected("web", "s", 200));
     assert_eq!(explanation("https://a.example/", &[]), expected("secure", "s", 200));
     assert_eq!(explanation("https://a.example/", &[("Host", "b.example")]), expected("secure", "s", 200));
-    assert_eq!(explanation(&format!("http://a.example:{}/", secure.port()), &[]), expected("secure", "-", 400));
-    assert_eq!(explanation(&format!("http://a.example:{}/", redis.port()), &[]), expected("redis", "cache", 200));
-    assert_eq!(explanation(&format!("https://a.example:{}/", cluster.web(0).port()), &[]), expected("-", "-", 400));
+    assert_eq!(
+        explanation(&format!("http://a.example:{}/", secure.port()), &[]),
+        expected("secure", "-", 400)
+    );
+    assert_eq!(
+        explanation(&format!("http://a.example:{}/", redis.port()), &[]),
+        expected("redis", "cache", 200)
+    );
+    assert_eq!(
+        explanation(&format!("https://a.example:{}/", cluster.web(0).port()), &[]),
+        expected("-", "-", 400)
+    );
 }
 
 #[test]
 fn invalid_explain_query_gets_a_clear_error() {
     let cluster = TestCluster::start(1);
     let ask = |query: &str| {
-        let (status, explanation) = harness::json(cluster.admin(0), "GET", &format!("/v1/explain?{query}"), "");
+        let (status, explanation) =
+            harness::json(cluster.admin(0), "GET", &format!("/v1/explain?{query}"), "");
         let detail = explanation["detail"].as_str().unwrap_or_default().to_owned();
         assert!(!detail.contains(['\n', '\u{1b}']), "{detail:?}");
         (status, detail)

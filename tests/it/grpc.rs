@@ -1,4 +1,4 @@
-//! The admin API over gRPC, by clients that tonic generated, at the same port.
+//! Tests the gRPC admin API on the admin port, using tonic-generated clients.
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
@@ -22,7 +22,7 @@ use tonic_reflection::pb::{
 use crate::harness::{Events, TestCluster, eventually, free_address, get, json};
 
 /// How long an event may take, on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn client(cluster: &TestCluster, node: usize) -> RegistryClient<Channel> {
     RegistryClient::connect(format!("http://{}", cluster.admin(node))).await.unwrap()
@@ -34,13 +34,13 @@ fn instance(id: &str, name: &str) -> RegisterRequest {
 }
 
 async fn next(watch: &mut Streaming<v1::WatchEvent>) -> (u64, Event) {
-    let event = tokio::time::timeout(SOON, watch.message()).await.expect("it goes on").unwrap();
+    let event = tokio::time::timeout(TIMEOUT, watch.message()).await.expect("it goes on").unwrap();
     let event = event.expect("the stream goes on");
     (event.index, event.event.unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_does_what_its_line_of_the_admin_api_does() {
+async fn registry_rpcs_behave_like_their_http_endpoints() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let mut client = client(&cluster, 0).await;
@@ -95,19 +95,19 @@ async fn a_call_does_what_its_line_of_the_admin_api_does() {
     let wrong = client.register(wrong).await.unwrap_err();
     assert_eq!(wrong.code(), Code::InvalidArgument);
     assert!(wrong.message().contains("weight") && wrong.message().contains("a b"), "{}", wrong.message());
-    // Its metadata are the headers of the call: a write with a key is done once.
+    // gRPC metadata acts as request headers, so an idempotency key deduplicates the write.
     let mut keyed = Request::new(instance("", "once"));
     keyed.metadata_mut().insert("idempotency-key", "k".parse().unwrap());
     let (mut again, metadata) = (Request::new(instance("", "once")), keyed.metadata().clone());
     *again.metadata_mut() = metadata;
     let first = client.register(keyed).await.unwrap().into_inner();
     assert_eq!(client.register(again).await.unwrap().into_inner().instance, first.instance);
-    // The port goes on speaking HTTP/1.1.
+    // The same port still serves HTTP/1.1.
     assert_eq!(get(admin, "/livez").unwrap().status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_tells_what_the_events_tell_and_ends_with_its_node() {
+async fn grpc_watch_matches_server_sent_events_and_ends_on_shutdown() {
     let mut cluster = TestCluster::start(3);
     let mut client = client(&cluster, 1).await;
     let first = cluster.register(0, "a", "api", free_address())["index"].as_u64().unwrap();
@@ -133,15 +133,18 @@ async fn a_watch_tells_what_the_events_tell_and_ends_with_its_node() {
             other => panic!("{other:?}"),
         };
         expected.push(index);
-        let told = events.expect();
-        assert_eq!((told.id, told.name.as_str(), &told.data["id"]), (Some(index), name, &id.into()));
+        let reported = events.expect();
+        assert_eq!(
+            (reported.id, reported.name.as_str(), &reported.data["id"]),
+            (Some(index), name, &id.into())
+        );
     }
     for index in &expected[1..] {
         assert_eq!(next(&mut api).await.0, *index);
     }
     cluster.stop(1);
     let ended = loop {
-        match tokio::time::timeout(SOON, all.message()).await.expect("it ends") {
+        match tokio::time::timeout(TIMEOUT, all.message()).await.expect("it ends") {
             Ok(Some(_)) => {}
             Ok(None) => panic!("it ended without a reason"),
             Err(status) => break status,
@@ -151,7 +154,7 @@ async fn a_watch_tells_what_the_events_tell_and_ends_with_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_is_larger_than_a_message_comes_in_several() {
+async fn large_snapshot_is_split_into_several_messages() {
     let cluster = TestCluster::start(1);
     let mut client = client(&cluster, 0).await;
     let metadata: HashMap<_, _> = (0..60).map(|number| (format!("k{number}"), "x".repeat(250))).collect();
@@ -209,8 +212,8 @@ async fn a_document_is_applied_compared_and_rolled_back() {
     assert_eq!(config.rollback(back).await.unwrap().into_inner().version, 3);
     let versions =
         config.list_versions(v1::ListVersionsRequest::default()).await.unwrap().into_inner().versions;
-    let told: Vec<_> = versions.iter().map(|version| (version.version, version.current)).collect();
-    assert_eq!(told, [(3, true), (2, false), (1, false)]);
+    let reported: Vec<_> = versions.iter().map(|version| (version.version, version.current)).collect();
+    assert_eq!(reported, [(3, true), (2, false), (1, false)]);
     assert_eq!(versions[0].sha256, versions[2].sha256);
     let status = config.status(v1::ConfigStatusRequest { wait: Some(3), stale: false });
     let status = status.await.unwrap().into_inner();
@@ -218,7 +221,7 @@ async fn a_document_is_applied_compared_and_rolled_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mark_in_a_document_keeps_what_it_stands_for() {
+async fn applying_a_redacted_document_preserves_its_secrets() {
     let cluster = TestCluster::start(1);
     let mut config = ConfigClient::connect(format!("http://{}", cluster.admin(0))).await.unwrap();
     let content = "policies: { a: { request_headers: { set: { X-Sign-Key: hunter22 } } } }\n";
@@ -234,7 +237,7 @@ async fn a_mark_in_a_document_keeps_what_it_stands_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_document_may_be_as_large_and_as_wrong_as_over_http() {
+async fn apply_rpc_handles_large_documents_and_long_error_lists() {
     let cluster = TestCluster::start(1);
     let mut config = ConfigClient::connect(format!("http://{}", cluster.admin(0))).await.unwrap();
     let large = format!("services: {{ echo: {{}} }}\n#{}\n", "x".repeat(3 << 20));
@@ -250,7 +253,7 @@ async fn a_document_may_be_as_large_and_as_wrong_as_over_http() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_members_are_managed_and_a_repeated_call_does_no_harm() {
+async fn membership_rpcs_are_safe_to_repeat() {
     let mut cluster = TestCluster::start(3);
     let mut client = ClusterClient::connect(format!("http://{}", cluster.admin(0))).await.unwrap();
     let status = client.status(v1::ClusterStatusRequest {}).await.unwrap().into_inner();
@@ -268,7 +271,9 @@ async fn the_members_are_managed_and_a_repeated_call_does_no_harm() {
     let early = client.add_member(invitation.clone()).await.unwrap_err();
     assert_eq!(early.code(), Code::FailedPrecondition, "{early:?}");
     cluster.start_node(fourth);
-    eventually(SOON, "it waits", || get(cluster.admin(fourth), "/livez").map_err(|error| error.to_string()));
+    eventually(TIMEOUT, "it waits", || {
+        get(cluster.admin(fourth), "/livez").map_err(|error| error.to_string())
+    });
     let mut added = Vec::new();
     for _ in 0..2 {
         added.push(client.add_member(invitation.clone()).await.unwrap().into_inner());
@@ -292,14 +297,14 @@ async fn channel(admin: SocketAddr) -> Channel {
     Channel::from_shared(format!("http://{admin}")).unwrap().connect().await.unwrap()
 }
 
-/// What a node says of the health of a service.
+/// Returns the gRPC health status that a node reports for `service`.
 pub async fn health(admin: SocketAddr, service: &str) -> Result<ServingStatus, Code> {
     let mut client = HealthClient::new(channel(admin).await);
     let response = client.check(HealthCheckRequest { service: service.to_owned() }).await;
     response.map(|response| response.into_inner().status()).map_err(|status| status.code())
 }
 
-/// What a node's reflection replies to this question.
+/// Sends one reflection request and returns its response.
 async fn reflect(
     admin: SocketAddr,
     token: Option<&str>,
@@ -330,7 +335,7 @@ pub async fn reflected(admin: SocketAddr, token: Option<&str>) -> Result<Vec<Str
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflection_tells_what_there_is_to_call() {
+async fn reflection_lists_the_admin_services() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let services = reflected(admin, None).await.unwrap();
@@ -354,7 +359,7 @@ async fn reflection_tells_what_there_is_to_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_health_of_a_node_is_what_readyz_says_and_those_who_watch_it_hear_of_its_end() {
+async fn health_service_reports_readiness_and_notifies_watchers_on_shutdown() {
     let mut cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     for service in ["", "gogate.v1.Registry"] {

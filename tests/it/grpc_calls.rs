@@ -20,7 +20,7 @@ use gogate::config::document::{PathPattern, Retries, RetryOn, ServiceProtocol};
 use crate::{
     harness::free_address,
     http2::Client,
-    upstream::{Gateway, Message, PATIENCE, Peer, Upstream, document, service, yaml},
+    upstream::{Gateway, Message, Peer, TIMEOUT, Upstream, document, service, yaml},
 };
 
 /// A length-prefixed gRPC message with the payload "hi".
@@ -348,6 +348,6 @@ fn request_timeout_applies_to_grpc_calls_to_an_http1_service() {
     let mut client = Client::connect(gateway.address());
     let request = Request::post("http://a/").header("content-type", "application/grpc");
     let response = client.send(request, "x");
-    let head = client.runtime.block_on(async { tokio::time::timeout(PATIENCE, response).await });
+    let head = client.runtime.block_on(async { tokio::time::timeout(TIMEOUT, response).await });
     assert_eq!(head.unwrap().unwrap().headers()["grpc-status"], "4");
 }

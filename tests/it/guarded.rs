@@ -6,28 +6,28 @@ use serde_json::Value;
 
 use crate::harness::{Response, TestCluster, call, eventually, gogate, run};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The roles in order of increasing privilege. `nobody` means no token.
 pub const ROLES: [&str; 5] = ["nobody", "read", "register", "write", "admin"];
 
 /// A node whose admin API requires tokens. There is one token named after each role, and `shop`, which may
 /// register only `shop-*`.
-pub struct Guarded {
+pub struct SecuredNode {
     pub cluster: TestCluster,
     pub tokens: Vec<(&'static str, String)>,
 }
 
 /// Runs `gogate token new` to add an entry to `file`, and returns the token.
 pub fn new_token(file: &str, arguments: &[&str]) -> String {
-    let (code, token, said) = run(gogate().args(["token", "new", "--file", file]).args(arguments));
-    assert_eq!(code, Some(0), "{said}");
+    let (code, token, stderr) = run(gogate().args(["token", "new", "--file", file]).args(arguments));
+    assert_eq!(code, Some(0), "{stderr}");
     token.trim().to_owned()
 }
 
-// === impl Guarded ===
+// === impl SecuredNode ===
 
-impl Guarded {
+impl SecuredNode {
     pub fn start() -> Self {
         Self::start_with(|content| content)
     }
@@ -89,10 +89,10 @@ impl Guarded {
     }
 
     /// Creates a token named `leaver` and waits until the node accepts it.
-    pub fn leaver(&self, role: &str) -> String {
+    pub fn add_token(&self, role: &str) -> String {
         let token =
             new_token(&self.tokens_file().display().to_string(), &["--name", "leaver", "--role", role]);
-        eventually(WITHIN, "the new token is known", || match self.with(&token).status {
+        eventually(TIMEOUT, "the new token is known", || match self.with(&token).status {
             200 => Ok(()),
             other => Err(other.to_string()),
         });
@@ -102,7 +102,7 @@ impl Guarded {
     /// Waits until the cluster has upgraded to at least format `wanted`, which a new cluster does
     /// automatically.
     pub fn wait_for_format(&self, wanted: u64) {
-        eventually(WITHIN, "the cluster writes the format", || {
+        eventually(TIMEOUT, "the cluster writes the format", || {
             let (_, status) = self.json("read", "GET", "/v1/cluster", "");
             if status["format"].as_u64() >= Some(wanted) { Ok(()) } else { Err(status.to_string()) }
         });

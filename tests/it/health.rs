@@ -16,7 +16,7 @@ use tonic_health::pb::HealthCheckRequest;
 
 use crate::{
     harness::{free_address, has_metric},
-    upstream::{Gateway, PATIENCE, Upstream, eventually, yaml},
+    upstream::{Gateway, TIMEOUT, Upstream, eventually, yaml},
 };
 
 /// An endpoint that records probes of `/healthz` and answers them according to `healthy`.
@@ -150,9 +150,9 @@ fn a_hanging_endpoint_has_one_probe_at_a_time_and_is_unhealthy() {
 
 #[test]
 fn without_a_healthy_endpoint_requests_get_503() {
-    let garbage = Upstream::says("SSH-2.0-OpenSSH\r\n");
-    let half = Upstream::says("HTTP/1.1 2");
-    let redirect = Upstream::says("HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n");
+    let garbage = Upstream::replying("SSH-2.0-OpenSSH\r\n");
+    let half = Upstream::replying("HTTP/1.1 2");
+    let redirect = Upstream::replying("HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n");
     for address in [
         garbage.address.to_string(),
         half.address.to_string(),
@@ -247,7 +247,7 @@ routes: [{{ name: other, match: {{ host: x.example }}, service: other }}, {route
 #[test]
 fn tcp_check_connects_without_sending_data() {
     let silent = Upstream::start(|mut peer| {
-        assert!(peer.0.get_ref().set_read_timeout(Some(PATIENCE)).is_ok());
+        assert!(peer.0.get_ref().set_read_timeout(Some(TIMEOUT)).is_ok());
         assert!(peer.is_closed(), "the TCP probe sent data");
     });
     let [up, down] = [silent.address.to_string(), free_address().to_string()];

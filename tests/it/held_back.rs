@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crate::harness::{TestCluster, TestService, eventually, get, json};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until every node responds with `expected`, which is a service name or a status code.
 fn wait_for(cluster: &TestCluster, expected: &str) {
     for node in 0..2 {
-        eventually(SOON, &format!("node {node} responds with {expected}"), || {
+        eventually(TIMEOUT, &format!("node {node} responds with {expected}"), || {
             let response = get(cluster.web(node), "/").map_err(|error| error.to_string())?;
             let found = if response.status == 200 { response.text() } else { response.status.to_string() };
             if found == expected { Ok(()) } else { Err(found) }
@@ -31,7 +31,7 @@ fn disabled_instance_stays_disabled_across_registrations_until_enabled() {
     wait_for(&cluster, "first");
 
     // Retry, because a new cluster briefly uses the oldest format, which does not support disabling.
-    eventually(SOON, "it is disabled", || match cluster.cli(None, &["service", "disable", "api-1"]) {
+    eventually(TIMEOUT, "it is disabled", || match cluster.cli(None, &["service", "disable", "api-1"]) {
         (Some(0), ..) => Ok(()),
         (_, _, errors) => Err(errors),
     });

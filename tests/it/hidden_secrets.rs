@@ -1,7 +1,7 @@
 //! Tests that secrets in the gateway document are redacted in the admin API and never logged.
 
 use crate::{
-    guarded::Guarded,
+    guarded::SecuredNode,
     harness::{TestCluster, call, gogate, run},
 };
 
@@ -21,7 +21,7 @@ const HIDDEN: [&str; 4] = ["jwt-hunter2", "2bb80d53", "CCCCCCCCCCCC", "b253YXJk"
 
 #[test]
 fn secrets_are_shown_only_to_admins_on_request() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let (code, response) = node.json("write", "PUT", "/v1/config", SECRETS);
     assert_eq!(code, 200, "{response}");
     for name in ["read", "write", "admin"] {
@@ -55,10 +55,10 @@ fn secrets_are_shown_only_to_admins_on_request() {
     };
     assert!(!get("admin", &[]).1.contains("jwt-hunter2"));
     assert!(get("admin", &["--secrets"]).1.contains("jwt-hunter2"));
-    let (code, _, said) = get("write", &["--secrets"]);
-    assert!(code == Some(1) && said.contains("role admin"), "{said}");
-    let (code, _, said) = run(gogate().args(["--admin", &admin, "config", "get"]));
-    assert!(code == Some(1) && said.contains("--token"), "{said}");
+    let (code, _, stderr) = get("write", &["--secrets"]);
+    assert!(code == Some(1) && stderr.contains("role admin"), "{stderr}");
+    let (code, _, stderr) = run(gogate().args(["--admin", &admin, "config", "get"]));
+    assert!(code == Some(1) && stderr.contains("--token"), "{stderr}");
 }
 
 /// Each value with `hunter2` is a secret.
@@ -76,7 +76,7 @@ routes:
 
 #[test]
 fn writer_can_edit_a_document_with_redacted_values() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     assert_eq!(node.json("write", "PUT", "/v1/config", INJECTED).0, 200);
     let (_, shown) = node.json("read", "GET", "/v1/config", "");
     let shown = shown.as_str().unwrap();
@@ -93,8 +93,8 @@ fn writer_can_edit_a_document_with_redacted_values() {
             .env("EDITOR", editor)
             .args(edit))
     };
-    let (code, stdout, said) = edit("sed -i s/no-store/no-cache/");
-    assert!(code == Some(0) && stdout.contains("version 2 runs"), "{stdout}{said}");
+    let (code, stdout, stderr) = edit("sed -i s/no-store/no-cache/");
+    assert!(code == Some(0) && stdout.contains("version 2 runs"), "{stdout}{stderr}");
     let edited = INJECTED.replace("no-store", "no-cache");
     assert_eq!(whole(), edited);
 
@@ -127,13 +127,13 @@ fn secrets_are_redacted_by_default_even_without_tokens() {
 
 #[test]
 fn secrets_never_appear_in_the_trace_log() {
-    let node = Guarded::start_with(|content| format!("{content}log: {{ level: \"trace\" }}\n"));
+    let node = SecuredNode::start_with(|content| format!("{content}log: {{ level: \"trace\" }}\n"));
     assert_eq!(node.json("write", "PUT", "/v1/config", SECRETS).0, 200);
     // Submit a document with one error next to a secret and another inside a secret.
     let wrong = SECRETS.replace("HS256", "RS256").replace("2bb80d53", "zz");
-    let (code, said) = node.json("write", "PUT", "/v1/config", &wrong);
+    let (code, problem) = node.json("write", "PUT", "/v1/config", &wrong);
     assert_eq!(code, 422);
-    assert_eq!(HIDDEN.iter().find(|secret| said.to_string().contains(**secret)), None, "{said}");
+    assert_eq!(HIDDEN.iter().find(|secret| problem.to_string().contains(**secret)), None, "{problem}");
     let misplaced = "policies: { login: { jwt: jwt-hunter2 } }";
     assert_eq!(node.json("write", "PUT", "/v1/config", misplaced).0, 422);
     node.with("token-hunter2");
@@ -154,7 +154,7 @@ fn secrets_never_appear_in_the_trace_log() {
 
 #[test]
 fn version_hash_covers_the_text_visible_to_the_caller() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     assert_eq!(node.json("admin", "PUT", "/v1/config", SECRETS).0, 200);
     for (role, path) in
         [("read", "/v1/config"), ("write", "/v1/config"), ("admin", "/v1/config?secrets=true")]

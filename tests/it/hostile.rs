@@ -282,8 +282,7 @@ fn ambiguous_requests_are_never_forwarded() {
             // Check that no leftover bytes precede the next request.
             assert_eq!(client.get("/next").status(), 200, "{}", case.name);
             let last = seen.lock().unwrap().pop();
-            let next =
-                |seen: &ParseOutcome| matches!(seen, ParseOutcome::Request(request) if request.start == "GET /next HTTP/1.1");
+            let next = |seen: &ParseOutcome| matches!(seen, ParseOutcome::Request(request) if request.start == "GET /next HTTP/1.1");
             assert!(last.as_ref().is_some_and(next), "{}: {last:?}", case.name);
         }
         case.check(&std::mem::take(&mut *seen.lock().unwrap()));

@@ -20,7 +20,7 @@ use socket2::SockRef;
 
 use gogate::config::document::ServiceProtocol;
 
-use crate::upstream::{Gateway, PATIENCE, Upstream, document, eventually, service, yaml};
+use crate::upstream::{Gateway, TIMEOUT, Upstream, document, eventually, service, yaml};
 
 /// A prior-knowledge (h2c) client with its own runtime.
 pub struct Client {
@@ -244,7 +244,7 @@ fn many_refused_requests_do_not_close_the_connection() {
 
 #[test]
 fn a_response_that_breaks_off_is_reset() {
-    let upstream = Upstream::says("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
+    let upstream = Upstream::replying("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
     let response = client.send(get("/"), "");
@@ -318,7 +318,7 @@ fn cancelled_upload_is_counted_as_499() {
         let request = Request::post("http://a.example/").body(()).unwrap();
         let (_response, mut sending) = client.requests.send_request(request, false).unwrap();
         sending.send_data(Bytes::from_static(b"half"), false).unwrap();
-        arrivals.recv_timeout(PATIENCE).unwrap();
+        arrivals.recv_timeout(TIMEOUT).unwrap();
         if leaves {
             drop(client);
         } else {

@@ -1,4 +1,4 @@
-//! Who imports whom: modules can be read from the bottom up, because no import leads back.
+//! Checks that modules have no import cycles and that the proxy's layers depend only on lower layers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,16 +12,16 @@ use crate::tidy::{PACKAGE_SOURCES, root, sources};
 /// Module → the modules of the same crate that it uses.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
-/// What a source names of its own crate, as it names it.
+/// The paths within its own crate that a source file refers to, as written.
 #[derive(Default)]
 struct Names {
     used: Vec<String>,
-    /// What it only shows to others under its own name: whoever takes it from here uses the module that has it.
-    shown: Vec<String>,
+    /// Re-exported paths. Importing a re-export counts as a dependency on the defining module.
+    reexported: Vec<String>,
 }
 
-/// The folders of `src/proxy`, the lowest first.
-const FLOORS: [&str; 10] = [
+/// The layers (directories) of `src/proxy`, lowest first.
+const LAYERS: [&str; 10] = [
     "worker",
     "net",
     "framing",
@@ -35,32 +35,32 @@ const FLOORS: [&str; 10] = [
 ];
 
 #[test]
-fn no_import_leads_back_to_where_it_came_from() {
+fn modules_have_no_import_cycles() {
     for crate_sources in PACKAGE_SOURCES {
         let modules = graph(&root().join(crate_sources));
         for graph in [folders(&modules), modules] {
-            let circles = circles(graph);
-            assert!(circles.is_empty(), "{crate_sources}: these modules import each other: {circles:#?}");
+            let cycles = cycles(graph);
+            assert!(cycles.is_empty(), "{crate_sources}: these modules import each other: {cycles:#?}");
         }
     }
 }
 
 #[test]
 fn each_layer_of_the_data_plane_uses_only_those_below() {
-    let floor = |module: &str| {
+    let layer = |module: &str| {
         let folder = module.strip_prefix("proxy::")?.split("::").next()?;
         Some(
-            FLOORS
+            LAYERS
                 .iter()
-                .position(|floor| *floor == folder)
-                .unwrap_or_else(|| panic!("{folder} has no floor")),
+                .position(|layer| *layer == folder)
+                .unwrap_or_else(|| panic!("{folder} is not listed in LAYERS")),
         )
     };
     let broken: Vec<String> = graph(&root().join("src"))
         .iter()
         .flat_map(|(module, imports)| imports.iter().map(move |import| (module, import)))
         .filter(|(module, import)| {
-            floor(module).is_some_and(|own| floor(import).is_some_and(|other| other > own))
+            layer(module).is_some_and(|own| layer(import).is_some_and(|other| other > own))
         })
         .map(|(module, import)| format!("{module} uses {import}"))
         .collect();
@@ -68,7 +68,7 @@ fn each_layer_of_the_data_plane_uses_only_those_below() {
 }
 
 #[test]
-fn a_circle_is_found_however_it_is_written() {
+fn cycles_are_detected_in_every_import_syntax() {
     let folder = tempfile::tempdir().unwrap();
     let write = |file: &str, text: &str| std::fs::write(folder.path().join(file), text).unwrap();
     std::fs::create_dir(folder.path().join("a")).unwrap();
@@ -78,18 +78,18 @@ fn a_circle_is_found_however_it_is_written() {
     write("b.rs", "fn f() { super::c::g() }");
     write("c.rs", "// use crate::e::Nothing;\nuse super::d;");
     write("d.rs", "use crate::a::{Deep, inner::{Thing as Renamed}};");
-    // What it takes from `a` is in `a::inner`, which uses nothing of `a`.
+    // `f` imports `a::Thing`, which resolves to `a::inner` and is not part of a cycle.
     write("e.rs", "");
     write("f.rs", "use crate::a::Thing;");
-    let found = || circles(graph(folder.path())).into_keys().collect::<Vec<_>>();
+    let found = || cycles(graph(folder.path())).into_keys().collect::<Vec<_>>();
     assert_eq!(found(), ["a", "b", "c", "d"]);
     write("e.rs", "use crate::a::Thing;");
     assert_eq!(found(), ["a", "a::inner", "b", "c", "d", "e"]);
 }
 
-/// What remains when every module that imports none of the others is taken away, again and again, and then every
-/// module that none of the others imports.
-fn circles(mut graph: Graph) -> Graph {
+/// Returns the modules involved in cycles, by repeatedly removing modules that have no imports or no
+/// importers.
+fn cycles(mut graph: Graph) -> Graph {
     loop {
         let modules: BTreeSet<String> = graph.keys().cloned().collect();
         let imported: BTreeSet<String> = graph.values().flatten().cloned().collect();
@@ -103,7 +103,7 @@ fn circles(mut graph: Graph) -> Graph {
     }
 }
 
-/// The same between what lies at the top of the crate, each with all that is below it.
+/// Collapses the module graph to the crate's top-level modules.
 fn folders(modules: &Graph) -> Graph {
     let top = |module: &String| module.split("::").next().unwrap().to_owned();
     let mut folders = Graph::new();
@@ -123,29 +123,29 @@ fn graph(folder: &Path) -> Graph {
         names.filter(|name| !["lib", "main", "mod"].contains(name)).collect::<Vec<_>>().join("::")
     };
     let mut modules: BTreeMap<String, Names> = BTreeMap::new();
-    // What tests use is left out, wherever they are.
+    // Imports in test code are ignored.
     let is_test = |file: &PathBuf| {
         file.strip_prefix(folder).unwrap().iter().any(|part| part == "tests" || part == "tests.rs")
     };
     for file in sources(folder).into_iter().filter(|file| !is_test(file)) {
         let names = Names::of(&std::fs::read_to_string(&file).unwrap());
-        let known = modules.entry(module(&file)).or_default();
-        known.used.extend(names.used);
-        known.shown.extend(names.shown);
+        let module_names = modules.entry(module(&file)).or_default();
+        module_names.used.extend(names.used);
+        module_names.reexported.extend(names.reexported);
     }
-    let shown: BTreeMap<String, String> = modules
+    let reexported: BTreeMap<String, String> = modules
         .iter()
-        .flat_map(|(module, names)| names.shown.iter().map(move |path| (module, absolute(module, path))))
+        .flat_map(|(module, names)| names.reexported.iter().map(move |path| (module, absolute(module, path))))
         .map(|(module, path)| (absolute(module, path.rsplit("::").next().unwrap()), path))
         .collect();
     let owner = |mut path: String| {
         loop {
-            // What is behind the module's name is something in it.
+            // The longest prefix that is a module owns the path. The next segment may be a re-exported item.
             let ends = path.match_indices("::").map(|(end, _)| end).chain([path.len()]);
             let prefixes: Vec<&str> = ends.map(|end| &path[..end]).collect();
             let module = prefixes.iter().rposition(|prefix| modules.contains_key(*prefix));
             let item = prefixes.get(module.map_or(0, |module| module + 1));
-            match item.and_then(|item| Some((item, shown.get(*item)?))) {
+            match item.and_then(|item| Some((item, reexported.get(*item)?))) {
                 Some((item, elsewhere)) => path = format!("{elsewhere}{}", &path[item.len()..]),
                 None => return module.map_or_else(String::new, |module| prefixes[module].to_owned()),
             }
@@ -160,7 +160,7 @@ fn graph(folder: &Path) -> Graph {
         .collect()
 }
 
-/// A path as it is from the crate's root.
+/// Resolves `path`, as written in `module`, relative to the crate root.
 fn absolute(module: &str, path: &str) -> String {
     let mut full: Vec<&str> = module.split("::").filter(|name| !name.is_empty()).collect();
     for name in path.split("::") {
@@ -185,7 +185,7 @@ impl Names {
         let tokens = Regex::new(r"[\w:]+|[{},]").unwrap();
         let mut names = Self::default();
         for found in statement.captures_iter(&code) {
-            let list = if found.get(1).is_some() { &mut names.shown } else { &mut names.used };
+            let list = if found.get(1).is_some() { &mut names.reexported } else { &mut names.used };
             expand("", &mut tokens.find_iter(&found[2]).map(|token| token.as_str()), list);
         }
         let inline = Regex::new(r"(?:pub\(in )?\b(?:crate|super|self)::[\w:]+").unwrap();
@@ -193,19 +193,19 @@ impl Names {
         names.used.extend(inline.find_iter(&code).map(|path| path.as_str().to_owned()));
         let is_own = |path: &String| ["crate", "super", "self"].contains(&path.split("::").next().unwrap());
         names.used.retain(is_own);
-        names.shown.retain(is_own);
+        names.reexported.retain(is_own);
         names
     }
 }
 
-/// Reads a list such as `a::{b, c}, d}`, each of which follows `prefix`.
+/// Expands a use tree such as `a::{b, c}, d}` into full paths that start with `prefix`.
 fn expand<'a>(prefix: &str, tokens: &mut impl Iterator<Item = &'a str>, paths: &mut Vec<String>) {
     while let Some(token) = tokens.next() {
         match token {
             "}" => return,
             "{" => expand(&paths.pop().unwrap(), tokens, paths),
             "," => {}
-            // Of `Thing as Other` the second and the third are no modules.
+            // `Thing as Other` also yields `as` and `Other`, which is harmless because they name no module.
             name => paths.push(format!("{prefix}{name}")),
         }
     }

@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex};
 use serde_json::json;
 
 use crate::{
-    auth::{BCRYPT, ask, basic, guard, sha256},
+    auth::{BCRYPT, ask, auth_service, basic, sha256},
     jwt::{SECRET, bearer, good_claims, hs256, in_seconds},
     upstream::{Gateway, Message, Upstream, yaml},
 };
 
 const OFFICE: &str = "X-Forwarded-For: 10.0.0.7\r\n";
-const SPOOFED_IDENTITY: &str = "X-User: boss\r\nX_User: boss\r\nX-Subject: boss\r\nX-Consumer: boss\r\nX-Email: boss\r\n";
+const SPOOFED_IDENTITY: &str =
+    "X-User: boss\r\nX_User: boss\r\nX-Subject: boss\r\nX-Consumer: boss\r\nX-Email: boss\r\n";
 const OTHER_SECRET: &str = "another secret of 32 bytes, no!!";
 
 /// A gateway with an echo endpoint and a forward-auth service that accepts the cookie `sid=1`.
@@ -28,7 +29,7 @@ impl Site {
     fn new(policies: &str, routes: &str) -> Self {
         let auth_requests = Arc::new(Mutex::new(Vec::new()));
         let recorder = Arc::clone(&auth_requests);
-        let sso = guard(move |auth_request| {
+        let sso = auth_service(move |auth_request| {
             recorder.lock().unwrap().push(auth_request.clone());
             match auth_request.field("cookie") {
                 Some("sid=1") => {

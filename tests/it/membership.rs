@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::harness::{Events, TestCluster, TestService, call, eventually, get, gogate, json, run};
 
 /// Timeout for a node to reach an expected state on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const DOCUMENT: &str = "listeners: { web: { address: \"127.0.0.1:8080\" } }\nservices: { echo: {} }\n\
     routes: [{ name: echo, match: { path_prefix: / }, service: echo }]\n";
@@ -29,7 +29,7 @@ fn serving(nodes: usize) -> (TestCluster, TestService) {
 
 #[track_caller]
 fn await_serving(cluster: &TestCluster, node: usize) {
-    eventually(PATIENCE, "it serves", || match get(cluster.web(node), "/") {
+    eventually(TIMEOUT, "it serves", || match get(cluster.web(node), "/") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -43,7 +43,7 @@ fn member(cluster: &TestCluster, node: usize, index: usize) -> Option<Value> {
 }
 
 fn id(cluster: &TestCluster, node: usize, index: usize) -> u64 {
-    eventually(PATIENCE, "it is a member", || {
+    eventually(TIMEOUT, "it is a member", || {
         member(cluster, node, index).and_then(|node| node["id"].as_u64()).ok_or_else(|| "not yet".to_owned())
     })
 }
@@ -77,7 +77,7 @@ fn a_planned_stop_of_the_leader_fails_no_write_and_costs_no_election() {
         });
         cluster.stop(leader);
         let stopped = written.load(Ordering::SeqCst);
-        eventually(PATIENCE, "writes go on without it", || match written.load(Ordering::SeqCst) {
+        eventually(TIMEOUT, "writes go on without it", || match written.load(Ordering::SeqCst) {
             count if count > stopped + 20 => Ok(()),
             count => Err(format!("{count} writes")),
         });
@@ -100,7 +100,7 @@ fn drained_node_keeps_running_but_is_not_ready_or_leader() {
     assert!(text.contains("draining") && text.contains("[+] quorum"), "{text}");
     assert!(get(cluster.web(leader), "/").is_err(), "it takes no connection");
     let other = (leader + 1) % 3;
-    eventually(PATIENCE, "another leads", || match member(&cluster, other, leader) {
+    eventually(TIMEOUT, "another leads", || match member(&cluster, other, leader) {
         Some(node) if node["state"] == "follower" && node["draining"] == true => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -120,7 +120,7 @@ fn node_is_added_serves_and_reports_its_removal() {
     assert!(error.contains("start it first"), "{error}");
     cluster.start_node(fourth);
     let admin = cluster.admin(fourth).to_string();
-    eventually(PATIENCE, "its admin port is recognised", || {
+    eventually(TIMEOUT, "its admin port is recognised", || {
         match cluster.cli(Some(1), &["cluster", "add", &admin]) {
             (Some(1), _, error) if error.contains("is an admin port") && error.contains("127.0.0.1:7170") => {
                 Ok(())
@@ -132,11 +132,11 @@ fn node_is_added_serves_and_reports_its_removal() {
         "[-] state: waiting to be added to the cluster: run `gogate cluster add {}`",
         cluster.peer(fourth)
     );
-    eventually(PATIENCE, "it says what it waits for", || match readyz_verbose(&cluster, fourth) {
+    eventually(TIMEOUT, "it says what it waits for", || match readyz_verbose(&cluster, fourth) {
         (503, text) if text.contains(&waits) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    eventually(PATIENCE, "it is added", || {
+    eventually(TIMEOUT, "it is added", || {
         match cluster.cli(Some(1), &["cluster", "add", cluster.peer(fourth), "-o", "json"]) {
             (Some(0), out, _) => Ok(out),
             (_, _, error) => Err(error),
@@ -145,7 +145,7 @@ fn node_is_added_serves_and_reports_its_removal() {
     let (_, _, error) = cluster.cli(Some(1), &["cluster", "add", &admin]);
     assert!(error.contains("admin port of node") && error.contains(cluster.peer(fourth)), "{error}");
     let id = id(&cluster, 0, fourth);
-    eventually(PATIENCE, "it votes", || match member(&cluster, 0, fourth) {
+    eventually(TIMEOUT, "it votes", || match member(&cluster, 0, fourth) {
         Some(node) if node["role"] == "voter" => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -154,10 +154,10 @@ fn node_is_added_serves_and_reports_its_removal() {
     let (code, _, error) = cluster.cli(Some(0), &["cluster", "remove", &id.to_string()]);
     assert_eq!(code, Some(0), "{error}");
     // Poll, because the node that forwarded the call learns of the removal through replication.
-    eventually(PATIENCE, "the member is removed", || {
+    eventually(TIMEOUT, "the member is removed", || {
         member(&cluster, 0, fourth).map_or(Ok(()), |node| Err(node.to_string()))
     });
-    eventually(PATIENCE, "the node reports its removal", || match readyz_verbose(&cluster, fourth) {
+    eventually(TIMEOUT, "the node reports its removal", || match readyz_verbose(&cluster, fourth) {
         (503, text) if text.contains("[-] member") => Ok(()),
         (_, text) => Err(text),
     });
@@ -175,7 +175,7 @@ fn node_is_added_serves_and_reports_its_removal() {
     cluster.stop(fourth);
     cluster.wipe(fourth);
     cluster.start_node(fourth);
-    eventually(PATIENCE, "it is added again", || {
+    eventually(TIMEOUT, "it is added again", || {
         match cluster.cli(Some(2), &["cluster", "add", cluster.peer(fourth)]) {
             (Some(0), ..) => Ok(()),
             (_, _, error) => Err(error),
@@ -203,7 +203,7 @@ fn a_command_about_a_node_takes_its_name_and_lists_the_names_when_it_is_unknown(
     }
     let (code, _, error) = cluster.cli(None, &["cluster", "remove", &name]);
     assert_eq!(code, Some(0), "{error}");
-    eventually(PATIENCE, "the member is removed", || {
+    eventually(TIMEOUT, "the member is removed", || {
         member(&cluster, 1 - follower, follower).map_or(Ok(()), |node| Err(node.to_string()))
     });
 }
@@ -221,11 +221,11 @@ fn leader_can_be_removed_through_its_own_admin_api() {
     let end = std::iter::from_fn(|| watch.next().unwrap()).last().unwrap();
     assert_eq!((end.name.as_str(), &end.data["status"]), ("end", &503.into()));
     let admins = format!("http://{},http://{}", cluster.admin(leader), cluster.admin(other));
-    let (code, out, said) = run(gogate().args(["--admin", &admins, "cluster", "status"]));
-    assert_eq!(code, Some(0), "{said}");
+    let (code, out, stderr) = run(gogate().args(["--admin", &admins, "cluster", "status"]));
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(!out.contains(cluster.peer(leader)), "{out}");
     cluster.register(other, "i", "echo", "127.0.0.1:1".parse().unwrap());
-    eventually(PATIENCE, "the member is removed", || {
+    eventually(TIMEOUT, "the member is removed", || {
         member(&cluster, other, leader).map_or(Ok(()), |node| Err(node.to_string()))
     });
 }
@@ -233,7 +233,7 @@ fn leader_can_be_removed_through_its_own_admin_api() {
 /// Registers `id`, trying the nodes in turn as a client with several addresses does.
 fn write(admins: &[SocketAddr], first: usize, id: &str) {
     let body = format!(r#"{{"id":"{id}","name":"w","address":"127.0.0.1:1","ttl":"0s"}}"#);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for at in first.. {
         match call(admins[at % admins.len()], "POST", "/v1/services", &[], &body) {
             Ok(response) if matches!(response.status, 200 | 201) => return,
@@ -301,7 +301,7 @@ fn invalid_or_unsafe_membership_changes_are_rejected_with_a_reason() {
     assert_eq!(call(cluster.admin(leader), "DELETE", &path, &[], "").unwrap().status, 204);
     // A removed node that restarts learns of its removal and does not disrupt the cluster.
     cluster.start_node(dead);
-    eventually(PATIENCE, "the node reports its removal", || match readyz_verbose(&cluster, dead) {
+    eventually(TIMEOUT, "the node reports its removal", || match readyz_verbose(&cluster, dead) {
         (503, text) if text.contains("[-] member") => Ok(()),
         (_, text) => Err(text),
     });
@@ -321,9 +321,11 @@ fn removal_without_a_quorum_fails_fast_and_status_reports_missing_voters() {
     // Restart the leader, which cannot be re-elected without a quorum.
     cluster.kill(leader);
     cluster.start_node(leader);
-    eventually(PATIENCE, "the missing quorum is reported", || match cluster.cli(Some(leader), &["cluster", "status"]) {
-        (Some(0), _, said) if said.contains("1 of 2 voters respond, 2 are required") => Ok(()),
-        (_, _, said) => Err(said),
+    eventually(TIMEOUT, "the missing quorum is reported", || {
+        match cluster.cli(Some(leader), &["cluster", "status"]) {
+            (Some(0), _, stderr) if stderr.contains("1 of 2 voters respond, 2 are required") => Ok(()),
+            (_, _, stderr) => Err(stderr),
+        }
     });
 }
 
@@ -332,7 +334,7 @@ fn a_learner_gateway_serves_takes_calls_and_outlives_the_voters() {
     let (mut cluster, _service) = serving(3);
     let learner = cluster.prepare_waiting("learner");
     cluster.start_node(learner);
-    let mismatch = eventually(PATIENCE, "its role is compared", || {
+    let mismatch = eventually(TIMEOUT, "its role is compared", || {
         match cluster.cli(Some(0), &["cluster", "add", cluster.peer(learner)]) {
             (Some(1), _, error) if error.contains("cluster.role") => Ok(error),
             other => Err(format!("{other:?}")),
@@ -355,11 +357,11 @@ fn a_learner_gateway_serves_takes_calls_and_outlives_the_voters() {
     assert_eq!(get(cluster.web(learner), "/echo").unwrap().status, 200);
     cluster.kill(learner);
     cluster.start_node(learner);
-    eventually(PATIENCE, "it serves from its own disk", || match get(cluster.web(learner), "/echo") {
+    eventually(TIMEOUT, "it serves from its own disk", || match get(cluster.web(learner), "/echo") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    eventually(PATIENCE, "it is ready", || match get(cluster.admin(learner), "/readyz") {
+    eventually(TIMEOUT, "it is ready", || match get(cluster.admin(learner), "/readyz") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });

@@ -12,7 +12,7 @@ use crate::{
     harness::{Response, TestCluster, call, eventually, get, gogate, run},
 };
 
-const SOON: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 const BASE: &str = "\
 # the platform's
@@ -35,15 +35,23 @@ fn value(text: &str) -> Value {
 
 /// Calls `/v1/config` with an idempotency key, retrying until the outcome is known.
 #[track_caller]
-fn config_call(admin: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
+fn config_call(
+    admin: SocketAddr,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> Response {
     let key = rand::random::<u64>().to_string();
     let own = headers.iter().any(|(name, _)| *name == "idempotency-key");
     let headers: Vec<_> =
         headers.iter().copied().chain((!own).then_some(("idempotency-key", &*key))).collect();
     let path = format!("/v1/config{path}{}timeout=30s", if path.contains('?') { '&' } else { '?' });
-    eventually(SOON, "the outcome is known", || match call(admin, method, &path, &headers, body).unwrap() {
-        response if matches!(response.status, 429 | 503 | 504) => Err(response.text()),
-        response => Ok(response),
+    eventually(TIMEOUT, "the outcome is known", || {
+        match call(admin, method, &path, &headers, body).unwrap() {
+            response if matches!(response.status, 429 | 503 | 504) => Err(response.text()),
+            response => Ok(response),
+        }
     })
 }
 
@@ -90,7 +98,8 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
         });
         versions.sort_unstable();
         for version in versions {
-            let document = value(&config_call(admins[0], "GET", &format!("?version={version}"), &[], "").text());
+            let document =
+                value(&config_call(admins[0], "GET", &format!("?version={version}"), &[], "").text());
             let now = ["shop", "blog"].map(|name| number_of(&document, name));
             let is_next = [[numbers[0] + 1, numbers[1]], [numbers[0], numbers[1] + 1]].contains(&now);
             assert!(is_next && version > last, "version {version} has {now:?} after {numbers:?}");
@@ -99,7 +108,10 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
         }
         // The two applies created exactly the two latest versions.
         let history = config_call(admins[0], "GET", "/versions", &[], "").json();
-        assert_eq!([&history[1]["version"], &history[0]["version"]], [&json!(versions[0]), &json!(versions[1])]);
+        assert_eq!(
+            [&history[1]["version"], &history[0]["version"]],
+            [&json!(versions[0]), &json!(versions[1])]
+        );
     }
     assert_eq!(numbers, [rounds, rounds]);
     println!("{rounds} rounds: versions {first} to {last}");
@@ -122,10 +134,16 @@ fn a_part_has_its_own_versions_preconditions_and_rollback() {
     let keyed = [("if-match", &*tag), ("idempotency-key", "once")];
     let shop_2 = config_call(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"].clone();
     assert_eq!(config_call(admin, "PUT", "/parts/shop", &keyed[..1], &team("shop", 3)).status, 412);
-    assert_eq!(config_call(admin, "PUT", "/parts/shop", &[("if-match", "\"0\"")], &team("shop", 3)).status, 412);
+    assert_eq!(
+        config_call(admin, "PUT", "/parts/shop", &[("if-match", "\"0\"")], &team("shop", 3)).status,
+        412
+    );
     let shop_3 = put(admin, "/parts/shop", &team("shop", 3));
     assert_eq!(config_call(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"], shop_2);
-    assert_eq!(config_call(admin, "PUT", "/parts/shop?dry_run", &[], &team("shop", 4)).json()["changed"], true);
+    assert_eq!(
+        config_call(admin, "PUT", "/parts/shop?dry_run", &[], &team("shop", 4)).json()["changed"],
+        true
+    );
     assert_eq!(body_of(&cluster, "shop.test"), "shop-3");
 
     put(admin, "/parts/blog", &team("blog", 2));
@@ -158,7 +176,10 @@ fn a_part_has_its_own_versions_preconditions_and_rollback() {
     };
     assert_eq!(names(), json!(["blog", "default", "shop"]));
     for (key, status) in [("gone", 200), ("gone", 200), ("again", 404)] {
-        assert_eq!(config_call(admin, "DELETE", "/parts/blog", &[("idempotency-key", key)], "").status, status);
+        assert_eq!(
+            config_call(admin, "DELETE", "/parts/blog", &[("idempotency-key", key)], "").status,
+            status
+        );
     }
     assert_eq!(
         (names(), config_call(admin, "GET", "/parts/blog", &[], "").status),
@@ -181,7 +202,7 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
     cluster.start_node(0);
     cluster.wait_until_ready();
     let cli = |arguments: &[&str]| {
-        eventually(SOON, "the command is done", || {
+        eventually(TIMEOUT, "the command is done", || {
             match cluster.cli(None, &[&["config"][..], arguments].concat()) {
                 (Some(0), out, _) => Ok(out),
                 other => Err(format!("{other:?}")),
@@ -189,7 +210,7 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
         })
     };
     let serves = |expected: [&str; 2]| {
-        eventually(SOON, "both parts are served", || {
+        eventually(TIMEOUT, "both parts are served", || {
             match ["admin.test", "shop.test"].map(|host| body_of(&cluster, host)) {
                 bodies if bodies == expected => Ok(()),
                 bodies => Err(format!("{bodies:?}")),
@@ -235,17 +256,17 @@ fn parts_are_applied_and_read_over_grpc() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let client = runtime.block_on(ConfigClient::connect(format!("http://{}", cluster.admin(0)))).unwrap();
     let part = || "shop".to_owned();
-    let version = eventually(SOON, "it is applied", || {
+    let version = eventually(TIMEOUT, "it is applied", || {
         let request = v1::ApplyPartRequest { part: part(), content: team("shop", 1), ..Default::default() };
         runtime.block_on(client.clone().apply_part(request)).map_err(|status| status.to_string())
     });
     let version = version.into_inner().version;
-    let read = eventually(SOON, "it is read", || {
+    let read = eventually(TIMEOUT, "it is read", || {
         let request = v1::GetPartRequest { part: part(), ..Default::default() };
         runtime.block_on(client.clone().get_part(request)).map_err(|status| status.to_string())
     });
     assert_eq!((read.get_ref().version, value(&read.get_ref().content)), (version, value(&team("shop", 1))));
-    eventually(SOON, "it is removed", || {
+    eventually(TIMEOUT, "it is removed", || {
         let _ = runtime.block_on(
             client.clone().remove_part(v1::RemovePartRequest { part: part(), ..Default::default() }),
         );

@@ -9,7 +9,7 @@ use crate::{
     upstream::Upstream,
 };
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts three nodes with a working service `good` and an unreachable service `dead`.
 fn start(service: &TestService) -> TestCluster {
@@ -52,7 +52,7 @@ fn stats_aggregate_all_nodes_and_list_unreachable_ones() {
         }
     }
     assert_eq!(get(cluster.web(0), "/nothing").unwrap().status, 404);
-    let stats = eventually(WITHIN, "all requests are counted", || {
+    let stats = eventually(TIMEOUT, "all requests are counted", || {
         let stats = get_json(&cluster, 1, "/v1/stats");
         if row(&stats["routes"], "good")["requests"] == 6 { Ok(stats) } else { Err(stats.to_string()) }
     });
@@ -67,7 +67,7 @@ fn stats_aggregate_all_nodes_and_list_unreachable_ones() {
     assert_eq!(stats["missing"], json!([]));
 
     cluster.kill(2);
-    eventually(WITHIN, "the lost node is named", || {
+    eventually(TIMEOUT, "the lost node is named", || {
         let stats = get_json(&cluster, 1, "/v1/stats");
         if stats["missing"] == json!(["n3"]) { Ok(()) } else { Err(stats.to_string()) }
     });
@@ -80,7 +80,7 @@ fn a_failed_request_is_found_by_its_id_on_any_node_with_its_reason() {
     let refused = get(cluster.web(2), "/dead/end?secret=1").unwrap();
     assert_eq!(refused.status / 100, 5);
     let id = refused.header("x-request-id").unwrap().to_owned();
-    let failures = eventually(WITHIN, "the failure is listed", || {
+    let failures = eventually(TIMEOUT, "the failure is listed", || {
         let listed = get_json(&cluster, 0, &format!("/v1/failures?id={id}"));
         if listed["failures"].as_array().unwrap().is_empty() { Err(listed.to_string()) } else { Ok(listed) }
     });
@@ -108,7 +108,7 @@ fn backends_reports_unhealthy_endpoints_with_cause_and_time_per_node() {
     let service = TestService::start("good");
     let cluster = start(&service);
     cluster.register(0, "one", "good", free_address());
-    let dead = eventually(WITHIN, "all nodes report the endpoint as unhealthy", || {
+    let dead = eventually(TIMEOUT, "all nodes report the endpoint as unhealthy", || {
         let backends = get_json(&cluster, 1, "/v1/backends?service=dead");
         let endpoint = backends["services"][0]["endpoints"][0].clone();
         let is_ill = ["n1", "n2", "n3"].iter().all(|node| endpoint["nodes"][node]["health"] == "unhealthy");
@@ -118,7 +118,7 @@ fn backends_reports_unhealthy_endpoints_with_cause_and_time_per_node() {
     let seen = &dead["nodes"]["n2"];
     assert!(seen["last_error"].as_str().is_some_and(|error| error.contains("refused")), "{seen}");
     assert!(seen["since"].as_str().is_some_and(|since| since.starts_with("20")), "{seen}");
-    eventually(WITHIN, "the instance is there, too", || {
+    eventually(TIMEOUT, "the instance is there, too", || {
         let backends = get_json(&cluster, 2, "/v1/backends?service=good");
         let sources: Vec<_> = backends["services"][0]["endpoints"]
             .as_array()
@@ -134,7 +134,7 @@ fn backends_reports_unhealthy_endpoints_with_cause_and_time_per_node() {
 #[test]
 fn ejected_or_tripped_endpoint_reports_cause_and_time() {
     for settings in ["circuit_breaker: {}", "outlier: { consecutive_errors: 5, max_ejected_percent: 100 }"] {
-        let busy = Upstream::says("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
+        let busy = Upstream::replying("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
         let cluster = TestCluster::start(1);
         cluster.apply(
             0,
@@ -144,7 +144,7 @@ fn ejected_or_tripped_endpoint_reports_cause_and_time() {
             ),
         );
         (0..5).for_each(|_| assert_eq!(get(cluster.web(0), "/").unwrap().status, 503));
-        let seen = eventually(WITHIN, settings, || {
+        let seen = eventually(TIMEOUT, settings, || {
             let backends = get_json(&cluster, 0, "/v1/backends");
             let seen = backends["services"][0]["endpoints"][0]["nodes"]["n1"].clone();
             if seen["breaker"] == "open" || seen["ejected"] == true {
@@ -159,7 +159,7 @@ fn ejected_or_tripped_endpoint_reports_cause_and_time() {
 
 #[test]
 fn truncated_backend_list_puts_failing_endpoints_first_and_counts_omissions() {
-    let busy = Upstream::says("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
+    let busy = Upstream::replying("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
     let cluster = TestCluster::start(3);
     let many: Vec<String> = (1..=20).map(|host| format!("127.0.0.{host}:9")).collect();
     let document = json!({
@@ -177,7 +177,7 @@ fn truncated_backend_list_puts_failing_endpoints_first_and_counts_omissions() {
         ],
     });
     cluster.apply(0, &document.to_string());
-    let cut = eventually(WITHIN, "one node sees z fail, and the others say what they see", || {
+    let cut = eventually(TIMEOUT, "one node sees z fail, and the others say what they see", || {
         get(cluster.web(1), "/z").unwrap();
         let cut = get_json(&cluster, 0, "/v1/backends?limit=3");
         let is_there = row(&cut["services"], "z")["failing"] == 1 && cut["missing"] == json!([]);
@@ -198,8 +198,8 @@ fn truncated_backend_list_puts_failing_endpoints_first_and_counts_omissions() {
     assert_eq!(found["services"][0]["endpoints"][0]["address"], "127.0.0.20:9");
     assert_eq!((found["services"].as_array().unwrap().len(), &found["omitted"]), (1, &json!(0)));
     assert_eq!(get_json(&cluster, 1, "/v1/backends?limit=0")["omitted_failing"], 1);
-    let (_, _, said) = cluster.cli(Some(0), &["backends"]);
-    assert!(said.contains("service empty has no endpoint") && !said.contains("spare"), "{said}");
+    let (_, _, stderr) = cluster.cli(Some(0), &["backends"]);
+    assert!(stderr.contains("service empty has no endpoint") && !stderr.contains("spare"), "{stderr}");
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn history_and_events_are_recorded_without_a_viewer() {
     cluster.apply(0, "routes: [{ name: hello, respond: { status: 200 } }]");
     cluster.register(0, "one", "api", free_address());
     assert_eq!(get(cluster.web(0), "/").unwrap().status, 200);
-    eventually(WITHIN, "the request is in the history", || {
+    eventually(TIMEOUT, "the request is in the history", || {
         let history = get_json(&cluster, 0, "/v1/stats/history");
         let has_rate =
             |rates: &Value| rates.as_array().is_some_and(|all| all.iter().any(|rate| *rate != 0.0));

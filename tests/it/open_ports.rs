@@ -3,11 +3,11 @@
 use std::{process::Stdio, time::Duration};
 
 use crate::{
-    guarded::{Guarded, new_token},
+    guarded::{SecuredNode, new_token},
     harness::{Program, TestCluster, eventually, free_address, get, gogate, run},
 };
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn non_loopback_admin_address_requires_credentials_or_the_insecure_flag() {
@@ -21,15 +21,15 @@ fn non_loopback_admin_address_requires_credentials_or_the_insecure_flag() {
         "drain.wait=0s".to_owned(),
     ];
     let arguments: Vec<&str> = set.iter().flat_map(|set| ["--set", set]).collect();
-    let (code, _, said) = run(gogate().arg("serve").args(&arguments));
+    let (code, _, stderr) = run(gogate().arg("serve").args(&arguments));
     assert_eq!(code, Some(1));
-    assert!(said.contains("`admin.tokens_file` is missing") && said.contains("--insecure"), "{said}");
+    assert!(stderr.contains("`admin.tokens_file` is missing") && stderr.contains("--insecure"), "{stderr}");
 
     let log = std::fs::File::create(folder.path().join("log")).unwrap();
     let mut insecure = gogate();
     insecure.args(["serve", "--insecure"]).args(&arguments).stdout(Stdio::null()).stderr(log);
     let mut insecure = Program::start(&mut insecure);
-    eventually(WITHIN, "it serves", || match get(admin, "/v1/cluster") {
+    eventually(TIMEOUT, "it serves", || match get(admin, "/v1/cluster") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -47,7 +47,7 @@ fn without_section(content: &str, section: &str) -> String {
 
 #[test]
 fn standalone_node_without_peer_listen_cannot_add_members() {
-    let node = Guarded::start_with(|content| {
+    let node = SecuredNode::start_with(|content| {
         let (before, peer) = content.split_once("peer:").unwrap();
         let (secret, after) = peer.split_once(", listen: \"").unwrap();
         without_section(&format!("{before}peer:{secret}{}", after.split_once('"').unwrap().1), "cluster")
@@ -65,9 +65,9 @@ fn admin_tokens_require_peer_credentials() {
     let file = cluster.dir.path().join("tokens.yaml").display().to_string();
     new_token(&file, &["--name", "me", "--role", "admin"]);
     let set = format!("admin.tokens_file={file}");
-    let (code, _, said) = run(gogate().args(["serve", "--set", &set, "--config"]).arg(cluster.file(0)));
+    let (code, _, stderr) = run(gogate().args(["serve", "--set", &set, "--config"]).arg(cluster.file(0)));
     assert_eq!(code, Some(1));
-    assert!(said.contains("peer.secret_file: missing") && said.contains("--insecure"), "{said}");
+    assert!(stderr.contains("peer.secret_file: missing") && stderr.contains("--insecure"), "{stderr}");
 }
 
 #[test]
@@ -82,10 +82,10 @@ fn node_without_a_cluster_section_can_add_members_if_peer_listen_is_set() {
     // Without a `cluster` section, the cluster is named after the node.
     edit(second, &|content| content.replace("name: test", "name: n1"));
     [0, second].into_iter().for_each(|node| cluster.start_node(node));
-    eventually(WITHIN, "the second node is a member", || {
+    eventually(TIMEOUT, "the second node is a member", || {
         match cluster.cli(Some(0), &["cluster", "add", cluster.peer(second)]) {
             (Some(0), ..) => Ok(()),
-            (_, _, said) => Err(said),
+            (_, _, stderr) => Err(stderr),
         }
     });
     cluster.stop(0);

@@ -1,4 +1,4 @@
-//! What the admin API says of itself. That every response of every test fits its OpenAPI document is the harness's part.
+//! Tests the OpenAPI document itself. The harness validates the responses of all other tests against it.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::harness::{TestCluster, get, openapi::resolved};
 
-/// Every object of a document.
+/// Calls `found` for `value` and every value nested in it.
 fn objects(value: &Value, found: &mut impl FnMut(&Value)) {
     found(value);
     match value {
@@ -18,7 +18,7 @@ fn objects(value: &Value, found: &mut impl FnMut(&Value)) {
 }
 
 #[test]
-fn every_reference_leads_somewhere_and_operations_have_names_of_their_own() {
+fn references_resolve_and_operation_ids_are_unique() {
     let mut names = BTreeSet::new();
     objects(&describe(CALLS, ""), &mut |value| {
         resolved(value);
@@ -26,7 +26,7 @@ fn every_reference_leads_somewhere_and_operations_have_names_of_their_own() {
             assert!(names.insert(name.to_owned()), "{name} is there twice");
         }
     });
-    // The files of the web console are for browsers.
+    // The route for the console's assets is not part of the OpenAPI document.
     assert_eq!(names.len(), CALLS.len() - 1);
 }
 

@@ -211,7 +211,7 @@ fn an_upgrade_may_have_a_body() {
 
 #[test]
 fn a_response_without_a_body_has_no_length_over_http_2() {
-    let upstream = Upstream::says("HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n");
+    let upstream = Upstream::replying("HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n");
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
     let response = client.send(Request::get("http://a/"), "");

@@ -23,7 +23,7 @@ fn second_proxy_in_the_same_directory_fails_without_changing_the_document() {
     });
     let document = || fs::read_to_string(folder.path().join("proxy.yaml")).unwrap();
     let before = document();
-    let (code, _, said) = run(&mut proxy(&["other.localhost"]));
-    assert!(code == Some(1) && said.contains("another `gogate proxy` uses"), "{said}");
+    let (code, _, stderr) = run(&mut proxy(&["other.localhost"]));
+    assert!(code == Some(1) && stderr.contains("another `gogate proxy` uses"), "{stderr}");
     assert_eq!(document(), before);
 }

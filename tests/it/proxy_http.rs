@@ -312,7 +312,7 @@ fn responses_without_a_body_keep_the_connection() {
 
 #[test]
 fn a_response_that_ends_with_its_connection_is_passed_on() {
-    let upstream = Upstream::says("HTTP/1.1 200 OK\r\n\r\nuntil the end");
+    let upstream = Upstream::replying("HTTP/1.1 200 OK\r\n\r\nuntil the end");
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
     for _ in 0..3 {
@@ -368,7 +368,7 @@ fn client_disconnect_cancels_the_upstream_request() {
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
     drop(client);
-    assert!(is_left.recv_timeout(crate::upstream::PATIENCE).unwrap());
+    assert!(is_left.recv_timeout(crate::upstream::TIMEOUT).unwrap());
     gateway.await_metric("method=\"GET\",code=\"499\"} 1");
 }
 
@@ -401,7 +401,7 @@ fn client_reset_is_detected_despite_unread_data() {
         let mut client = gateway.client();
         client.0.get_ref().set_write_timeout(Some(Duration::from_millis(300))).unwrap();
         client.send(case);
-        is_asked.recv_timeout(crate::upstream::PATIENCE).unwrap();
+        is_asked.recv_timeout(crate::upstream::TIMEOUT).unwrap();
         client.reset();
         gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 0");
         gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");

@@ -17,7 +17,7 @@ use gogate::{
 
 use crate::{
     harness::{TestCluster, TestService, call, free_address, has_metric},
-    upstream::{Gateway, PATIENCE, Peer, Upstream, document, eventually, route},
+    upstream::{Gateway, Peer, TIMEOUT, Upstream, document, eventually, route},
 };
 
 #[test]
@@ -183,7 +183,7 @@ fn a_drain_lets_a_slow_request_finish_and_takes_no_new_one() {
     let wait = std::sync::Mutex::new(wait);
     let upstream = Upstream::start(move |mut peer| {
         peer.request();
-        let _ = wait.lock().unwrap().recv_timeout(PATIENCE);
+        let _ = wait.lock().unwrap().recv_timeout(TIMEOUT);
         peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
@@ -205,7 +205,7 @@ fn a_drain_lets_a_slow_request_finish_and_takes_no_new_one() {
     let response = slow.response();
     assert_eq!((response.text().as_str(), response.field("connection")), ("ok", Some("close")));
     assert!(slow.is_closed());
-    gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
+    gateway.runtime.block_on(async { tokio::time::timeout(TIMEOUT, drained).await }).unwrap().unwrap();
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn in_flight_requests_are_aborted_at_the_drain_deadline() {
     slow.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
     let started = Instant::now();
-    let drained = async { tokio::time::timeout(PATIENCE, gateway.proxy.drain()).await };
+    let drained = async { tokio::time::timeout(TIMEOUT, gateway.proxy.drain()).await };
     gateway.runtime.block_on(drained).expect("the deadline ends the drain");
     assert!(started.elapsed() >= Duration::from_millis(200), "not before the deadline");
     assert!(slow.is_closed());

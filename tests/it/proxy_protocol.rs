@@ -9,7 +9,7 @@ use std::{
 use gogate::config::document::Service;
 
 use crate::{
-    tcp::{addresses, listen, pass, patient, streams, vector},
+    tcp::{addresses, listen, pass, streams, vector, with_read_timeout},
     upstream::{Gateway, Peer, Upstream, yaml},
 };
 
@@ -112,11 +112,11 @@ fn proxy_header_is_stripped_from_a_tcp_stream_only_if_trusted() {
         document.trusted_proxies =
             yaml(&format!("trusted_proxies: [{trusted}]\nservices: {{ a: {{}} }}")).trusted_proxies;
         let gateway = Gateway::start(&document);
-        let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
+        let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
         client.write_all(b"PROXY UNKNOWN\r\nhello").unwrap();
         client.shutdown(Shutdown::Write).unwrap();
         let mut received = Vec::new();
-        patient(endpoint.accept().unwrap().0).read_to_end(&mut received).unwrap();
+        with_read_timeout(endpoint.accept().unwrap().0).read_to_end(&mut received).unwrap();
         assert_eq!(received, expected);
     }
 }
@@ -178,9 +178,9 @@ fn tcp_endpoint_receives_the_configured_proxy_header() {
     for version in ["v1", "v2"] {
         let (gateway, endpoint) = gateway_sending(version);
         let raw = gateway.proxy.addresses()["raw"];
-        let mut client = patient(TcpStream::connect(raw).unwrap());
+        let mut client = with_read_timeout(TcpStream::connect(raw).unwrap());
         let port = client.local_addr().unwrap().port();
-        let mut accepted = patient(endpoint.accept().unwrap().0);
+        let mut accepted = with_read_timeout(endpoint.accept().unwrap().0);
         let expected = if version == "v1" {
             format!("PROXY TCP4 127.0.0.1 127.0.0.1 {port} {}\r\n", raw.port()).into_bytes()
         } else {

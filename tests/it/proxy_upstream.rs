@@ -12,7 +12,7 @@ use std::{
 
 use gogate::{config::document::Endpoint, proxy::RoutingTable};
 
-use crate::upstream::{Gateway, PATIENCE, Peer, Upstream, document, service, yaml};
+use crate::upstream::{Gateway, Peer, TIMEOUT, Upstream, document, service, yaml};
 
 #[test]
 fn a_stale_pooled_connection_never_gives_502() {
@@ -107,7 +107,7 @@ fn a_response_that_is_not_http_is_502_and_its_connection_not_used_again() {
         ("HTTP/1.1 200 O", "connection_terminated"),
         ("", "connection_terminated"),
     ] {
-        let upstream = Upstream::says(response);
+        let upstream = Upstream::replying(response);
         let gateway = Gateway::start(&document(&[upstream.address]));
         let mut client = gateway.client();
         for _ in 0..2 {
@@ -125,7 +125,7 @@ fn truncated_response_stays_truncated_for_the_client() {
         "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n",
     ] {
-        let upstream = Upstream::says(response);
+        let upstream = Upstream::replying(response);
         let gateway = Gateway::start(&document(&[upstream.address]));
         let seen = gateway.client().get("/");
         assert!(seen.status() == 200 && !seen.whole, "{seen:?}");
@@ -153,10 +153,10 @@ fn early_response_during_an_upload_is_forwarded() {
     type After = fn(&mut Peer);
     let after: [(&str, After); 4] = [
         ("closes", |_| ()),
-        ("takes no more", |_| std::thread::park_timeout(PATIENCE)),
+        ("takes no more", |_| std::thread::park_timeout(TIMEOUT)),
         ("says it will write no more", |peer| {
             peer.0.get_ref().shutdown(Shutdown::Write).unwrap();
-            std::thread::park_timeout(PATIENCE);
+            std::thread::park_timeout(TIMEOUT);
         }),
         ("reads on", |peer| while peer.0.read(&mut [0; 4096]).is_ok_and(|read| read > 0) {}),
     ];
@@ -197,7 +197,7 @@ fn a_full_pool_makes_requests_wait_and_then_503() {
     let upstream = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
             peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\no");
-            held.lock().unwrap().recv_timeout(PATIENCE).unwrap();
+            held.lock().unwrap().recv_timeout(TIMEOUT).unwrap();
             peer.send("k");
         }
     });
@@ -341,7 +341,7 @@ fn client_disconnect_during_upload_aborts_the_upstream_request() {
         client.send(&format!("PUT / HTTP/1.1\r\nHost: a\r\n{head}\r\n\r\n5\r\nhello\r\n"));
         gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
         drop(client);
-        let body = is_left.recv_timeout(PATIENCE).unwrap();
+        let body = is_left.recv_timeout(TIMEOUT).unwrap();
         assert!(body.len() < 1000 && !body.ends_with(b"0\r\n\r\n"), "{head}: {body:?}");
         gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 0");
     }

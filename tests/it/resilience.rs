@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     harness::{free_address, has_metric},
-    upstream::{Gateway, PATIENCE, Peer, Upstream, eventually, yaml},
+    upstream::{Gateway, Peer, TIMEOUT, Upstream, eventually, yaml},
 };
 
 /// Starts an upstream that responds to every request with `name`.
@@ -129,7 +129,7 @@ fn every_kind_of_failure_opens_the_breaker() {
     let nobody = Upstream { address: free_address(), connections: Arc::default() };
     for (upstream, status) in [
         (counting("").0, 502),
-        (Upstream::says("SSH-2.0\r\n\r\n"), 502),
+        (Upstream::replying("SSH-2.0\r\n\r\n"), 502),
         (hanging, 504),
         (counting(UNAVAILABLE).0, 503),
         (counting("HTTP/1.1 502 No\r\nContent-Length: 0\r\n\r\n").0, 502),
@@ -198,7 +198,7 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
         client
     };
     let mut client = ask();
-    arrivals.recv_timeout(PATIENCE).unwrap().send(UNAVAILABLE).unwrap();
+    arrivals.recv_timeout(TIMEOUT).unwrap().send(UNAVAILABLE).unwrap();
     assert_eq!(client.response().status(), 503);
     gateway.await_metric(&format!(
         "gogate_circuit_breaker_state{{service=\"service\",endpoint=\"{}\"}} 1",
@@ -206,7 +206,7 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     ));
     // Of many concurrent requests on both workers, one reaches the endpoint and the others are rejected.
     let mut clients: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
-    let probe = arrivals.recv_timeout(PATIENCE).unwrap();
+    let probe = arrivals.recv_timeout(TIMEOUT).unwrap();
     let refused = |clients: &mut Vec<Peer>| {
         eventually("all but one are refused", || {
             clients.retain_mut(|client| !client.has_input() || client.response().status() != 503);
@@ -233,14 +233,14 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     assert_eq!(next.0.response().status(), 200);
     // Closing the breaker takes two successes, so it still admits one request at a time.
     let mut clients: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
-    let second = arrivals.recv_timeout(PATIENCE).unwrap();
+    let second = arrivals.recv_timeout(TIMEOUT).unwrap();
     let mut left = refused(&mut clients);
     assert_eq!(left.len(), 1);
     second.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
     assert_eq!(left[0].response().status(), 200);
     let _open: Vec<_> = (0..CLIENTS).map(|_| ask()).collect();
     // Hold the senders, because dropping one closes its connection, which would reopen the breaker.
-    let _pending: Vec<_> = (0..CLIENTS).map(|_| arrivals.recv_timeout(PATIENCE).unwrap()).collect();
+    let _pending: Vec<_> = (0..CLIENTS).map(|_| arrivals.recv_timeout(TIMEOUT).unwrap()).collect();
 }
 
 #[test]

@@ -13,7 +13,7 @@ use gogate::config::document::Document;
 
 use crate::{
     harness::free_address,
-    upstream::{Gateway, Message, PATIENCE, Peer, Upstream, yaml},
+    upstream::{Gateway, Message, Peer, TIMEOUT, Upstream, yaml},
 };
 
 /// An endpoint that responds with this name and the request's line.
@@ -278,21 +278,21 @@ fn mirror_receives_the_request_and_its_response_is_discarded() {
     client.send("PUT /a//b?c=d HTTP/1.1\r\nHost: h\r\nX-A: 1\r\nConnection: X-B\r\nX-B: 2\r\nContent-Length: 4\r\n\r\nbody");
     let response = client.response();
     assert!(response.status() == 200 && response.text().ends_with("\nbody"), "{response:?}");
-    let copy = copies.recv_timeout(PATIENCE).unwrap();
+    let copy = copies.recv_timeout(TIMEOUT).unwrap();
     assert_eq!((&*copy.start, &*copy.text()), ("PUT /a//b?c=d HTTP/1.1", "body"));
     assert_eq!((copy.field("host"), copy.field("x-a"), copy.field("x-b")), (Some("h"), Some("1"), None));
     client.send("POST /chunks HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n");
     assert_eq!(client.response().status(), 200);
-    let copy = copies.recv_timeout(PATIENCE).unwrap();
+    let copy = copies.recv_timeout(TIMEOUT).unwrap();
     assert_eq!((copy.field("content-length"), &*copy.text()), (Some("5"), "abcde"));
     assert_eq!(copy.field("transfer-encoding"), None);
     client.send("HEAD /head HTTP/1.1\r\nHost: h\r\n\r\n");
     assert_eq!(client.response_to_head().status(), 200);
-    assert!(copies.recv_timeout(PATIENCE).unwrap().start.starts_with("HEAD /head"));
+    assert!(copies.recv_timeout(TIMEOUT).unwrap().start.starts_with("HEAD /head"));
     client.send("GET /up HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
     assert_eq!(client.response().status(), 200);
     assert_eq!(client.get("/last").status(), 200);
-    let copy = copies.recv_timeout(PATIENCE).unwrap();
+    let copy = copies.recv_timeout(TIMEOUT).unwrap();
     assert!(copy.start.starts_with("GET /last"), "an upgrade was copied: {copy:?}");
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"sent\"} 4");
 }
@@ -330,7 +330,7 @@ routes:
         let response = client.response();
         let seen = response.text();
         assert!(response.status() == 200 && seen.contains(target) && seen.contains("a=secret"), "{seen}");
-        let copy = copies.recv_timeout(PATIENCE).unwrap();
+        let copy = copies.recv_timeout(TIMEOUT).unwrap();
         assert_eq!(copy.start, format!("GET {copied} HTTP/1.1"));
         assert_eq!(fields.map(|name| copy.field(name).is_some()), has, "{copy:?}");
     }

@@ -9,7 +9,7 @@ use tokio::{task::JoinHandle, time::Instant};
 
 use crate::harness::free_address;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
 
@@ -32,7 +32,6 @@ struct ClusterSetup {
 }
 
 type Files<'a> = &'a [(KeySource, &'a str)];
-
 
 impl ClusterSetup {
     fn new(count: usize) -> Self {
@@ -106,7 +105,7 @@ impl Node {
         let mut backup = Backup::decode(backup).unwrap();
         let sealed = backup.sealed.take().unwrap();
         backup.sealed = Some(retry(|| self.secrets.adopt(sealed.clone())).await);
-        retry(|| self.cluster.restore(backup.clone(), true, PATIENCE)).await;
+        retry(|| self.cluster.restore(backup.clone(), true, TIMEOUT)).await;
     }
 
     async fn stop(self) {
@@ -126,7 +125,7 @@ async fn until<T>(condition: &str, mut check: impl FnMut() -> Option<T>) -> T {
 async fn retry<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
     mut attempt: impl FnMut() -> F,
 ) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt().await {
             Ok(done) => return done,
@@ -171,7 +170,7 @@ async fn secrets_replicate_encrypted_and_stale_updates_conflict() {
     assert_eq!(late.await, Err(SecretError::Conflict { current: second }));
     retry(|| nodes[0].secrets.remove("a/0", None)).await;
     assert_eq!(nodes[0].secrets.get("a/0"), None);
-    nodes[0].cluster.snapshot_all(PATIENCE).await;
+    nodes[0].cluster.snapshot_all(TIMEOUT).await;
     stop_all(nodes).await;
     for (name, bytes) in files_below(setup.folder.path()) {
         assert!(memchr::memmem::find(&bytes, PLAINTEXT).is_none(), "{name}");

@@ -15,10 +15,10 @@ use tonic::{Code, Request};
 use tonic_health::pb::health_check_response::ServingStatus;
 
 use crate::grpc;
-use crate::guarded::{Guarded, ROLES, new_token};
+use crate::guarded::{ROLES, SecuredNode, new_token};
 use crate::harness::{Events, TestService, call, eventually, get};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The method, route, example target, body and minimum role of every admin route. No example removes anything
 /// that a later one needs.
@@ -84,7 +84,7 @@ const CALLS: &[(&str, &str, &str, &str, &str)] = &[
 /// never ends.
 fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(WITHIN)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let authorization =
         if token.is_empty() { String::new() } else { format!("authorization: Bearer {token}\r\n") };
     let length = body.len();
@@ -109,7 +109,7 @@ fn every_route_enforces_its_minimum_role() {
     let tested: BTreeSet<_> = CALLS.iter().map(|(method, path, ..)| (*method, *path)).collect();
     assert_eq!(rows, tested, "every route is in this table, with the least role that it takes");
 
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     assert_eq!(node.json("admin", "PUT", "/v1/config", "services: { api: {} }").0, 200);
     let refused = call(node.admin(), "GET", "/metrics", &[], "").unwrap();
     assert_eq!(refused.header("www-authenticate"), Some("Bearer realm=\"gogate\""));
@@ -133,7 +133,7 @@ fn every_route_enforces_its_minimum_role() {
 
 #[test]
 fn x_gogate_token_works_with_basic_auth_and_across_origins() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let (front, basic) = (("origin", "https://front.example"), ("authorization", "Basic YW5uOmh1bnRlcjI="));
     let ask = |path, headers: &[(&str, &str)]| call(node.admin(), "GET", path, headers, "").unwrap();
     let (own, wrong) = (("x-gogate-token", node.token("read")), ("x-gogate-token", "wrong"));
@@ -156,7 +156,7 @@ fn x_gogate_token_works_with_basic_auth_and_across_origins() {
 
 #[test]
 fn register_token_is_limited_to_its_own_services() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let instance = |id: &str, name: &str| format!(r#"{{"id":"{id}","name":"{name}","address":"h:1"}}"#);
     assert_eq!(node.json("write", "POST", "/v1/services", &instance("w", "web")).0, 201);
     assert_eq!(node.json("shop", "POST", "/v1/services", &instance("s", "shop-1")).0, 201);
@@ -185,7 +185,7 @@ fn register_token_is_limited_to_its_own_services() {
 
 #[test]
 fn register_token_cannot_route_to_the_gateways_own_ports() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     node.wait_for_format(5);
     let apply = |settings: &str| {
         let services = format!("services: {{ shop-1: {{ {settings} }} }}");
@@ -200,7 +200,7 @@ fn register_token_cannot_route_to_the_gateways_own_ports() {
     };
     let through = || get(node.cluster.web(0), "/livez").unwrap().status;
     let comes_to = |wanted: u16| {
-        eventually(WITHIN, &format!("a request is answered with {wanted}"), || match through() {
+        eventually(TIMEOUT, &format!("a request is answered with {wanted}"), || match through() {
             status if status == wanted => Ok(()),
             other => Err(other.to_string()),
         });
@@ -252,7 +252,7 @@ fn register_token_cannot_route_to_the_gateways_own_ports() {
 
 #[test]
 fn register_token_quotas_are_enforced() {
-    let mut node = Guarded::start();
+    let mut node = SecuredNode::start();
     node.wait_for_format(5);
     let other_file = node.cluster.dir.path().join("small.yaml");
     let small = ["--name", "small", "--role", "register", "--service", "*"];
@@ -262,7 +262,7 @@ fn register_token_quotas_are_enforced() {
     assert_ne!(limited, entry);
     let tokens = std::fs::read_to_string(node.tokens_file()).unwrap();
     std::fs::write(node.tokens_file(), format!("{tokens}{limited}")).unwrap();
-    eventually(WITHIN, "the token is known", || match node.with(node.token("small")).status {
+    eventually(TIMEOUT, "the token is known", || match node.with(node.token("small")).status {
         200 => Ok(()),
         other => Err(other.to_string()),
     });
@@ -291,10 +291,10 @@ fn register_token_quotas_are_enforced() {
 
 #[test]
 fn tokens_are_read_again_and_a_broken_file_keeps_the_old_ones() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let file = node.tokens_file();
     let next = new_token(&file.display().to_string(), &["--name", "next", "--role", "read"]);
-    eventually(WITHIN, "the new token is known", || match node.with(&next).status {
+    eventually(TIMEOUT, "the new token is known", || match node.with(&next).status {
         200 => Ok(()),
         other => Err(other.to_string()),
     });
@@ -306,7 +306,7 @@ fn tokens_are_read_again_and_a_broken_file_keeps_the_old_ones() {
     std::fs::write(&file, good.lines().filter(|line| !line.contains("next")).collect::<Vec<_>>().join("\n"))
         .unwrap();
     node.cluster.signal(0, Signal::HUP);
-    eventually(WITHIN, "the removed token is refused", || match node.with(&next).status {
+    eventually(TIMEOUT, "the removed token is refused", || match node.with(&next).status {
         401 => Ok(()),
         other => Err(other.to_string()),
     });
@@ -316,9 +316,9 @@ fn tokens_are_read_again_and_a_broken_file_keeps_the_old_ones() {
 
 #[test]
 fn a_watch_ends_when_its_token_is_revoked_and_no_other_does() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let good = std::fs::read_to_string(node.tokens_file()).unwrap();
-    let leaver = node.leaver("read");
+    let leaver = node.add_token("read");
     let watch = |token: &str| {
         let bearer = format!("authorization: Bearer {token}\r\n");
         let mut events = Events::open_with(node.admin(), "/v1/watch", &bearer);
@@ -337,9 +337,9 @@ fn a_watch_ends_when_its_token_is_revoked_and_no_other_does() {
 
 #[test]
 fn a_call_that_was_begun_before_its_token_was_revoked_changes_nothing() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let good = std::fs::read_to_string(node.tokens_file()).unwrap();
-    let leaver = node.leaver("write");
+    let leaver = node.add_token("write");
     let mut stream = TcpStream::connect(node.admin()).unwrap();
     let head = format!(
         "PUT /v1/config?timeout=60s HTTP/1.1\r\nhost: n1\r\nauthorization: Bearer {leaver}\r\nexpect: 100-continue\r\nconnection: close\r\ncontent-length: 12\r\n\r\n"
@@ -349,7 +349,7 @@ fn a_call_that_was_begun_before_its_token_was_revoked_changes_nothing() {
     stream.read_exact(&mut go_on).unwrap();
     assert!(go_on.starts_with(b"HTTP/1.1 100"), "it was let in");
     std::fs::write(node.tokens_file(), good).unwrap();
-    eventually(WITHIN, "the token is revoked", || match node.with(&leaver).status {
+    eventually(TIMEOUT, "the token is revoked", || match node.with(&leaver).status {
         401 => Ok(()),
         other => Err(other.to_string()),
     });
@@ -362,7 +362,7 @@ fn a_call_that_was_begun_before_its_token_was_revoked_changes_nothing() {
 
 #[test]
 fn token_guessing_is_throttled_without_blocking_valid_tokens() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     for _ in 0..30 {
         assert_eq!(node.with("the-same-old-one").status, 401, "an old token is no new guess");
     }
@@ -390,7 +390,7 @@ fn token_guessing_is_throttled_without_blocking_valid_tokens() {
 #[test]
 fn exceeding_change_rate_returns_429_with_retry_after() {
     let node =
-        Guarded::start_with(|content| content.replacen("admin:   { ", "admin:   { change_rate: 1, ", 1));
+        SecuredNode::start_with(|content| content.replacen("admin:   { ", "admin:   { change_rate: 1, ", 1));
     let put = |role: &str| {
         let bearer = format!("Bearer {}", node.token(role));
         call(node.admin(), "PUT", "/v1/config", &[("authorization", bearer.as_str())], "routes: []\n")
@@ -412,7 +412,7 @@ fn exceeding_change_rate_returns_429_with_retry_after() {
 #[test]
 fn changes_and_refusals_are_audited_by_name() {
     // Audit lines are written even at log level `warn`.
-    let node = Guarded::start_with(|content| format!("{content}log: {{ level: warn }}\n"));
+    let node = SecuredNode::start_with(|content| format!("{content}log: {{ level: warn }}\n"));
     let bearer = format!("Bearer {}", node.token("write"));
     let headers = [("authorization", bearer.as_str()), ("x-request-id", "r-7")];
     let body = r#"{"id":"a","name":"api","address":"h:1"}"#;
@@ -439,7 +439,7 @@ fn changes_and_refusals_are_audited_by_name() {
 
 #[test]
 fn request_is_audited_even_if_the_client_disconnects() {
-    let guarded = Guarded::start();
+    let guarded = SecuredNode::start();
     // A prospective member that accepts the connection and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let body = format!("{{\"address\":\"{}\"}}", silent.local_addr().unwrap());
@@ -458,7 +458,7 @@ fn request_is_audited_even_if_the_client_disconnects() {
 
 #[test]
 fn non_regular_key_files_are_rejected_without_blocking() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     assert_eq!(node.json("write", "PUT", "/v1/config", "services: {}").0, 200);
     let pipe = node.cluster.dir.path().join("pipe");
     let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
@@ -474,7 +474,7 @@ fn non_regular_key_files_are_rejected_without_blocking() {
 
 #[test]
 fn oversized_instance_id_is_rejected_before_replication() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let applied = || node.json("read", "GET", "/v1/cluster", "").1["applied"].as_u64().unwrap();
     let before = applied();
     let bearer = format!("Bearer {}", node.token("shop"));
@@ -489,7 +489,7 @@ fn oversized_instance_id_is_rejected_before_replication() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_over_grpc_need_the_same_tokens() {
-    let node = Guarded::start();
+    let node = SecuredNode::start();
     let mut client = RegistryClient::connect(format!("http://{}", node.admin())).await.unwrap();
     for (name, expected) in [
         ("nobody", Err(Code::Unauthenticated)),

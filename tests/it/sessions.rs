@@ -20,7 +20,7 @@ use crate::{
     upstream::{Gateway, yaml},
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const HOST: &str = "shop.example";
 
@@ -74,7 +74,7 @@ impl Site {
 fn visit(address: SocketAddr, client: &Arc<ClientConfig>) -> Result<HandshakeKind, String> {
     let request = || {
         let tcp = TcpStream::connect(address)?;
-        tcp.set_read_timeout(Some(PATIENCE))?;
+        tcp.set_read_timeout(Some(TIMEOUT))?;
         let session = ClientConnection::new(Arc::clone(client), HOST.try_into().unwrap()).unwrap();
         let (mut stream, mut status) = (StreamOwned::new(session, tcp), [0; 12]);
         write!(stream, "GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n")?;
@@ -92,7 +92,7 @@ fn a_session_resumes_on_every_node_and_after_all_have_restarted() {
     cluster.apply(0, &site.document("web", "127.0.0.1:8443", ""));
     // A client whose session began on one node, and has resumed on the others.
     let travelled = |cluster: &TestCluster, version| {
-        eventually(PATIENCE, "the session resumes on the other nodes", || {
+        eventually(TIMEOUT, "the session resumes on the other nodes", || {
             let client = site.client(version, false);
             let kinds = [0, 1, 2].map(|node| visit(cluster.web(node), &client));
             let expected = [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed].map(Ok);
@@ -152,14 +152,14 @@ fn a_client_that_keeps_resuming_is_refused_once_its_certificate_has_expired() {
     let site = Site::new(folder.path());
     let keys = format!(", client_auth: required, client_ca_file: '{}'", site.ca.file());
     let gateway = Gateway::start(&yaml(&site.document("web", "127.0.0.1:0", &keys)));
-    let client = eventually(PATIENCE, "a session resumes while the certificate lasts", || {
+    let client = eventually(TIMEOUT, "a session resumes while the certificate lasts", || {
         let (cert, key) = site.ca.issue_for("client", Duration::from_secs(2));
         let client = site.client_with(&TLS13, Some((&cert, &key)));
         visit(gateway.address(), &client)?;
         assert_eq!(visit(gateway.address(), &client)?, HandshakeKind::Resumed);
         Ok(client)
     });
-    eventually(PATIENCE, "it is refused", || match visit(gateway.address(), &client) {
+    eventually(TIMEOUT, "it is refused", || match visit(gateway.address(), &client) {
         Ok(kind) => Err(format!("{kind:?}")),
         Err(_) => Ok(()),
     });

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{TestCluster, TestService, eventually, get, json};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn subset_routing_follows_instance_changes() {
@@ -21,13 +21,17 @@ fn subset_routing_follows_instance_changes() {
         cluster.register_as(0, &instance.to_string());
     };
     let reaches = |path: &str, expected: &[&str]| {
-        eventually(SOON, &format!("{path} reaches {expected:?}"), || {
+        eventually(TIMEOUT, &format!("{path} reaches {expected:?}"), || {
             let responses = (0..12).map(|_| get(cluster.web(0), path).unwrap());
             let responders = responses.map(|response| {
                 if response.status == 200 { response.text() } else { response.status.to_string() }
             });
             let responders: BTreeSet<String> = responders.collect();
-            if responders.iter().eq(BTreeSet::from_iter(expected)) { Ok(()) } else { Err(format!("{responders:?}")) }
+            if responders.iter().eq(BTreeSet::from_iter(expected)) {
+                Ok(())
+            } else {
+                Err(format!("{responders:?}"))
+            }
         });
     };
     register("api", "one", &one, "v1", "1");
@@ -48,7 +52,7 @@ routes:
 ",
         fixed.address
     );
-    eventually(SOON, "it is applied", || {
+    eventually(TIMEOUT, "it is applied", || {
         match json(cluster.admin(0), "PUT", "/v1/config?timeout=20s", &document) {
             (200, _) => Ok(()),
             (_, response) => Err(response.to_string()),

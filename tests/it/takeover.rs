@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Connection, TestCluster, TestService, eventually, get};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const LISTENER: &str = "listeners: { web: { address: '127.0.0.1:0' } }\nservices: { hello: {} }";
 
 /// The process that took over from a node. It receives SIGTERM when this value is dropped.
@@ -26,7 +26,7 @@ impl Successor {
 
     /// Like [`Self::of`], but ignores `old`, which may still be running.
     fn after(file: &Path, old: Option<&Self>) -> Self {
-        let pid = eventually(SOON, "a new process runs", || {
+        let pid = eventually(TIMEOUT, "a new process runs", || {
             let processes = std::fs::read_dir("/proc").unwrap().flatten();
             let found = processes.filter_map(|process| {
                 let line = std::fs::read(process.path().join("cmdline")).ok()?;
@@ -79,7 +79,7 @@ fn start_under(notify_socket: Option<&str>, service: &TestService, document: &st
     cluster.wait_until_ready();
     cluster.apply(0, document);
     cluster.register(0, "hello-1", "hello", service.address);
-    eventually(SOON, "the service is there", || match get(cluster.web(0), "/") {
+    eventually(TIMEOUT, "the service is there", || match get(cluster.web(0), "/") {
         Ok(response) if response.status == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -93,7 +93,7 @@ fn a_binary_that_does_not_start_changes_nothing() {
         start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
     replace_by(&binary, "/bin/false");
     cluster.signal(0, Signal::HUP);
-    eventually(SOON, "the refused takeover is logged", || match cluster.log(0) {
+    eventually(TIMEOUT, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("the new binary does not start") => Ok(()),
         log => Err(log),
     });
@@ -108,7 +108,7 @@ fn takeover_is_refused_without_a_notify_socket() {
     let (cluster, binary) = start_under(None, &service, &document);
     replace(&binary);
     cluster.signal(0, Signal::HUP);
-    eventually(SOON, "the refused takeover is logged", || match cluster.log(0) {
+    eventually(TIMEOUT, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("restart the node to run it") => Ok(()),
         log => Err(log),
     });
@@ -124,7 +124,7 @@ fn takeover_is_refused_if_the_data_directory_is_missing() {
     std::fs::write(cluster.file(0), file.replace("data_dir: \"", "data_dir: \"/nonexistent")).unwrap();
     replace(&binary);
     cluster.signal(0, Signal::HUP);
-    eventually(SOON, "the refused takeover is logged", || match cluster.log(0) {
+    eventually(TIMEOUT, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("this node's data is not there") => Ok(()),
         log => Err(log),
     });
@@ -146,7 +146,7 @@ fn takeover_works_again_after_a_late_failure() {
 
     replace(&binary);
     kill_process(old.0, Signal::HUP).unwrap();
-    eventually(SOON, "the next one serves", || match cluster.log(0) {
+    eventually(TIMEOUT, "the next one serves", || match cluster.log(0) {
         log if log.matches("a new process serves").count() == 2 => Ok(()),
         log => Err(log),
     });
@@ -167,7 +167,7 @@ fn old_process_serves_until_the_new_one_can_activate_the_document() {
     replace(&binary);
     cluster.signal(0, Signal::HUP);
     let successor = Successor::of(cluster.file(0));
-    eventually(SOON, "it says what it lacks", || match cluster.log(0) {
+    eventually(TIMEOUT, "it says what it lacks", || match cluster.log(0) {
         log if log.contains("sorry.html") => Ok(()),
         log => Err(log),
     });
@@ -218,7 +218,7 @@ fn a_new_binary_takes_over_without_a_failed_request_or_admin_call() {
         let successor = Successor::of(cluster.file(0));
         cluster.wait_for_end(0);
         let before = requests.load(Ordering::SeqCst);
-        eventually(SOON, "requests go on", || {
+        eventually(TIMEOUT, "requests go on", || {
             let now = requests.load(Ordering::SeqCst);
             if now > before + 100 { Ok(()) } else { Err(format!("{before}, {now}")) }
         });

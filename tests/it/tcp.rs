@@ -9,7 +9,7 @@ use std::{
 use gogate::config::document::{Document, Endpoint, Service};
 use socket2::SockRef;
 
-use crate::upstream::{Gateway, PATIENCE, Peer, Upstream, eventually, yaml};
+use crate::upstream::{Gateway, Peer, TIMEOUT, Upstream, eventually, yaml};
 
 /// A gateway with one TCP listener, and an endpoint socket that the test controls.
 struct TcpFixture {
@@ -45,8 +45,8 @@ fn refused() -> SocketAddr {
     listen().1
 }
 
-pub fn patient(stream: TcpStream) -> TcpStream {
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+pub fn with_read_timeout(stream: TcpStream) -> TcpStream {
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.set_nodelay(true).unwrap();
     stream
 }
@@ -58,11 +58,11 @@ impl TcpFixture {
     }
 
     fn client(&self) -> TcpStream {
-        patient(TcpStream::connect(self.gateway.address()).unwrap())
+        with_read_timeout(TcpStream::connect(self.gateway.address()).unwrap())
     }
 
     fn accept(&self) -> TcpStream {
-        patient(self.endpoint.accept().unwrap().0)
+        with_read_timeout(self.endpoint.accept().unwrap().0)
     }
 
     /// Opens a stream through the gateway and returns its client and endpoint sockets.
@@ -121,7 +121,7 @@ fn quiet_connections_have_keep_alive_probes_on_both_sides() {
     let gateway = Gateway::start(&crate::upstream::document(&[address]));
     let mut browser = TcpStream::connect(gateway.address()).unwrap();
     browser.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
-    SockRef::from(&service).set_read_timeout(Some(PATIENCE)).unwrap();
+    SockRef::from(&service).set_read_timeout(Some(TIMEOUT)).unwrap();
     let (pooled, _) = service.accept().unwrap();
     for stream in [&client, &endpoint, &browser, &pooled] {
         eventually("the gateway probes", || is_probed_by_its_peer(stream));
@@ -285,9 +285,11 @@ fn large_transfers_go_both_ways_at_once_and_arrive_as_they_were() {
         }
     });
     drop((client, endpoint));
-    fixture.gateway
+    fixture
+        .gateway
         .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {BYTES}"));
-    fixture.gateway
+    fixture
+        .gateway
         .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"out\"}} {BYTES}"));
 }
 
@@ -465,8 +467,8 @@ fn streams_survive_reloads() {
     let (endpoint, address) = listen();
     let mut document = streams(&[address], "");
     let gateway = Gateway::start(&document);
-    let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
-    let mut accepted = patient(endpoint.accept().unwrap().0);
+    let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
+    let mut accepted = with_read_timeout(endpoint.accept().unwrap().0);
     pass(&mut client, &mut accepted, 1);
     // Change the listener's settings, then the endpoints, and finally remove the listener.
     for turn in 0..20 {
@@ -512,8 +514,8 @@ fn listener_protocol_can_change_on_reload() {
 fn a_drain_waits_for_streams_until_its_deadline() {
     let (endpoint, address) = listen();
     let gateway = Gateway::start_draining(Duration::from_millis(500), &streams(&[address], ""));
-    let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
-    let mut accepted = patient(endpoint.accept().unwrap().0);
+    let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
+    let mut accepted = with_read_timeout(endpoint.accept().unwrap().0);
     pass(&mut client, &mut accepted, 1);
     let proxy = std::sync::Arc::clone(&gateway.proxy);
     let started = Instant::now();
@@ -528,7 +530,7 @@ fn a_drain_waits_for_streams_until_its_deadline() {
     }
     assert!(is_closed(&mut client) && is_closed(&mut accepted));
     assert!(started.elapsed() >= Duration::from_millis(500));
-    gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
+    gateway.runtime.block_on(async { tokio::time::timeout(TIMEOUT, drained).await }).unwrap().unwrap();
 }
 
 #[test]
@@ -541,7 +543,12 @@ fn a_drain_ends_when_the_last_stream_has_ended() {
     pass(&mut endpoint, &mut client, 2);
     assert!(!drained.is_finished());
     drop((client, endpoint));
-    fixture.gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
+    fixture
+        .gateway
+        .runtime
+        .block_on(async { tokio::time::timeout(TIMEOUT, drained).await })
+        .unwrap()
+        .unwrap();
 }
 
 #[test]
@@ -633,7 +640,7 @@ fn passthrough_routes_by_sni() {
     ] {
         let (gateway, _upstreams) = passthrough(fallback);
         let sent = hello(name, 1 << 14);
-        let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
+        let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
         client.write_all(&sent).unwrap();
         assert_eq!(reached(&mut client, &sent), expected, "{name:?}");
         if expected.is_none() {
@@ -647,7 +654,7 @@ fn a_hello_may_come_byte_by_byte_and_in_several_records() {
     let (gateway, _upstreams) = passthrough(false);
     for record in [1, 5, 1 << 14] {
         let sent = hello(Some("x.b.example.com"), record);
-        let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
+        let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
         for byte in &sent {
             client.write_all(&[*byte]).unwrap();
         }
@@ -664,14 +671,14 @@ fn invalid_client_hello_is_rejected_and_counted() {
     let (gateway, upstreams) = passthrough(true);
     let long = hello(Some(&"a.".repeat(10_000)), 1 << 14);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[22, 3, 1, 0, 5, 2, 0, 0, 1, 0], &long] {
-        let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
+        let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
         // The gateway may close before all is sent.
         let _ = client.write_all(bytes);
         assert!(is_closed(&mut client));
     }
     gateway.await_metric("gogate_rejections_total{reason=\"not_tls\"} 3");
     // An incomplete ClientHello times out.
-    let mut slow = patient(TcpStream::connect(gateway.address()).unwrap());
+    let mut slow = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
     slow.write_all(&hello(Some("a.example.com"), 1 << 14)[..20]).unwrap();
     assert!(is_closed(&mut slow));
     gateway.await_metric("gogate_rejections_total{reason=\"not_tls\"} 4");
@@ -694,10 +701,10 @@ limits: {{ connections: 1 }}",
     ));
     let gateway = Gateway::start_with(1, Duration::ZERO, &document);
     let sent = hello(Some("a.example.com"), 1 << 14);
-    let mut slow = patient(TcpStream::connect(gateway.address()).unwrap());
+    let mut slow = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
     slow.write_all(&sent[..20]).unwrap();
     gateway.await_metric("gogate_connections_active{listener=\"web\"} 1");
-    let mut client = patient(TcpStream::connect(gateway.address()).unwrap());
+    let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
     client.write_all(&sent).unwrap();
     assert_eq!(reached(&mut client, &[]), Some('a'));
     assert!(is_closed(&mut slow));

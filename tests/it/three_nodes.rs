@@ -243,7 +243,12 @@ fn acknowledged_writes_survive_restarts_of_one_of_all_and_of_a_wiped_node() {
 }
 
 /// Waits until `node` has the expected instances and document, and proxies requests.
-fn await_caught_up(cluster: &TestCluster, node: usize, expected: &std::collections::BTreeSet<String>, text: &str) {
+fn await_caught_up(
+    cluster: &TestCluster,
+    node: usize,
+    expected: &std::collections::BTreeSet<String>,
+    text: &str,
+) {
     eventually(CATCH_UP, &format!("node {} has everything", node + 1), || {
         let found = cluster.instances(node)?;
         if found != *expected {
@@ -327,8 +332,8 @@ fn node_without_a_quorum_serves_its_last_state_and_reports_the_loss() {
             other => Err(format!("{other:?}")),
         });
         eventually(CATCH_UP, "it says that there is no quorum", || {
-            let said = get(cluster.admin(0), "/readyz?verbose").map_err(|error| error.to_string())?.text();
-            if said.contains("[-] quorum") { Ok(()) } else { Err(said) }
+            let report = get(cluster.admin(0), "/readyz?verbose").map_err(|error| error.to_string())?.text();
+            if report.contains("[-] quorum") { Ok(()) } else { Err(report) }
         });
         let begun = Instant::now();
         let body = r#"{"id":"x","name":"s0","address":"127.0.0.1:9"}"#;

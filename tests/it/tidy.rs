@@ -1,4 +1,4 @@
-//! The import rules of ARCHITECTURE.md, held over the sources, and the links of all pages.
+//! Checks the sources against the import rules of ARCHITECTURE.md, and checks the links in Markdown pages.
 
 use std::path::{Path, PathBuf};
 
@@ -15,13 +15,13 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "jepsen-lite/src",
 ];
 
-/// A text that must not be in some files.
+/// A rule that forbids a string in part of the source tree.
 struct Rule {
-    /// What must not be there.
+    /// The forbidden string.
     text: &'static str,
-    /// Below which folder.
+    /// The directory to which the rule applies.
     under: &'static str,
-    /// Except in these files and folders.
+    /// Files and directories that are exempt from the rule.
     except: &'static [&'static str],
     why: &'static str,
 }
@@ -84,7 +84,8 @@ const RULES: &[Rule] = &[
     Rule { text: "env::var", under: "crates", except: &[], why: "a test can start ten nodes in one process" },
 ];
 
-/// What `cluster/src/state` must not name: every node reaches the same bytes from the same log.
+/// Sources of nondeterminism, forbidden in `cluster/src/state` because all nodes must compute identical state
+/// from the log.
 const IMPURE: &[&str] = &[
     "std::time::Instant",
     "SystemTime",
@@ -100,7 +101,7 @@ const IMPURE: &[&str] = &[
 ];
 
 #[test]
-fn the_planes_import_only_what_they_may() {
+fn sources_follow_the_import_rules() {
     let mut broken = Vec::new();
     for rule in RULES {
         for file in sources(rule.under) {
@@ -125,15 +126,15 @@ fn the_replicated_state_is_pure() {
 }
 
 #[test]
-fn every_module_says_its_job() {
-    let silent = |file: &PathBuf| !std::fs::read_to_string(file).unwrap().starts_with("//!");
-    let silent: Vec<PathBuf> =
-        PACKAGE_SOURCES.iter().chain(&["tests/it"]).flat_map(sources).filter(silent).collect();
-    assert!(silent.is_empty(), "without a module doc: {silent:?}");
+fn every_module_has_a_doc_comment() {
+    let undocumented = |file: &PathBuf| !std::fs::read_to_string(file).unwrap().starts_with("//!");
+    let undocumented: Vec<PathBuf> =
+        PACKAGE_SOURCES.iter().chain(&["tests/it"]).flat_map(sources).filter(undocumented).collect();
+    assert!(undocumented.is_empty(), "without a module doc: {undocumented:?}");
 }
 
 #[test]
-fn every_link_of_a_page_leads_to_a_file_and_its_heading() {
+fn markdown_links_resolve_to_files_and_headings() {
     let link = Regex::new(r"\]\(([^)\s:]+)\)").unwrap();
     let mut broken = Vec::new();
     let folders = ["", "docs", "client", "benches", "k6", "jepsen-lite"].map(|folder| root().join(folder));
@@ -160,16 +161,16 @@ fn every_link_of_a_page_leads_to_a_file_and_its_heading() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// The names under which the headings of a page are linked.
+/// Returns the link anchors of a page's headings.
 fn anchors(page: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(page).unwrap();
-    // What stands in code blocks is no heading.
+    // Skip code blocks, where `#` does not start a heading.
     let headings =
         text.split("\n```").step_by(2).flat_map(|prose| prose.lines().filter(|line| line.starts_with('#')));
     let anchor = |heading: &str| {
-        let kept = heading.trim_start_matches('#').trim().to_lowercase();
-        let kept = kept.chars().filter(|char| char.is_alphanumeric() || [' ', '-', '_'].contains(char));
-        kept.collect::<String>().replace(' ', "-")
+        let slug = heading.trim_start_matches('#').trim().to_lowercase();
+        let slug = slug.chars().filter(|char| char.is_alphanumeric() || [' ', '-', '_'].contains(char));
+        slug.collect::<String>().replace(' ', "-")
     };
     headings.map(anchor).collect()
 }
@@ -178,7 +179,7 @@ pub(crate) fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Every source file below a folder, and the one that is named like it.
+/// Returns all Rust files below `folder`, and the sibling module file of the same name if it exists.
 pub(crate) fn sources(folder: impl AsRef<Path>) -> Vec<PathBuf> {
     let folder = root().join(folder);
     let named = folder.with_extension("rs");
@@ -198,14 +199,14 @@ pub(crate) fn sources(folder: impl AsRef<Path>) -> Vec<PathBuf> {
     files
 }
 
-/// The lines of code in which `text` stands; comments may name anything, and so may a file's own tests.
+/// Returns the locations of code lines that contain `text`, ignoring comments and test modules.
 fn lines_with(file: &Path, text: &'static str) -> impl Iterator<Item = String> {
     let content = std::fs::read_to_string(file).unwrap();
     let code = content.split("#[cfg(test)]").next().unwrap_or_default().to_owned();
     let file = file.display().to_string();
     let lines: Vec<String> = code.lines().map(str::to_owned).collect();
-    lines.into_iter().enumerate().filter_map(move |(place, line)| {
+    lines.into_iter().enumerate().filter_map(move |(index, line)| {
         let found = !line.trim_start().starts_with("//") && line.contains(text);
-        found.then(|| format!("{file}:{}", place + 1))
+        found.then(|| format!("{file}:{}", index + 1))
     })
 }

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{
 use crate::{
     certificates::Authority,
     protocols::{GSSAPI_REQUEST, TLS_REQUEST},
-    upstream::{Gateway, PATIENCE, Peer, Upstream, eventually, yaml},
+    upstream::{Gateway, Peer, TIMEOUT, Upstream, eventually, yaml},
 };
 
 type TlsPeer = Peer<StreamOwned<ClientConnection, TcpStream>>;
@@ -80,7 +80,7 @@ fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: &str) -> TlsPe
 }
 
 fn encrypt(tcp: TcpStream, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
-    tcp.set_read_timeout(Some(PATIENCE)).unwrap();
+    tcp.set_read_timeout(Some(TIMEOUT)).unwrap();
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let session = ClientConnection::new(Arc::clone(config), name).unwrap();
     Peer(BufReader::new(StreamOwned::new(session, tcp)))

@@ -53,7 +53,6 @@ struct TracedGateway {
     traces: Traces,
 }
 
-
 impl Collector {
     fn start() -> Collector {
         let spans = Arc::new(Mutex::new(Vec::new()));
@@ -90,7 +89,6 @@ impl Collector {
     }
 }
 
-
 impl ExportedSpan {
     fn new(span: Span) -> ExportedSpan {
         let hex = |id: &[u8]| id.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -125,7 +123,6 @@ impl ExportedSpan {
     }
 }
 
-
 impl TracedGateway {
     /// Drains the gateway, flushes its spans and returns the number of dropped spans.
     fn end(self) -> u64 {
@@ -149,7 +146,9 @@ fn a_request_through_two_gateways_is_one_trace() {
     let inner = collector.trace(&document(&[upstream.address]));
     let outer = collector.trace(&document(&[inner.gateway.address()]));
     let mut client = outer.gateway.client();
-    client.send(&format!("GET /a?b=c HTTP/1.1\r\nHost: gate.example\r\nTraceparent: {CLIENT_TRACEPARENT}\r\n\r\n"));
+    client.send(&format!(
+        "GET /a?b=c HTTP/1.1\r\nHost: gate.example\r\nTraceparent: {CLIENT_TRACEPARENT}\r\n\r\n"
+    ));
     let response = client.response();
     assert_eq!(response.status(), 200);
     drop(client);
@@ -224,7 +223,10 @@ fn only_sampled_requests_are_recorded_and_the_decision_is_propagated() {
     let (gateway, traces) = Gateway::start_tracing(&collector.config(0.0), &document);
     let traced = TracedGateway { gateway, traces };
     let mut client = traced.gateway.client();
-    assert!(echoed_traceparent(&client.get("/").text()).ends_with("-00"), "it begins here, and nobody records it");
+    assert!(
+        echoed_traceparent(&client.get("/").text()).ends_with("-00"),
+        "it begins here, and nobody records it"
+    );
     for (flags, is_trusted, is_recorded) in [("01", false, false), ("00", true, false), ("01", true, true)] {
         if is_trusted && document.trusted_proxies.is_empty() {
             document.trusted_proxies = vec![IpNetwork { address: [127, 0, 0, 1].into(), prefix: 32 }.into()];

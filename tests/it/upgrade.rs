@@ -8,7 +8,7 @@ use std::{
 
 use gogate::config::document::Document;
 
-use crate::upstream::{Gateway, Message, PATIENCE, Peer, Upstream, document, eventually, service};
+use crate::upstream::{Gateway, Message, Peer, TIMEOUT, Upstream, document, eventually, service};
 
 const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: h2c, Chat/1, websocket\r\nSec-WebSocket-Key: k\r\n\r\n";
 const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/1\r\nSec-WebSocket-Accept: x\r\n\r\n";
@@ -156,11 +156,14 @@ fn unsolicited_101_becomes_502() {
     for (request, response) in [
         ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", UPGRADE_RESPONSE),
         (UPGRADE_REQUEST, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n"),
-        (UPGRADE_REQUEST, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/2\r\n\r\n"),
+        (
+            UPGRADE_REQUEST,
+            "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat/2\r\n\r\n",
+        ),
         (UPGRADE_REQUEST, "HTTP/1.1 101 Switching Protocols\r\n\r\n"),
         ("GET / HTTP/1.0\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat/1\r\n\r\n", UPGRADE_RESPONSE),
     ] {
-        let upstream = Upstream::says(response);
+        let upstream = Upstream::replying(response);
         let gateway = Gateway::start(&document(&[upstream.address]));
         let mut client = gateway.client();
         client.send(request);
@@ -248,7 +251,12 @@ fn a_drain_waits_for_tunnels_until_its_deadline() {
     }
     assert!(client.is_closed() && endpoint.is_closed());
     assert!(started.elapsed() >= Duration::from_millis(500));
-    fixture.gateway.runtime.block_on(async { tokio::time::timeout(PATIENCE, drained).await }).unwrap().unwrap();
+    fixture
+        .gateway
+        .runtime
+        .block_on(async { tokio::time::timeout(TIMEOUT, drained).await })
+        .unwrap()
+        .unwrap();
 }
 
 fn await_refused(address: SocketAddr) {
@@ -280,7 +288,8 @@ fn tunnel_carries_large_transfers_in_both_directions() {
         }
     });
     drop((client, endpoint));
-    fixture.gateway
+    fixture
+        .gateway
         .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {BYTES}"));
 }
 

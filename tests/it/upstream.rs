@@ -25,7 +25,7 @@ use socket2::SockRef;
 use crate::harness::has_metric;
 
 /// The default timeout in proxy tests, long enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One HTTP message.
 #[derive(Debug, Clone, Default)]
@@ -108,7 +108,7 @@ impl Upstream {
     }
 
     /// Reads a request on each connection, then sends these bytes and closes.
-    pub fn says(response: &'static str) -> Upstream {
+    pub fn replying(response: &'static str) -> Upstream {
         Upstream::start(move |mut peer| {
             if peer.request().is_some() {
                 peer.send(response);
@@ -122,7 +122,7 @@ impl Upstream {
 impl Peer {
     pub fn new(stream: TcpStream) -> Peer {
         stream.set_nodelay(true).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Peer(BufReader::new(stream))
     }
 
@@ -269,7 +269,7 @@ impl Gateway {
     }
 
     pub fn start_with(workers: usize, drain_wait: Duration, document: &Document) -> Gateway {
-        Gateway::start_config(workers, drain_wait, PATIENCE, document)
+        Gateway::start_config(workers, drain_wait, TIMEOUT, document)
     }
 
     /// Starts a one-worker proxy with the given drain deadline.
@@ -281,21 +281,20 @@ impl Gateway {
     pub fn start_logging(target: &AccessTarget, document: &Document) -> (Gateway, AccessLog) {
         let log = LogConfig { level: String::new(), json: true, access: target.clone(), disk_reserve: 0 };
         let log = AccessLog::open(&log).unwrap().unwrap();
-        let config = ProxyConfig { access_log: Some(log.handle()), ..config(1, Duration::ZERO, PATIENCE) };
+        let config = ProxyConfig { access_log: Some(log.handle()), ..config(1, Duration::ZERO, TIMEOUT) };
         (Gateway::start_proxy(config, document), log)
     }
 
     /// Starts a one-worker proxy with tracing. Close the returned [`Traces`] to flush all spans.
     pub fn start_tracing(target: &TracesConfig, document: &Document) -> (Gateway, Traces) {
         let traces = Traces::open(target, "n1", "0.0.0").unwrap();
-        let config = ProxyConfig { traces: Some(traces.handle()), ..config(1, Duration::ZERO, PATIENCE) };
+        let config = ProxyConfig { traces: Some(traces.handle()), ..config(1, Duration::ZERO, TIMEOUT) };
         (Gateway::start_proxy(config, document), traces)
     }
 
     /// Starts a one-worker proxy that binds `listener` on all addresses.
     pub fn start_exposed(listener: &str, document: &Document) -> Gateway {
-        let config =
-            ProxyConfig { exposed: vec![listener.to_owned()], ..config(1, Duration::ZERO, PATIENCE) };
+        let config = ProxyConfig { exposed: vec![listener.to_owned()], ..config(1, Duration::ZERO, TIMEOUT) };
         Gateway::start_proxy(config, document)
     }
 
@@ -364,7 +363,7 @@ fn config(workers: usize, drain_wait: Duration, drain_deadline: Duration) -> Pro
 /// Polls `check` until it succeeds. Panics with the last error after the default timeout.
 #[track_caller]
 pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match check() {
             Ok(response) => return response,

@@ -16,7 +16,7 @@ use gogate_cluster::{
 use crate::harness::{Connection, Event, Events, TestCluster, call, eventually, get, has_metric, json};
 
 /// How long a change may take to be seen, on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn instance_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 9))
@@ -201,7 +201,7 @@ fn blocking_query_returns_on_a_matching_change_or_timeout() {
 
     let woken = std::thread::scope(|scope| {
         let waiting = scope.spawn(|| query("name=api&tag=blue", other, "60s"));
-        eventually(SOON, "it waits", || {
+        eventually(TIMEOUT, "it waits", || {
             let metrics = get(admin, "/metrics").unwrap().text();
             if has_metric(&metrics, "gogate_watchers 1") { Ok(()) } else { Err("nobody watches".into()) }
         });
@@ -216,7 +216,7 @@ fn blocking_query_returns_on_a_matching_change_or_timeout() {
     // An index that this cluster has not given ends the wait at once, as after a restore.
     let began = Instant::now();
     assert_eq!(query("", woken + 1000, "60s"), (woken, 4));
-    assert!(began.elapsed() < SOON);
+    assert!(began.elapsed() < TIMEOUT);
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn disconnected_watchers_are_removed() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
     let watching = |count: usize| {
-        eventually(SOON, "the watchers are counted", || {
+        eventually(TIMEOUT, "the watchers are counted", || {
             let metrics = get(admin, "/metrics").unwrap().text();
             let line = metrics.lines().find(|line| line.starts_with("gogate_watchers ")).unwrap_or_default();
             if line == format!("gogate_watchers {count}") { Ok(()) } else { Err(line.to_owned()) }
@@ -272,7 +272,7 @@ impl Gate {
 /// more per later index.
 async fn resync(watcher: &mut Watcher, node: &Cluster, base_index: u64) -> u64 {
     let render = || async { node.read(|state| (state.index(), state.registry().len().to_string().into())) };
-    let deadline = tokio::time::Instant::now() + SOON;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     let snapshot = watcher.snapshot(Form::Json, deadline, node.read(State::index), render).await.unwrap();
     let instances = snapshot.index - base_index + 1;
     assert_eq!(snapshot.bytes, instances.to_string().as_bytes());
@@ -282,7 +282,7 @@ async fn resync(watcher: &mut Watcher, node: &Cluster, base_index: u64) -> u64 {
 /// Returns the next notification, skipping the heartbeats that may occur on a busy machine.
 async fn next_change(watcher: &mut Watcher) -> Notification {
     loop {
-        match tokio::time::timeout(SOON, watcher.next()).await.expect("a notification arrives") {
+        match tokio::time::timeout(TIMEOUT, watcher.next()).await.expect("a notification arrives") {
             Notification::Heartbeat(_) => {}
             notification => return notification,
         }
@@ -326,7 +326,7 @@ async fn installing_a_raft_snapshot_resets_watchers_which_then_resume() {
         let (name, address) = ("api".into(), "10.0.0.1:9000".to_owned());
         let (metadata, tags) = (std::collections::BTreeMap::new(), Vec::new());
         let instance = Registration { id: id.into(), name, address, ttl_ms: 0, weight: 1, metadata, tags };
-        match node.propose(Command::Register(instance), SOON).await {
+        match node.propose(Command::Register(instance), TIMEOUT).await {
             Ok(Outcome::Registered { instance, .. }) => instance.epoch,
             other => panic!("{other:?}"),
         }
@@ -335,7 +335,7 @@ async fn installing_a_raft_snapshot_resets_watchers_which_then_resume() {
     let leader = nodes[0].status().leader;
     let leads = nodes.iter().position(|node| Some(node.node_id()) == leader).unwrap();
     let away = (leads + 1) % NODES;
-    nodes[away].linearizable(SOON).await.unwrap();
+    nodes[away].linearizable(TIMEOUT).await.unwrap();
 
     let changes = nodes[away].changes();
     // At this index the registry has exactly one instance.

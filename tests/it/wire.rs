@@ -10,7 +10,7 @@ use gogate::config::document::Document;
 
 use crate::{
     harness::has_metric,
-    upstream::{Gateway, PATIENCE, Upstream, eventually, yaml},
+    upstream::{Gateway, TIMEOUT, Upstream, eventually, yaml},
 };
 
 /// Returns a document that routes all requests to `upstream`, with `more` appended.
@@ -79,7 +79,7 @@ fn extra_bytes_after_a_response_close_the_upstream_connection() {
                 (200, "good"),
                 "{at_once} {response:?}"
             );
-            both.recv_timeout(PATIENCE).unwrap();
+            both.recv_timeout(TIMEOUT).unwrap();
             assert_eq!(upstream.connections.load(Ordering::SeqCst), number);
         }
     }
@@ -92,7 +92,7 @@ fn malformed_response_chunk_truncates_the_response() {
     let upstream = Upstream::start(move |mut peer| {
         peer.request();
         peer.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n");
-        is_read.lock().unwrap().recv_timeout(PATIENCE).unwrap();
+        is_read.lock().unwrap().recv_timeout(TIMEOUT).unwrap();
         peer.send("zz\r\nmore\r\n0\r\n\r\n");
         assert!(peer.is_closed());
     });
@@ -184,12 +184,12 @@ fn request_timeout_does_not_apply_after_an_early_response_head() {
     let mut body = [0; 4];
     client.0.read_exact(&mut body).unwrap();
     assert_eq!(&body, b"late");
-    is_responding.recv_timeout(PATIENCE).unwrap();
+    is_responding.recv_timeout(TIMEOUT).unwrap();
 }
 
 #[test]
 fn truncated_response_resets_an_http_1_0_client() {
-    let upstream = Upstream::says("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n");
+    let upstream = Upstream::replying("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n");
     let gateway = Gateway::start(&document(&upstream, ""));
     let mut client = gateway.client();
     client.send("GET / HTTP/1.0\r\nHost: a\r\n\r\n");

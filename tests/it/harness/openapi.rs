@@ -42,7 +42,9 @@ fn forbid_additional_properties(schema: &mut Value) {
 /// Returns the target of the value's `$ref`, or the value itself if it has none.
 pub fn resolved(value: &Value) -> &Value {
     match value["$ref"].as_str() {
-        Some(reference) => DOCUMENT.pointer(&reference[1..]).unwrap_or_else(|| panic!("{reference} is not there")),
+        Some(reference) => {
+            DOCUMENT.pointer(&reference[1..]).unwrap_or_else(|| panic!("{reference} is not there"))
+        }
         None => value,
     }
 }
