@@ -13,7 +13,7 @@ use gogate::config::node::AccessTarget;
 use serde_json::json;
 
 use crate::{
-    harness::free_address,
+    harness::{TestCluster, free_address},
     jwt::{SECRET, bearer, good_claims, hs256, in_seconds},
     upstream::{Gateway, Message, Peer, Upstream, eventually, yaml},
 };
@@ -137,10 +137,22 @@ fn api_keys_file_is_reloaded() {
             other => Err(format!("{other:?}")),
         }
     });
-    // A file that is broken later changes nothing.
+}
+
+#[test]
+fn invalid_api_keys_file_keeps_the_previous_keys() {
+    let (cluster, upstream) = (TestCluster::start(1), Upstream::echo());
+    let file = cluster.dir.path().join("api-keys");
+    replace(&file, &format!("shop:{}\n", sha256("one")));
+    let policy = format!("api_key: {{ keys_file: '{}' }}", file.display());
+    cluster.apply(0, &document(&policy, "", upstream.address));
+
     replace(&file, "two");
-    std::thread::yield_now();
-    assert_eq!(ask(&mut client, "/", "X-Key: two\r\n").status(), 200);
+    // The warning shows that the node has read the invalid content.
+    cluster.await_log(0, &["WARN", &file.display().to_string()], 1);
+    let mut client = Peer::connect(cluster.web(0));
+    assert_eq!(ask(&mut client, "/", "X-API-Key: one\r\n").status(), 200);
+    assert_eq!(ask(&mut client, "/", "X-API-Key: two\r\n").status(), 401);
 }
 
 // === basic_auth ===
