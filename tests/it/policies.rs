@@ -1,4 +1,4 @@
-//! What policies do, a behaviour a test.
+//! Tests route policies: IP filters, header edits, rate limits, CORS, rewrites, compression and error pages.
 
 use std::{
     io::Read,
@@ -12,7 +12,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, crypto::sign};
 use crate::harness::{gogate, run};
 use crate::upstream::{Gateway, Message, Peer, Upstream, yaml};
 
-/// An echo behind a gateway whose only route has policy `p`; `rest` follows the document's other lines.
+/// Starts an echo server behind a gateway whose only route has `policy`. `rest` is appended to the document.
 fn gateway(policy: &str, rest: &str) -> (Gateway, Upstream) {
     let upstream = Upstream::echo();
     (Gateway::start(&yaml(&document(&upstream, policy, rest))), upstream)
@@ -29,7 +29,7 @@ policies: {{ p: {policy} }}
     )
 }
 
-/// A GET with these further header lines, each ended by CR LF.
+/// Sends a GET with the extra header `lines`, each terminated by CRLF, and returns the response.
 fn ask(client: &mut Peer, path: &str, lines: &str) -> Message {
     client.send(&format!("GET {path} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
     client.response()
@@ -49,7 +49,7 @@ fn a_request_in_clear_text_is_redirected_unless_a_trusted_proxy_received_it_by_h
 }
 
 #[test]
-fn only_addresses_that_are_let_in_get_a_response() {
+fn ip_allow_and_ip_deny_filter_clients() {
     let (gateway, _upstream) =
         gateway("{ ip_allow: [10.0.0.0/8], ip_deny: [10.0.0.13] }", "trusted_proxies: [127.0.0.1]");
     let mut client = gateway.client();
@@ -107,7 +107,7 @@ fn header_fields_are_edited_both_ways_and_on_refusals() {
 // === rate_limit ===
 
 #[test]
-fn a_spent_budget_is_refused_and_says_when_to_come_back() {
+fn exhausted_budget_returns_429_with_retry_after() {
     let (gateway, upstream) =
         gateway("{ rate_limit: { budget: b } }", "budgets: { b: { rate: 2, per: 1h, scope: node } }");
     let mut client = gateway.client();
@@ -125,7 +125,7 @@ fn a_spent_budget_is_refused_and_says_when_to_come_back() {
     gateway.await_metric("gogate_rate_limit_decisions_total{budget=\"b\",decision=\"allowed\"} 2");
     gateway.await_metric("gogate_rate_limit_decisions_total{budget=\"b\",decision=\"refused\"} 1");
     gateway.await_metric("gogate_rejections_total{reason=\"rate_limited\"} 1");
-    // A reload that does not concern the budget does not fill it again.
+    // An unrelated configuration change does not refill the budget.
     let budget = "budgets: { b: { rate: 2, per: 1h, scope: node } }";
     let other = "{ rate_limit: { budget: b }, response_headers: { set: { X-New: '1' } } }";
     gateway.publish(&yaml(&document(&upstream, other, budget)));
@@ -175,7 +175,7 @@ fn a_budget_counts_by_its_key() {
 }
 
 #[test]
-fn a_claim_of_a_verified_token_is_a_key_too() {
+fn budget_can_be_keyed_by_a_verified_claim() {
     const SECRET: &str = "a secret of thirty-two bytes, ok";
     let token = |sub: &str| {
         let part = |text: &str| URL_SAFE_NO_PAD.encode(text);
@@ -203,11 +203,11 @@ fn a_claim_of_a_verified_token_is_a_key_too() {
 }
 
 #[test]
-fn nobody_spends_a_budget_by_header_who_does_not_say_who_it_is() {
+fn unauthenticated_requests_do_not_consume_a_header_keyed_budget() {
     const KEYS: &str = "api_key: { keys: [{ name: ann, sha256: \
                         ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad }] }";
     const BUDGETS: &str = "budgets: { b: { rate: 1, per: 1h, key: 'header:X-Tenant', scope: node } }";
-    // A budget that is listed first is spent last, too.
+    // The rate limit runs after authentication even if it is listed first.
     let (guarded, _upstream) = gateway(&format!("{{ rate_limit: {{ budget: b }}, {KEYS} }}"), BUDGETS);
     let mut client = guarded.client();
     let mut statuses = |lines: &[&str]| -> Vec<u16> {
@@ -219,7 +219,7 @@ fn nobody_spends_a_budget_by_header_who_does_not_say_who_it_is() {
     assert_eq!(statuses(&["", "X-API-Key: wrong\r\n", ""]), [401, 401, 401]);
     assert_eq!(statuses(&["X-API-Key: abc\r\n", "X-API-Key: abc\r\n", ""]), [200, 429, 401]);
 
-    // Nor by a path that takes no token.
+    // A request to a path in `skip_paths` cannot consume a tenant's budget either.
     let secret = "secret: 'a secret of thirty-two bytes, ok'";
     let (skipping, _upstream) = gateway(
         &format!(
@@ -233,7 +233,7 @@ fn nobody_spends_a_budget_by_header_who_does_not_say_who_it_is() {
 }
 
 #[test]
-fn a_budget_counts_by_a_credential_that_the_endpoint_does_not_get_and_by_a_name_that_it_is_told() {
+fn budget_can_be_keyed_by_a_stripped_credential_or_a_forwarded_name() {
     const KEYS: &str = "api_key: { keys: [
         { name: ann, sha256: ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad },
         { name: bob, sha256: cb8379ac2098aa165029e3938a51da0bcecfc008fd6795f401178647f96c5b34 }] }";
@@ -276,7 +276,7 @@ const CORS: &str =
     allowed_methods: [GET, PUT], allowed_headers: [X-Key], exposed_headers: [X-Total], max_age: 1h } }";
 
 #[test]
-fn a_preflight_is_answered_here_though_the_route_does_not_take_options() {
+fn gateway_answers_preflights_even_if_the_route_excludes_options() {
     let (gateway, upstream) = gateway(CORS, "");
     let mut client = gateway.client();
     let mut preflight = |origin: &str| {
@@ -325,7 +325,7 @@ fn pages_of_allowed_origins_can_read_responses_and_refusals() {
 }
 
 #[test]
-fn with_any_origin_and_no_lists_a_preflight_gets_what_it_asks_for() {
+fn cors_without_lists_allows_the_requested_method_and_headers() {
     let (gateway, _upstream) = gateway("{ cors: { allowed_origins: ['*'] } }", "");
     let mut client = gateway.client();
     client.send(
@@ -361,7 +361,7 @@ fn the_endpoint_sees_the_rewritten_path_and_what_was_stripped() {
 }
 
 #[test]
-fn a_part_of_a_fields_value_is_replaced() {
+fn header_value_is_rewritten_by_regex() {
     let (gateway, _upstream) =
         gateway("{ request_headers: { replace: { Destination: { regex: '^https:', with: 'http:' } } } }", "");
     let response = ask(&mut gateway.client(), "/a", "Destination: https://dav.example/b\r\n").text();
@@ -369,7 +369,7 @@ fn a_part_of_a_fields_value_is_replaced() {
 }
 
 #[test]
-fn a_service_gets_the_tags_back_that_it_gave_before_compression() {
+fn compression_restores_strong_etags_in_if_match() {
     let (gateway, _upstream) = gateway("{ compress: {} }", "");
     let response =
         ask(&mut gateway.client(), "/", "If-Match: W/\"a\", \"b\"\r\nIf-None-Match: W/\"a\"\r\n").text();
@@ -398,7 +398,7 @@ fn a_buffered_body_has_its_length_and_one_that_is_too_long_is_refused() {
 }
 
 #[test]
-fn a_routes_body_limit_stands_in_for_the_documents() {
+fn route_body_limit_overrides_the_global_limit() {
     let (gateway, _upstream) = gateway("{ body_limit: 10 }", "limits: { body_bytes: 5 }");
     let post = |framing: &str| {
         let mut client = gateway.client();
@@ -412,7 +412,7 @@ fn a_routes_body_limit_stands_in_for_the_documents() {
 }
 
 #[test]
-fn a_requests_id_travels_under_the_policys_name() {
+fn request_id_uses_the_configured_header() {
     let (gateway, _upstream) = gateway("{ request_id: { header: X-Correlation-ID } }", "");
     let mut client = gateway.client();
     let response = ask(&mut client, "/", "X-Correlation-ID: order-7\r\nX-Request-ID: other\r\n");
@@ -429,7 +429,7 @@ fn a_requests_id_travels_under_the_policys_name() {
 }
 
 #[test]
-fn an_id_is_made_where_nobody_is_believed() {
+fn untrusted_request_id_is_replaced() {
     let (gateway, _upstream) = gateway("{ request_id: { trust: nobody }, ip_deny: [127.0.0.1] }", "");
     let response = ask(&mut gateway.client(), "/", "X-Request-ID: forged\r\n");
     let id = response.field("x-request-id").unwrap();
@@ -440,7 +440,7 @@ fn an_id_is_made_where_nobody_is_believed() {
 // === max_in_flight ===
 
 #[test]
-fn a_request_in_excess_is_refused_at_once_and_the_next_one_has_its_place() {
+fn max_in_flight_rejects_excess_requests_until_a_slot_is_free() {
     let (go_on, may_answer) = mpsc::channel::<()>();
     let may_answer = std::sync::Mutex::new(may_answer);
     let upstream = Upstream::start(move |mut peer| {
@@ -461,7 +461,7 @@ fn a_request_in_excess_is_refused_at_once_and_the_next_one_has_its_place() {
     go_on.send(()).unwrap();
     assert_eq!(first.response().status(), 200);
     go_on.send(()).unwrap();
-    // The place is free when the response's body is gone, which the client may know first.
+    // Poll, because the client may receive the response before the slot is released.
     crate::upstream::eventually("there is room again", || match second.get("/").status() {
         200 => Ok(()),
         status => Err(status.to_string()),
@@ -471,8 +471,8 @@ fn a_request_in_excess_is_refused_at_once_and_the_next_one_has_its_place() {
 
 // === compress ===
 
-/// An endpoint that responds with this head and body, the head's last line ended.
-fn says(head: &'static str, body: &'static str) -> Upstream {
+/// Starts an endpoint that responds with the CRLF-terminated header lines in `head`, and `body`.
+fn fixed_response(head: &'static str, body: &'static str) -> Upstream {
     Upstream::start(move |mut peer| {
         while let Some(request) = peer.request() {
             peer.send(&format!("HTTP/1.1 200 OK\r\n{head}Content-Length: {}\r\n\r\n", body.len()));
@@ -484,9 +484,9 @@ fn says(head: &'static str, body: &'static str) -> Upstream {
 }
 
 #[test]
-fn a_response_is_encoded_as_its_client_likes_it() {
+fn response_is_compressed_with_the_clients_preferred_encoding() {
     let body: &'static str = "all work and no play ".repeat(200).leak();
-    let upstream = says("Content-Type: text/plain\r\nETag: \"a\"\r\n", body);
+    let upstream = fixed_response("Content-Type: text/plain\r\nETag: \"a\"\r\n", body);
     let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: {} }", "")));
     let mut client = gateway.client();
     for (accepted, coding) in [("gzip", "gzip"), ("gzip;q=0.5, br", "br"), ("zstd, gzip", "zstd")] {
@@ -517,25 +517,25 @@ fn a_response_is_encoded_as_its_client_likes_it() {
 }
 
 #[test]
-fn what_is_encoded_or_must_not_be_transformed_goes_as_it_is() {
+fn ineligible_responses_are_not_compressed() {
     let body: &'static str = "x".repeat(5_000).leak();
     for head in [
         "Content-Type: text/plain\r\nContent-Encoding: br\r\n",
         "Content-Type: text/plain\r\nCache-Control: no-transform\r\n",
         "Content-Type: image/png\r\n",
     ] {
-        let upstream = says(head, body);
+        let upstream = fixed_response(head, body);
         let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: { codings: [gzip] } }", "")));
         let response = ask(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n");
         assert_eq!((response.text(), response.field("etag")), (body.to_owned(), None), "{head}");
     }
-    let upstream = says("Content-Type: text/plain\r\n", "short");
+    let upstream = fixed_response("Content-Type: text/plain\r\n", "short");
     let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: { min_bytes: 6 } }", "")));
     assert_eq!(ask(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n").text(), "short");
 }
 
 #[test]
-fn an_event_arrives_before_the_next_one_is_made() {
+fn compressed_event_stream_is_flushed_after_each_event() {
     let (go_on, more) = mpsc::channel::<()>();
     let more = std::sync::Mutex::new(more);
     let upstream = Upstream::start(move |mut peer| {
@@ -559,7 +559,7 @@ fn an_event_arrives_before_the_next_one_is_made() {
     for expected in ["data: 1\n\n", "data: 1\n\ndata: 2\n\n"] {
         loop {
             let mut plain = String::new();
-            // It is not at its end yet: what was flushed is there before the error.
+            // The gzip stream is incomplete, but the decoder outputs the flushed data before it fails.
             let _ = flate2::read::GzDecoder::new(&*encoded).read_to_string(&mut plain);
             if plain == expected {
                 break;
@@ -571,7 +571,7 @@ fn an_event_arrives_before_the_next_one_is_made() {
 }
 
 #[test]
-fn an_encoded_response_that_breaks_off_has_all_that_came_and_no_end() {
+fn truncated_compressed_response_delivers_received_data_and_stays_incomplete() {
     const WORDS: &str = "all work and no play ";
     let upstream = Upstream::start(|mut peer| {
         if let Some(request) = peer.request() {
@@ -580,7 +580,7 @@ fn an_encoded_response_that_breaks_off_has_all_that_came_and_no_end() {
                 "GET /chunks HTTP/1.1" => format!("Transfer-Encoding: chunked\r\n\r\n{:x}", content.len()),
                 _ => format!("Content-Length: {}\r\n", 2 * content.len()),
             };
-            // Half of the body and the end of the connection come at once.
+            // Send an incomplete body and close the connection immediately.
             peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n{framing}\r\n{content}\r\n"));
         }
     });
@@ -590,7 +590,7 @@ fn an_encoded_response_that_breaks_off_has_all_that_came_and_no_end() {
             let response = ask(&mut gateway.client(), path, &format!("Accept-Encoding: {coding}\r\n"));
             assert_eq!((response.status(), response.whole), (200, false), "{path} {coding}: {response:?}");
             let mut plain = Vec::new();
-            // The error is at the end of what came.
+            // The decoder fails only after it has output all received data.
             let _ = match coding {
                 "gzip" => flate2::read::GzDecoder::new(&*response.body).read_to_end(&mut plain),
                 "br" => brotli::Decompressor::new(&*response.body, 4096).read_to_end(&mut plain),
@@ -603,19 +603,19 @@ fn an_encoded_response_that_breaks_off_has_all_that_came_and_no_end() {
 }
 
 #[test]
-fn no_other_file_than_a_page_is_published_and_no_page_for_a_range_without_codes() {
+fn error_pages_rejects_invalid_files_ranges_and_content_types() {
     for (pages, problem) in [
         ("'500-599': { file: /etc/gogate/peer.secret }", "not the name of an HTML file"),
         ("'599-500': { file: /a.html }", "not the status code of an error"),
         ("'500': { file: /a.html, content_type: html }", "no media type"),
     ] {
         let document = format!("policies: {{ pages: {{ error_pages: {{ {pages} }} }} }}\nroutes: []\n");
-        let (code, said, _) = check(&document);
-        assert!(code == Some(1) && said.contains(problem), "{said}");
+        let (code, stdout, _) = check(&document);
+        assert!(code == Some(1) && stdout.contains(problem), "{stdout}");
     }
 }
 
-/// What `gogate check` says of a document.
+/// Runs `gogate check` on `document` and returns the exit code, stdout and stderr.
 fn check(document: &str) -> (Option<i32>, String, String) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("gateway.yaml");
@@ -624,7 +624,7 @@ fn check(document: &str) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn browsers_see_a_page_and_programs_read_json() {
+fn errors_are_html_for_browsers_and_json_for_other_clients() {
     let folder = tempfile::tempdir().unwrap();
     let page = folder.path().join("sorry.html");
     std::fs::write(&page, "<h1>{{status}}: {{detail}}</h1>{{request_id}}").unwrap();
