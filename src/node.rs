@@ -38,15 +38,15 @@
 //! | signals | SIGTERM, SIGINT, SIGHUP | drain, stop at once, reload, or a new process that takes over | with the process |
 //!
 //! All others share the thread `control`. Invariants: the data plane has its own threads, so nothing here can delay
-//! a request, and the group has its own, so that no call can delay its heartbeats; [`Parts`] are stopped in the opposite order
+//! a request, and the group has its own, so that no call can delay its heartbeats; [`Components`] are stopped in the opposite order
 //! of their start. Neighbours: `cli::serve` reads the node file and calls [`run`].
 
 mod admin_api;
+mod components;
 mod control_plane;
 mod credentials;
 mod error;
 mod listeners;
-mod parts;
 mod signals;
 
 use std::{
@@ -72,10 +72,10 @@ use tracing::{error, info, warn};
 
 use self::{
     admin_api::AdminApi,
+    components::Components,
     control_plane::ControlPlane,
     credentials::Credentials,
     listeners::{listen, listen_for_dns, listen_for_peers, own_address, reached_at, write_admin_url},
-    parts::Parts,
     signals::Signals,
 };
 pub use self::{
@@ -108,7 +108,7 @@ const LINGER: Duration = Duration::from_secs(1);
 /// How long the others may take to let a temporary node go.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// How long the parts of the control plane may take to stop, the store among them.
+/// How long the components of the control plane may take to stop, the store among them.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A node that runs.
@@ -119,9 +119,9 @@ struct Node {
     /// Copies of the sockets of the admin API and of the peers, for a process that takes over.
     sockets: Vec<TcpListener>,
     /// What a process that takes over needs for itself, such as the store.
-    control: Parts,
+    control: Components,
     /// What requests need to their end.
-    data: Parts,
+    data: Components,
 }
 
 /// Runs a node until it is stopped, or another process takes over. `takes_over`: as this one does; `binary`: by which one
@@ -279,7 +279,7 @@ impl Node {
         }
         let (predecessor, sockets) = takes_over.then(Predecessor::meet).transpose()?.unzip();
         let sockets = sockets.unwrap_or_default();
-        let (mut control, mut data) = (Parts::default(), Parts::default());
+        let (mut control, mut data) = (Components::default(), Components::default());
         let (access_log, traces) = start_telemetry(&config, &mut data)?;
         let (data_dir, has_tls) = (config.data_dir.clone(), config.admin_tls.is_some());
         let Credentials { access, admin_tls, peer_secret, peer_tls, keys, files } =
@@ -371,7 +371,7 @@ impl Node {
 /// The access log and the traces, for the proxy's workers.
 fn start_telemetry(
     config: &NodeConfig,
-    data: &mut Parts,
+    data: &mut Components,
 ) -> Result<(Option<access_log::Handle>, Option<traces::Handle>), NodeError> {
     let traces = match &config.traces {
         None => None,

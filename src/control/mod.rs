@@ -17,29 +17,30 @@
 //! Invariants: only `publish` writes the proxy's table; nothing here is awaited by a request, but [`owners`] where a
 //! budget is too small to divide; every wait has a deadline.
 
-mod activation;
-mod addresses;
 pub mod admin;
 pub mod backup;
 pub mod certificates;
-pub mod compile;
+mod clock;
 pub mod consul;
 pub mod credentials;
-pub mod discovery;
 mod dns;
 pub mod drain;
 pub mod heartbeats;
-pub mod leases;
+pub mod limits;
 pub mod named_parts;
 pub mod observation;
-pub mod owners;
-mod parts;
 pub mod publish;
-pub mod reload;
 mod search;
 pub mod secrets;
 pub mod sources;
-pub mod tickets;
 pub mod watch;
 
-pub use self::sources::docker;
+// Earlier releases export these modules under the following paths.
+pub use self::sources::dns as discovery;
+pub use self::sources::file as reload;
+pub use self::{
+    limits::{leases, owners},
+    publish::compile,
+    secrets::tickets,
+    sources::docker,
+};

@@ -12,7 +12,10 @@ use gogate_cluster::{
 };
 use tokio::time::Instant;
 
-use super::{compile, publish::Published, reload::wall_clock_ms};
+use super::{
+    clock::wall_clock_ms,
+    publish::{Published, compile},
+};
 use crate::config::{
     Problem,
     document::Document,

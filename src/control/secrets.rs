@@ -8,6 +8,7 @@ mod keeper;
 mod key;
 mod key_files;
 mod store;
+pub mod tickets;
 
 pub use self::{
     keeper::keep,

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, watch};
 use tokio_rustls::rustls::ServerConfig;
 
-use super::parts::Parts;
+use super::components::Components;
 use crate::control::{
     admin::{
         auth::Access,
@@ -33,7 +33,7 @@ impl AdminApi {
         (admin, consul): (TcpListener, Option<TcpListener>),
         access: &Arc<Access>,
         tls: Option<&Arc<ArcSwap<ServerConfig>>>,
-        parts: &mut Parts,
+        components: &mut Components,
     ) -> io::Result<Self> {
         let start = Start::new(takes_over);
         let (stop, stopped) = watch::channel(false);
@@ -47,7 +47,7 @@ impl AdminApi {
             let served =
                 serve(listener, serves, access.clone(), tls.cloned(), start.clone(), stopped.clone());
             let end = end.clone();
-            parts.start(name, async move {
+            components.start(name, async move {
                 let _end = end;
                 served.await;
             });
@@ -56,9 +56,9 @@ impl AdminApi {
     }
 
     /// Has it serve all calls. It stops before everything that they need.
-    pub(super) fn open(mut self, context: Context, watches: Arc<Watches>, parts: &mut Parts) {
+    pub(super) fn open(mut self, context: Context, watches: Arc<Watches>, components: &mut Components) {
         let _ = self.start.context.set(context);
-        parts.on_stop(async move {
+        components.on_stop(async move {
             watches.close();
             let _ = self.stop.send(true);
             // Nothing is ever sent: it returns when all listeners have ended.

@@ -1,4 +1,4 @@
-//! The parts of the control plane, their inputs and outputs.
+//! The components of the control plane, their inputs and outputs.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{admin_api::AdminApi, parts::Parts};
+use super::{admin_api::AdminApi, components::Components};
 use crate::{
     config::node::NodeConfig,
     control::{
@@ -17,17 +17,16 @@ use crate::{
         certificates::{Certificates, leader::Leader},
         consul,
         credentials::{self, Watched},
-        discovery,
-        docker::{self, reporter::Reporter, writer::Writer},
         drain::Drain,
         heartbeats,
-        leases::{FirstLeases, LeaseKeeper},
+        limits::{
+            leases::{FirstLeases, LeaseKeeper},
+            owners,
+        },
         observation::Observer,
-        owners,
         publish::{Published, Publisher},
-        reload::Reload,
-        secrets::{self, KeyFiles, Secrets},
-        tickets,
+        secrets::{self, KeyFiles, Secrets, tickets},
+        sources::Sources,
         watch::Watches,
     },
     proxy::Proxy,
@@ -40,7 +39,7 @@ const QUORUM_PERIOD: Duration = Duration::from_secs(2);
 /// Between two looks while this node has never had one.
 const QUORUM_RETRY: Duration = Duration::from_millis(50);
 
-/// What its parts share.
+/// What its components share.
 pub(super) struct ControlPlane {
     pub(super) config: NodeConfig,
     pub(super) cluster_name: String,
@@ -66,17 +65,17 @@ impl ControlPlane {
         predecessor: Option<Predecessor>,
         credentials: Vec<Watched>,
         api: AdminApi,
-        parts: &mut Parts,
+        components: &mut Components,
     ) -> io::Result<()> {
         let Self { config, cluster_name, cluster, proxy, published, drain, keys, serves_peers, dns, hangup } =
             self;
         let (caught_up, has_caught_up) = watch::channel(false);
-        parts.start("quorum", watch_quorum(cluster.clone(), caught_up));
+        components.start("quorum", watch_quorum(cluster.clone(), caught_up));
         if let Some(predecessor) = predecessor {
             let is_temporary = config.cluster.as_ref().is_some_and(|cluster| cluster.is_temporary);
             let (published, proxy, caught_up) = (published.clone(), proxy.clone(), has_caught_up.clone());
             let cluster = cluster.clone();
-            parts.start("succession", async move {
+            components.start("succession", async move {
                 serves_all(&cluster, &published, &caught_up, is_temporary).await;
                 predecessor.dismiss();
                 // Sockets that no listener needs are closed.
@@ -85,16 +84,16 @@ impl ControlPlane {
             });
         }
         let secrets = Secrets::new(cluster.clone(), keys);
-        parts.start("secrets", secrets::keep(secrets.clone(), config.secrets.start_over));
-        parts.start("tickets", tickets::keep(cluster.clone(), secrets.clone(), proxy.clone()));
+        components.start("secrets", secrets::keep(secrets.clone(), config.secrets.start_over));
+        components.start("tickets", tickets::keep(cluster.clone(), secrets.clone(), proxy.clone()));
         let certificates = Certificates::new(secrets.clone(), cluster.clone(), proxy.clone());
-        parts.start("certificates", certificates.clone().run());
+        components.start("certificates", certificates.clone().run());
         let leader =
             Leader::new(certificates.clone(), cluster.clone(), proxy.clone(), config.dns_commands.clone());
-        parts.start("orders", leader.run());
+        components.start("orders", leader.run());
         let first_leases = Arc::new(FirstLeases::default());
-        let (discovery, lookups) = discovery::channel(config.dns_servers.clone());
-        parts.start("discovery", lookups.run());
+        let Sources { tasks, discovery, status, file_error } =
+            Sources::new(&config, cluster.clone(), published.clone(), secrets.clone(), hangup);
         let publisher = Publisher::new(
             cluster.clone(),
             proxy.clone(),
@@ -103,45 +102,33 @@ impl ControlPlane {
             discovery.clone(),
             certificates.clone(),
         );
-        parts.start("publish", publisher.run(cluster.changes()));
+        components.start("publish", publisher.run(cluster.changes()));
         // Its index is read after the subscription: what is applied in between is received twice and sent once.
         let changes = cluster.changes();
         let watches = Arc::new(Watches::new(cluster.read(State::index)));
-        parts.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
-        let containers = start_docker(&config, &cluster, &published, &secrets, parts);
-        parts.start("history", Observer::start(proxy.clone(), containers, &cluster).keep_history());
-        parts.start("drain", drain.clone().run());
+        components.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
+        components.start("history", Observer::start(proxy.clone(), status, &cluster).keep_history());
+        components.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
         let (asked, questions) = mpsc::channel(owners::OWNER_QUEUE);
         let keeper = LeaseKeeper::new(&cluster, proxy.clone(), first_leases, asked, weight);
         let has_budgets = keeper.in_use();
-        parts.start("leases", keeper.run());
-        parts.start("owners", owners::ask_owners(cluster.clone(), proxy.clone(), questions));
-        parts.start("keys", owners::share_keys(cluster.clone(), proxy.clone(), has_budgets));
+        components.start("leases", keeper.run());
+        components.start("owners", owners::ask_owners(cluster.clone(), proxy.clone(), questions));
+        components.start("keys", owners::share_keys(cluster.clone(), proxy.clone(), has_budgets));
         let (heartbeats, forwarder) = heartbeats::channel();
-        parts.start("heartbeats", forwarder.run(cluster.clone()));
-        parts
+        components.start("heartbeats", forwarder.run(cluster.clone()));
+        components
             .start("checks", consul::probes::run(cluster.clone(), proxy.clone(), config.dns_servers.clone()));
         if let Some(sockets) = dns {
-            parts.start("dns", consul::dns::serve(sockets, cluster.clone(), cluster_name.clone()));
+            components.start("dns", consul::dns::serve(sockets, cluster.clone(), cluster_name.clone()));
         }
         if !credentials.is_empty() {
-            parts.start("credentials", credentials::keep(credentials, signal(SignalKind::hangup())?));
+            components.start("credentials", credentials::keep(credentials, signal(SignalKind::hangup())?));
         }
-        let file_error = config.gateway_file.clone().map(|file| {
-            let (refused, file_error) = watch::channel(String::new());
-            let reload = Reload {
-                cluster: cluster.clone(),
-                node: config.name.clone(),
-                file,
-                watch: config.gateway_watch,
-                memory: config.data_dir.join("gateway-file.json"),
-                hangup,
-                refused,
-            };
-            parts.start("reload", reload.run());
-            file_error
-        });
+        for (name, task) in tasks {
+            components.start(name, task);
+        }
         info!(id = cluster.node_id(), "this node takes part in the cluster");
         let context = Context {
             cluster_name,
@@ -166,32 +153,9 @@ impl ControlPlane {
             build: BUILD,
             responses: Context::count_responses(),
         };
-        api.open(context, watches, parts);
+        api.open(context, watches, components);
         Ok(())
     }
-}
-
-/// Any node may come to lead, and so to make routes of the labels that others report.
-fn start_docker(
-    config: &NodeConfig,
-    cluster: &Cluster,
-    published: &Arc<Published>,
-    secrets: &Secrets,
-    parts: &mut Parts,
-) -> Arc<docker::status::Status> {
-    let status = Arc::new(docker::status::Status::new(config.gateway_file.is_some()));
-    if let Some(reporter) = Reporter::new(config, cluster.clone(), secrets.clone(), status.clone()) {
-        parts.start("containers", reporter.run());
-    }
-    let writer = Writer {
-        cluster: cluster.clone(),
-        published: published.clone(),
-        secrets: secrets.clone(),
-        status: status.clone(),
-    };
-    parts.start("labels", writer.run());
-    parts.start("orphans", docker::orphans::run(cluster.clone(), secrets.clone()));
-    status
 }
 
 /// Notifies the watchers at this node of every change, as long as it receives them.

@@ -13,8 +13,9 @@ use gogate_cluster::{
 };
 use tokio::sync::Mutex;
 
+use super::compile;
 use crate::{
-    control::{compile, discovery::Discovery},
+    control::sources::dns::Discovery,
     proxy::{Proxy, PublishError, Reserved, RoutingTable},
 };
 

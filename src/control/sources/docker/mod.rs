@@ -24,7 +24,26 @@ mod part;
 mod records;
 pub mod reporter;
 mod routers;
-pub mod status;
 mod surroundings;
 mod translation;
 pub mod writer;
+
+use futures_util::FutureExt;
+
+use self::{reporter::Reporter, writer::PartWriter};
+use super::source::{Sink, Source, Task};
+pub use super::status;
+use crate::config::node::NodeConfig;
+
+pub(super) struct Docker;
+
+impl Source for Docker {
+    /// The leader's tasks also run on nodes without an engine, because any node may become the leader.
+    fn tasks(self, node: &NodeConfig, sink: &Sink) -> Vec<Task> {
+        let reporter = Reporter::with_sink(node, sink.clone());
+        let mut tasks = Vec::from_iter(reporter.map(|reporter| ("containers", reporter.run().boxed())));
+        tasks.push(("labels", PartWriter { sink: sink.clone() }.run().boxed()));
+        tasks.push(("orphans", orphans::run(sink.cluster.clone(), sink.secrets.clone()).boxed()));
+        tasks
+    }
+}

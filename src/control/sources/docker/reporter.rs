@@ -18,7 +18,7 @@ use std::{
 use futures_util::future::join_all;
 use gogate_cluster::{
     Cluster,
-    state::{Command, Instance, Outcome, Refusal},
+    state::{Command, Instance},
 };
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
@@ -31,11 +31,15 @@ use super::{
     engine::{Engine, Event, EventKind},
     names,
     records::{self, Record},
-    status::{Author, Notice, Status},
+    status::{Notice, Status},
 };
 use crate::{
     config::{docker::DockerConfig, node::NodeConfig},
-    control::{reload::wall_clock_ms, secrets::Secrets},
+    control::{
+        clock::wall_clock_ms,
+        secrets::Secrets,
+        sources::source::{Sink, WRITES_MAX},
+    },
 };
 
 /// Between two tries of what failed.
@@ -48,17 +52,15 @@ const LIST: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Concurrent calls of the engine, and concurrent changes of the cluster.
 const INSPECTIONS: usize = 8;
-const CHANGES: usize = 256;
 /// Records of all engines, and their bytes: a quarter of what the cluster's secrets may be, so that certificates have room.
 const RECORDS_MAX: (usize, usize) = (5000, 8 << 20);
 
+const SOURCE: &str = "docker engine";
 const FULL: &str = "it is left out: the cluster keeps 5000 different sets of labels, and 8 MiB in all";
 
 /// The task of a node with `discovery.docker`.
 pub struct Reporter {
-    cluster: Cluster,
-    secrets: Secrets,
-    status: Arc<Status>,
+    sink: Sink,
     config: DockerConfig,
     engine: Engine,
     node: String,
@@ -91,11 +93,13 @@ impl Reporter {
     /// None: this node follows no engine.
     #[must_use]
     pub fn new(node: &NodeConfig, cluster: Cluster, secrets: Secrets, status: Arc<Status>) -> Option<Self> {
+        Self::with_sink(node, Sink { cluster, secrets, status, published: Arc::default() })
+    }
+
+    pub(super) fn with_sink(node: &NodeConfig, sink: Sink) -> Option<Self> {
         let config = node.docker.clone()?;
         Some(Self {
-            cluster,
-            secrets,
-            status,
+            sink,
             engine: Engine(config.endpoint.clone()),
             config,
             node: node.name.clone(),
@@ -118,7 +122,7 @@ impl Reporter {
                     "the engine at {} cannot be read, so its containers stay as they are: {error}",
                     self.config.endpoint
                 );
-                self.status.say(Author::Reporter, BTreeSet::from([Notice::new("", text)]));
+                self.sink.report(SOURCE, BTreeSet::from([Notice::new("", text)]));
                 tokio::time::sleep(TICK).await;
             }
         }
@@ -126,10 +130,10 @@ impl Reporter {
 
     async fn follow(&self, stopping: &mut BTreeMap<String, Instant>) -> Result<Infallible, String> {
         let engine_id = self.engine.identity(&self.node).await?;
-        self.status.set_engine(&engine_id);
+        self.sink.status.set_engine(&engine_id);
         // Before the list, so that nothing falls between.
         let mut events = self.engine.events().await?;
-        let mut secrets = self.secrets.changes();
+        let mut secrets = self.sink.secrets.changes();
         let mut session = Session::begin(self, engine_id, stopping).await?;
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -195,24 +199,8 @@ impl Reporter {
         Ok(Viewpoint { advertised, networks: networks.unwrap_or_default() })
     }
 
-    async fn propose(&self, command: Command) -> Result<(), String> {
-        match self.cluster.propose(command, TIMEOUT).await.map_err(|error| error.to_string())? {
-            Outcome::Refused(Refusal::UnknownInstance { .. }) => Ok(()),
-            Outcome::Refused(refusal) => Err(refusal.to_string()),
-            _ => Ok(()),
-        }
-    }
-
-    async fn propose_all(&self, commands: Vec<Command>) -> Result<(), String> {
-        for commands in commands.chunks(CHANGES) {
-            let calls: Vec<_> = commands.iter().map(|command| self.propose(command.clone())).collect();
-            join_all(calls).await.into_iter().collect::<Result<(), _>>()?;
-        }
-        Ok(())
-    }
-
     fn instance(&self, id: &str) -> Option<Arc<Instance>> {
-        self.cluster.read(|state| state.registry().get(id).cloned())
+        self.sink.cluster.read(|state| state.registry().get(id).cloned())
     }
 }
 
@@ -238,7 +226,7 @@ impl<'a> Session<'a> {
         let mut session =
             Self { reporter, engine_id, wanted, catalog, changed, unread, unrouted, stopping, failure: None };
         // What stopped while nobody looked goes before its address is registered for another one.
-        let _ = reporter.cluster.linearizable(TIMEOUT).await;
+        let _ = reporter.sink.cluster.linearizable(TIMEOUT).await;
         session.compare_cluster();
         session.changed.clear();
         Ok(session)
@@ -296,7 +284,7 @@ impl<'a> Session<'a> {
     /// Finds what the cluster has lost, and what it has of this engine beside what is wanted.
     fn compare_cluster(&mut self) {
         let start = names::instances_of(&self.engine_id);
-        let registered: BTreeSet<Arc<str>> = self.reporter.cluster.read(|state| {
+        let registered: BTreeSet<Arc<str>> = self.reporter.sink.cluster.read(|state| {
             state.registry().beginning_with(&start).map(|instance| instance.id.clone()).collect()
         });
         let (lacking, mut surplus) = self.wanted.compare(registered);
@@ -319,7 +307,8 @@ impl<'a> Session<'a> {
     /// Takes in what became of labels; those that the cluster has lost are stored again.
     fn read_catalog(&mut self) -> Result<(), String> {
         let mut changed = Changed::default();
-        let read = self.catalog.refresh(&self.reporter.cluster, &self.reporter.secrets, &mut changed);
+        let read =
+            self.catalog.refresh(&self.reporter.sink.cluster, &self.reporter.sink.secrets, &mut changed);
         changed.digests.append(&mut self.unrouted);
         changed.digests.iter().for_each(|digest| self.admit(digest));
         read
@@ -331,7 +320,7 @@ impl<'a> Session<'a> {
             Some(entry) => {
                 let until = self.catalog.shared_until(entry);
                 let is_routed =
-                    until.is_none_or(|revision| revision <= records::routed(&self.reporter.secrets));
+                    until.is_none_or(|revision| revision <= records::routed(&self.reporter.sink.secrets));
                 self.wanted.admit(digest, self.catalog.withheld(entry), is_routed);
                 self.unrouted.extend((!is_routed).then(|| digest.to_owned()));
             }
@@ -370,13 +359,13 @@ impl<'a> Session<'a> {
         let lasting = failure.as_ref().filter(|_| self.failure.is_some());
         let lasting = lasting.map(|why| Notice::new("", format!("changes of containers wait: {why}")));
         self.failure = failure;
-        self.reporter.status.say(Author::Reporter, self.wanted.notices().cloned().chain(lasting).collect());
+        self.reporter.sink.report(SOURCE, self.wanted.notices().cloned().chain(lasting).collect());
     }
 
     async fn write(&mut self) -> Result<(), String> {
         let reporter = self.reporter;
         // What is compared with must have all that was written before.
-        reporter.cluster.linearizable(TIMEOUT).await.map_err(|error| error.reason)?;
+        reporter.sink.cluster.linearizable(TIMEOUT).await.map_err(|error| error.reason)?;
         self.deregister().await?;
         self.read_catalog()?;
         let stored = self.store_records().await;
@@ -388,7 +377,7 @@ impl<'a> Session<'a> {
                 .is_none_or(|known| known.address != wish.registration.address)
         });
         let commands = wishes.map(Wish::command).collect();
-        reporter.propose_all(commands).await?;
+        reporter.sink.update_instances(commands).await?;
         self.wanted.pending.containers.clear();
         stored
     }
@@ -396,7 +385,7 @@ impl<'a> Session<'a> {
     async fn deregister(&mut self) -> Result<(), String> {
         let known = self.wanted.pending.obsolete.iter().filter(|id| self.reporter.instance(id).is_some());
         let commands = known.map(|id| Command::Deregister { id: id.clone() }).collect();
-        self.reporter.propose_all(commands).await?;
+        self.reporter.sink.update_instances(commands).await?;
         self.wanted.pending.obsolete.clear();
         Ok(())
     }
@@ -419,8 +408,8 @@ impl<'a> Session<'a> {
             }
             writes.push((records::name(&self.engine_id, &digest), record, revision, digest));
         }
-        let (secrets, mut result) = (&self.reporter.secrets, Ok(()));
-        for writes in writes.chunks(CHANGES) {
+        let (secrets, mut result) = (&self.reporter.sink.secrets, Ok(()));
+        for writes in writes.chunks(WRITES_MAX) {
             let calls = writes.iter().map(|write| records::store(secrets, &write.0, &write.1, write.2));
             let calls: Vec<_> = calls.collect();
             for (stored, (.., digest)) in join_all(calls).await.into_iter().zip(writes) {

@@ -22,7 +22,7 @@ use super::{
     part::{self, Builder, Verdict, Verdicts},
     records,
     routers::{self, Router},
-    status::{Author, Notice, Status, duties_of_all},
+    status::{Notice, Status, duties_of_all},
     surroundings::Surroundings,
     translation::Translator,
 };
@@ -36,6 +36,7 @@ use crate::{
         named_parts::{self, ReplaceError},
         publish::Published,
         secrets::Secrets,
+        sources::source::Sink,
     },
 };
 
@@ -45,11 +46,11 @@ const GRACE: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_millis(250);
 /// Between two tries of a part that was refused.
 const RETRY: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Routers of one container that are found to be invalid, before the rest are left out.
 const SEARCHES_MAX: usize = 3;
 /// Records that are removed at once.
 const REMOVALS: usize = 256;
+const SOURCE: &str = "docker labels";
 
 /// The task; it runs on every node, as any may come to lead.
 pub struct Writer {
@@ -61,6 +62,10 @@ pub struct Writer {
     pub secrets: Secrets,
     /// Gets the notices.
     pub status: Arc<Status>,
+}
+
+pub(super) struct PartWriter {
+    pub(super) sink: Sink,
 }
 
 /// What a leader remembers.
@@ -101,21 +106,27 @@ struct Planner {
 impl Writer {
     /// Ends by being dropped.
     pub async fn run(self) {
-        let mut changes = self.secrets.changes();
+        let Self { cluster, published, secrets, status } = self;
+        PartWriter { sink: Sink { cluster, published, secrets, status } }.run().await;
+    }
+}
+
+impl PartWriter {
+    pub(super) async fn run(self) {
+        let mut changes = self.sink.secrets.changes();
         let mut term: Option<Term> = None;
         loop {
-            if !self.cluster.leads() {
+            if !self.sink.cluster.leads() {
                 if term.take().is_some() {
-                    self.status.say(Author::Writer, BTreeSet::new());
+                    self.sink.report(SOURCE, BTreeSet::new());
                 }
             } else if let Some(term) = &mut term {
                 if let Err(why) = self.look(term).await {
                     let notice = Notice::new("", format!("the routes of containers stay as they are: {why}"));
-                    self.status
-                        .say(Author::Writer, term.planner.notices.iter().cloned().chain([notice]).collect());
+                    self.sink.report(SOURCE, term.planner.notices.iter().cloned().chain([notice]).collect());
                     term.not_before = Some(Instant::now() + RETRY);
                 }
-            } else if self.cluster.linearizable(RETRY).await.is_ok() {
+            } else if self.sink.cluster.linearizable(RETRY).await.is_ok() {
                 term = Some(Term::default());
                 continue;
             }
@@ -130,9 +141,9 @@ impl Writer {
         if term.not_before.is_some_and(|time| time > Instant::now()) {
             return Ok(());
         }
-        term.planner.catalog.refresh(&self.cluster, &self.secrets, &mut term.changed)?;
+        term.planner.catalog.refresh(&self.sink.cluster, &self.sink.secrets, &mut term.changed)?;
         term.note_absent();
-        let current = self.cluster.read(|state| state.documents().current().cloned());
+        let current = self.sink.cluster.read(|state| state.documents().current().cloned());
         let (version, whole) =
             current.map_or_else(|| (0, Arc::from("")), |one| (one.version, one.content.clone()));
         let is_empty = term.planner.catalog.size().0 == 0;
@@ -140,7 +151,7 @@ impl Writer {
         if term.version != Some(version) || term.changed.concerns_routes {
             if is_empty && !whole.contains(ENDING) {
                 *term = Term { version: Some(version), ..Term::default() };
-                self.status.say(Author::Writer, BTreeSet::new());
+                self.sink.report(SOURCE, BTreeSet::new());
             } else if !term.has_seen_labels
                 && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < GRACE
             {
@@ -148,7 +159,7 @@ impl Writer {
             } else if version == 0 && self.awaits_file().await {
                 let text = "containers wait for the first document, as a node has a `gateway.file` or does not respond";
                 if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY {
-                    self.status.say(Author::Writer, BTreeSet::from([Notice::new("", text)]));
+                    self.sink.report(SOURCE, BTreeSet::from([Notice::new("", text)]));
                 }
             } else {
                 self.write(term, version, whole).await?;
@@ -156,7 +167,8 @@ impl Writer {
         }
         if term.version.is_some() && !term.changed.concerns_routes {
             if term.is_awaited {
-                term.is_awaited = !records::set_routed(&self.secrets, term.planner.catalog.revision()).await;
+                term.is_awaited =
+                    !records::set_routed(&self.sink.secrets, term.planner.catalog.revision()).await;
             }
             self.remove_absent(term).await;
         }
@@ -165,7 +177,10 @@ impl Writer {
 
     /// A node's `gateway.file` is applied by itself only as the first version. One that does not respond may have one.
     async fn awaits_file(&self) -> bool {
-        duties_of_all(&self.cluster).await.iter().any(|duties| duties.as_ref().is_none_or(|own| own.has_file))
+        duties_of_all(&self.sink.cluster)
+            .await
+            .iter()
+            .any(|duties| duties.as_ref().is_none_or(|own| own.has_file))
     }
 
     async fn write(&self, term: &mut Term, version: u64, whole: Arc<str>) -> Result<(), String> {
@@ -193,7 +208,7 @@ impl Writer {
             self.replace(term, version, whole, text).await?;
         }
         if term.version.is_some() {
-            self.status.say(Author::Writer, term.planner.notices.clone());
+            self.sink.report(SOURCE, term.planner.notices.clone());
         }
         Ok(())
     }
@@ -215,17 +230,7 @@ impl Writer {
             stale.send_replace(true);
             text_of_part(current, PART).map(|own| own.into_owned()).unwrap_or_default()
         };
-        let deadline = Instant::now() + TIMEOUT;
-        let replaced = named_parts::replace(
-            &self.cluster,
-            &self.published,
-            PART,
-            "labels of containers",
-            deadline,
-            make,
-        )
-        .await;
-        match replaced {
+        match self.sink.replace_part(PART, "labels of containers", make).await {
             _ if *is_stale.borrow() => {}
             Ok(replaced) if replaced.changed => {
                 info!(version = replaced.version, "the routes of containers have changed");
@@ -245,7 +250,7 @@ impl Writer {
         let due: Vec<_> =
             due.map(|((digest, engine), (revision, _))| (records::name(engine, digest), *revision)).collect();
         let removals: Vec<_> =
-            due.iter().map(|(name, revision)| self.secrets.remove(name, Some(*revision))).collect();
+            due.iter().map(|(name, revision)| self.sink.secrets.remove(name, Some(*revision))).collect();
         // What fails is due again.
         join_all(removals).await;
     }

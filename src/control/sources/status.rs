@@ -3,7 +3,10 @@
 //! Invariant: a notice is logged when it appears, and names labels and rules, never the values of middlewares. Neighbour: `observation` tells
 //! other nodes.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use gogate_cluster::Cluster;
 use parking_lot::Mutex;
@@ -42,15 +45,8 @@ pub struct Duties {
 #[derive(Debug)]
 pub struct Status {
     duties: Mutex<Duties>,
-    /// By [`Author`].
-    notices: Mutex<[BTreeSet<Notice>; 2]>,
-}
-
-/// Whose notices they are.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Author {
-    Reporter,
-    Writer,
+    /// The current notices of each source.
+    notices: Mutex<BTreeMap<&'static str, BTreeSet<Notice>>>,
 }
 
 /// The duties of each member; none of those that do not respond.
@@ -81,7 +77,7 @@ impl Status {
 
     /// For the view [`NOTICES`].
     pub fn notices(&self) -> Vec<Notice> {
-        self.notices.lock().iter().flatten().take(TOLD_MAX).cloned().collect()
+        self.notices.lock().values().flatten().take(TOLD_MAX).cloned().collect()
     }
 
     pub(super) fn set_engine(&self, engine: &str) {
@@ -89,10 +85,16 @@ impl Status {
     }
 
     /// Replaces the notices of an author.
-    pub(super) fn say(&self, author: Author, notices: BTreeSet<Notice>) {
-        let known = &mut self.notices.lock()[author as usize];
+    pub(super) fn set_notices(&self, source: &'static str, notices: BTreeSet<Notice>) {
+        let mut by_source = self.notices.lock();
+        let known = by_source.entry(source).or_default();
         for Notice { container, text } in notices.difference(known) {
-            warn!(container = container.as_str(), problem = text.as_str(), "docker discovery");
+            warn!(
+                source,
+                container = container.as_str(),
+                problem = text.as_str(),
+                "service discovery problem"
+            );
         }
         *known = notices;
     }

@@ -15,7 +15,7 @@ use crate::{
             DEFAULT_PART, Entries, Rights, has_named_parts, keep_parts, replace_part, with_other_parts,
         },
     },
-    control::compile,
+    control::publish::compile,
 };
 
 /// What the history says of a file, which no version has as it was written.

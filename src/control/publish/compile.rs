@@ -80,7 +80,7 @@ pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Proble
 }
 
 /// The document, if a routing table can be made of it.
-pub(super) fn compiles(document: Document) -> Result<Document, Vec<Problem>> {
+pub(crate) fn compiles(document: Document) -> Result<Document, Vec<Problem>> {
     let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default());
     compiled.map_err(|error| vec![Problem::general(error.to_string(), None)])?;
     Ok(document)

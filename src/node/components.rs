@@ -4,9 +4,9 @@ use std::{collections::HashMap, pin::Pin};
 
 use tokio::task::{Id, JoinSet};
 
-/// Parts in the order in which they were started.
+/// Components in the order in which they were started.
 #[derive(Default)]
-pub(super) struct Parts {
+pub(super) struct Components {
     tasks: JoinSet<()>,
     names: HashMap<Id, &'static str>,
     stops: Vec<Stop>,
@@ -14,9 +14,9 @@ pub(super) struct Parts {
 
 type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-// === impl Parts ===
+// === impl Components ===
 
-impl Parts {
+impl Components {
     /// Starts a task that lives as long as the node, and is aborted then.
     pub(super) fn start(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let task = self.tasks.spawn(task);
@@ -55,22 +55,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_that_ends_or_panics_is_named() {
-        let mut parts = Parts::default();
-        parts.start("quorum", std::future::pending());
-        parts.start("publish", async { panic!("a defect") });
-        assert_eq!(parts.ended().await, "publish");
-        parts.start("reload", async {});
-        assert_eq!(parts.ended().await, "reload");
+        let mut components = Components::default();
+        components.start("quorum", std::future::pending());
+        components.start("publish", async { panic!("a defect") });
+        assert_eq!(components.ended().await, "publish");
+        components.start("reload", async {});
+        assert_eq!(components.ended().await, "reload");
     }
 
     #[tokio::test]
     async fn what_was_started_last_stops_first() {
-        let (mut parts, stopped) = (Parts::default(), Arc::new(Mutex::new(Vec::new())));
+        let (mut components, stopped) = (Components::default(), Arc::new(Mutex::new(Vec::new())));
         for part in 0..3 {
             let stopped = Arc::clone(&stopped);
-            parts.on_stop(async move { stopped.lock().unwrap().push(part) });
+            components.on_stop(async move { stopped.lock().unwrap().push(part) });
         }
-        parts.stop().await;
+        components.stop().await;
         assert_eq!(*stopped.lock().unwrap(), [2, 1, 0]);
     }
 }

@@ -12,11 +12,11 @@ use gogate_cluster::Cluster;
 
 use super::{
     compile,
-    discovery::Discovery,
-    parts::{self, FailedPart, Unfit},
+    degraded_config::{self, FailedPart, Unfit},
 };
 use crate::{
     config::{Problem, check, check_key_formats, document::Document},
+    control::sources::dns::Discovery,
     proxy::{Proxy, Reserved, RoutingTable},
 };
 
@@ -71,7 +71,7 @@ impl Ready {
         loop {
             match Self::of(cluster, proxy, discovery, version, document.clone()).await {
                 Ok(ready) => return Ok((Self { warnings, ..ready }, failed)),
-                Err(unfit) => failed.push(parts::take_out(&mut document, &unfit).ok_or(unfit)?),
+                Err(unfit) => failed.push(degraded_config::take_out(&mut document, &unfit).ok_or(unfit)?),
             }
         }
     }

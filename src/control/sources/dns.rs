@@ -6,6 +6,8 @@
 //! a name has at most [`FOUND_MAX`] addresses: whoever may register an instance chooses whose server is asked.
 //! Neighbours: `dns` looks up, `publish` makes endpoints of the names, `activation` waits for those that are new with a document.
 
+mod addresses;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -26,12 +28,11 @@ use tokio::{
 };
 use tracing::{debug, info, warn};
 
-use super::{
-    addresses::Addresses,
-    dns::{FILES, LookupError, Records, Resolver, Server},
-};
+use self::addresses::Addresses;
+use super::source::{Sink, Source, Task};
 use crate::{
-    config::document::DnsName,
+    config::{document::DnsName, node::NodeConfig},
+    control::dns::{FILES, LookupError, Records, Resolver, Server},
     proxy::{Found, Names},
 };
 
@@ -196,6 +197,13 @@ impl Discovery {
 }
 
 // === impl Lookups ===
+
+impl Source for Lookups {
+    /// DNS may give each node different addresses, so they go to this node's publisher and are not replicated.
+    fn tasks(self, _: &NodeConfig, _: &Sink) -> Vec<Task> {
+        vec![("discovery", self.run().boxed())]
+    }
+}
 
 impl Lookups {
     /// Looks names up until nobody wants to know any more.

@@ -9,8 +9,11 @@ use std::{sync::Arc, time::Duration};
 use gogate_cluster::Cluster;
 use tracing::debug;
 
-use super::{reload::wall_clock_ms, secrets::Secrets};
-use crate::proxy::{Proxy, TICKET_LIFETIME, TicketKeys};
+use super::store::Secrets;
+use crate::{
+    control::clock::wall_clock_ms,
+    proxy::{Proxy, TICKET_LIFETIME, TicketKeys},
+};
 
 /// Among the secrets.
 const NAME: &str = "tickets";

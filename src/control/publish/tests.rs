@@ -1,0 +1,236 @@
+//! Tests of the publisher with a single-node cluster and a real proxy.
+
+use gogate_cluster::{
+    ClusterConfig, Timers,
+    state::{Command, FORMAT, Fate, NewDocument, Outcome, Registration},
+};
+use tokio::sync::watch;
+
+use super::{changes::INTERVAL, *};
+use crate::{
+    control::{
+        secrets::{KeyFiles, Secrets},
+        sources::dns,
+    },
+    proxy::ProxyConfig,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+async fn cluster_of_one(folder: &tempfile::TempDir) -> Cluster {
+    cluster_in_format(folder, FORMAT).await
+}
+
+async fn cluster_in_format(folder: &tempfile::TempDir, format: u8) -> Cluster {
+    let config = ClusterConfig {
+        name: "n1".into(),
+        data_dir: folder.path().join("data"),
+        cluster_name: "demo".into(),
+        expect: 1,
+        peers: Vec::new(),
+        learner: false,
+        temporary: false,
+        listener: None,
+        strangers: 0,
+        advertise: "127.0.0.1:1".into(),
+        admin: String::new(),
+        secret: None,
+        tls: None,
+        build: String::new(),
+        format,
+        timers: Timers::default(),
+        waits_for: watch::Sender::default(),
+    };
+    Cluster::start(config).await.unwrap()
+}
+
+fn publisher(cluster: &Cluster) -> (Arc<Proxy>, Publisher) {
+    let config = ProxyConfig {
+        workers: 1,
+        bind: BTreeMap::new(),
+        exposed: Vec::new(),
+        drain_wait: Duration::ZERO,
+        drain_deadline: Duration::ZERO,
+        shares_ports: false,
+        allows_loopback: false,
+        own_ports: Vec::new(),
+        access_log: None,
+        traces: None,
+    };
+    let proxy = Arc::new(Proxy::start(config).unwrap());
+    let (discovery, lookups) = dns::channel(Vec::new());
+    tokio::spawn(lookups.run());
+    let secrets = Secrets::new(cluster.clone(), Arc::new(KeyFiles::new("/nonexistent".as_ref())));
+    let certificates = Certificates::new(secrets, cluster.clone(), proxy.clone());
+    let publisher = Publisher::new(
+        cluster.clone(),
+        proxy.clone(),
+        Arc::default(),
+        Arc::default(),
+        discovery,
+        certificates,
+    );
+    (proxy, publisher)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_document_with_a_key_of_a_newer_format_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = cluster_in_format(&folder, 5).await;
+    cluster.propose(Command::RaiseFormat { to: 5 }, TIMEOUT).await.unwrap();
+    let (_, mut publisher) = publisher(&cluster);
+    let content = on_any_port("limits: { streams: 10 }");
+    let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
+    cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
+    publisher.publish(Work { staged: true, ..Work::default() }).await;
+    let Fate::Refused { reason } = cluster.fate(1, TIMEOUT).await else { panic!("it was not refused") };
+    assert!(reason.contains("`limits.streams` requires the storage format 6"), "{reason}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_document_that_an_older_release_accepted_runs() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = cluster_of_one(&folder).await;
+    let (_, mut publisher) = publisher(&cluster);
+    let text = "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: a, match: { path: /a/* }, respond: {} }]";
+    assert!(compile::check(text).is_err());
+    let document = NewDocument { expected: None, content: text.into(), by: String::new(), at_ms: 0 };
+    let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
+    assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
+    publisher.publish(Work { staged: true, ..Work::default() }).await;
+    assert_eq!(cluster.fate(1, TIMEOUT).await, Fate::Activated);
+    publisher.publish(Work { whole: true, ..Work::default() }).await;
+    assert_eq!(publisher.published.version(), 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_registers_while_a_document_is_staged_is_there_once_it_runs() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = cluster_of_one(&folder).await;
+    let (proxy, mut publisher) = publisher(&cluster);
+    let content = on_any_port("services: { new: {} }");
+    let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
+    let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
+    assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
+    publisher.publish(Work { staged: true, ..Work::default() }).await;
+
+    let registration = Registration {
+        id: "a".into(),
+        name: "new".into(),
+        address: "10.0.0.1:80".into(),
+        ttl_ms: 0,
+        weight: 1,
+        metadata: BTreeMap::new(),
+        tags: Vec::new(),
+    };
+    cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
+
+    assert_eq!(cluster.fate(1, TIMEOUT).await, Fate::Activated);
+    publisher.publish(Work { whole: true, ..Work::default() }).await;
+    let backends = proxy.backends();
+    let addresses: Vec<&str> =
+        backends.iter().flat_map(|service| &service.endpoints).map(|endpoint| &*endpoint.address).collect();
+    assert_eq!(addresses, ["10.0.0.1:80"]);
+    cluster.shutdown().await;
+}
+
+fn on_any_port(rest: &str) -> Arc<str> {
+    format!("listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n{rest}").into()
+}
+
+async fn until_endpoints_are(proxy: &Proxy, expected: &[&str]) {
+    let addresses = || {
+        let endpoints = proxy.backends().into_iter().flat_map(|service| service.endpoints);
+        endpoints.map(|endpoint| endpoint.address.to_string()).collect::<Vec<_>>()
+    };
+    let deadline = Instant::now() + 6 * TIMEOUT;
+    while addresses() != expected {
+        assert!(Instant::now() < deadline, "{:?}, not {expected:?}", addresses());
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+#[test]
+fn endpoints_change_while_a_document_is_compiled() {
+    // Documents are compiled on its one thread for blocking work, which the test can hold. The cluster needs others.
+    let mut control = tokio::runtime::Builder::new_multi_thread();
+    let control = control.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster = cluster_of_one(&folder).await;
+        let (proxy, publisher) = publisher(&cluster);
+        control.spawn(publisher.run(cluster.changes()));
+        let stage = async |content: &str| {
+            let document =
+                NewDocument { expected: None, content: on_any_port(content), by: String::new(), at_ms: 0 };
+            cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap()
+        };
+        let register = async |name: &str, address: &str| {
+            let registration = Registration {
+                id: name.into(),
+                name: name.into(),
+                address: address.into(),
+                ttl_ms: 0,
+                weight: 1,
+                metadata: BTreeMap::new(),
+                tags: Vec::new(),
+            };
+            cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
+        };
+        stage("services: { a: {} }").await;
+        register("a", "127.0.0.1:1").await;
+        until_endpoints_are(&proxy, &["127.0.0.1:1"]).await;
+
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        control.spawn_blocking(move || released.recv());
+        assert_eq!(stage("services: { a: {}, b: {} }").await, Outcome::Staged { version: 2 });
+        register("b", "127.0.0.1:2").await;
+        register("a", "127.0.0.1:3").await;
+        until_endpoints_are(&proxy, &["127.0.0.1:3"]).await;
+        drop(release);
+        until_endpoints_are(&proxy, &["127.0.0.1:3", "127.0.0.1:2"]).await;
+        cluster.shutdown().await;
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_that_a_document_leaves_as_it_is_goes_on_and_another_one_keeps_its_instances() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = cluster_of_one(&folder).await;
+    let (proxy, mut publisher) = publisher(&cluster);
+    for (name, address) in [("a", "127.0.0.1:1"), ("b", "127.0.0.1:2")] {
+        let registration = Registration {
+            id: name.into(),
+            name: name.into(),
+            address: address.into(),
+            ttl_ms: 0,
+            weight: 1,
+            metadata: BTreeMap::new(),
+            tags: Vec::new(),
+        };
+        cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
+    }
+    let mut plans = Vec::new();
+    for (version, b) in [(1, "{}"), (2, "{ balance: least_connections }"), (3, "{}")] {
+        let content = on_any_port(&format!("services: {{ a: {{}}, b: {b} }}"));
+        let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
+        cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
+        publisher.publish(Work { staged: true, ..Work::default() }).await;
+        assert_eq!(cluster.fate(version, TIMEOUT).await, Fate::Activated);
+        publisher.publish(Work { whole: true, ..Work::default() }).await;
+        until_endpoints_are(&proxy, &["127.0.0.1:1", "127.0.0.1:2"]).await;
+        plans.push(proxy.table().upstreams[0].clone());
+    }
+    assert!(plans.iter().all(|plan| Arc::ptr_eq(plan, &plans[0])));
+    cluster.shutdown().await;
+}
+
+#[test]
+fn a_refusal_is_about_its_own_version_only() {
+    let said = refusal(12, "address in use");
+    assert_eq!(refusal_of(12, &said), Some("address in use"));
+    assert_eq!(refusal_of(1, &said), None);
+    assert_eq!(refusal_of(12, ""), None);
+}
