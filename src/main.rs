@@ -1,4 +1,4 @@
-//! The life of the process: parse, build, run, drain, exit code.
+//! The entry point, which passes the arguments and the environment to the command line.
 
 #![forbid(unsafe_code)]
 
@@ -8,14 +8,15 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // Read once, here: nothing below looks at the environment (.clippy.toml).
+    // The environment is read only here, so that tests can run several nodes in one process (see
+    // .clippy.toml).
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| {
             let is_ours = ["GOGATE_", "OTEL_"].iter().any(|prefix| name.starts_with(prefix));
             is_ours || ["NO_COLOR", "VISUAL", "EDITOR", "NOTIFY_SOCKET"].contains(&name.as_str())
         })
-        // Files of secrets and of variables often end in one.
+        // Values that come from secret files or env files often end in a newline.
         .map(|(name, value)| (name, value.trim_end_matches(['\r', '\n']).to_owned()))
         .collect();
     gogate::cli::run(std::env::args_os(), environment)

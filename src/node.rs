@@ -1,45 +1,20 @@
-//! One gogate process, wired: what runs, what feeds it, when it ends.
+//! Starts, supervises and stops the components of one gogate process.
 //!
-//! | task | inputs | outputs | ends |
-//! |---|---|---|---|
-//! | proxy workers (threads of their own) | client connections, the routing table | upstream requests | after the drain, or with the process |
-//! | refresher (a thread of its own, once a policy needs it) | files and URLs of keys and users | what policies know | with the proxy |
-//! | passwords (threads of their own, once a password comes) | passwords and hashes | whether they fit | with the proxy |
-//! | health (a thread of its own) | the routing table | what each endpoint's health check says | with the proxy |
-//! | access log (a thread of its own) | the workers' lines | a file or stdout | after the drain, when all lines are written; given 2 s |
-//! | traces (a thread of its own) | the workers' spans | a collector | as the access log |
-//! | reopen | SIGHUP, SIGUSR1 | the access log's file, opened again | aborted after the drain |
-//! | cluster (its own tasks, on a thread of their own) | peers, proposals | the replicated state, its changes | `Cluster::shutdown`; when its disk fails it leaves the consensus, and returns |
-//! | publish | `Cluster::changes` | the proxy's table, this node's report | aborted after the drain; if it ends before, as do those below, the process ends |
-//! | certificates | the cluster's secrets | what listeners show, and answer to CAs | aborted after the drain |
-//! | orders (and a task for each) | on the leader: certificates that are due | orders with CAs, the cluster's secrets | aborted after the drain |
-//! | discovery | names of endpoints | their addresses, as DNS has them | aborted after the drain |
-//! | containers | with `discovery.docker`: the engine's events | instances, labels among the cluster's secrets | aborted after the drain |
-//! | labels | on the leader: those labels, the document | its part `docker` | aborted after the drain |
-//! | orphans | on the leader: which engines the nodes report | the end of the other engines' instances | aborted after the drain |
-//! | heartbeats | heartbeats that callers of the admin API wait for | the leader's inbox, its responses | aborted after the drain |
-//! | leases | what requests spend of cluster-wide budgets | this node's share of them, in the proxy's limiters | aborted after the drain |
-//! | keys | what clients spend of budgets that each has for itself | the same at the nodes that count them for all | aborted after the drain |
-//! | owners | requests of budgets too small for leases | what the nodes say that have them | aborted after the drain |
-//! | watches | `Cluster::changes` | the watchers at this node | aborted after the drain; open watches are closed |
-//! | history | the workers' totals, every 5 s | the traffic of the last minutes | aborted after the drain |
-//! | credentials | SIGHUP, the files of tokens, secrets and certificates | who may call | aborted after the drain |
-//! | secrets | the files of keys, the cluster's secrets | their key, wrapped for this node | aborted after the drain |
-//! | tickets | the cluster's secrets, the clock | the proxy's keys of session tickets; on the leader, new ones | aborted after the drain |
-//! | reload | SIGHUP, the gateway file | proposals | aborted after the drain |
-//! | drain | SIGTERM, `POST /v1/node/drain` | the leadership to another node, the proxy's end | aborted after the drain |
-//! | quorum | a linearizable read now and then | `caught_up`, log lines | aborted after the drain |
-//! | admin | its listener | calls of all of the above | stopped after the drain; open calls get 2 s |
-//! | consul | `admin.consul_listen` | as admin | as admin |
-//! | checks (and a task for each) | on the leader: the HTTP, TCP and gRPC checks of instances | probes, changes of their status | aborted after the drain |
-//! | dns | `dns.listen` | the addresses of instances | aborted after the drain |
-//! | succession | the first publication, a state that is caught up | the process before this one ends | aborted after the drain |
-//! | ready | the first publication | a message to systemd | aborted after the drain |
-//! | signals | SIGTERM, SIGINT, SIGHUP | drain, stop at once, reload, or a new process that takes over | with the process |
+//! | thread | work |
+//! |---|---|
+//! | proxy workers | client connections and requests |
+//! | proxy helpers | health checks, password hashing, and refreshing the files and URLs that policies use |
+//! | access log, traces | writing log lines and exporting spans; each gets 2 s to flush at shutdown |
+//! | `consensus` | Raft and the replicated state |
+//! | `control` | the admin API, signals, and the tasks that `node/control_plane.rs` and [`crate::control::sources`] list |
 //!
-//! All others share the thread `control`. Invariants: the data plane has its own threads, so nothing here can delay
-//! a request, and the group has its own, so that no call can delay its heartbeats; [`Components`] are stopped in the opposite order
-//! of their start. Neighbours: `cli::serve` reads the node file and calls [`run`].
+//! The threads are separate so that the control plane can delay neither a request nor a Raft heartbeat. If a
+//! control plane task returns or panics, the process exits.
+//!
+//! SIGTERM or SIGINT drains the node, and a second signal stops it immediately. After the drain, components
+//! stop in the reverse order of their start: watches are closed, open admin calls get 2 s, and the other
+//! tasks are aborted. SIGHUP reloads the gateway file and the credentials, reopens the access log (as does
+//! SIGUSR1), and starts a [takeover](crate::takeover) if the binary was replaced.
 
 mod admin_api;
 mod components;
@@ -75,14 +50,14 @@ use self::{
     components::Components,
     control_plane::ControlPlane,
     credentials::Credentials,
-    listeners::{listen, listen_for_dns, listen_for_peers, own_address, reached_at, write_admin_url},
+    listeners::{advertised_address, listen, listen_for_dns, listen_for_peers, own_address, write_admin_url},
     signals::Signals,
 };
 pub use self::{
     error::NodeError,
     listeners::{admin_url, own_ip},
 };
-/// What can be done with files alone, for the command line.
+/// Operations on backups and data directories that need no running node.
 pub use crate::control::backup as offline;
 use crate::{
     config::node::{NodeConfig, Role},
@@ -99,61 +74,63 @@ use crate::{
     },
 };
 
-/// What this build calls itself.
+/// The version string of this build.
 pub const BUILD: &str = gogate_cluster::BUILD;
 
-/// How long what was handed to other threads (a folder's fsync, a document's check) may hold up the exit.
-const LINGER: Duration = Duration::from_secs(1);
+/// How long blocking tasks, such as an fsync or a validation, may delay the exit.
+const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the others may take to let a temporary node go.
+/// Timeout for a temporary node to leave the cluster at shutdown.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// How long the components of the control plane may take to stop, the store among them.
+/// Timeout for stopping the control plane, including closing the store.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 
-/// A node that runs.
 struct Node {
     cluster: Cluster,
     proxy: Arc<Proxy>,
     drain: Arc<Drain>,
-    /// Copies of the sockets of the admin API and of the peers, for a process that takes over.
+    /// Duplicates of the node's own listening sockets, to pass to a new process during an upgrade.
     sockets: Vec<TcpListener>,
-    /// What a process that takes over needs for itself, such as the store.
+    /// Components that must stop before a new process can take over, such as the store.
     control: Components,
-    /// What requests need to their end.
+    /// Components that must run until the last request has finished, such as the access log.
     data: Components,
 }
 
-/// Runs a node until it is stopped, or another process takes over. `takes_over`: as this one does; `binary`: by which one
-/// SIGHUP may replace this process.
+/// Runs a node until it is stopped or a new process takes over.
+///
+/// With `takes_over`, the node inherits the sockets of an old process. `binary` is the executable to check
+/// for an upgrade on SIGHUP.
 ///
 /// # Errors
-/// When it cannot start, or one of its tasks ends.
+/// Fails if the node cannot start, or if one of its tasks ends unexpectedly.
 pub fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Result<(), NodeError> {
     Descriptors::take_all();
-    // A thread each: a call that computes must not hold up the group's heartbeats, and a second thread for either
-    // costs more in waking each other than it brings.
+    // The control plane and consensus get one thread each, so that an expensive admin call cannot delay Raft
+    // heartbeats. More threads would cost more in wake-ups than they gain.
     let control =
         Builder::new_multi_thread().worker_threads(1).thread_name("control").enable_all().build()?;
-    // The multi-threaded scheduler would run Raft's core after each learner's task, and each of its turns looks at all members.
+    // The multi-threaded scheduler would poll Raft's core after each learner's task, and every poll iterates
+    // over all members.
     let consensus = Builder::new_current_thread().thread_name("consensus").enable_all().build()?;
     let (runs, ended) = oneshot::channel::<()>();
     let result = thread::scope(|scope| {
-        // Dropped, it ends the thread.
+        // Dropping this sender stops the consensus thread.
         let _runs = runs;
         thread::Builder::new()
             .name("consensus".to_owned())
             .spawn_scoped(scope, || consensus.block_on(ended))?;
-        let result = control.block_on(live(config, takes_over, binary, consensus.handle()));
-        control.shutdown_timeout(LINGER);
+        let result = control.block_on(run_lifecycle(config, takes_over, binary, consensus.handle()));
+        control.shutdown_timeout(BLOCKING_TASKS_TIMEOUT);
         result
     });
-    consensus.shutdown_timeout(LINGER);
+    consensus.shutdown_timeout(BLOCKING_TASKS_TIMEOUT);
     result
 }
 
-/// Start, run, drain, stop.
-async fn live(
+/// Starts the node, waits for a reason to stop, then drains and stops it.
+async fn run_lifecycle(
     config: NodeConfig,
     takes_over: bool,
     binary: Option<Binary>,
@@ -179,12 +156,13 @@ async fn live(
             notify_systemd(&[NotifyState::Reloading]);
         }
         Ok(None) | Err(NodeError::Removed) => {
-            // Who connects from now on is to be refused, not to wait.
+            // Close the duplicate sockets, so that connections are refused instead of queued once the
+            // listeners stop.
             node.sockets.clear();
             notify_systemd(&[NotifyState::Stopping]);
             info!(?wait, ?deadline, "draining; a second signal stops the node at once");
             node.drain.begin();
-            if !signals.allow(node.drain.done()).await {
+            if !signals.run_until_stop(node.drain.done()).await {
                 warn!("stopping at once; open requests are aborted");
             }
         }
@@ -196,10 +174,10 @@ async fn live(
             error!("the store took too long to close; acknowledged writes are on disk");
         }
     });
-    let is_uninterrupted = signals.allow(stop).await;
+    let is_uninterrupted = signals.run_until_stop(stop).await;
     let result = match (result, &binary) {
         (Ok(Some(successor)), Some(binary)) => {
-            // No document is put into force from here on: these are all.
+            // The publisher has stopped, so the set of proxy sockets can no longer change.
             node.sockets.extend(node.proxy.sockets().await);
             let handover = is_uninterrupted.then(|| Handover::new(successor, binary));
             hand_over(handover, node.sockets, &node.proxy, &mut signals).await;
@@ -211,7 +189,7 @@ async fn live(
     result
 }
 
-/// Has another process serve by these sockets, if one is to, and finishes this one's requests.
+/// Passes the sockets to the new process, if there is one, and then drains this process's requests.
 async fn hand_over(
     mut handover: Option<Handover<'_>>,
     sockets: Vec<TcpListener>,
@@ -234,15 +212,16 @@ async fn hand_over(
     }
     drop(sockets);
     let mut drained = pin!(proxy.drain_after(Duration::ZERO));
-    // Systemd sends the signal to stop to both processes: the first one is for the new one.
+    // Systemd sends its stop signal to both processes, so ignore the first signal, which is meant for the new
+    // process.
     for _ in 0..=usize::from(successor.is_some()) {
-        if signals.allow(drained.as_mut()).await {
+        if signals.run_until_stop(drained.as_mut()).await {
             return;
         }
     }
 }
 
-/// Does nothing if systemd did not start this process.
+/// Sends a status notification to systemd, if systemd started this process.
 fn notify_systemd(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         warn!(%error, "cannot notify systemd of this node's state");
@@ -252,7 +231,7 @@ fn notify_systemd(states: &[NotifyState<'_>]) {
 // === impl Node ===
 
 impl Node {
-    /// None: it was stopped before its cluster was formed.
+    /// Starts all components. Returns `None` if a stop signal arrives before the cluster has formed.
     async fn start(
         mut config: NodeConfig,
         takes_over: bool,
@@ -274,7 +253,8 @@ impl Node {
         let cluster_name = config.cluster.as_ref().map_or(&config.name, |cluster| &cluster.name).clone();
         let is_temporary = config.cluster.as_ref().is_some_and(|cluster| cluster.is_temporary);
         if takes_over && !is_temporary {
-            // While the process before this one can still go on as if nothing had happened.
+            // Check the data directory before the takeover begins, while a failure does not affect the old
+            // process.
             gogate_cluster::check_owner(&config.data_dir, &cluster_name, &config.name)?;
         }
         let (predecessor, sockets) = takes_over.then(Predecessor::meet).transpose()?.unzip();
@@ -298,7 +278,7 @@ impl Node {
         let peer = serves_peers.then(|| tracing::field::display(config.peer_listen));
         info!(node = %config.name, %admin, peer, build = BUILD, "starting");
 
-        // Served from here on: a node that waits for its peers is alive, and not ready.
+        // Start the admin API early, so that a node waiting for its peers reports alive but not ready.
         let api = AdminApi::start(
             predecessor.is_some(),
             (admin_listener, consul),
@@ -317,7 +297,7 @@ impl Node {
         }
         let cluster = ClusterConfig {
             listener,
-            admin: reached_at(admin, &config.peer_advertise),
+            admin: advertised_address(admin, &config.peer_advertise),
             secret: peer_secret,
             tls: peer_tls,
             waits_for: start.waits_for.clone(),
@@ -349,7 +329,7 @@ impl Node {
         proxy.take_over(sockets);
         let drain = Arc::new(Drain::new(cluster.clone(), proxy.clone()));
         if let Err(error) = write_admin_url(&data_dir, admin, has_tls) {
-            warn!(%error, "`gogate ready` may not find this node");
+            warn!(%error, "cannot save the admin URL; `gogate ready` may not find this node");
         }
         let plane = ControlPlane {
             config,
@@ -368,7 +348,7 @@ impl Node {
     }
 }
 
-/// The access log and the traces, for the proxy's workers.
+/// Starts the access log and the trace exporter, and returns their handles for the proxy workers.
 fn start_telemetry(
     config: &NodeConfig,
     data: &mut Components,
@@ -378,7 +358,7 @@ fn start_telemetry(
         Some(traces) => match Traces::open(traces, &config.name, BUILD) {
             Ok(opened) => Some(opened),
             Err(error) if traces.is_optional => {
-                warn!(%error, "the OTEL_ variables ask for traces, which cannot be sent");
+                warn!(%error, "cannot start the trace exporter that the OTEL_ variables configure");
                 None
             }
             Err(error) => return Err(NodeError::Traces(error)),
@@ -407,15 +387,15 @@ fn start_telemetry(
     Ok(handles)
 }
 
-/// Gives a temporary node a new data folder, and keeps another node from it for as long as the file is open: a store has its
-/// own lock, but this one is yet to be made.
+/// Gives a temporary node an empty data directory. The returned lock file keeps other nodes out, because the
+/// store, which has its own lock, does not exist yet.
 fn prepare_temporary(data_dir: &mut PathBuf) -> io::Result<File> {
     std::fs::create_dir_all(&data_dir)?;
     let lock = File::create(data_dir.join("temporary.lock"))?;
     lock.try_lock().map_err(|_| {
         io::Error::other(format!("another node uses {}: choose another node.data_dir", data_dir.display()))
     })?;
-    // What an earlier life left there is of a node that is no member any more.
+    // Delete the data of the previous run, because a temporary node always joins as a new member.
     data_dir.push("temporary");
     match std::fs::remove_dir_all(&data_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -446,7 +426,7 @@ fn cluster_config(config: &NodeConfig, cluster_name: String) -> ClusterConfig {
     }
 }
 
-/// Has another node lead, and closes the store.
+/// Transfers leadership, removes a temporary node from the cluster, and closes the store.
 async fn leave(cluster: Cluster, is_temporary: bool) {
     drain::hand_over(&cluster).await;
     if is_temporary
@@ -458,7 +438,8 @@ async fn leave(cluster: Cluster, is_temporary: bool) {
     cluster.shutdown().await;
 }
 
-/// Notifies systemd once this node serves, or waits for its peers: a node whose cluster is yet to be formed has started.
+/// Reports readiness to systemd once the node serves or is waiting for its peers, so that waiting for the
+/// cluster to form does not count as a failed start.
 async fn notify_when_ready(published: Arc<Published>, mut waits: watch::Receiver<String>) {
     tokio::select! {
         () = published.first() => {}

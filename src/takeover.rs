@@ -1,11 +1,16 @@
-//! One process takes over from another: an upgrade of the binary loses no connection.
+//! Upgrades the binary without losing connections, by passing the listening sockets to a new process.
 //!
-//! Job: when SIGHUP comes and the binary on disk is another one than runs, a [`Successor`] is started with this process's
-//! arguments and [`FLAG`], if whoever started this one follows ([`Binary`]). That one reads its node file and says so by the socket that is its standard input; until then nothing has
-//! changed. Then the old process closes the store and goes on proxying, the new one gets the listening sockets
-//! ([`Predecessor::meet`]) and says when it serves by them ([`Predecessor::dismiss`]), and the old one accepts no more, finishes
-//! its requests and ends. Invariants: at every moment somebody accepts, or will soon, and nothing
-//! that queues is lost, for both have the same sockets; only one of the two has the store open. Neighbour: `node`.
+//! 1. On SIGHUP, if the [`Binary`] was replaced and the supervisor can follow a new process, the old process
+//!    starts a [`Successor`] with its own arguments and `--take-over`.
+//! 2. The new process reads its node file and reports that over the Unix socket on its standard input.
+//!    Nothing has changed until then.
+//! 3. The old process closes the store, keeps proxying and sends its listening sockets
+//!    ([`Predecessor::meet`]).
+//! 4. The new process reports that it is serving ([`Predecessor::dismiss`]). The old process stops accepting,
+//!    finishes its requests and exits.
+//!
+//! Both processes share the same sockets, so no queued connection is lost. Only one process has the store
+//! open at a time.
 
 use std::{
     collections::HashMap,
@@ -32,52 +37,52 @@ use rustix::{
 use tokio::{io::AsyncReadExt, signal};
 use tracing::{error, info};
 
-/// Says that the standard input brings sockets.
+/// The flag that makes a new process receive listening sockets over its standard input.
 const FLAG: &str = "--take-over";
 
-/// This process's own binary, whatever became of its file.
+/// The path of the running executable, which works even after its file was replaced or deleted.
 const OWN_BINARY: &str = "/proc/self/exe";
 
-/// For a new process to read its node file.
-const STARTS_BY: Duration = Duration::from_secs(10);
+/// Timeout for the new process to read its node file.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For it to take a socket.
-const TAKES_BY: Duration = Duration::from_secs(5);
+/// Timeout for sending one socket to the new process.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For it to read its store and to serve.
-const SERVES_BY: Duration = Duration::from_secs(60);
+/// Timeout for the new process to open the store and start serving.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// For it to stop when told to.
-const STOPS_BY: Duration = Duration::from_secs(10);
+/// Timeout for the new process to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between two processes that are started to take over.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay between attempts to start a new process.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Listening sockets by their address: one for each worker of the process that had them. They are kept until this process
-/// serves, so that a table which cannot be put into force takes none from the next.
+/// Inherited listening sockets by address, one for each worker of the previous process. They are retained
+/// until this process serves, so that they remain available if activating a routing table fails.
 #[derive(Debug, Default)]
 pub struct Sockets(HashMap<SocketAddr, Vec<TcpListener>>);
 
-/// The process that this one takes over from.
+/// The connection to the old process during a binary upgrade.
 #[derive(Debug)]
 pub struct Predecessor(UnixStream);
 
-/// The process that takes over from this one.
+/// The new process during a binary upgrade.
 #[derive(Debug)]
 pub struct Successor {
     process: Child,
     link: UnixStream,
 }
 
-/// The file that this process was started from, which may be replaced.
+/// The executable that this process was started from, which an upgrade may replace.
 #[derive(Debug)]
 pub struct Binary {
     file: PathBuf,
-    /// Whether whoever started this process goes on with another one in its place, as systemd does.
+    /// Whether the supervisor can follow a change of the main process id, as systemd can.
     is_followed: bool,
 }
 
-/// The attempts to have another process serve: by the new binary, or by this one's where that one does not.
+/// Retries a takeover until a process serves, alternating between the new binary and the running one.
 #[derive(Debug)]
 pub struct Handover<'a> {
     binary: &'a Binary,
@@ -87,8 +92,8 @@ pub struct Handover<'a> {
 // === impl Binary ===
 
 impl Binary {
-    /// That of this process, under the name that it has at the start. None: whoever is tied to the process that started it
-    /// stays.
+    /// Returns the executable of this process, by its path at startup. Returns `None` with `--die-with`,
+    /// because a process that is tied to its parent cannot be replaced.
     #[must_use]
     pub fn own(is_followed: bool) -> Option<Self> {
         let mut arguments = std::env::args_os();
@@ -97,21 +102,22 @@ impl Binary {
         if arguments.iter().any(|argument| argument == "--die-with") {
             return None;
         }
-        // The process before this one says which file to watch, even when that is not what it could start.
+        // After a takeover, `argv[0]` names the file to watch, even if the old binary was started as a
+        // fallback.
         let is_successor = arguments.iter().any(|argument| argument == FLAG);
-        // A shell that looked in `PATH` gives a name that leads nowhere.
+        // If a shell found the program in `PATH`, `argv[0]` is not a usable path.
         let named = named.filter(|named| is_successor || identity(named) == own_identity());
         let file = named.or_else(|| std::env::current_exe().ok())?;
         Some(Self { file, is_followed })
     }
 
-    /// Whether another binary than runs is there.
+    /// Returns whether the file on disk differs from the running executable.
     fn is_replaced(&self) -> bool {
         identity(&self.file).is_some_and(|there| Some(there) != own_identity())
     }
 }
 
-/// The device, the number and the time of a file.
+/// Returns the device, inode and modification time of a file.
 fn identity(file: &Path) -> Option<(u64, u64, i64)> {
     std::fs::metadata(file).map(|file| (file.dev(), file.ino(), file.mtime())).ok()
 }
@@ -123,16 +129,16 @@ fn own_identity() -> Option<(u64, u64, i64)> {
 // === impl Sockets ===
 
 impl Sockets {
-    /// Whether another process listens on nothing.
+    /// Returns whether there are no inherited sockets.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Copies of those of an address.
+    /// Returns duplicates of the inherited sockets that listen on `address`.
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Vec<TcpListener> {
-        // Without a copy the port is said to be in use, and tried again.
+        // If duplicating fails, the caller binds the port itself and finds it in use.
         self.0.get(&address).into_iter().flatten().filter_map(|socket| socket.try_clone().ok()).collect()
     }
 }
@@ -140,10 +146,10 @@ impl Sockets {
 // === impl Predecessor ===
 
 impl Predecessor {
-    /// Takes what the standard input brings.
+    /// Receives the listening sockets of the old process over standard input.
     ///
     /// # Errors
-    /// When it is no such socket, or the other process is gone.
+    /// Fails if standard input is not a Unix socket, or if the old process has exited.
     pub fn meet() -> io::Result<(Self, Sockets)> {
         let mut link = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         link.write_all(&[0])?;
@@ -157,9 +163,9 @@ impl Predecessor {
         Ok((Self(link), sockets))
     }
 
-    /// Says that this process serves.
+    /// Notifies the old process that this process is serving.
     pub fn dismiss(mut self) {
-        // It may be gone already.
+        // The old process may already have exited.
         let _ = self.0.write_all(&[1]);
     }
 }
@@ -178,12 +184,12 @@ fn receive(link: &UnixStream) -> io::Result<TcpListener> {
 // === impl Successor ===
 
 impl Successor {
-    /// Returns when SIGHUP comes, another binary than runs is there, and it starts.
+    /// Waits for a SIGHUP after the binary was replaced, and returns the new process once it has started.
     pub async fn replaces(hangup: &mut signal::unix::Signal, binary: Option<&Binary>) -> Self {
         while hangup.recv().await.is_some() {
             let Some(binary) = binary.filter(|binary| binary.is_replaced()) else { continue };
             if !binary.is_followed {
-                // It would take the end of this process for the end of the node.
+                // The supervisor would treat the exit of this process as the exit of the node.
                 info!(
                     "the binary was replaced: restart the node to run it (with systemd's Type=notify, SIGHUP does)"
                 );
@@ -193,17 +199,15 @@ impl Successor {
                 Ok(successor) => return successor,
                 Err(error) => {
                     let binary = binary.file.display();
-                    error!(%binary, %error, "the new binary does not start: this process goes on as before");
+                    error!(%binary, %error, "the new binary does not start; the old process keeps serving");
                 }
             }
         }
         std::future::pending().await
     }
 
-    /// Starts `program` as this process was started, by the name `binary`; returns when it has read its node file.
-    ///
-    /// # Errors
-    /// When it cannot be started, ends, or says nothing in time; it is ended then.
+    /// Starts `program` with this process's arguments and `binary` as `argv[0]`, and waits until it has read
+    /// its node file. Kills the new process if it does not report in time.
     async fn start(program: &Path, binary: &Path) -> io::Result<Self> {
         let (link, theirs) = UnixStream::pair()?;
         let arguments = std::env::args_os().skip(1).filter(|argument| argument != FLAG);
@@ -214,33 +218,31 @@ impl Successor {
             .stdin(Stdio::from(std::os::fd::OwnedFd::from(theirs)))
             .spawn()?;
         let mut successor = Self { process, link };
-        match successor.speaks(STARTS_BY).await {
+        match successor.wait_for_progress(START_TIMEOUT).await {
             Ok(()) => Ok(successor),
-            Err(error) => Err(successor.end(error)),
+            Err(error) => Err(successor.abort(error)),
         }
     }
 
-    /// Its process id.
+    /// Returns the process id.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// Gives it the sockets; returns when it serves.
-    ///
-    /// # Errors
-    /// When it ends before, or takes too long; it is ended then.
+    /// Sends the sockets to the new process and waits until it serves. Kills the new process on failure or
+    /// timeout.
     async fn serves(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
-        let served = match self.give(sockets) {
-            Ok(()) => self.speaks(SERVES_BY).await,
+        let served = match self.send_sockets(sockets) {
+            Ok(()) => self.wait_for_progress(READY_TIMEOUT).await,
             Err(error) => Err(error),
         };
-        served.map_err(|error| self.end(error))
+        served.map_err(|error| self.abort(error))
     }
 
-    fn give(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
+    fn send_sockets(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
         self.link.set_nonblocking(false)?;
-        self.link.set_write_timeout(Some(TAKES_BY))?;
+        self.link.set_write_timeout(Some(SEND_TIMEOUT))?;
         let count = u32::try_from(sockets.len()).map_err(io::Error::other)?;
         self.link.write_all(&count.to_be_bytes())?;
         for socket in sockets {
@@ -253,34 +255,37 @@ impl Successor {
         Ok(())
     }
 
-    /// Waits for its next word.
-    async fn speaks(&self, by: Duration) -> io::Result<()> {
+    /// Waits for the next progress byte from the new process.
+    async fn wait_for_progress(&self, timeout: Duration) -> io::Result<()> {
         let link = self.link.try_clone()?;
         link.set_nonblocking(true)?;
         let mut link = tokio::net::UnixStream::from_std(link)?;
-        match tokio::time::timeout(by, link.read_u8()).await {
+        match tokio::time::timeout(timeout, link.read_u8()).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(io::Error::other("it ended: its messages are above")),
-            Err(_) => Err(io::Error::other(format!("it said nothing for {} s", by.as_secs()))),
+            Ok(Err(_)) => Err(io::Error::other("the new process exited; see its log lines above")),
+            Err(_) => Err(io::Error::other(format!(
+                "the new process did not report ready within {} s",
+                timeout.as_secs()
+            ))),
         }
     }
 
-    fn end(&mut self, error: io::Error) -> io::Error {
-        // It may be gone.
+    fn abort(&mut self, error: io::Error) -> io::Error {
+        // The new process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
         error
     }
 
-    /// Has it stop as this process does: whoever does not keeps the ports from the next one.
+    /// Stops the new process, by force if necessary, so that it does not hold the ports when the node
+    /// restarts.
     async fn stop(&mut self) {
         if let Some(pid) = Pid::from_raw(self.process.id().cast_signed()) {
-            // It may be gone.
+            // The new process may already have exited.
             let _ = kill_process(pid, Signal::TERM);
         }
-        // Its end closes the link; it may say before that it serves.
-        while self.speaks(STOPS_BY).await.is_ok() {}
-        // It may be gone by now.
+        // Wait for the exit, which closes the socket. The new process may report ready before that.
+        while self.wait_for_progress(STOP_TIMEOUT).await.is_ok() {}
         let _ = self.process.kill();
     }
 }
@@ -288,13 +293,13 @@ impl Successor {
 // === impl Handover ===
 
 impl<'a> Handover<'a> {
-    /// `successor` is the first to try.
+    /// Begins a handover with `successor` as the first attempt.
     #[must_use]
     pub fn new(successor: Successor, binary: &'a Binary) -> Self {
         Self { binary, successor: Ok(successor) }
     }
 
-    /// Returns when a process serves by these sockets: its id.
+    /// Waits until a new process serves on `sockets`, and returns its process id.
     pub async fn serves(&mut self, sockets: &[TcpListener]) -> u32 {
         let mut is_own_next = true;
         loop {
@@ -305,16 +310,16 @@ impl<'a> Handover<'a> {
                 }
             }
             if let Err(error) = &self.successor {
-                error!(%error, "the new process does not serve: this one goes on proxying, and tries another");
+                error!(%error, "new process failed to start; still serving, retrying");
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             let program = if is_own_next { Path::new(OWN_BINARY) } else { &self.binary.file };
             is_own_next = !is_own_next;
             self.successor = Successor::start(program, &self.binary.file).await;
         }
     }
 
-    /// Stops the process that was tried last.
+    /// Stops the process of the latest attempt.
     pub async fn stop(&mut self) {
         if let Ok(successor) = &mut self.successor {
             successor.stop().await;

@@ -1,19 +1,18 @@
-//! What the command line needs of backups and of disks without a running node: it may not name the cluster itself.
-//!
-//! Neighbours: `gogate_cluster` does both; `cli::cluster` shows what this says.
+//! Offline operations on backup files and data directories, for the command line, which may not import the
+//! cluster crate.
 
 use std::{fmt::Write, path::Path};
 
 use gogate_cluster::{Backup, Survivor};
 use serde_json::{Value, json};
 
-/// Bytes of a backup's file that can be taken back.
+/// Maximum size in bytes of a backup file that can be restored.
 pub const BYTES_MAX: usize = 256 << 20;
 
-/// What a backup's file holds.
+/// Returns a summary of the contents of a backup file.
 ///
 /// # Errors
-/// Why it cannot be used.
+/// Fails if the bytes are not a valid backup.
 pub fn inspect(bytes: &[u8]) -> Result<Value, String> {
     let backup = Backup::decode(bytes)?;
     Ok(json!({
@@ -29,19 +28,20 @@ pub fn inspect(bytes: &[u8]) -> Result<Value, String> {
     }))
 }
 
-/// What the folder of a stopped node would be made to, in words; changes nothing.
+/// Previews [`recover`] for the data directory of a stopped node. Returns the cluster's name and a
+/// description for the operator.
 ///
 /// # Errors
-/// Why it cannot be.
+/// Fails if the directory cannot be recovered.
 pub fn survivor(data_dir: &Path) -> Result<(String, String), String> {
     let survivor = gogate_cluster::survivor(data_dir).map_err(|error| error.to_string())?;
-    Ok((survivor.cluster.clone(), described(&survivor)))
+    Ok((survivor.cluster.clone(), describe(&survivor)))
 }
 
-/// Makes the node of this folder the only member of a new cluster.
+/// Makes the node of this data directory the only member of a new cluster.
 ///
 /// # Errors
-/// Why it was not, or not wholly: the same call again is safe.
+/// Fails if the recovery did not complete. It is safe to repeat the call.
 pub fn recover(data_dir: &Path) -> Result<String, String> {
     let recovered = gogate_cluster::recover(data_dir).map_err(|error| error.to_string())?;
     Ok(format!(
@@ -50,16 +50,16 @@ pub fn recover(data_dir: &Path) -> Result<String, String> {
     ))
 }
 
-fn described(survivor: &Survivor) -> String {
+fn describe(survivor: &Survivor) -> String {
     let Survivor { cluster, cluster_uuid, name, node, last_log, committed, instances, version, others } =
         survivor;
-    let mut said = format!(
+    let mut text = format!(
         "cluster `{cluster}`, uuid {cluster_uuid}\n\
          node {node} (`{name}`): log up to index {last_log}, known to be committed up to {committed}\n\
          {instances} instances, document version {version}\n"
     );
     for (id, name) in others {
-        let _ = writeln!(said, "gone for good: node {id} (`{name}`)");
+        let _ = writeln!(text, "gone for good: node {id} (`{name}`)");
     }
-    said
+    text
 }

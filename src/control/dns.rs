@@ -1,8 +1,9 @@
-//! Looks up names as this machine does: by its hosts file, its search domains and its name servers.
+//! A stub DNS resolver (RFC 1034, section 5.3.1) that uses the system's hosts file, search domains and name
+//! servers.
 //!
-//! A stub resolver (RFC 1034, section 5.3.1) without a cache: `discovery` minds what is known and when it ends. Queries go
-//! over UDP, and over TCP where a response does not fit. Invariants: a response counts only from the server that was asked,
-//! for the question that was asked; a name server that does not respond delays a lookup by [`NEXT_SERVER`].
+//! It has no cache, because `sources::dns` tracks addresses and their TTLs. Queries use UDP, and TCP if the
+//! response is truncated. A response is accepted only from the queried server and for the same question. An
+//! unresponsive server delays a lookup by [`NEXT_SERVER_DELAY`].
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -22,39 +23,39 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// What says how names are looked up on this machine.
+/// The system files that configure name resolution.
 pub(super) const FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
 
-/// For a server to respond.
+/// Timeout of one query to one name server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long one is waited for before the next one is asked as well.
-const NEXT_SERVER: Duration = Duration::from_millis(300);
+/// How long to wait for a name server before also querying the next server.
+const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
 
-/// How often each is asked: datagrams get lost.
+/// Number of attempts per name server, because UDP datagrams can be lost.
 const ROUNDS: usize = 2;
 
-/// Bytes of a response over UDP that no network has to split (RFC 9715). Servers leave out addresses where a client does
-/// not say that it takes so many.
+/// The advertised EDNS payload size, which avoids IP fragmentation (RFC 9715). Without it, servers omit
+/// addresses.
 const UDP_BYTES_MAX: u16 = 1232;
 
-/// Names that stand for another one, in a row.
+/// Maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
 
-/// How long the hosts file is true; it is read again when it changes.
+/// TTL for entries of the hosts file. It can be long because the file is reloaded when it changes.
 const HOSTS_TTL: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Resolver {
     servers: Vec<SocketAddr>,
-    /// By names in lower case.
+    /// The entries of the hosts file, by lowercase name.
     hosts: HashMap<String, Vec<IpAddr>>,
-    /// Domains that a name may be of which does not end with a dot.
+    /// Search domains to append to names that do not end with a dot.
     search: Vec<String>,
-    /// A name with so many dots is more likely complete.
+    /// A name with at least this many dots is tried as an absolute name first.
     ndots: usize,
 }
 
-/// What a name has.
+/// The records that a lookup returned, with their lowest TTL.
 #[derive(Debug, PartialEq)]
 pub(super) struct Records<T> {
     pub(super) records: Vec<T>,
@@ -63,8 +64,8 @@ pub(super) struct Records<T> {
 
 /// An SRV record (RFC 2782).
 #[derive(Debug, PartialEq)]
-pub(super) struct Server {
-    /// Complete: it ends with a dot.
+pub(super) struct SrvRecord {
+    /// The fully qualified target name, with a trailing dot.
     pub(super) host: String,
     pub(super) port: u16,
     pub(super) weight: u16,
@@ -74,16 +75,16 @@ pub(super) struct Server {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct LookupError {
     pub(super) reason: String,
-    /// DNS says that there is no such name, or that it has no such record.
+    /// Whether the name does not exist (NXDOMAIN) or has no record of the requested type.
     pub(super) is_gone: bool,
 }
 
 // === impl Resolver ===
 
 impl Resolver {
-    /// `servers`: who is asked instead of those of the system.
+    /// Reads the system configuration. If `servers` is not empty, it replaces the system's name servers.
     pub(super) fn new(servers: &[SocketAddr]) -> Self {
-        // A machine without DNS has its hosts file, and the other way round.
+        // Either file may be missing, because a machine can resolve names with only one of them.
         let [settings, hosts] = FILES.map(|file| fs::read(file).unwrap_or_default());
         let [settings, hosts] = [&settings, &hosts].map(|text| String::from_utf8_lossy(text));
         let mut resolver = Self::parse(&settings, &hosts);
@@ -93,7 +94,7 @@ impl Resolver {
         resolver
     }
 
-    /// Both files as resolv.conf(5) and hosts(5) have them.
+    /// Parses the contents of resolv.conf(5) and hosts(5).
     fn parse(settings: &str, hosts: &str) -> Self {
         let mut resolver = Self { servers: Vec::new(), hosts: HashMap::new(), search: Vec::new(), ndots: 1 };
         for line in settings.lines().filter(|line| !line.starts_with(['#', ';'])) {
@@ -104,7 +105,7 @@ impl Resolver {
                     let address = address.and_then(|address| address.parse::<IpAddr>().ok());
                     resolver.servers.extend(address.map(|address| SocketAddr::new(address, 53)));
                 }
-                // The last one counts.
+                // The last `search` or `domain` line wins.
                 Some("search" | "domain") => {
                     let domains = words.map(|domain| domain.trim_end_matches('.').to_owned());
                     resolver.search = domains.filter(|domain| !domain.is_empty()).collect();
@@ -126,20 +127,21 @@ impl Resolver {
         resolver
     }
 
-    /// The IPv4 addresses of a host, or else its IPv6 addresses: an endpoint that has both is one endpoint.
+    /// Returns the IPv4 addresses of a host, or its IPv6 addresses if it has none, so that a dual-stack host
+    /// counts as one endpoint.
     pub(super) async fn addresses(&self, host: &str) -> Result<Records<IpAddr>, LookupError> {
-        let known = self.hosts.get(&host.trim_end_matches('.').to_ascii_lowercase());
-        if let Some(known) = known {
-            let is_v4 = known.iter().any(IpAddr::is_ipv4);
-            let records = known.iter().filter(|address| address.is_ipv4() == is_v4).copied().collect();
+        let entries = self.hosts.get(&host.trim_end_matches('.').to_ascii_lowercase());
+        if let Some(entries) = entries {
+            let is_v4 = entries.iter().any(IpAddr::is_ipv4);
+            let records = entries.iter().filter(|address| address.is_ipv4() == is_v4).copied().collect();
             return Ok(Records { records, ttl: HOSTS_TTL });
         }
         let mut failure = LookupError::gone();
-        for name in self.complete(host) {
+        for name in self.candidates(host) {
             for kind in [TYPE::A, TYPE::AAAA] {
                 match self.lookup(&name, kind, address).await {
                     Err(error) if error.is_gone => {}
-                    // A server that fails over one kind has said nothing of the next, which must not take its place.
+                    // A server failure does not prove that there is no A record, so do not fall back to AAAA.
                     Err(error) => {
                         failure = error;
                         break;
@@ -152,9 +154,9 @@ impl Resolver {
     }
 
     /// The SRV records of a name.
-    pub(super) async fn servers(&self, name: &str) -> Result<Records<Server>, LookupError> {
+    pub(super) async fn servers(&self, name: &str) -> Result<Records<SrvRecord>, LookupError> {
         let mut failure = LookupError::gone();
-        for name in self.complete(name) {
+        for name in self.candidates(name) {
             match self.lookup(&name, TYPE::SRV, server).await {
                 Err(error) if error.is_gone => {}
                 Err(error) => failure = error,
@@ -164,25 +166,25 @@ impl Resolver {
         Err(failure)
     }
 
-    /// The names that `name` may stand for, the likeliest first.
-    fn complete(&self, name: &str) -> Vec<String> {
+    /// Expands `name` with the search domains, in the order in which the results are tried.
+    fn candidates(&self, name: &str) -> Vec<String> {
         if let Some(name) = name.strip_suffix('.') {
             return vec![name.to_owned()];
         }
         let mut names: Vec<_> = self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
-        let place = if name.matches('.').count() >= self.ndots { 0 } else { names.len() };
-        names.insert(place, name.to_owned());
+        let index = if name.matches('.').count() >= self.ndots { 0 } else { names.len() };
+        names.insert(index, name.to_owned());
         names
     }
 
-    /// The records of one kind that a complete name has: at least one.
+    /// Looks up the records of one type for a fully qualified name. A successful result is never empty.
     async fn lookup<T>(
         &self,
         name: &str,
         kind: TYPE,
         read: fn(&RData<'_>) -> Option<T>,
     ) -> Result<Records<T>, LookupError> {
-        // Names that no server knows (RFC 6761, sections 6.3 and 6.4; RFC 7686).
+        // Special-use names are never sent to a server (RFC 6761, sections 6.3 and 6.4; RFC 7686).
         match name.rsplit('.').next() {
             Some("localhost") => {
                 let data = match kind {
@@ -201,7 +203,7 @@ impl Resolver {
         }
         let (mut name, mut ttl) = (name.to_owned(), u32::MAX);
         for _ in 0..ALIASES_MAX {
-            let response = self.ask(&name, kind).await?;
+            let response = self.query_servers(&name, kind).await?;
             let response = Packet::parse(&response).map_err(|error| LookupError::new(&error.to_string()))?;
             ttl = response.answers.iter().map(|record| record.ttl).fold(ttl, u32::min);
             let records: Vec<T> = response.answers.iter().filter_map(|record| read(&record.rdata)).collect();
@@ -212,40 +214,41 @@ impl Resolver {
                 RData::CNAME(alias) => Some(alias.to_string()),
                 _ => None,
             });
-            // Some servers leave it to the client to go on from there.
+            // Some servers return only the CNAME and expect the client to follow it.
             name = alias.ok_or_else(LookupError::gone)?;
         }
         Err(LookupError::new("too many aliases"))
     }
 
-    /// The first response that has an answer. That there is none is believed of a server once those before it have not
-    /// responded: an internal name server, which is listed first, knows names that a public one does not.
-    async fn ask(&self, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
+    /// Queries the name servers and returns the first response with an answer. A negative response counts
+    /// only after all earlier servers have finished or timed out, because an internal server that is listed
+    /// first knows names that a public one does not.
+    async fn query_servers(&self, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
         let mut failure = LookupError::new("no name server is known: set `dns.servers`");
         let mut servers = std::iter::repeat_n(&self.servers, ROUNDS).flatten().enumerate();
-        let (mut asked, mut pending, mut gone) = (FuturesUnordered::new(), BTreeSet::new(), None);
+        let (mut queries, mut pending, mut gone) = (FuturesUnordered::new(), BTreeSet::new(), None);
         loop {
-            if gone.is_some_and(|place| pending.first().is_none_or(|first| *first > place)) {
+            if gone.is_some_and(|index| pending.first().is_none_or(|first| *first > index)) {
                 return Err(LookupError::gone());
             }
             let next = servers.next().filter(|_| gone.is_none());
-            if let Some((place, server)) = next {
-                pending.insert(place);
+            if let Some((index, server)) = next {
+                pending.insert(index);
                 let response = timeout(SERVER_TIMEOUT, exchange(*server, name, kind));
-                asked.push(async move { (place, response.await) });
+                queries.push(async move { (index, response.await) });
             }
             tokio::select! {
-                response = asked.next() => {
-                    let Some((place, response)) = response else { return Err(failure) };
-                    pending.remove(&place);
+                response = queries.next() => {
+                    let Some((index, response)) = response else { return Err(failure) };
+                    pending.remove(&index);
                     match response {
                         Ok(Ok(response)) => return Ok(response),
-                        Ok(Err(error)) if error.is_gone => gone = gone.or(Some(place)),
+                        Ok(Err(error)) if error.is_gone => gone = gone.or(Some(index)),
                         Ok(Err(error)) => failure = error,
                         Err(_) => failure = LookupError::new("no response in time"),
                     }
                 }
-                () = sleep(NEXT_SERVER), if next.is_some() => {}
+                () = sleep(NEXT_SERVER_DELAY), if next.is_some() => {}
             }
         }
     }
@@ -259,15 +262,13 @@ fn address(data: &RData<'_>) -> Option<IpAddr> {
     }
 }
 
-fn server(data: &RData<'_>) -> Option<Server> {
+fn server(data: &RData<'_>) -> Option<SrvRecord> {
     let RData::SRV(data) = data else { return None };
     let host = format!("{}.", data.target);
-    Some(Server { host, port: data.port, weight: data.weight, priority: data.priority })
+    Some(SrvRecord { host, port: data.port, weight: data.weight, priority: data.priority })
 }
 
-// === one server ===
-
-/// Asks one server.
+/// Sends one query to one name server and validates the response.
 async fn exchange(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
     let id = rand::random();
     let mut query = Packet::new_query(id);
@@ -282,10 +283,10 @@ async fn exchange(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<u8>,
         response = over_tcp(server, &bytes).await?;
     }
     let parsed = Packet::parse(&response).map_err(|error| LookupError::new(&error.to_string()))?;
-    let is_asked = |question: &Question<'_>| {
+    let matches_query = |question: &Question<'_>| {
         question.qname == query.questions[0].qname && question.qtype == QTYPE::TYPE(kind)
     };
-    if parsed.id() != id || !parsed.questions.iter().all(is_asked) {
+    if parsed.id() != id || !parsed.questions.iter().all(matches_query) {
         return Err(LookupError::new("the response is for another question"));
     }
     match parsed.rcode() {
@@ -348,22 +349,22 @@ mod tests {
                             search shop.svc. svc\noptions timeout:1 ndots:2\n";
 
     #[test]
-    fn names_are_completed_as_the_system_does() {
+    fn search_domains_are_applied_according_to_ndots() {
         let resolver = Resolver::parse(SETTINGS, "");
         let servers = ["10.0.0.2:53", "[fe80::1]:53"].map(|server| server.parse().unwrap());
         assert_eq!(resolver.servers, servers);
-        for (name, complete) in [
+        for (name, candidates) in [
             ("api", &["api.shop.svc", "api.svc", "api"][..]),
             ("api.b.c", &["api.b.c", "api.b.c.shop.svc", "api.b.c.svc"]),
             ("api.", &["api"]),
         ] {
-            assert_eq!(resolver.complete(name), complete);
+            assert_eq!(resolver.candidates(name), candidates);
         }
-        assert_eq!(Resolver::parse("", "").complete("api.b"), ["api.b"]);
+        assert_eq!(Resolver::parse("", "").candidates("api.b"), ["api.b"]);
     }
 
     #[tokio::test]
-    async fn hosts_and_reserved_names_are_known_without_a_server() {
+    async fn hosts_entries_and_reserved_names_resolve_without_a_server() {
         let resolver = Resolver::parse("", "::1 Api ip6 # it\n10.0.0.1 api web\nnonsense api\n10.0.0.2\tapi");
         let found = |addresses: &[&str]| {
             let records = addresses.iter().map(|address| address.parse().unwrap()).collect();
@@ -377,7 +378,8 @@ mod tests {
         assert!(!resolver.addresses("x.example").await.unwrap_err().is_gone);
     }
 
-    /// What a server says to a query: `big.example` is one of many addresses, and has an alias.
+    /// Builds the mock server's response. `big.example` has 200 addresses, and `alias.example` is a CNAME for
+    /// it.
     fn response(query: &[u8], is_whole: bool) -> Vec<u8> {
         let query = Packet::parse(query).unwrap();
         let question = query.questions[0].clone();
@@ -395,11 +397,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_response_comes_over_tcp_and_a_silent_server_is_passed_over() {
+    async fn lookup_skips_an_unresponsive_server_and_retries_a_truncated_response_over_tcp() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let (tcp, udp) = loop {
             let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            // Somebody else may have it.
+            // The UDP port with the same number may be in use.
             if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
                 break (tcp, udp);
             }
@@ -411,7 +413,7 @@ mod tests {
                 tokio::select! {
                     received = udp.recv_from(&mut buffer) => {
                         let (length, client) = received.unwrap();
-                        // One from somebody else comes first.
+                        // Send a datagram with the wrong id first, which the resolver must ignore.
                         udp.send_to(&[0; 12], client).await.unwrap();
                         udp.send_to(&response(&buffer[..length], false), client).await.unwrap();
                     }

@@ -1,8 +1,7 @@
-//! The way out: a node that is to stop is not ready any more, hands its part over and lets its work finish.
+//! Graceful shutdown: the node reports not ready, transfers leadership and lets its requests finish.
 //!
-//! Job: [`Drain::run`] does it once, whoever asked first: SIGTERM or `POST /v1/node/drain`. Invariants: there is
-//! no way back but a new process; what waits here for others is bounded, so that a node always comes to its end.
-//! Neighbours: `node` runs it and stops the process afterwards, `Proxy::drain` has the data plane's part.
+//! A drain is started by SIGTERM or `POST /v1/node/drain`, runs once and cannot be undone. Every wait has a
+//! timeout, so that the drain always completes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,49 +11,52 @@ use tracing::{info, warn};
 
 use crate::proxy::Proxy;
 
-/// How long the leadership may take to go over; after that the others elect, as after a failure.
-const HAND_OVER: Duration = Duration::from_secs(3);
+/// Timeout of the leadership transfer. After it, the other nodes hold an election as they would after a
+/// crash.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Followers send writes here until they hear the new leader, and do not know the outcome of those that this node stops over.
-const FOLLOWERS_LEARN: Duration = Duration::from_millis(250);
+/// How long to keep running after a leadership transfer. Followers forward writes here until they learn of
+/// the new leader, and stopping sooner would leave those writes with an unknown outcome.
+const TRANSFER_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
-/// A node's way out.
+/// Coordinates the graceful shutdown of a node.
 pub struct Drain {
     cluster: Cluster,
     proxy: Arc<Proxy>,
-    asked: watch::Sender<bool>,
+    requested: watch::Sender<bool>,
     done: watch::Sender<bool>,
 }
 
 // === impl Drain ===
 
 impl Drain {
-    /// Nothing happens until [`Drain::begin`].
+    /// Creates a drain that waits for [`Drain::begin`].
     #[must_use]
     pub fn new(cluster: Cluster, proxy: Arc<Proxy>) -> Self {
-        Self { cluster, proxy, asked: watch::Sender::new(false), done: watch::Sender::new(false) }
+        Self { cluster, proxy, requested: watch::Sender::new(false), done: watch::Sender::new(false) }
     }
 
-    /// Asks for it. Again changes nothing.
+    /// Requests the drain. Further calls have no effect.
     pub fn begin(&self) {
-        self.asked.send_replace(true);
+        self.requested.send_replace(true);
     }
 
-    /// Whether it was asked for.
+    /// Returns whether a drain has been requested.
     #[must_use]
     pub fn has_begun(&self) -> bool {
-        *self.asked.borrow()
+        *self.requested.borrow()
     }
 
-    /// Returns when it is over.
+    /// Waits until the drain is complete.
     pub async fn done(&self) {
-        // The other end of it is in `self`.
+        // The wait cannot fail, because `self` holds the sender.
         let _ = self.done.subscribe().wait_for(|done| *done).await;
     }
 
-    /// Drains when it is asked for. Never returns: the node lives on until it is told to stop.
+    /// Waits for a request and then drains the node. Never returns, because a drained node runs until it is
+    /// stopped.
     pub async fn run(self: Arc<Self>) {
-        let _ = self.asked.subscribe().wait_for(|asked| *asked).await;
+        let _ = self.requested.subscribe().wait_for(|requested| *requested).await;
         info!("draining: this node is no longer ready");
         self.cluster.hold_back();
         tokio::join!(hand_over(&self.cluster), self.proxy.drain());
@@ -64,19 +66,19 @@ impl Drain {
     }
 }
 
-/// Has another node lead, if this one does and there is another.
+/// Transfers leadership if this node is the leader and the cluster has another voter.
 pub async fn hand_over(cluster: &Cluster) {
     let status = cluster.status();
     let others = status.members.iter().any(|member| member.voter && member.id != status.node);
     if status.leader != Some(status.node) || !others {
         return;
     }
-    match cluster.transfer_leader(None, HAND_OVER).await {
+    match cluster.transfer_leader(None, TRANSFER_TIMEOUT).await {
         Ok(leader) => {
             info!(leader, "another node is the leader now");
-            tokio::time::sleep(FOLLOWERS_LEARN).await;
+            tokio::time::sleep(TRANSFER_GRACE_PERIOD).await;
         }
-        // The other voters are away: they will have a leader when they are back.
+        // The other voters are unreachable, and will elect a leader when they return.
         Err(ManageError::Refused(reason) | ManageError::NotDone(reason)) => {
             warn!(reason, "leadership not transferred");
         }

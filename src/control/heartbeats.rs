@@ -1,10 +1,8 @@
-//! The heartbeats of this node's callers on their way to the leader, and its responses on their way back.
+//! Batches the instance heartbeats that this node receives, and forwards them to the leader.
 //!
-//! Invariants: a caller is told what the leader said of its heartbeat, or that nobody knows, never what this node thinks;
-//! one message is on its way at a time and all that comes meanwhile is in the next one, so that heartbeats cost the same
-//! however many there are; a heartbeat that may not have been taken is told again with its true age, until its caller's
-//! deadline. Neighbours: `admin::services` takes heartbeats in, `Cluster::forward_heartbeats` carries them, and the
-//! leader there says how soon the next message may follow.
+//! Only the leader decides whether a heartbeat is accepted. One batch is in flight at a time, and heartbeats
+//! that arrive meanwhile form the next batch, so the number of messages does not grow with the load. An
+//! unacknowledged heartbeat is resent with its current age until the caller's deadline.
 
 use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
@@ -17,55 +15,57 @@ use tokio::{
     time::Instant,
 };
 
-/// Callers that wait to be taken into a message. Beyond it one is told so at once: its next try goes to another node.
+/// Maximum number of queued heartbeats. Further callers fail immediately, so that they can retry on another
+/// node.
 const WAITING_MAX: usize = 65_536;
 
-/// Heartbeats in one message to the leader: well below a message's 16 MiB with ids of 255 bytes.
+/// Maximum number of heartbeats per message. With ids of 255 bytes, this stays well below the message limit
+/// of 16 MiB.
 const MESSAGE_MAX: usize = 8_000;
 
-/// Between two attempts to reach a leader.
+/// Delay between attempts to reach the leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// A heartbeat that is not on its way this long before its deadline will not be: there is time to say so. A quarter of a
-/// time that is shorter.
+/// A queued heartbeat is abandoned this long before its deadline, to leave time for the error response. The
+/// margin is at most a quarter of the caller's timeout.
 const GIVE_UP_BEFORE: Duration = Duration::from_millis(30);
 
-/// The way in for heartbeats. Cheap to clone.
+/// A handle for submitting heartbeats. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Heartbeats {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<PendingHeartbeat>,
 }
 
-/// The task that passes them on.
+/// The task that forwards queued heartbeats to the leader.
 #[derive(Debug)]
 pub struct Forwarder {
-    queue: mpsc::Receiver<Waiting>,
-    waiting: VecDeque<Waiting>,
-    /// Why the last message was not taken.
+    queue: mpsc::Receiver<PendingHeartbeat>,
+    waiting: VecDeque<PendingHeartbeat>,
+    /// The reason why the last batch was not delivered.
     reason: String,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingHeartbeat {
     id: Arc<str>,
     epoch: u64,
     arrived: Instant,
     give_up: Instant,
-    /// Whether it may have been taken.
-    was_told: bool,
+    /// Whether an attempt with an unknown outcome may have delivered this heartbeat to the leader.
+    may_be_delivered: bool,
     reply: oneshot::Sender<Result<Renewal, ProposeError>>,
 }
 
-/// What the leader said of a heartbeat.
+/// The leader's response to a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// The instance lives for its TTL from when the heartbeat arrived.
+    /// The instance stays registered for its TTL, counted from the arrival of the heartbeat.
     Lives,
-    /// It is not there, or it was registered anew.
+    /// The instance is not registered, or has been registered again with a new epoch.
     Gone,
 }
 
-/// Both ends.
+/// Creates the heartbeat queue and the task that forwards it.
 #[must_use]
 pub fn channel() -> (Heartbeats, Forwarder) {
     let (sender, queue) = mpsc::channel(WAITING_MAX);
@@ -82,18 +82,18 @@ pub fn channel() -> (Heartbeats, Forwarder) {
 // === impl Heartbeats ===
 
 impl Heartbeats {
-    /// Has the leader told that `instance` was heard from just now.
+    /// Sends a heartbeat of `instance` to the leader and waits for the response.
     ///
     /// # Errors
-    /// When it certainly was not told until `deadline`, or nobody knows.
+    /// Fails if the heartbeat was not delivered by `deadline`, or if the outcome is unknown.
     pub async fn renew(&self, instance: &Instance, deadline: Instant) -> Result<Renewal, ProposeError> {
         self.renew_id(instance.id.clone(), instance.epoch, deadline).await
     }
 
-    /// The same for what has this id in heartbeats: an instance, or a check of one.
+    /// Like [`Self::renew`], for the heartbeat id of an instance or of one of its checks.
     ///
     /// # Errors
-    /// As [`Self::renew`].
+    /// See [`Self::renew`].
     pub async fn renew_id(
         &self,
         id: Arc<str>,
@@ -104,7 +104,7 @@ impl Heartbeats {
         let (reply, replied) = oneshot::channel();
         let arrived = Instant::now();
         let give_up = deadline - GIVE_UP_BEFORE.min((deadline - arrived) / 4);
-        let heartbeat = Waiting { id, epoch, arrived, give_up, was_told: false, reply };
+        let heartbeat = PendingHeartbeat { id, epoch, arrived, give_up, may_be_delivered: false, reply };
         self.queue.try_send(heartbeat).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => not_done("too many heartbeats wait for the leader"),
             mpsc::error::TrySendError::Closed(_) => not_done("this node is stopping"),
@@ -123,7 +123,7 @@ fn unknown(since: Instant) -> ProposeError {
 // === impl Forwarder ===
 
 impl Forwarder {
-    /// Passes heartbeats on until all [`Heartbeats`] are gone.
+    /// Forwards heartbeats until all [`Heartbeats`] handles are dropped.
     pub async fn run(mut self, cluster: Cluster) {
         while self.gather().await {
             self.give_up();
@@ -131,16 +131,17 @@ impl Forwarder {
             if count == 0 {
                 continue;
             }
-            let told = cluster.forward_heartbeats(self.message(count)).await;
-            let failed = told.is_err();
-            self.reply(count, told);
+            let result = cluster.forward_heartbeats(self.message(count)).await;
+            let failed = result.is_err();
+            self.reply(count, result);
             if failed {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }
 
-    /// Waits for a heartbeat and takes all that have come; false: no more will.
+    /// Waits for at least one heartbeat and collects all that are queued. Returns `false` if the queue is
+    /// closed.
     async fn gather(&mut self) -> bool {
         if self.waiting.is_empty() {
             match self.queue.recv().await {
@@ -156,17 +157,17 @@ impl Forwarder {
         true
     }
 
-    /// Lets go of those whose caller has gone, or has to be told something now.
+    /// Fails the heartbeats whose deadline is near, and drops those whose caller has disconnected.
     fn give_up(&mut self) {
         let now = Instant::now();
-        let is_over = |heartbeat: &Waiting| heartbeat.reply.is_closed() || heartbeat.give_up <= now;
+        let is_over = |heartbeat: &PendingHeartbeat| heartbeat.reply.is_closed() || heartbeat.give_up <= now;
         if !self.waiting.iter().any(is_over) {
             return;
         }
         for heartbeat in mem::take(&mut self.waiting) {
             if !is_over(&heartbeat) {
                 self.waiting.push_back(heartbeat);
-            } else if heartbeat.was_told {
+            } else if heartbeat.may_be_delivered {
                 let error = unknown(heartbeat.arrived);
                 heartbeat.reply(Err(error));
             } else {
@@ -175,26 +176,27 @@ impl Forwarder {
         }
     }
 
-    /// The first `count`, as old as they are now.
+    /// Builds a batch of the first `count` heartbeats with their current ages.
     fn message(&self, count: usize) -> Vec<Heartbeat> {
         let now = Instant::now();
         self.waiting.iter().take(count).map(|heartbeat| heartbeat.aged(now)).collect()
     }
 
-    /// Tells the callers of the first `count` what the leader said; those of which it said nothing wait on.
-    fn reply(&mut self, count: usize, told: Result<Vec<usize>, ProposeError>) {
-        match told {
+    /// Sends the leader's response to the first `count` callers. After an error, their heartbeats stay queued
+    /// for a retry.
+    fn reply(&mut self, count: usize, result: Result<Vec<usize>, ProposeError>) {
+        match result {
             Ok(gone) => {
                 let mut gone = gone.into_iter().peekable();
-                for (place, heartbeat) in self.waiting.drain(..count).enumerate() {
-                    let heard =
-                        if gone.next_if_eq(&place).is_some() { Renewal::Gone } else { Renewal::Lives };
-                    heartbeat.reply(Ok(heard));
+                for (index, heartbeat) in self.waiting.drain(..count).enumerate() {
+                    let outcome =
+                        if gone.next_if_eq(&index).is_some() { Renewal::Gone } else { Renewal::Lives };
+                    heartbeat.reply(Ok(outcome));
                 }
             }
             Err(ProposeError::NotDone { reason }) => self.reason = reason,
             Err(ProposeError::Unknown { .. }) => {
-                self.waiting.iter_mut().take(count).for_each(|heartbeat| heartbeat.was_told = true);
+                self.waiting.iter_mut().take(count).for_each(|heartbeat| heartbeat.may_be_delivered = true);
             }
         }
     }
@@ -202,16 +204,16 @@ impl Forwarder {
 
 // === impl Waiting ===
 
-impl Waiting {
+impl PendingHeartbeat {
     fn aged(&self, now: Instant) -> Heartbeat {
-        // Rounded down: an age that is too large would end the life early.
+        // Round down, because an overstated age would make the instance expire early.
         let age = now.saturating_duration_since(self.arrived);
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         Heartbeat { id: self.id.clone(), epoch: self.epoch, age_ms }
     }
 
     fn reply(self, reply: Result<Renewal, ProposeError>) {
-        // The caller may have gone away.
+        // The caller may have disconnected.
         let _ = self.reply.send(reply);
     }
 }
@@ -243,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_caller_hears_what_the_leader_said_of_its_heartbeat() {
+    async fn each_caller_receives_the_result_of_its_own_heartbeat() {
         let (heartbeats, mut forwarder) = channel();
         let instances = ["a", "b", "c"].map(instance);
         let mut calls = instances
@@ -251,7 +253,7 @@ mod tests {
             .map(|instance| Box::pin(heartbeats.renew(instance, Instant::now() + TIMEOUT)));
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
         assert!(forwarder.gather().await);
-        // The third one is in the next message.
+        // The third heartbeat is left for the next batch.
         forwarder.reply(2, Ok(vec![1]));
         let responses = calls.each_mut().map(|call| call.now_or_never());
         assert_eq!(responses, [Some(Ok(Renewal::Lives)), Some(Ok(Renewal::Gone)), None]);
@@ -259,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_heartbeat_that_is_told_again_has_its_true_age() {
+    async fn a_resent_heartbeat_carries_its_current_age() {
         let (heartbeats, mut forwarder) = channel();
         let instance = instance("a");
         let mut call = Box::pin(heartbeats.renew(&instance, Instant::now() + TIMEOUT));
@@ -272,10 +274,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_heartbeat_that_nobody_took_until_its_deadline_was_not_taken_or_nobody_knows() {
+    async fn an_unacknowledged_heartbeat_fails_as_not_done_or_unknown_at_its_deadline() {
         let unknown = ProposeError::Unknown { waited_ms: 4980 };
         let left = Duration::from_millis(20);
-        for (said, heard) in [
+        for (failure, outcome) in [
             (not_done("no leader is known"), not_done("no leader is known")),
             (ProposeError::Unknown { waited_ms: 500 }, unknown),
         ] {
@@ -284,19 +286,19 @@ mod tests {
             let mut call = Box::pin(heartbeats.renew(&instance, Instant::now() + TIMEOUT));
             assert!((&mut call).now_or_never().is_none());
             assert!(forwarder.gather().await);
-            forwarder.reply(1, Err(said));
+            forwarder.reply(1, Err(failure));
             tokio::time::advance(TIMEOUT - left).await;
             forwarder.give_up();
-            assert_eq!(call.now_or_never(), Some(Err(heard)));
+            assert_eq!(call.now_or_never(), Some(Err(outcome)));
             assert!(forwarder.waiting.is_empty());
         }
         let (heartbeats, _forwarder) = channel();
         let reply = heartbeats.renew(&instance("a"), Instant::now() + TIMEOUT).await;
-        assert_eq!(reply, Err(ProposeError::Unknown { waited_ms: 5000 }), "it is on its way");
+        assert_eq!(reply, Err(ProposeError::Unknown { waited_ms: 5000 }), "the heartbeat may be in flight");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_caller_more_than_may_wait_is_told_so_at_once() {
+    async fn a_heartbeat_fails_immediately_when_the_queue_is_full() {
         let (heartbeats, _forwarder) = channel();
         let instance = instance("a");
         let deadline = Instant::now() + TIMEOUT;

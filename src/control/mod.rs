@@ -1,21 +1,20 @@
-//! The control plane: decisions, from a call or a file to what the proxy runs.
+//! The control plane, which turns admin calls and external sources into the routing table that the proxy
+//! runs.
 //!
-//! The life of a change of the document:
-//! 1. [`admin`] (on any node) or [`reload`] (this node's file) reads it; `config::check` finds every problem.
-//! 2. `Cluster::propose`: a follower passes it to the leader once; a majority has it on disk before the response.
-//! 3. `State::apply` numbers and stages it, or refuses it because the caller knew another version.
-//! 4. [`publish`] on every node hears of it, [`activation`] makes it ready beside what runs and says so, or why not.
-//! 5. The leader proposes to activate it once all live nodes are ready, or to drop it because one cannot run it.
-//! 6. Where that is applied, the proxy swaps the table; the node reports which version it runs, and the caller of
-//!    step 1 hears of all live ones.
+//! A change of the gateway document takes these steps:
+//! 1. [`admin`] or one of the [`sources`] validates the document.
+//! 2. `Cluster::propose` sends it to the leader, and returns once a majority has it on disk.
+//! 3. The state machine numbers and stages it, or rejects it because the caller expected another version.
+//! 4. On every node, [`publish`] compiles the staged document and reports whether the node can run it.
+//! 5. The leader activates the document once all live nodes are ready, or rejects it if one cannot run it.
+//! 6. Each node swaps its routing table and reports the version that it runs, which the caller then receives.
 //!
-//! The life of a registration: `admin::services` checks and proposes it; `publish` on every node puts the
-//! endpoint into the one service that it belongs to. Heartbeats take neither path: [`heartbeats`] gathers them
-//! into messages to the leader. [`leases`] keeps the proxy's limiters stocked with this node's part of the cluster-wide
-//! budgets. [`discovery`] asks DNS where endpoints are that have names. [`watch`] hears of every change, too, and tells whoever watches.
+//! A registration is validated and proposed by [`admin`], and [`publish`] updates only the affected service.
+//! [`heartbeats`] are sent to the leader in batches. [`limits`] supplies the rate limiters with this node's
+//! share of the cluster-wide budgets, and [`watch`] streams changes to clients.
 //!
-//! Invariants: only `publish` writes the proxy's table; nothing here is awaited by a request, but [`owners`] where a
-//! budget is too small to divide; every wait has a deadline.
+//! Only [`publish`] writes the proxy's routing table. A request never waits for the control plane, except for
+//! budgets that are too small to divide ([`limits::owners`]). Every wait has a deadline.
 
 pub mod admin;
 pub mod backup;

@@ -1,8 +1,7 @@
-//! Replaces one named part of the gateway document, and leaves the others as they are.
+//! Replaces one named part of the gateway document without changing the other parts.
 //!
-//! Invariants: a part is merged with the version that the result is to follow, and again if another came first, so that
-//! nothing is lost and no version has half a part; what changes nothing makes no version. Neighbours:
-//! `config::named_parts` merges; the admin API proposes by itself, with the same steps.
+//! The part is merged with the current version, and merged again if a concurrent change wins, so no update is
+//! lost or partially applied. A replacement that changes nothing creates no version.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,66 +21,66 @@ use crate::config::{
     named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part},
 };
 
-/// The format of the cluster from which on every member can read `part`.
+/// The first storage format in which every member understands named parts.
 const NAMED_PARTS_SINCE: u8 = 6;
 
-/// Between two looks at the format, which a new cluster raises by itself.
+/// Polling interval while a new cluster raises its storage format.
 const POLL: Duration = Duration::from_millis(50);
 
-/// Why a call gives up whose time went to the changes of others.
+/// The error message for a call that timed out behind concurrent changes.
 pub(super) const OTHERS_FIRST: &str =
     "other changes of the document came first; nothing was changed: try again";
 
-/// A document with a part replaced.
+/// The whole document after one part has been replaced.
 #[derive(Debug)]
 pub struct Merged {
-    /// Its text.
+    /// The text of the document.
     pub content: Arc<str>,
-    /// What that says.
+    /// The parsed document.
     pub document: Document,
 }
 
-/// A part is in force.
+/// The result of successfully replacing a part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replaced {
-    /// Of the document that has it.
+    /// The active document version that contains the part.
     pub version: u64,
-    /// False: it had it before.
+    /// Whether the replacement created a new version.
     pub changed: bool,
 }
 
-/// Why a part was not replaced, or may not have been.
+/// An error from replacing a part.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplaceError {
-    /// The text is not valid beside the other parts.
+    /// The part is invalid, on its own or in combination with the other parts.
     #[error("{}", .0.iter().map(Problem::message).collect::<Vec<_>>().join("; "))]
     Invalid(Vec<Problem>),
-    /// A node cannot run it.
+    /// A node cannot run the resulting document.
     #[error("{0}")]
     Refused(String),
-    /// It may be tried again.
+    /// A temporary failure. The outcome may be unknown, and the call can be retried.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// What a part is merged with.
+/// The document version into which a part is merged.
 pub(super) struct Base {
-    /// None: there is no document yet.
+    /// The active version, or `None` if the cluster has no document yet.
     pub(super) current: Option<Arc<Version>>,
 }
 
-/// The document `current` with `text` as its `part`; none: that changes nothing. A large document takes long: not on a
-/// thread that responds to calls.
+/// Returns the document `current` with `part` replaced by `text`, or `None` if nothing changes. Call it on a
+/// blocking thread, because a large document is slow to validate.
 ///
 /// # Errors
-/// Everything for which it could not run on any node, or that `rights` do not allow.
+/// Returns all validation problems and violations of `rights`.
 pub fn merged(
     current: &str,
     part: &str,
     text: &str,
     rights: &Rights,
 ) -> Result<Option<Merged>, Vec<Problem>> {
-    // The only part is the document, as it was written.
+    // Without named parts, the text is the whole document and is stored verbatim.
     if part == DEFAULT_PART
         && matches!(rights, Rights::All)
         && !has_named_parts(current)
@@ -94,8 +93,8 @@ pub fn merged(
     Ok(Some(Merged { content: content.into(), document: compile::compiles(document)? }))
 }
 
-/// Replaces `part` by what `make` makes of the whole current document, which is empty before the first; returns once
-/// that is in force. `by` is for the history.
+/// Replaces `part` with the text that `make` derives from the current document, and waits for activation.
+/// `make` receives an empty string if there is no document yet. `by` is the author shown in the history.
 ///
 /// # Errors
 /// See [`ReplaceError`].
@@ -126,24 +125,22 @@ pub async fn replace(
             by: by.to_owned(),
             at_ms: wall_clock_ms(),
         };
-        let outcome = cluster.propose(Command::PutDocument(document), left(deadline)).await;
+        let outcome = cluster.propose(Command::PutDocument(document), remaining(deadline)).await;
         let version = match outcome.map_err(unavailable)? {
             Outcome::Staged { version } => version,
             Outcome::Documented { version, .. } => return Ok(Replaced { version, changed: false }),
             Outcome::Refused(Refusal::Staging { .. } | Refusal::StaleDocument { .. }) => continue,
             outcome => return Err(unavailable(format!("the cluster responded with {outcome:?}"))),
         };
-        return match cluster.fate(version, left(deadline)).await {
+        return match cluster.fate(version, remaining(deadline)).await {
             Fate::Activated => Ok(Replaced { version, changed: true }),
             Fate::Refused { reason } => Err(ReplaceError::Refused(format!("refused by {reason}"))),
-            Fate::Staged | Fate::Unknown => {
-                Err(unavailable(format!("version {version} is not in force yet")))
-            }
+            Fate::Staged | Fate::Unknown => Err(unavailable(format!("version {version} is not active yet"))),
         };
     }
 }
 
-fn left(deadline: Instant) -> Duration {
+fn remaining(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
@@ -155,34 +152,35 @@ fn unavailable(error: impl ToString) -> ReplaceError {
 // === impl Base ===
 
 impl Base {
-    /// Returns once no other document is being put into force.
+    /// Reads the active version, after waiting for any staged document to be activated or rejected.
     pub(super) async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
         if part != DEFAULT_PART {
             await_format(cluster, deadline).await?;
         }
         while Instant::now() < deadline {
-            cluster.linearizable(left(deadline)).await.map_err(|error| unavailable(error.reason))?;
+            cluster.linearizable(remaining(deadline)).await.map_err(|error| unavailable(error.reason))?;
             let (current, staged) = cluster.read(|state| {
                 let documents = state.documents();
                 (documents.current().cloned(), documents.staged().map(|staged| staged.version))
             });
             let Some(staged) = staged else { return Ok(Self { current }) };
-            cluster.fate(staged, left(deadline)).await;
+            cluster.fate(staged, remaining(deadline)).await;
         }
         Err(unavailable(OTHERS_FIRST))
     }
 
-    /// Of the document to merge with; 0: there is none.
+    /// Returns the number of the base version, or 0 if there is no document.
     pub(super) fn version(&self) -> u64 {
         self.current.as_ref().map_or(0, |current| current.version)
     }
 }
 
-/// A node of an older release that is down now could not read the document when it returns.
+/// Waits for a storage format with named parts. Before that, an offline node of an older release could not
+/// read the document when it returns.
 async fn await_format(cluster: &Cluster, deadline: Instant) -> Result<(), ReplaceError> {
-    let until = Instant::now() + left(deadline) / 2;
+    let until = Instant::now() + remaining(deadline) / 2;
     while cluster.read(State::format) < NAMED_PARTS_SINCE {
-        cluster.linearizable(left(deadline)).await.map_err(|error| unavailable(error.reason))?;
+        cluster.linearizable(remaining(deadline)).await.map_err(|error| unavailable(error.reason))?;
         if Instant::now() >= until {
             return Err(ReplaceError::Refused(format!(
                 "named parts require the storage format {NAMED_PARTS_SINCE}: upgrade every node first; nothing was changed"

@@ -1,10 +1,11 @@
-//! The only bridge between the planes: what the cluster agreed on becomes what the proxy runs.
+//! Turns the replicated state into the proxy's routing table.
 //!
-//! Invariants: the table always belongs to one document; what of the current one cannot run here refuses its requests, is
-//! reported and tried again, and a document that was replaced never runs again; before a version is served, the disk knows that it is the current one, so
-//! that a restart never serves an older one (P7); endpoints have a task of their own, and wait for no document. Neighbours:
-//! `Cluster::changes` wakes it, `activation` makes ready what is staged, `endpoints` brings tables and their endpoints to the
-//! proxy.
+//! - The table always belongs to exactly one document, and a replaced document never runs again.
+//! - A component of the active document that cannot run on this node rejects its requests, and is reported
+//!   and retried.
+//! - A version is served only after its activation is on disk, so that a restart never serves an older
+//!   version.
+//! - Endpoint changes have their own task and never wait for a document to compile.
 
 mod activation;
 mod changes;
@@ -25,9 +26,9 @@ use tracing::{error, info, warn};
 
 pub use self::published::Published;
 use self::{
-    activation::{Ready, check_format},
-    changes::{Pending, RETRY, Work, follow, retries},
-    degraded_config::{FailedPart, Unfit},
+    activation::{PreparedDocument, check_format},
+    changes::{DocumentChanges, PendingChanges, RETRY, follow, retry_timer},
+    degraded_config::{FailedPart, PrepareError},
     endpoints::Endpoints,
 };
 use super::{certificates::Certificates, limits::leases::FirstLeases, sources::dns::Discovery};
@@ -36,16 +37,17 @@ use crate::{
     proxy::{Proxy, RoutingTable},
 };
 
-/// The same at most: a try that waited for a disk or a busy machine must not keep a repaired file unused for minutes.
+/// Maximum retry delay, so that one slow attempt does not leave a repaired file unused for minutes.
 const RETRY_MAX: Duration = Duration::from_secs(15);
 
-/// What a container says whose port is published before there is a document.
-const NO_DOCUMENT: &str = "\
+/// The placeholder configuration that a container serves on its exposed port until the first document is
+/// applied.
+const PLACEHOLDER_DOCUMENT: &str = "\
 routes:
   - { name: none, respond: { status: 404, body: \"gogate runs, and has no gateway document yet: gogate config apply FILE\\n\" } }
 ";
 
-/// Carries changes from the cluster to the proxy.
+/// The task that compiles and activates gateway documents on this node.
 pub struct Publisher {
     cluster: Cluster,
     proxy: Arc<Proxy>,
@@ -55,35 +57,35 @@ pub struct Publisher {
     certificates: Certificates,
     endpoints: Arc<Endpoints>,
     /// The staged document, if this node can run it.
-    ready: Option<Ready>,
-    /// When the current document is tried again; none: it runs whole.
+    ready: Option<PreparedDocument>,
+    /// The time of the next attempt to run the active document, or `None` if all of it runs.
     retries_at: Option<Instant>,
-    /// What the log last said of each certificate.
+    /// The last warning logged for each certificate.
     warned: BTreeMap<String, String>,
 }
 
-/// What a node says of a version that it cannot run; [`refusal_of`] reads it.
+/// Formats the error that a node reports for a version that it cannot run. [`refusal_of`] parses it.
 #[must_use]
 pub fn refusal(version: u64, reason: &str) -> String {
     format!("version {version}: {reason}")
 }
 
-/// Whether `error`, as a node reported it, is about `version`; the reason then.
+/// Returns the reason in a node's reported `error` if the error is about `version`.
 #[must_use]
 pub fn refusal_of(version: u64, error: &str) -> Option<&str> {
     error.strip_prefix(&format!("version {version}: "))
 }
 
-fn no_document() -> RoutingTable {
-    let document = check::document(NO_DOCUMENT).expect("a test reads it");
+fn placeholder_table() -> RoutingTable {
+    let document = check::document(PLACEHOLDER_DOCUMENT).expect("the placeholder document is valid");
     RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default())
-        .expect("a test compiles it")
+        .expect("the placeholder document compiles")
 }
 
 // === impl Publisher ===
 
 impl Publisher {
-    /// Publishes nothing yet.
+    /// Creates a publisher, which does nothing until [`Self::run`] is called.
     #[must_use]
     pub fn new(
         cluster: Cluster,
@@ -107,8 +109,8 @@ impl Publisher {
         }
     }
 
-    /// Publishes what is there, then every change, until the cluster is shut down. What could not be published
-    /// is tried again: the port that was taken may be free by then.
+    /// Publishes the current state and then every change, until the cluster shuts down. Failures are retried,
+    /// because their cause, such as a port in use, may be temporary.
     pub async fn run(mut self, changes: Changes) {
         let mut dry_runs = self.cluster.dry_runs();
         let (proxy, published) = (self.proxy.clone(), self.published.clone());
@@ -120,39 +122,40 @@ impl Publisher {
             }
             report
         });
-        self.tell_nodes();
-        let (pending, mut follower) = (Arc::<Pending>::default(), JoinSet::new());
+        self.update_node_addresses();
+        let (pending, mut follower) = (Arc::<PendingChanges>::default(), JoinSet::new());
         let (names, endpoints) = (self.discovery.changes(), self.endpoints.clone());
         follower.spawn(follow(changes, names, endpoints, self.published.clone(), pending.clone()));
-        self.publish(Work { whole: true, staged: true }).await;
+        self.publish(DocumentChanges { active: true, staged: true }).await;
         self.published.once.send_replace(true);
-        let mut retry = retries();
+        let mut retry = retry_timer();
         loop {
-            let mut work = Work::default();
+            let mut work = DocumentChanges::default();
             tokio::select! {
                 _ = follower.join_next() => return,
                 () = pending.added.notified() => work = pending.take(),
                 _ = retry.tick() => {
-                    self.tell_nodes();
+                    self.update_node_addresses();
                     self.warn_of_certificates();
-                    work.whole = self.retries_at.is_some_and(|at| at <= Instant::now());
+                    work.active = self.retries_at.is_some_and(|at| at <= Instant::now());
                 }
-                // What is staged holds ports: whether another document could have them is known once that one runs or
-                // is refused.
+                // A staged document reserves ports, so dry runs wait until it is activated or rejected.
                 Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
             }
             self.publish(work).await;
         }
     }
 
-    /// Tells the proxy which addresses are the nodes' own. They come and go without a change of the state.
-    fn tell_nodes(&self) {
+    /// Updates the proxy's list of the cluster nodes' own addresses. The list is polled, because it can
+    /// change without a state change.
+    fn update_node_addresses(&self) {
         let members = self.cluster.status().members;
-        let told = members.into_iter().flat_map(|member| [member.admin, member.peer]).collect();
-        self.proxy.forbidden().set_nodes(told, self.proxy.addresses().into_values());
+        let addresses = members.into_iter().flat_map(|member| [member.admin, member.peer]).collect();
+        self.proxy.forbidden().set_nodes(addresses, self.proxy.addresses().into_values());
     }
 
-    /// Once for each warning: a certificate's file may have been replaced, or its end has come near.
+    /// Logs each new certificate warning once. Warnings can appear at any time, when a file is replaced or
+    /// expiry approaches.
     fn warn_of_certificates(&mut self) {
         let warnings = self.proxy.table().routing.certificates.warnings();
         for (certificate, warning) in &warnings {
@@ -163,11 +166,11 @@ impl Publisher {
         self.warned = warnings;
     }
 
-    async fn publish(&mut self, work: Work) {
-        if work.whole {
+    async fn publish(&mut self, work: DocumentChanges) {
+        if work.active {
             let begun = Instant::now();
-            let is_whole = self.publish_whole().await;
-            // A large document takes long to compile: its tries take a small part of the time.
+            let is_whole = self.publish_active().await;
+            // Scale the delay with the compile time, so that retrying a large document uses little CPU.
             self.retries_at =
                 (!is_whole).then(|| Instant::now() + (begun.elapsed() * 20).clamp(RETRY, RETRY_MAX));
         }
@@ -176,132 +179,143 @@ impl Publisher {
         }
     }
 
-    /// Makes ready what is staged, and tells the leader whether it can run here; drops what is not staged any more.
+    /// Compiles the staged document and reports to the leader whether this node can run it. Discards a
+    /// document that is no longer staged.
     async fn prepare(&mut self) {
         let staged = self.cluster.read(|state| state.documents().staged().cloned());
         let Some(staged) = staged else {
             self.ready = None;
-            self.say_no_document(true).await;
+            self.set_placeholder(true).await;
             return;
         };
         if self.ready.as_ref().is_some_and(|ready| ready.version == staged.version) {
             return;
         }
-        // What an earlier one reserved may be what this one needs.
+        // Release the ports of the previously staged document, because the new one may need them.
         self.ready = None;
-        self.say_no_document(false).await;
-        let known = self.published.proposed(&staged.content);
-        let made = self.make_new(staged.version, &staged.content, known).await;
-        if let Ok(ready) = &made {
+        self.set_placeholder(false).await;
+        let parsed = self.published.proposed(&staged.content);
+        let prepared = self.prepare_new(staged.version, &staged.content, parsed).await;
+        if let Ok(ready) = &prepared {
             self.first_leases.wait(&ready.table, &self.proxy.table(), true).await;
         }
-        let said = made.map(|ready| self.ready = Some(ready)).map_err(|unfit| unfit.to_string());
-        self.cluster.ready(staged.version, said);
+        let report = prepared.map(|ready| self.ready = Some(ready)).map_err(|failure| failure.to_string());
+        self.cluster.ready(staged.version, report);
     }
 
     /// Validates and compiles a document that is not active yet.
-    async fn make_new(
+    async fn prepare_new(
         &self,
         version: u64,
         content: &Arc<str>,
-        known: Option<Document>,
-    ) -> Result<Ready, Unfit> {
+        parsed: Option<Document>,
+    ) -> Result<PreparedDocument, PrepareError> {
         check_format(&self.cluster, content.clone()).await?;
-        Ready::make(&self.cluster, &self.proxy, &self.discovery, version, content, known).await
+        PreparedDocument::prepare(&self.cluster, &self.proxy, &self.discovery, version, content, parsed).await
     }
 
-    /// Says whether a document could run here, as of one that is staged, and keeps nothing of it. Here and nowhere
-    /// else, so that the ports that it takes for a moment are missed by none that is staged.
+    /// Checks whether this node could run a document, and discards the result. It runs in the publisher's
+    /// task, so that the ports it briefly reserves cannot conflict with a staged document.
     async fn dry_run(&self, dry_run: DryRun) {
         let DryRun { content, reply } = dry_run;
         if !reply.is_closed() {
-            self.say_no_document(false).await;
-            let made = self.make_new(0, &content, None).await;
-            // An error says that nobody waits for it any more.
-            let _ = reply.send(made.map(drop).map_err(|unfit| unfit.to_string()));
-            self.say_no_document(true).await;
+            self.set_placeholder(false).await;
+            let prepared = self.prepare_new(0, &content, None).await;
+            // Sending fails only if the caller has stopped waiting.
+            let _ = reply.send(prepared.map(drop).map_err(|failure| failure.to_string()));
+            self.set_placeholder(true).await;
         }
     }
 
-    /// Where a listener is exposed, has clients told that there is no document yet; or no more, as the first one may want the
-    /// port.
-    async fn say_no_document(&self, says: bool) {
+    /// Starts or stops the placeholder listener, which responds that there is no document yet. It must be
+    /// stopped before the first document is compiled, which may need its port.
+    async fn set_placeholder(&self, is_enabled: bool) {
         if self.published.version() > 0 || !self.proxy.exposes("web") {
             return;
         }
         let has_none = self.cluster.read(|state| state.documents().current().is_none());
-        let table = match (says && has_none, self.proxy.addresses().is_empty()) {
-            (true, true) => no_document(),
+        let table = match (is_enabled && has_none, self.proxy.addresses().is_empty()) {
+            (true, true) => placeholder_table(),
             (false, false) => RoutingTable::default(),
             _ => return,
         };
         if let Err(error) = self.proxy.publish(table).await {
-            info!(%error, "clients are not told that there is no gateway document yet");
+            info!(%error, "cannot start the placeholder listener");
         }
     }
 
-    /// Puts the current document into force; false if something of it cannot run on this node, which is reported.
-    async fn publish_whole(&mut self) -> bool {
+    /// Runs the active document on this node. Reports the error and returns `false` if any of it cannot run.
+    async fn publish_active(&mut self) -> bool {
         let Some(current) = self.cluster.read(|state| state.documents().current().cloned()) else {
-            self.say_no_document(true).await;
+            self.set_placeholder(true).await;
             return true;
         };
-        self.say_no_document(false).await;
-        let unfit = match self.run_version(&current).await {
+        self.set_placeholder(false).await;
+        let failure = match self.run_version(&current).await {
             Ok(()) => {
-                self.said(current.version, String::new(), Vec::new());
+                self.report(current.version, String::new(), Vec::new());
                 return true;
             }
-            Err(unfit) => unfit,
+            Err(failure) => failure,
         };
-        // The process that this one takes over from runs all of it, and goes on until this one does.
-        let unfit = match self.proxy.is_taking_over() {
-            true => Some(unfit),
-            false => self.run_in_parts(&current).await.err(),
+        // Do not run a degraded configuration during a takeover, because the old process still serves the
+        // complete one.
+        let failure = match self.proxy.is_taking_over() {
+            true => Some(failure),
+            false => self.run_degraded(&current).await.err(),
         };
-        if let Some(reason) = unfit {
+        if let Some(reason) = failure {
             let running = self.published.version();
             let refused = refusal(current.version, &reason.to_string());
             if refused != self.published.error() {
                 error!(version = current.version, running, %reason, "this node cannot run the gateway document: retrying");
             }
-            self.said(running, refused, Vec::new());
+            self.report(running, refused, Vec::new());
         }
         false
     }
 
-    /// Runs what can run here of the current document (P1), unless it does already.
-    async fn run_in_parts(&mut self, current: &Arc<Version>) -> Result<(), Unfit> {
+    /// Runs the active document without the components that fail on this node, unless exactly that is already
+    /// running.
+    async fn run_degraded(&mut self, current: &Arc<Version>) -> Result<(), PrepareError> {
         let (cluster, proxy, discovery) = (&self.cluster, &self.proxy, &self.discovery);
-        let made = Ready::make_in_parts(cluster, proxy, discovery, current.version, &current.content);
-        let (ready, failed) = made.await?;
+        let prepared =
+            PreparedDocument::prepare_degraded(cluster, proxy, discovery, current.version, &current.content);
+        let (ready, failed) = prepared.await?;
         if self.published.version() == current.version && self.published.failed_parts() == failed {
             return Ok(());
         }
-        self.put_in_force(ready, current).await?;
+        self.activate(ready, current).await?;
         for FailedPart { part, reason } in &failed {
             error!(version = current.version, %part, %reason, "a part of the gateway document cannot run on this node: its requests are refused, retrying");
         }
-        self.said(current.version, refusal(current.version, &degraded_config::listed(&failed)), failed);
+        self.report(
+            current.version,
+            refusal(current.version, &degraded_config::describe_all(&failed)),
+            failed,
+        );
         Ok(())
     }
 
-    async fn run_version(&mut self, version: &Arc<Version>) -> Result<(), Unfit> {
+    async fn run_version(&mut self, version: &Arc<Version>) -> Result<(), PrepareError> {
         let (cluster, proxy, discovery) = (&self.cluster, &self.proxy, &self.discovery);
         let ready = match self.ready.take_if(|ready| ready.version == version.version) {
-            Some(ready) => ready.renewed(cluster, proxy, discovery).await?,
-            None => Ready::make(cluster, proxy, discovery, version.version, &version.content, None).await?,
+            Some(ready) => ready.recompile_if_stale(cluster, proxy, discovery).await?,
+            None => {
+                PreparedDocument::prepare(cluster, proxy, discovery, version.version, &version.content, None)
+                    .await?
+            }
         };
-        self.put_in_force(ready, version).await
+        self.activate(ready, version).await
     }
 
-    async fn put_in_force(&mut self, ready: Ready, version: &Version) -> Result<(), Unfit> {
+    async fn activate(&mut self, ready: PreparedDocument, version: &Version) -> Result<(), PrepareError> {
         self.first_leases.wait(&ready.table, &self.proxy.table(), false).await;
         self.cluster.keep_applied().await;
         self.certificates.prepare(&ready.table).await;
         let services = Arc::new(ready.services);
-        let put = self.endpoints.put_in_force(ready.table, ready.reserved, services.clone());
-        put.await.map_err(Unfit::Listener)?;
+        let put = self.endpoints.activate(ready.table, ready.reserved, services.clone());
+        put.await.map_err(PrepareError::Listener)?;
         *self.published.services.lock() = services;
         self.published.version.store(version.version, Ordering::Release);
         self.certificates.refresh().await;
@@ -312,7 +326,7 @@ impl Publisher {
         Ok(())
     }
 
-    fn said(&self, version: u64, error: String, failed: Vec<FailedPart>) {
+    fn report(&self, version: u64, error: String, failed: Vec<FailedPart>) {
         *self.published.failed_parts.lock() = failed;
         self.published.error.lock().clone_from(&error);
         self.cluster.report(version, error);

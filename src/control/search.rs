@@ -1,14 +1,15 @@
-//! The parameter `search` of lists: a part of a text, in any case.
+//! Case-insensitive substring matching for the `search` parameter of list calls.
 
-/// Whether `text` has `part`, which is in lower case. It is asked of a million texts, so ASCII is not copied.
-pub(super) fn contains(text: &str, part: &str) -> bool {
-    if part.is_empty() {
+/// Returns whether `text` contains the lowercase `needle`, ignoring case. ASCII text is not copied, because
+/// one search may scan a million strings.
+pub(super) fn contains(text: &str, needle: &str) -> bool {
+    if needle.is_empty() {
         return true;
     }
     if !text.is_ascii() {
-        return text.to_lowercase().contains(part);
+        return text.to_lowercase().contains(needle);
     }
-    text.as_bytes().windows(part.len()).any(|own| own.eq_ignore_ascii_case(part.as_bytes()))
+    text.as_bytes().windows(needle.len()).any(|window| window.eq_ignore_ascii_case(needle.as_bytes()))
 }
 
 #[cfg(test)]
@@ -16,8 +17,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_found_in_any_case() {
-        for (text, part, expected) in [
+    fn substring_search_ignores_case() {
+        for (text, needle, expected) in [
             ("Cart-1", "cart", true),
             ("my-CART", "cart", true),
             ("car", "cart", false),
@@ -25,7 +26,7 @@ mod tests {
             ("Ärger", "är", true),
             ("arger", "är", false),
         ] {
-            assert_eq!(contains(text, part), expected, "{text} {part}");
+            assert_eq!(contains(text, needle), expected, "{text} {needle}");
         }
     }
 }

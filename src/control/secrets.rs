@@ -1,8 +1,9 @@
-//! What is secret in the replicated state: accounts, orders, private keys and the keys of session tickets.
+//! Encrypted values in the replicated state, such as ACME accounts and orders, private keys and session
+//! ticket keys.
 //!
-//! Job: [`Secrets`] is the one place that encrypts and decrypts them. All are encrypted with one random key, which the
-//! cluster stores wrapped by each secret of each node ([`KeyFiles`]). Invariant: neither a secret nor that key leaves the
-//! process in clear text. Neighbours: the cluster's `state::sealed` stores the bytes.
+//! Only [`Secrets`] encrypts and decrypts them. All values use one random key, which the cluster stores
+//! wrapped by each secret in each node's [`KeyFiles`]. Neither the values nor the key are replicated or
+//! stored in plaintext.
 
 mod keeper;
 mod key;

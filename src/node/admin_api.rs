@@ -1,4 +1,4 @@
-//! The admin API's part of a node.
+//! Starts and stops the listeners of the admin API.
 
 use std::{io, net::TcpListener, sync::Arc};
 
@@ -17,7 +17,7 @@ use crate::control::{
 };
 
 pub(super) struct AdminApi {
-    /// What its callers hear while this node starts.
+    /// The startup progress that the API reports until the node has joined its cluster.
     pub(super) start: Starting,
     stop: watch::Sender<bool>,
     ended: mpsc::Receiver<()>,
@@ -26,8 +26,8 @@ pub(super) struct AdminApi {
 // === impl AdminApi ===
 
 impl AdminApi {
-    /// From here on this node is alive, and not ready; where it takes over from a process that was, calls wait. `consul`: of
-    /// `admin.consul_listen`.
+    /// Starts the admin listener and the optional Consul listener, which report that the node is alive but
+    /// not ready. During a takeover, calls wait for readiness instead.
     pub(super) fn start(
         takes_over: bool,
         (admin, consul): (TcpListener, Option<TcpListener>),
@@ -55,13 +55,13 @@ impl AdminApi {
         Ok(Self { start, stop, ended })
     }
 
-    /// Has it serve all calls. It stops before everything that they need.
+    /// Enables all calls. The API is stopped before the components that its handlers use.
     pub(super) fn open(mut self, context: Context, watches: Arc<Watches>, components: &mut Components) {
         let _ = self.start.context.set(context);
         components.on_stop(async move {
             watches.close();
             let _ = self.stop.send(true);
-            // Nothing is ever sent: it returns when all listeners have ended.
+            // The channel carries no messages; it closes when all listeners have stopped.
             self.ended.recv().await;
         });
     }

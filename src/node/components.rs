@@ -1,4 +1,4 @@
-//! What runs in a node, each part with its start and its stop.
+//! Tracks the tasks and shutdown actions of a node.
 
 use std::{collections::HashMap, pin::Pin};
 
@@ -17,19 +17,19 @@ type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
 // === impl Components ===
 
 impl Components {
-    /// Starts a task that lives as long as the node, and is aborted then.
+    /// Spawns a task that must run as long as the node, and is aborted at shutdown.
     pub(super) fn start(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let task = self.tasks.spawn(task);
         self.names.insert(task.id(), name);
         self.on_stop(async move { task.abort() });
     }
 
-    /// Adds a part by what stops it.
+    /// Registers an action to run at shutdown.
     pub(super) fn on_stop(&mut self, stop: impl Future<Output = ()> + Send + 'static) {
         self.stops.push(Box::pin(stop));
     }
 
-    /// The name of the first task that ends, panicking or not.
+    /// Waits until a task returns or panics, and returns its name.
     pub(super) async fn ended(&mut self) -> &'static str {
         let id = match self.tasks.join_next_with_id().await {
             None => return std::future::pending().await,
@@ -39,7 +39,7 @@ impl Components {
         self.names.get(&id).copied().unwrap_or("control")
     }
 
-    /// Stops all of them, the last one first.
+    /// Stops all components in the reverse order of their start.
     pub(super) async fn stop(self) {
         for stop in self.stops.into_iter().rev() {
             stop.await;
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_task_that_ends_or_panics_is_named() {
+    async fn ended_names_the_task_that_returned_or_panicked() {
         let mut components = Components::default();
         components.start("quorum", std::future::pending());
         components.start("publish", async { panic!("a defect") });
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_started_last_stops_first() {
+    async fn components_stop_in_reverse_start_order() {
         let (mut components, stopped) = (Components::default(), Arc::new(Mutex::new(Vec::new())));
         for part in 0..3 {
             let stopped = Arc::clone(&stopped);

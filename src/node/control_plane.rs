@@ -1,4 +1,4 @@
-//! The components of the control plane, their inputs and outputs.
+//! Creates the components of the control plane, connects them and starts their tasks.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -33,13 +33,13 @@ use crate::{
     takeover::{Predecessor, Sockets},
 };
 
-/// Between two looks at whether there is a quorum, and how long one look may take.
+/// Interval and timeout of the quorum check.
 const QUORUM_PERIOD: Duration = Duration::from_secs(2);
 
-/// Between two looks while this node has never had one.
+/// Retry interval of the quorum check until it first succeeds.
 const QUORUM_RETRY: Duration = Duration::from_millis(50);
 
-/// What its components share.
+/// The dependencies that the control plane's components share.
 pub(super) struct ControlPlane {
     pub(super) config: NodeConfig,
     pub(super) cluster_name: String,
@@ -48,9 +48,9 @@ pub(super) struct ControlPlane {
     pub(super) published: Arc<Published>,
     pub(super) drain: Arc<Drain>,
     pub(super) keys: Arc<KeyFiles>,
-    /// Whether other nodes can reach this one.
+    /// Whether the peer port is open.
     pub(super) serves_peers: bool,
-    /// Where it answers for `NAME.service.consul`.
+    /// The sockets of the DNS server for `NAME.service.consul`.
     pub(super) dns: Option<consul::dns::Sockets>,
     /// Notified on SIGHUP.
     pub(super) hangup: Arc<Notify>,
@@ -59,7 +59,8 @@ pub(super) struct ControlPlane {
 // === impl ControlPlane ===
 
 impl ControlPlane {
-    /// `predecessor`: the process that this one takes over from; `credentials`: files to be read again when they change.
+    /// Starts all tasks and opens the admin API. `predecessor` is the old process during an upgrade, and
+    /// `credentials` are the files to reload when they change.
     pub(super) fn start(
         self,
         predecessor: Option<Predecessor>,
@@ -76,9 +77,9 @@ impl ControlPlane {
             let (published, proxy, caught_up) = (published.clone(), proxy.clone(), has_caught_up.clone());
             let cluster = cluster.clone();
             components.start("succession", async move {
-                serves_all(&cluster, &published, &caught_up, is_temporary).await;
+                wait_until_serving(&cluster, &published, &caught_up, is_temporary).await;
                 predecessor.dismiss();
-                // Sockets that no listener needs are closed.
+                // Close the inherited sockets that no listener uses.
                 proxy.take_over(Sockets::default());
                 std::future::pending::<()>().await;
             });
@@ -103,15 +104,16 @@ impl ControlPlane {
             certificates.clone(),
         );
         components.start("publish", publisher.run(cluster.changes()));
-        // Its index is read after the subscription: what is applied in between is received twice and sent once.
+        // Subscribe before reading the index, so that no change is missed. A change in between is sent to
+        // watchers only once.
         let changes = cluster.changes();
         let watches = Arc::new(Watches::new(cluster.read(State::index)));
         components.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
         components.start("history", Observer::start(proxy.clone(), status, &cluster).keep_history());
         components.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
-        let (asked, questions) = mpsc::channel(owners::OWNER_QUEUE);
-        let keeper = LeaseKeeper::new(&cluster, proxy.clone(), first_leases, asked, weight);
+        let (question_sender, questions) = mpsc::channel(owners::OWNER_QUEUE);
+        let keeper = LeaseKeeper::new(&cluster, proxy.clone(), first_leases, question_sender, weight);
         let has_budgets = keeper.in_use();
         components.start("leases", keeper.run());
         components.start("owners", owners::ask_owners(cluster.clone(), proxy.clone(), questions));
@@ -129,7 +131,7 @@ impl ControlPlane {
         for (name, task) in tasks {
             components.start(name, task);
         }
-        info!(id = cluster.node_id(), "this node takes part in the cluster");
+        info!(id = cluster.node_id(), "cluster member started");
         let context = Context {
             cluster_name,
             node: config.name,
@@ -158,11 +160,11 @@ impl ControlPlane {
     }
 }
 
-/// Notifies the watchers at this node of every change, as long as it receives them.
+/// Forwards changes of the replicated state to this node's watchers.
 async fn notify_watchers(cluster: Cluster, watches: Arc<Watches>, changes: Changes) {
     let close = async {
         cluster.removed().await;
-        // Another node has the changes from here on.
+        // A removed node receives no more changes, so its watchers must reconnect to another node.
         watches.close();
         std::future::pending::<()>().await;
     };
@@ -173,26 +175,28 @@ async fn notify_watchers(cluster: Cluster, watches: Arc<Watches>, changes: Chang
     }
 }
 
-/// Returns when this node can do all that the process before it does: it runs a document, or there is none. Where it can run
-/// none, the old one goes on, and ends this one after a while. A temporary node begins with nothing.
-async fn serves_all(
+/// Waits until this process can replace the old one, which means that it runs a document or the cluster has
+/// none. A temporary node starts empty and must catch up first. If this takes too long, the old process kills
+/// this one.
+async fn wait_until_serving(
     cluster: &Cluster,
     published: &Published,
     caught_up: &watch::Receiver<bool>,
     is_temporary: bool,
 ) {
     loop {
-        let knows_all = *caught_up.borrow();
+        let is_caught_up = *caught_up.borrow();
         let is_empty = || cluster.read(|state| state.documents().current().is_none());
         let runs = published.version() > 0;
-        if (runs && !is_temporary) || (knows_all && (runs || is_empty())) {
+        if (runs && !is_temporary) || (is_caught_up && (runs || is_empty())) {
             return;
         }
         tokio::time::sleep(QUORUM_RETRY).await;
     }
 }
 
-/// Reports when this node has caught up with its cluster, and logs when there is no quorum (P1).
+/// Signals when this node has first caught up with the cluster, and then logs each loss and recovery of the
+/// quorum.
 async fn watch_quorum(cluster: Cluster, caught_up: watch::Sender<bool>) {
     while cluster.linearizable(QUORUM_PERIOD).await.is_err() {
         tokio::time::sleep(QUORUM_RETRY).await;
@@ -202,9 +206,9 @@ async fn watch_quorum(cluster: Cluster, caught_up: watch::Sender<bool>) {
     loop {
         let before = cluster.applied();
         tokio::time::sleep(QUORUM_PERIOD).await;
-        // Entries that were committed meanwhile show a quorum, and cost the leader no call.
-        let is_shown = reachable && cluster.applied() > before && cluster.leader().is_some();
-        match if is_shown { Ok(()) } else { cluster.linearizable(QUORUM_PERIOD).await } {
+        // Newly committed entries prove that there is a quorum, without a call to the leader.
+        let has_progressed = reachable && cluster.applied() > before && cluster.leader().is_some();
+        match if has_progressed { Ok(()) } else { cluster.linearizable(QUORUM_PERIOD).await } {
             Ok(()) if !reachable => info!("quorum restored"),
             Err(error) if reachable => {
                 warn!(reason = %error.reason, "no quorum: this node serves its last known state");

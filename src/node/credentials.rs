@@ -1,5 +1,4 @@
-//! Who may talk to this node: the files that say so are read for the first time, and what cannot be used then keeps the node
-//! from starting.
+//! Loads tokens, TLS certificates and secrets at startup. An invalid file prevents the node from starting.
 
 use std::sync::Arc;
 
@@ -36,12 +35,13 @@ impl Credentials {
     pub(super) fn read(config: &NodeConfig) -> Result<Self, NodeError> {
         let failed = |key| move |problem| NodeError::Credentials { key, problem };
         let mut files = Vec::new();
-        let shows_certificates = config.admin_tls.as_ref().is_some_and(|tls| tls.ca.is_some());
+        let accepts_client_certificates = config.admin_tls.as_ref().is_some_and(|tls| tls.ca.is_some());
         let tokens = config.admin_tokens_file.as_ref().map(|file| credentials::read_tokens(file));
         let tokens = tokens.transpose().map_err(failed("admin.tokens_file"))?;
         let own = [config.name.as_str(), &config.host, hosts::host_of(&config.peer_advertise)];
         let hosts = Hosts::new(own, &config.admin_hosts);
-        let access = Arc::new(Access::new(tokens, shows_certificates, config.admin_change_rate, hosts));
+        let access =
+            Arc::new(Access::new(tokens, accepts_client_certificates, config.admin_change_rate, hosts));
         if let Some(file) = &config.admin_tokens_file {
             files.push(Watched::tokens(file.clone(), access.clone()));
         }

@@ -1,54 +1,54 @@
-//! Why a node did not start, or ended by itself.
+//! The errors that prevent a node from starting or make it exit.
 
 use std::{io, net::SocketAddr};
 
 use gogate_cluster::StartError;
 
-/// Each message is one line.
+/// A fatal error of a node.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// An address cannot be listened on.
+    /// A listening socket cannot be opened.
     #[error("{key} {address}: cannot listen: {error}{}", advice(.error))]
     Listen {
-        /// The key of the node file.
+        /// The node file setting that specifies the address.
         key: &'static str,
-        /// Its value.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The cluster part.
+    /// The node cannot open its store or join the cluster.
     #[error(transparent)]
     Cluster(#[from] StartError),
-    /// The access log's file.
+    /// The access log cannot be opened.
     #[error("log.access: {target} cannot be opened: {error}")]
     AccessLog {
-        /// Its name.
+        /// The configured destination of the access log.
         target: String,
-        /// Why not.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The collector of traces.
+    /// The trace exporter cannot be started.
     #[error("telemetry: {0}")]
     Traces(io::Error),
-    /// A file of credentials.
+    /// A credential file is missing or invalid.
     #[error("{key}: {problem}")]
     Credentials {
-        /// The key of the node file.
+        /// The node file setting that names the file.
         key: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem.
         problem: String,
     },
-    /// The data plane's threads.
+    /// The proxy's worker threads cannot be started.
     #[error("the proxy cannot start: {0}")]
     Proxy(io::Error),
-    /// The runtime or the signals.
+    /// Setting up the process failed, for example its runtime or signal handlers.
     #[error("the process cannot start: {0}")]
     Process(#[from] io::Error),
-    /// It was silent for too long.
+    /// The cluster removed this temporary node, usually because it was unreachable for too long.
     #[error("this temporary node was removed from the cluster: start it again, and it joins as a new one")]
     Removed,
-    /// A task that lives as long as the node ended.
+    /// A task that should run as long as the node returned or panicked.
     #[error("the {0} task ended, which is a bug (a panic's message is above): restart the node")]
     TaskEnded(&'static str),
 }

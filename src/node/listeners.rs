@@ -1,4 +1,4 @@
-//! Where a node is reached by operators and by its peers.
+//! Opens the admin, peer and DNS sockets, and determines the addresses that the node advertises.
 
 use std::{
     fs, io,
@@ -16,13 +16,14 @@ use tracing::warn;
 use super::error::NodeError;
 use crate::{config::node::NodeConfig, control::consul::dns, takeover::Sockets};
 
-/// For the name of a peer.
+/// Timeout for resolving the host name of a peer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Has the URL of the admin API, in the data folder: a health check has the node's variables, and not its flags.
+/// The file in the data directory that stores the admin API's URL. A container health check needs it, because
+/// the check sees the node's environment but not its flags.
 const ADMIN_URL: &str = "admin-url";
 
-/// Listens there, by the socket of the process before this one if there is one.
+/// Listens on `address`, reusing a socket inherited from the previous process if there is one.
 pub(super) fn listen(
     key: &'static str,
     address: SocketAddr,
@@ -34,7 +35,7 @@ pub(super) fn listen(
     let listener = || {
         use socket2::{Domain, Protocol, Socket, Type};
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-        // A restart must not wait for the connections of the process before it to be forgotten.
+        // Allow a restart while connections of the previous process are in TIME_WAIT.
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
@@ -44,8 +45,8 @@ pub(super) fn listen(
     listener().map_err(|error| NodeError::Listen { key, address, error })
 }
 
-/// Where the peers are served. A node that is alone opens no port by which somebody could become one, unless its node file
-/// names the port; the disk may know that it is not.
+/// Opens the peer port if the node file configures it or the stored membership has other nodes. A standalone
+/// node leaves it closed, so that no other process can join.
 pub(super) fn listen_for_peers(
     config: &NodeConfig,
     sockets: &Sockets,
@@ -54,7 +55,7 @@ pub(super) fn listen_for_peers(
         if !gogate_cluster::has_other_members(&config.data_dir)? {
             return Ok(None);
         }
-        // With a `cluster` section the node file's check has seen to it.
+        // Validation of the node file enforces peer authentication only if the file has a `cluster` section.
         if config.asks_who_calls() && !config.asks_who_peers_are() && !config.insecure {
             let problem = "missing: this node's cluster has other members, and without it anyone who reaches the peer port can change everything; add it or peer.tls, or pass --insecure";
             return Err(NodeError::Credentials { key: "peer.secret_file", problem: problem.into() });
@@ -63,22 +64,24 @@ pub(super) fn listen_for_peers(
     listen("peer.listen", config.peer_listen, sockets).map(Some)
 }
 
-/// The sockets of `dns.listen`. That for datagrams is never taken over: the process before this one has closed it.
+/// Adds the UDP socket of `dns.listen`. It is never inherited, because the previous process has already
+/// closed its own.
 pub(super) fn listen_for_dns(tcp: TcpListener) -> Result<dns::Sockets, NodeError> {
     let address = tcp.local_addr()?;
     dns::Sockets::beside(tcp).map_err(|error| NodeError::Listen { key: "dns.listen", address, error })
 }
 
-/// Where others reach what listens at `listen`: on all addresses, it is where they reach this node's peer port.
-pub(super) fn reached_at(listen: SocketAddr, peer_advertise: &str) -> String {
+/// Returns the address to advertise for `listen`. A wildcard IP is replaced with the host of
+/// `peer_advertise`.
+pub(super) fn advertised_address(listen: SocketAddr, peer_advertise: &str) -> String {
     match peer_advertise.rsplit_once(':') {
         Some((host, _)) if listen.ip().is_unspecified() => format!("{host}:{}", listen.port()),
         _ => listen.to_string(),
     }
 }
 
-/// Where others reach `listen`, which is on all addresses: by the one from which this machine reaches its peers, or else by what
-/// its name stands for.
+/// Detects the peer address to advertise when listening on a wildcard IP. Uses the source address of the
+/// route to a peer, or else resolves this machine's host name.
 pub(super) async fn own_address(config: &NodeConfig) -> String {
     let peers = config.cluster.as_ref().map_or(&[][..], |cluster| &cluster.peers);
     let port = config.peer_listen.port();
@@ -96,7 +99,7 @@ pub(super) async fn own_address(config: &NodeConfig) -> String {
     }
 }
 
-/// The address from which this machine reaches the first of these that it can look up.
+/// Returns the local IP address that this machine uses to reach the first resolvable address in `others`.
 pub async fn own_ip(others: &[String]) -> Option<IpAddr> {
     for other in others {
         let found = timeout(LOOKUP_TIMEOUT, lookup_host(other)).await;
@@ -108,7 +111,7 @@ pub async fn own_ip(others: &[String]) -> Option<IpAddr> {
     None
 }
 
-/// From where this machine would send to `peer`; nothing is sent.
+/// Returns the source address of the route to `peer`, without sending a packet.
 fn address_towards(peer: SocketAddr) -> io::Result<IpAddr> {
     let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
@@ -116,12 +119,13 @@ fn address_towards(peer: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Writes down where this machine reaches the admin API.
+/// Saves the local URL of the admin API in the data directory.
 pub(super) fn write_admin_url(data_dir: &Path, listen: SocketAddr, has_tls: bool) -> io::Result<()> {
     fs::write(data_dir.join(ADMIN_URL), url(listen, has_tls))
 }
 
-/// Where this machine reaches the admin API of the node with these settings, and perhaps with further flags.
+/// Returns the local URL of the node's admin API. The URL that the node saved takes precedence, because flags
+/// may have overridden `config`.
 #[must_use]
 pub fn admin_url(config: &NodeConfig) -> String {
     let written = fs::read_to_string(config.data_dir.join(ADMIN_URL));
@@ -142,10 +146,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_are_told_an_address_that_they_can_reach() {
-        let told = |listen: &str, advertise| reached_at(listen.parse().unwrap(), advertise);
-        assert_eq!(told("0.0.0.0:7070", "n1:7170"), "n1:7070");
-        assert_eq!(told("[::]:7070", "[fd00::1]:7170"), "[fd00::1]:7070");
-        assert_eq!(told("10.0.0.9:7070", "n1:7170"), "10.0.0.9:7070");
+    fn a_wildcard_address_is_advertised_with_the_peer_host() {
+        let advertised = |listen: &str, advertise| advertised_address(listen.parse().unwrap(), advertise);
+        assert_eq!(advertised("0.0.0.0:7070", "n1:7170"), "n1:7070");
+        assert_eq!(advertised("[::]:7070", "[fd00::1]:7170"), "[fd00::1]:7070");
+        assert_eq!(advertised("10.0.0.9:7070", "n1:7170"), "10.0.0.9:7070");
     }
 }

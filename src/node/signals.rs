@@ -18,10 +18,10 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn new() -> io::Result<Self> {
-        // A file that would grow beyond the process's limit is an error of the write, as a full disk is: once this
-        // signal is listened to, it ends nothing.
+        // Handle SIGXFSZ, so that exceeding the file size limit fails the write like a full disk instead of
+        // killing the process.
         drop(signal(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()))?);
-        // Without an access log there is nothing to open anew.
+        // Handle SIGUSR1, so that it does not kill a process that has no access log to reopen.
         drop(signal(SignalKind::user_defined1())?);
         let hangup = Arc::new(Notify::new());
         let (mut received, notify) = (signal(SignalKind::hangup())?, hangup.clone());
@@ -37,7 +37,7 @@ impl Signals {
         })
     }
 
-    /// Resolves at the next request to stop.
+    /// Waits for the next SIGTERM or SIGINT.
     pub(super) async fn stop(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -45,8 +45,8 @@ impl Signals {
         }
     }
 
-    /// Whether `work` came to its end before the next request to stop.
-    pub(super) async fn allow(&mut self, work: impl Future<Output = ()>) -> bool {
+    /// Runs `work` until it completes or a stop signal arrives. Returns whether it completed.
+    pub(super) async fn run_until_stop(&mut self, work: impl Future<Output = ()>) -> bool {
         tokio::select! {
             () = work => true,
             () = self.stop() => false,

@@ -1,11 +1,11 @@
-//! Gives the limiters this node's leases of the cluster-wide budgets.
+//! Supplies the rate limiters with this node's leases of the cluster-wide budgets.
 //!
-//! Job: [`LeaseKeeper`] gives each limiter the node's share as the replicated state has it, and tells the leader how much the
-//! node has use for, some five times a second. [`FirstLeases`] lets a document come into force only once its new budgets are
-//! leased. Invariants: no request waits for any of it; a share is in force before the leader is asked again, which is how the
-//! state knows what this node may be spending; without a leader nothing changes but that leases end; an idle budget is named
-//! to nobody. Neighbours: `gogate_cluster`'s `Leases` asks, `proxy::limiter` spends, `publish` waits, `owners` has the
-//! budgets that are not divided.
+//! [`LeaseKeeper`] applies the node's share from the replicated state and reports its demand to the leader
+//! about five times per second. Idle budgets are left out of the report. [`FirstLeases`] delays the
+//! activation of a document until its new budgets are leased.
+//!
+//! Requests never wait for this module. A share is applied before the next lease is requested, so that the
+//! cluster knows how much this node may be spending. Without a leader, leases simply expire.
 
 use std::{
     collections::BTreeMap,
@@ -20,65 +20,68 @@ use tracing::{info, warn};
 
 use crate::proxy::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, Proxy, RoutingTable};
 
-/// Between two looks at what is spent.
+/// Interval between measurements of the demand for each budget.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// How long a document waits for the leases of its new budgets: a tick, if a member is away. Without a leader it would
-/// not be there.
+/// How long activation of a configuration waits for the first lease of each new budget. If a member is
+/// unreachable, the lease takes one leader tick. There is a leader, because one has just committed this
+/// configuration.
 const FIRST_LEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Budgets of documents that are not in force yet, until they have a lease.
+/// Lets the publisher wait for the first leases of the budgets in a new document.
 #[derive(Debug)]
 pub struct FirstLeases {
-    /// They end with their table.
+    /// The budgets of the staged routing table. The reference is weak, so that they are dropped with the
+    /// table.
     staged: Mutex<Weak<ClusterBudgets>>,
     wanted: Notify,
-    /// Counts the times that shares were given.
+    /// Incremented whenever shares are applied to the limiters.
     rounds: watch::Sender<u64>,
 }
 
-/// The task that keeps them.
+/// The task that renews this node's leases and applies them to the limiters.
 pub struct LeaseKeeper {
     leases: Leases,
     proxy: Arc<Proxy>,
     first_leases: Arc<FirstLeases>,
     owners: mpsc::Sender<OwnerQuestion>,
     weight: u32,
-    /// Shared with whoever asks for a report.
+    /// Shared with the callback that produces budget reports.
     usage: Arc<Mutex<Usage>>,
     in_use: watch::Sender<bool>,
-    /// Of the table in force and of the staged one, from which `usage` was made.
+    /// The budgets of the active and the staged routing table, from which `usage` was built.
     sources: [Weak<ClusterBudgets>; 2],
-    /// What the limiters go by.
-    given: Option<Lease>,
-    /// Whether it was logged that there is no lease.
-    told: bool,
-    /// Whether it ever had one.
+    /// The lease that was last applied to the limiters.
+    applied: Option<Lease>,
+    /// Whether the warning about a missing lease has been logged.
+    has_warned: bool,
+    /// Whether this node has ever held a lease.
     was_leased: bool,
 }
 
-/// The budgets in force, then those that are to be, and how they are used.
+/// The measured demand for the active budgets, followed by the staged budgets.
 struct Usage {
-    budgets: Vec<Watched>,
-    looked: Instant,
-    /// Since when this node has no lease.
-    on_floor: Option<Instant>,
+    budgets: Vec<BudgetUsage>,
+    measured_at: Instant,
+    /// The time since which this node has had no lease.
+    unleased_since: Option<Instant>,
 }
 
-struct Watched {
+struct BudgetUsage {
     budget: ClusterBudget,
-    /// Whether nodes have parts of it. False, too, of a staged budget whose name is in force: nobody uses it yet.
+    /// Whether the budget is divided into leases. It is `false` for a staged budget that replaces an active
+    /// one, because no request uses it yet.
     is_divided: bool,
-    /// Whether it is of concurrent requests.
-    is_at_a_time: bool,
-    /// How often it was asked, until the last look.
+    /// Whether the budget limits concurrent requests instead of a rate.
+    limits_concurrency: bool,
+    /// The number of admitted and refused requests at the last measurement.
     requests: u64,
-    /// Parts of the whole, in the last look and the one before.
+    /// The demand in the last two measurements, newest first, as a share of the whole budget.
     parts: [u32; 2],
 }
 
-/// By budget, parts of the whole.
-type Parts = BTreeMap<Arc<str>, u32>;
+/// A share of each budget, by budget name.
+type Shares = BTreeMap<Arc<str>, u32>;
 
 fn is_divided(budget: &ClusterBudget) -> bool {
     !budget.is_by_key() && !budget.budget().is_small()
@@ -93,8 +96,8 @@ impl Default for FirstLeases {
 }
 
 impl FirstLeases {
-    /// Returns once this node has leases of what `table` has in common with other nodes and what ran before did not
-    /// have, or after a moment without them. Of a document that `is_staged` nobody can have spent anything yet.
+    /// Waits, with a timeout, until this node has leases for the cluster-wide budgets that `table` adds to
+    /// `before`. If `is_staged`, the budgets start full, because no node can have used them yet.
     pub async fn wait(&self, table: &RoutingTable, before: &RoutingTable, is_staged: bool) {
         let budgets = table.cluster_budgets();
         let new: Vec<_> =
@@ -110,7 +113,7 @@ impl FirstLeases {
         let mut rounds = self.rounds.subscribe();
         let leased = rounds.wait_for(|_| new.iter().all(|budget| budget.was_leased()));
         let _ = tokio::time::timeout(FIRST_LEASE_TIMEOUT, leased).await;
-        // Others may spend it from here on.
+        // From now on, other nodes may spend the new budgets.
         new.iter().for_each(|budget| budget.set_unspent(false));
     }
 }
@@ -118,8 +121,8 @@ impl FirstLeases {
 // === impl LeaseKeeper ===
 
 impl LeaseKeeper {
-    /// `owners`: where `ask_owners` takes its questions; `weight`: this node's beside the others', where there is not
-    /// enough for all.
+    /// Creates the task. `owners` is the queue that `ask_owners` reads. `weight` sets this node's relative
+    /// share when demand exceeds a budget.
     #[must_use]
     pub fn new(
         cluster: &Cluster,
@@ -128,8 +131,11 @@ impl LeaseKeeper {
         owners: mpsc::Sender<OwnerQuestion>,
         weight: u32,
     ) -> Self {
-        let usage =
-            Arc::new(Mutex::new(Usage { budgets: Vec::new(), looked: Instant::now(), on_floor: None }));
+        let usage = Arc::new(Mutex::new(Usage {
+            budgets: Vec::new(),
+            measured_at: Instant::now(),
+            unleased_since: None,
+        }));
         let reported = Arc::downgrade(&usage);
         cluster.report_budgets_with(move || {
             reported.upgrade().map_or_else(Vec::new, |usage| usage.lock().report(Instant::now()))
@@ -143,26 +149,26 @@ impl LeaseKeeper {
             usage,
             in_use: watch::Sender::new(false),
             sources: Default::default(),
-            given: None,
-            told: false,
+            applied: None,
+            has_warned: false,
             was_leased: false,
         }
     }
 
-    /// Tells whether this node has any cluster-wide budget.
+    /// Returns a channel that reports whether this node has any cluster-wide budget.
     #[must_use]
     pub fn in_use(&self) -> watch::Receiver<bool> {
         self.in_use.subscribe()
     }
 
-    /// Never ends by itself.
+    /// Renews leases until the task is dropped.
     pub async fn run(mut self) {
         loop {
             self.follow_tables();
             let lease = self.leases.held();
             let now = Instant::now();
-            self.give(&lease, now);
-            self.tell_floor(&lease, now);
+            self.apply_lease(&lease, now);
+            self.log_lease_status(&lease, now);
             if !*self.in_use.borrow() {
                 self.first_leases.wanted.notified().await;
                 continue;
@@ -178,7 +184,8 @@ impl LeaseKeeper {
     }
 
     fn follow_tables(&mut self) {
-        // In this order, or a table that comes into force in between could be in neither.
+        // Read the staged table first; otherwise a table that is activated between the two reads would be
+        // missed.
         let staged = self.first_leases.staged.lock().upgrade();
         let running = self.proxy.table().cluster_budgets().clone();
         let sources = [Arc::downgrade(&running), staged.as_ref().map_or_else(Weak::new, Arc::downgrade)];
@@ -189,37 +196,37 @@ impl LeaseKeeper {
         usage.follow(&running, &staged.unwrap_or_default());
         usage.budgets.iter().for_each(|watched| watched.budget.ask_at(&self.owners));
         self.in_use.send_replace(!usage.budgets.is_empty());
-        (self.sources, self.given) = (sources, None);
+        (self.sources, self.applied) = (sources, None);
     }
 
-    fn give(&mut self, lease: &Lease, now: Instant) {
-        if self.given.as_ref() == Some(lease) {
+    fn apply_lease(&mut self, lease: &Lease, now: Instant) {
+        if self.applied.as_ref() == Some(lease) {
             return;
         }
         let Lease { until, floor, places, .. } = *lease;
-        for Watched { budget, .. } in &self.usage.lock().budgets {
+        for BudgetUsage { budget, .. } in &self.usage.lock().budgets {
             budget.share(BudgetShare { part: lease.part(&budget.name), until, floor, places }, now);
         }
-        self.given = Some(lease.clone());
+        self.applied = Some(lease.clone());
         self.first_leases.rounds.send_modify(|rounds| *rounds += 1);
     }
 
-    /// Says once when the leases end without others, and once when there are some again.
-    fn tell_floor(&mut self, lease: &Lease, now: Instant) {
+    /// Logs once when the leases expire without renewal, and once when they are renewed again.
+    fn log_lease_status(&mut self, lease: &Lease, now: Instant) {
         let mut usage = self.usage.lock();
         let is_leased = lease.places == 1 || lease.until.is_some_and(|until| until > now);
         if usage.budgets.is_empty() || is_leased {
-            if self.told {
+            if self.has_warned {
                 info!("this node has leases of cluster-wide budgets again");
             }
-            (usage.on_floor, self.told) = (None, false);
+            (usage.unleased_since, self.has_warned) = (None, false);
             self.was_leased |= is_leased && !usage.budgets.is_empty();
             return;
         }
-        let since = *usage.on_floor.get_or_insert(now);
-        // A node that has just started is given the time to find the leader.
-        if !self.told && (self.was_leased || now.saturating_duration_since(since) >= LEASE) {
-            self.told = true;
+        let since = *usage.unleased_since.get_or_insert(now);
+        // Give a node that has just started time to find the leader before warning.
+        if !self.has_warned && (self.was_leased || now.saturating_duration_since(since) >= LEASE) {
+            self.has_warned = true;
             warn!(
                 "no leases of cluster-wide budgets, because the leader cannot be reached: each budget's `on_partition` applies"
             );
@@ -230,19 +237,19 @@ impl LeaseKeeper {
 // === impl Usage ===
 
 impl Usage {
-    /// What was seen of a name goes on.
+    /// Rebuilds the list of budgets, keeping the measurements of those whose name is unchanged.
     fn follow(&mut self, running: &ClusterBudgets, staged: &ClusterBudgets) {
         let before = std::mem::take(&mut self.budgets);
         let before = before.iter().filter(|watched| watched.is_divided);
-        let before: BTreeMap<&str, &Watched> =
+        let before: BTreeMap<&str, &BudgetUsage> =
             before.map(|watched| (&*watched.budget.name, watched)).collect();
         let watch = |budget: &ClusterBudget, is_first: bool| {
             let (admitted, refused) = budget.counts();
             let seen = before.get(&*budget.name).filter(|_| is_first);
-            Watched {
+            BudgetUsage {
                 budget: budget.clone(),
                 is_divided: is_first && is_divided(budget),
-                is_at_a_time: budget.budget().in_flight.is_some(),
+                limits_concurrency: budget.budget().in_flight.is_some(),
                 requests: seen.map_or(admitted + refused, |seen| seen.requests),
                 parts: seen.map_or([0; 2], |seen| seen.parts),
             }
@@ -253,22 +260,23 @@ impl Usage {
             .extend(new.map(|budget| watch(budget, !running.get(&budget.name).is_some_and(is_divided))));
     }
 
-    /// What there is use for, a little more than was asked for lately so that it can grow, and what is held.
-    fn wanted(&mut self, lease: &Lease, now: Instant) -> (Parts, Parts) {
-        let time = now.saturating_duration_since(self.looked);
-        // Too short to tell a rate by: what was seen before goes on.
+    /// Returns the shares to request and the shares held by in-flight requests. The request exceeds recent
+    /// demand by an eighth, so that traffic can grow.
+    fn wanted(&mut self, lease: &Lease, now: Instant) -> (Shares, Shares) {
+        let time = now.saturating_duration_since(self.measured_at);
+        // If the interval is too short to measure a rate, the previous measurement is reused.
         let is_long = time >= PERIOD / 4;
-        let (mut wanted, mut held) = (Parts::new(), Parts::new());
+        let (mut wanted, mut held) = (Shares::new(), Shares::new());
         for seen in self.budgets.iter_mut().filter(|watched| watched.is_divided) {
             let budget = &seen.budget;
             let (admitted, refused) = budget.counts();
             let requests = admitted + refused;
-            let under_way = if seen.is_at_a_time { budget.under_way(lease.places) } else { None };
+            let under_way = if seen.limits_concurrency { budget.under_way(lease.places) } else { None };
             if let Some((_, part @ 1..)) = under_way {
                 held.insert(budget.name.clone(), part);
             }
             if is_long || under_way.is_some() {
-                // A budget that was changed counts from 0 again.
+                // The subtraction saturates because the counters of a reconfigured budget restart at 0.
                 let part = match (under_way, requests.saturating_sub(seen.requests)) {
                     (Some((part, _)), _) => part,
                     (None, 0) => 0,
@@ -282,14 +290,15 @@ impl Usage {
             }
         }
         if is_long {
-            self.looked = now;
+            self.measured_at = now;
         }
         (wanted, held)
     }
 
     fn report(&self, now: Instant) -> Vec<BudgetReport> {
-        let floor_ms = self.on_floor.map(|since| now.saturating_duration_since(since).as_millis() as u64);
-        let report = self.budgets.iter().map(|Watched { budget, parts, .. }| {
+        let floor_ms =
+            self.unleased_since.map(|since| now.saturating_duration_since(since).as_millis() as u64);
+        let report = self.budgets.iter().map(|BudgetUsage { budget, parts, .. }| {
             let (admitted, refused) = budget.counts();
             let name = budget.name.to_string();
             BudgetReport { name, part: budget.part(now), wanted: parts[0], admitted, refused, floor_ms }

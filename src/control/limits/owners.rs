@@ -1,8 +1,8 @@
-//! Cluster-wide budgets that are not divided, but counted by one node each.
+//! Cluster-wide budgets that are counted by one owner node instead of being divided into leases.
 //!
-//! Job: of budgets that every client has for itself, [`share_keys`] tells other nodes what was spent; for those too small to
-//! be divided, [`ask_owners`] asks the node that has them. Invariant: only requests of small budgets wait, and for a bounded
-//! time. Neighbours: `leases` has the budgets that are divided, `proxy::limiter` spends.
+//! [`share_keys`] exchanges the usage of per-client budgets with the owners in the background. [`ask_owners`]
+//! requests admission for budgets that are too small to divide. Only those requests wait for another node,
+//! and the wait has a timeout.
 
 use std::{
     collections::BTreeMap,
@@ -16,14 +16,15 @@ use tokio::sync::{mpsc, watch};
 
 use crate::proxy::{OwnerQuestion, Proxy};
 
-/// Between two reports of what keys spent.
+/// Interval between reports of per-key usage to the owner nodes.
 const KEYS_PERIOD: Duration = Duration::from_millis(100);
 
-/// Requests that wait to be admitted by other nodes; one more is refused, or as the budget's `on_partition` says.
+/// Maximum number of requests that wait for admission by an owner node. Beyond it, the budget's
+/// `on_partition` setting applies.
 pub const OWNER_QUEUE: usize = 4096;
 
-/// Tells the other nodes what keys spent here, and learns what they spent there. Ends with `in_use`, which tells whether
-/// this node has any cluster-wide budget.
+/// Reports this node's per-key usage to the owner nodes and applies the totals that they return. Pauses while
+/// `in_use` is false, and returns when that channel closes.
 pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>, mut in_use: watch::Receiver<bool>) {
     let counting = proxy.clone();
     cluster.count_with(move |name, spent| {
@@ -48,8 +49,8 @@ pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>, mut in_use: watch::
     }
 }
 
-/// Has requests of small budgets admitted by the nodes that have those for all. Those that come while one question is on
-/// its way share the next one. Ends with the proxy.
+/// Requests admission from the owner nodes of small budgets. Requests that arrive while a call is in flight
+/// are batched into the next call.
 pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc::Receiver<OwnerQuestion>) {
     cluster.admit_with(move |name, requests| {
         proxy.table().cluster_budgets().get(name)?.admit(requests, Instant::now())
@@ -60,7 +61,7 @@ pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc
         while let Ok(next) = questions.try_recv() {
             waiting.entry(next.budget.clone()).or_default().push(next);
         }
-        let asked = waiting.into_iter().map(|(budget, mut waiting)| {
+        let calls = waiting.into_iter().map(|(budget, mut waiting)| {
             waiting.retain(|question| !question.reply.is_closed());
             let cluster = &cluster;
             async move {
@@ -69,12 +70,12 @@ pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc
                 }
                 let requests = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
                 let admitted = cluster.ask_owner(&budget, requests).await;
-                for (place, question) in (0..).zip(waiting) {
-                    // Its client may have gone: what was admitted for it is spent.
-                    let _ = question.reply.send(admitted.map(|admitted| place < admitted));
+                for (index, question) in (0..).zip(waiting) {
+                    // If the client has disconnected, its admission still counts against the budget.
+                    let _ = question.reply.send(admitted.map(|admitted| index < admitted));
                 }
             }
         });
-        join_all(asked).await;
+        join_all(calls).await;
     }
 }

@@ -1,10 +1,8 @@
-//! A staged document on this node: can it run here, and what is ready for the moment in which it is activated.
+//! Prepares a document for activation on this node, by compiling it and reserving the ports of its new
+//! listeners.
 //!
-//! Job: compile the staged document beside what runs, take the ports that it needs, and say "ready", or why not, in
-//! words that name the key; the leader waits for that (`gogate_cluster`'s activation). Invariants: what runs is not
-//! touched; a port that was said to be free stays taken until the document is activated or dropped; what was
-//! compiled follows only the document that it was compiled upon. Neighbours: [`super::publish`] holds what is
-//! ready and puts it into force.
+//! Preparation does not affect the running configuration. Reserved ports are held until the document is
+//! activated or discarded. A compiled table may only replace the table that it was compiled against.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,7 +10,7 @@ use gogate_cluster::Cluster;
 
 use super::{
     compile,
-    degraded_config::{self, FailedPart, Unfit},
+    degraded_config::{self, FailedPart, PrepareError},
 };
 use crate::{
     config::{Problem, check, check_key_formats, document::Document},
@@ -20,58 +18,59 @@ use crate::{
     proxy::{Proxy, Reserved, RoutingTable},
 };
 
-/// A document that this node can run.
-pub(super) struct Ready {
+/// A compiled document with its ports reserved, ready to be activated.
+pub(super) struct PreparedDocument {
     pub(super) version: u64,
     pub(super) document: Document,
-    /// The services that it sends requests to.
+    /// The services to which the document sends traffic.
     pub(super) services: BTreeSet<String>,
-    /// What it says that this release would not accept, or that is dangerous.
+    /// Settings that are dangerous, or that only an older release accepted.
     pub(super) warnings: Vec<Problem>,
-    /// It, compiled.
     pub(super) table: RoutingTable,
-    /// The ports of its new listeners.
+    /// The reserved ports of the listeners that the document adds.
     pub(super) reserved: Reserved,
-    /// The table that it was compiled upon.
-    upon: Arc<RoutingTable>,
+    /// The routing table that was active when this document was compiled.
+    base: Arc<RoutingTable>,
 }
 
 // === impl Ready ===
 
-impl Ready {
-    /// Reads (unless it is `known` already what it says), compiles and reserves; an error says why this node cannot
-    /// run it.
-    pub(super) async fn make(
+impl PreparedDocument {
+    /// Parses `content` unless `parsed` is given, compiles the document and reserves its ports.
+    pub(super) async fn prepare(
         cluster: &Cluster,
         proxy: &Proxy,
         discovery: &Discovery,
         version: u64,
         content: &Arc<str>,
-        known: Option<Document>,
-    ) -> Result<Self, Unfit> {
-        let (document, warnings) = match known {
-            // Whoever proposed it got them.
+        parsed: Option<Document>,
+    ) -> Result<Self, PrepareError> {
+        let (document, warnings) = match parsed {
+            // The client that proposed the document has already received the warnings.
             Some(document) => (document, Vec::new()),
-            None => read(content.clone()).await.map_err(Unfit::Whole)?,
+            None => read(content.clone()).await.map_err(PrepareError::Whole)?,
         };
         let ready = Self::of(cluster, proxy, discovery, version, document).await?;
         Ok(Self { warnings, ..ready })
     }
 
-    /// The same with what is left of the document after everything that cannot run here was taken out of it.
-    pub(super) async fn make_in_parts(
+    /// Prepares a document after removing every component that cannot run on this node, and also returns
+    /// those components.
+    pub(super) async fn prepare_degraded(
         cluster: &Cluster,
         proxy: &Proxy,
         discovery: &Discovery,
         version: u64,
         content: &Arc<str>,
-    ) -> Result<(Self, Vec<FailedPart>), Unfit> {
-        let (mut document, warnings) = read(content.clone()).await.map_err(Unfit::Whole)?;
+    ) -> Result<(Self, Vec<FailedPart>), PrepareError> {
+        let (mut document, warnings) = read(content.clone()).await.map_err(PrepareError::Whole)?;
         let mut failed = Vec::new();
         loop {
             match Self::of(cluster, proxy, discovery, version, document.clone()).await {
                 Ok(ready) => return Ok((Self { warnings, ..ready }, failed)),
-                Err(unfit) => failed.push(degraded_config::take_out(&mut document, &unfit).ok_or(unfit)?),
+                Err(failure) => {
+                    failed.push(degraded_config::remove_failed(&mut document, &failure).ok_or(failure)?);
+                }
             }
         }
     }
@@ -82,70 +81,74 @@ impl Ready {
         discovery: &Discovery,
         version: u64,
         document: Document,
-    ) -> Result<Self, Unfit> {
-        let upon = proxy.table();
+    ) -> Result<Self, PrepareError> {
+        let base = proxy.table();
         let (document, services, table) =
-            compiled(cluster, discovery, version, document, upon.clone()).await?;
-        let reserved = proxy.reserve(&table).await.map_err(Unfit::Listener)?;
+            compiled(cluster, discovery, version, document, base.clone()).await?;
+        let reserved = proxy.reserve(&table).await.map_err(PrepareError::Listener)?;
         let warnings = Vec::new();
-        Ok(Self { version, document, services, warnings, table, reserved, upon })
+        Ok(Self { version, document, services, warnings, table, reserved, base })
     }
 
-    /// The same, compiled anew if another document was published since.
-    pub(super) async fn renewed(
+    /// Recompiles the document if another one has been published since it was prepared.
+    pub(super) async fn recompile_if_stale(
         mut self,
         cluster: &Cluster,
         proxy: &Proxy,
         discovery: &Discovery,
-    ) -> Result<Self, Unfit> {
-        let upon = proxy.table();
-        if !Arc::ptr_eq(&self.upon.routing, &upon.routing) {
-            let anew = compiled(cluster, discovery, self.version, self.document, upon.clone()).await?;
-            (self.document, self.services, self.table) = anew;
-            self.upon = upon;
+    ) -> Result<Self, PrepareError> {
+        let base = proxy.table();
+        if !Arc::ptr_eq(&self.base.routing, &base.routing) {
+            let recompiled = compiled(cluster, discovery, self.version, self.document, base.clone()).await?;
+            (self.document, self.services, self.table) = recompiled;
+            self.base = base;
         }
         Ok(self)
     }
 }
 
 /// Refuses a new document with a key that the release of the cluster's stored format cannot read.
-pub(super) async fn check_format(cluster: &Cluster, content: Arc<str>) -> Result<(), Unfit> {
+pub(super) async fn check_format(cluster: &Cluster, content: Arc<str>) -> Result<(), PrepareError> {
     let (format, current) = cluster.read(|state| (state.format(), state.documents().current().cloned()));
     let checked = tokio::task::spawn_blocking(move || {
         check_key_formats(&content, current.as_ref().map_or("", |current| &current.content), format)
     });
-    checked.await.unwrap_or_else(|error| Err(format!("it could not be read: {error}"))).map_err(Unfit::Whole)
+    checked
+        .await
+        .unwrap_or_else(|error| Err(format!("the document could not be read: {error}")))
+        .map_err(PrepareError::Whole)
 }
 
-/// What the document says. A large one takes long: not on a thread that responds to calls.
+/// Parses a stored document on a blocking thread, because a large document would stall the admin API.
 async fn read(content: Arc<str>) -> Result<(Document, Vec<Problem>), String> {
     let read = tokio::task::spawn_blocking(move || {
         check::stored_document(&content)
             .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
     });
-    read.await.map_err(|error| format!("it could not be read: {error}"))?
+    read.await.map_err(|error| format!("the document could not be read: {error}"))?
 }
 
-/// Returns once the names that are new with it were looked up, if DNS responds soon.
+/// Compiles a document on a blocking thread, and then waits briefly for DNS to resolve its new host names.
 async fn compiled(
     cluster: &Cluster,
     discovery: &Discovery,
     version: u64,
     document: Document,
-    upon: Arc<RoutingTable>,
-) -> Result<(Document, BTreeSet<String>, RoutingTable), Unfit> {
-    let (cluster, known) = (cluster.clone(), discovery.names());
+    base: Arc<RoutingTable>,
+) -> Result<(Document, BTreeSet<String>, RoutingTable), PrepareError> {
+    let (cluster, names) = (cluster.clone(), discovery.names());
     let compiled = tokio::task::spawn_blocking(move || {
         let services = compile::services(&document);
-        let changed: Vec<&String> = services.iter().filter(|name| !upon.keeps(&document, name)).collect();
+        let changed: Vec<&String> = services.iter().filter(|name| !base.keeps(&document, name)).collect();
         let subset_of = |name: &str| document.services.get(name)?.subset.as_ref();
         let registered = cluster.read(|state| compile::registered(state.registry(), changed, subset_of));
-        let upon = RoutingTable::clone(&upon).with_names(known);
-        let table = RoutingTable::compile(version, &document, &registered, &upon);
-        table.map(|table| (document, services, table)).map_err(Unfit::Compile)
+        let base = RoutingTable::clone(&base).with_names(names);
+        let table = RoutingTable::compile(version, &document, &registered, &base);
+        table.map(|table| (document, services, table)).map_err(PrepareError::Compile)
     });
-    let compiled =
-        compiled.await.map_err(|error| Unfit::Whole(format!("it could not be compiled: {error}")))?;
+    let compiled = compiled
+        .await
+        .map_err(|error| PrepareError::Whole(format!("the document could not be compiled: {error}")))?;
     let (document, services, table) = compiled?;
     let wanted = table.names();
     if !wanted.is_empty() {

@@ -17,45 +17,45 @@ use tokio::{
 };
 
 use super::{
-    endpoints::{Changed, Endpoints},
+    endpoints::{ChangedServices, Endpoints},
     published::Published,
 };
 use crate::proxy::Names;
 
-/// The least time between two publications of endpoints, so that a storm of registrations is taken in few steps; the first
-/// one after a quiet time is published at once.
+/// Minimum interval between endpoint updates, so that a burst of registrations is batched. The first change
+/// after a quiet period is published immediately.
 pub(super) const INTERVAL: Duration = Duration::from_millis(10);
 
-/// Between two tries of what could not be published.
+/// Interval of the publisher's retries and periodic checks.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
 
-/// What is to be done about documents.
+/// The documents that the publisher must process.
 #[derive(Debug, Default)]
-pub(super) struct Work {
-    /// The current document.
-    pub(super) whole: bool,
-    /// The staged document: there is another one, or none any more.
+pub(super) struct DocumentChanges {
+    /// Whether the active document must be published.
+    pub(super) active: bool,
+    /// Whether a document was staged, or the staged document was rejected.
     pub(super) staged: bool,
 }
 
-/// The same, from the task that takes the cluster's changes to the one that compiles.
+/// Passes document changes from the task that follows the cluster to the task that compiles.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    work: Mutex<Work>,
+pub(super) struct PendingChanges {
+    work: Mutex<DocumentChanges>,
     pub(super) added: Notify,
 }
 
-/// Publishes endpoints as they change, and passes on what concerns documents, until the cluster is shut down.
+/// Publishes endpoint changes and queues document changes, until the cluster shuts down.
 pub(super) async fn follow(
     mut changes: Changes,
     mut names: watch::Receiver<Arc<Names>>,
     endpoints: Arc<Endpoints>,
     published: Arc<Published>,
-    pending: Arc<Pending>,
+    pending: Arc<PendingChanges>,
 ) {
-    let mut retry = retries();
+    let mut retry = retry_timer();
     loop {
-        let mut changed = Changed::default();
+        let mut changed = ChangedServices::default();
         tokio::select! {
             mut next = changes.next() => {
                 if next.is_none() {
@@ -72,7 +72,7 @@ pub(super) async fn follow(
                 }
             }
             _ = retry.tick() => endpoints.look_up_failed(2 * RETRY).await,
-            // An error says that the node ends.
+            // The DNS channel closes only when the node shuts down.
             Ok(()) = names.changed() => changed.named = true,
         }
         if endpoints.publish(changed).await {
@@ -81,17 +81,17 @@ pub(super) async fn follow(
     }
 }
 
-pub(super) fn retries() -> Interval {
-    let mut retries = tokio::time::interval(RETRY);
-    retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    retries
+pub(super) fn retry_timer() -> Interval {
+    let mut retry_timer = tokio::time::interval(RETRY);
+    retry_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    retry_timer
 }
 
 // === impl Pending ===
 
-impl Pending {
+impl PendingChanges {
     fn add(&self, change: &ChangeKind) {
-        let (whole, staged) = match change {
+        let (active, staged) = match change {
             ChangeKind::Reset => (true, true),
             ChangeKind::Document(_) => (true, false),
             ChangeKind::Staged(_) | ChangeKind::Refused(_) => (false, true),
@@ -102,12 +102,12 @@ impl Pending {
             | ChangeKind::Expired(_) => return,
         };
         let mut work = self.work.lock();
-        work.whole |= whole;
+        work.active |= active;
         work.staged |= staged;
         self.added.notify_one();
     }
 
-    pub(super) fn take(&self) -> Work {
+    pub(super) fn take(&self) -> DocumentChanges {
         std::mem::take(&mut self.work.lock())
     }
 }

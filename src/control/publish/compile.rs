@@ -1,7 +1,7 @@
-//! Document + registry → `RoutingTable`.
+//! Collects the inputs of a routing table from the document and the registry, and checks that a document
+//! compiles.
 //!
-//! Invariants: pure; only services that the document sends requests to get endpoints, so an instance of a name that
-//! nobody routes to costs nothing here. Neighbours: `publish` calls, `proxy::routing::table` compiles.
+//! Only services that the document uses get endpoints, so other instances cost nothing here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ use crate::{
     proxy::RoutingTable,
 };
 
-/// The registered endpoints of the services in `names`; a service without any is there with an empty list.
+/// Returns the registered endpoints of each service in `names`, with an empty list for a service that has
+/// none.
 #[must_use]
 pub fn registered<'a>(
     registry: &Registry,
@@ -25,7 +26,8 @@ pub fn registered<'a>(
     names.into_iter().map(|name| (name.clone(), endpoints(registry, name, subset_of(name)))).collect()
 }
 
-/// The registered endpoints of one service: by address, each once, though several instances may have it.
+/// Returns the registered endpoints of a service, sorted by address. Instances with the same address become
+/// one endpoint.
 fn endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<Endpoint> {
     let mut endpoints: BTreeMap<&str, (u32, bool, u64)> = BTreeMap::new();
     for (instance, checked) in registry.endpoints_of(declared_name(name)) {
@@ -35,7 +37,7 @@ fn endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<En
         let (weight, is_checked, epoch) = endpoints.entry(&instance.address).or_insert((0, true, 0));
         *epoch = instance.epoch.max(*epoch);
         *weight = instance.weight.max(*weight);
-        // Whoever may register anything is responsible for the address.
+        // The address is trusted if an unrestricted caller registered any of its instances.
         *is_checked &= checked;
     }
     let endpoint = |(address, (weight, is_checked, epoch)): (&str, _)| Endpoint {
@@ -47,8 +49,8 @@ fn endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<En
     endpoints.into_iter().map(endpoint).collect()
 }
 
-/// The services that anything may be sent to: those declared, and those that a route or a listener names and that
-/// live by registration alone.
+/// Returns all services that can receive traffic, including undeclared ones that a route or listener refers
+/// to.
 #[must_use]
 pub fn services(document: &Document) -> BTreeSet<String> {
     let routed = document.routes.iter().flat_map(Route::services);
@@ -56,21 +58,21 @@ pub fn services(document: &Document) -> BTreeSet<String> {
     document.services.keys().chain(routed).chain(streamed).cloned().collect()
 }
 
-/// The document that `content` is, or everything for which it could not run on any node. A large document takes long:
-/// not on a thread that responds to calls.
+/// Parses, validates and test-compiles a document. Call it on a blocking thread, because a large document is
+/// slow to compile.
 pub fn check(content: &str) -> Result<Document, Vec<Problem>> {
     compiles(check::document(content)?)
 }
 
-/// The same of a change of `current`, whose own mistakes are no reason to refuse another change: an older release accepted them.
+/// Like [`check()`], but ignores problems that `current` already has, because an older release accepted them.
 pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Problem>> {
     let mut problems = match check::document(content) {
         Ok(document) => return compiles(document),
         Err(problems) => problems,
     };
-    let known = check::document(current).err().unwrap_or_default();
+    let existing = check::document(current).err().unwrap_or_default();
     let is_new = |problem: &Problem| {
-        !known.iter().any(|known| known.path == problem.path && known.problem == problem.problem)
+        !existing.iter().any(|existing| existing.path == problem.path && existing.problem == problem.problem)
     };
     problems.retain(is_new);
     if !problems.is_empty() {
@@ -79,7 +81,7 @@ pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Proble
     compiles(check::stored_document(content)?.0)
 }
 
-/// The document, if a routing table can be made of it.
+/// Returns the document if it compiles to a routing table.
 pub(crate) fn compiles(document: Document) -> Result<Document, Vec<Problem>> {
     let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default());
     compiled.map_err(|error| vec![Problem::general(error.to_string(), None)])?;
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_not_refused_for_a_mistake_that_was_there_before() {
+    fn a_change_is_not_rejected_for_a_preexisting_problem() {
         let with = |path: &str, more: &str| {
             format!(
                 "listeners: {{ web: {{ address: '127.0.0.1:1' }} }}\n\
@@ -122,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_two_instances_have_is_one_endpoint() {
+    fn instances_with_the_same_address_become_one_endpoint() {
         let mut state = State::default();
         register(&mut state, "a", "api", "10.0.0.1:80");
         register(&mut state, "b", "api", "10.0.0.1:80");

@@ -1,9 +1,9 @@
-//! The current document without what cannot run on this node: a file that is missing, a port that is taken.
+//! Removes the components of the active document that cannot run on this node, for example because a file is
+//! missing or a port is in use.
 //!
-//! Job: take out one part after the other until the rest runs. Invariants: nothing opens by it: a route whose guard, service
-//! or certificate is missing refuses its requests, and no other route gets them; only a missing error page is left out.
-//! Applying a document stays all or nothing: only what the cluster has already activated comes here.
-//! Neighbours: [`super::activation`] compiles, [`super::publish`] runs the rest and tries the whole again.
+//! Removal fails closed. A route that loses a policy or a service rejects its requests, and they do not fall
+//! through to another route. Only a missing error page is simply skipped. This applies only to documents that
+//! the cluster has already activated; applying a new document is all or nothing.
 
 use std::fmt;
 
@@ -12,29 +12,29 @@ use crate::{
     proxy::{CompileError, PublishError},
 };
 
-/// A part of the current document that does not run on this node.
+/// A component of the active document that cannot run on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedPart {
-    /// Its section and name: `policy login`.
+    /// The kind and name of the component, such as `policy login`.
     pub part: String,
-    /// What is wrong, naming the file or the address, for the operator alone.
+    /// The cause of the failure. It may name a file or an address, so only operators may see it.
     pub reason: String,
 }
 
-/// Why a document does not run here.
+/// The reason why this node cannot run a document.
 #[derive(Debug)]
-pub(super) enum Unfit {
+pub(super) enum PrepareError {
     Compile(CompileError),
     Listener(PublishError),
-    /// Not a part's fault.
+    /// A failure that cannot be attributed to a single component.
     Whole(String),
 }
 
-/// Takes out of the document what `unfit` names; none: nothing less than the document is at fault.
-pub(super) fn take_out(document: &mut Document, unfit: &Unfit) -> Option<FailedPart> {
+/// Removes the component that caused the error. Returns `None` if no single component is at fault.
+pub(super) fn remove_failed(document: &mut Document, failure: &PrepareError) -> Option<FailedPart> {
     let failed = |part: String, reason: &str| Some(FailedPart { part, reason: reason.to_owned() });
-    match unfit {
-        Unfit::Compile(CompileError::Policy { policy, pages, reason }) if !pages.is_empty() => {
+    match failure {
+        PrepareError::Compile(CompileError::Policy { policy, pages, reason }) if !pages.is_empty() => {
             for kind in &mut document.policies.get_mut(policy)?.kinds {
                 if let PolicyKind::ErrorPages(all) = kind {
                     all.retain(|page| !pages.contains(&page.file));
@@ -42,43 +42,44 @@ pub(super) fn take_out(document: &mut Document, unfit: &Unfit) -> Option<FailedP
             }
             failed(format!("policy {policy}.error_pages"), reason)
         }
-        Unfit::Compile(CompileError::Policy { policy, reason, .. }) => {
+        PrepareError::Compile(CompileError::Policy { policy, reason, .. }) => {
             without_policy(document, policy);
             failed(format!("policy {policy}"), reason)
         }
-        Unfit::Compile(CompileError::Certificate { certificate, reason }) => {
+        PrepareError::Compile(CompileError::Certificate { certificate, reason }) => {
             without_certificate(document, certificate);
             failed(format!("certificate {certificate}"), reason)
         }
-        Unfit::Compile(CompileError::ServiceTls { service, reason }) => {
+        PrepareError::Compile(CompileError::ServiceTls { service, reason }) => {
             without_service(document, service);
             failed(format!("service {service}"), reason)
         }
-        Unfit::Compile(CompileError::ListenerTls { listener, reason }) => {
+        PrepareError::Compile(CompileError::ListenerTls { listener, reason }) => {
             without_listener(document, listener);
             failed(format!("listener {listener}"), reason)
         }
-        Unfit::Listener(error) => {
+        PrepareError::Listener(error) => {
             without_listener(document, &error.listener);
             failed(
                 format!("listener {}", error.listener),
                 &format!("cannot open {}: {}", error.address, error.reason),
             )
         }
-        Unfit::Compile(
+        PrepareError::Compile(
             CompileError::Endpoint { .. } | CompileError::Listener { .. } | CompileError::Expressions(_),
         )
-        | Unfit::Whole(_) => None,
+        | PrepareError::Whole(_) => None,
     }
 }
 
-/// Pages are left out; whatever else a policy does may be a guard. Its name stays where a listener or `any_of` has it: the
-/// routes that get it from there refuse their requests, on that listener alone.
+/// Removes a policy and makes its routes reject all requests, because anything except error pages may be
+/// access control. References from listeners and `any_of` remain, so that routes that inherit the policy also
+/// reject requests, but only on that listener.
 fn without_policy(document: &mut Document, name: &str) {
     let policy = document.policies.remove(name);
-    let is_guard = policy
+    let may_restrict_access = policy
         .is_none_or(|policy| policy.kinds.iter().any(|kind| !matches!(kind, PolicyKind::ErrorPages(_))));
-    if !is_guard {
+    if !may_restrict_access {
         document
             .listeners
             .values_mut()
@@ -87,13 +88,13 @@ fn without_policy(document: &mut Document, name: &str) {
     for route in &mut document.routes {
         let before = route.policies.len();
         route.policies.retain(|policy| policy != name);
-        if is_guard && route.policies.len() < before {
+        if may_restrict_access && route.policies.len() < before {
             route.refuse_all();
         }
     }
 }
 
-/// A listener shows its other certificates; one that has no other stays closed.
+/// Removes a certificate, and every listener that has no other certificate.
 fn without_certificate(document: &mut Document, name: &str) {
     document.certificates.remove(name);
     let mut closed = Vec::new();
@@ -109,7 +110,7 @@ fn without_certificate(document: &mut Document, name: &str) {
 
 fn without_listener(document: &mut Document, name: &str) {
     document.listeners.remove(name);
-    // A route that names no listener is on all of them: one that was on this alone goes with it.
+    // An empty list means all listeners, so a route that loses its last listener must be removed.
     document.routes.retain_mut(|route| {
         let was_on_some = !route.listeners.is_empty();
         route.listeners.retain(|listener| listener != name);
@@ -117,7 +118,7 @@ fn without_listener(document: &mut Document, name: &str) {
     });
 }
 
-/// Who cannot verify a service's endpoints, or show them a certificate, sends them nothing.
+/// Removes a service whose TLS settings cannot be loaded, and disables everything that sends traffic to it.
 fn without_service(document: &mut Document, name: &str) {
     document.services.remove(name);
     for route in &mut document.routes {
@@ -128,8 +129,9 @@ fn without_service(document: &mut Document, name: &str) {
             route.refuse_all();
         }
     }
-    let asks = |kind: &PolicyKind| matches!(kind, PolicyKind::ForwardAuth(auth) if auth.service == name);
-    let guards = document.policies.iter().filter(|(_, policy)| policy.kinds.iter().any(asks));
+    let calls_service =
+        |kind: &PolicyKind| matches!(kind, PolicyKind::ForwardAuth(auth) if auth.service == name);
+    let guards = document.policies.iter().filter(|(_, policy)| policy.kinds.iter().any(calls_service));
     for guard in guards.map(|(policy, _)| policy.clone()).collect::<Vec<_>>() {
         without_policy(document, &guard);
     }
@@ -141,8 +143,8 @@ fn without_service(document: &mut Document, name: &str) {
     }
 }
 
-/// All of them in one line.
-pub(super) fn listed(parts: &[FailedPart]) -> String {
+/// Formats the failed components as one line.
+pub(super) fn describe_all(parts: &[FailedPart]) -> String {
     parts.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
@@ -154,7 +156,7 @@ impl fmt::Display for FailedPart {
     }
 }
 
-impl fmt::Display for Unfit {
+impl fmt::Display for PrepareError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Compile(error) => error.fmt(f),
@@ -190,25 +192,29 @@ routes:
   - { name: open, service: api, policies: [pages], mirror: { service: store, percent: 1 } }
 ";
 
-    /// What is left of the document without a part: its listeners, and its routes with an `x` behind those that refuse.
-    fn left(error: CompileError) -> (Vec<String>, Vec<String>, Document) {
+    /// Returns the listeners, routes and document that remain after `error`. Routes that reject all requests
+    /// are marked with ` x`.
+    fn degrade(error: CompileError) -> (Vec<String>, Vec<String>, Document) {
         let mut document = check::document(DOCUMENT).unwrap();
-        take_out(&mut document, &Unfit::Compile(error)).unwrap();
+        remove_failed(&mut document, &PrepareError::Compile(error)).unwrap();
         let refuses = |action: &Action| if *action == Action::Unavailable { " x" } else { "" };
         let routes = document.routes.iter().map(|route| format!("{}{}", route.name, refuses(&route.action)));
         (document.listeners.keys().cloned().collect(), routes.collect(), document.clone())
     }
 
     #[test]
-    fn without_its_guard_a_route_refuses_and_the_others_go_on() {
-        let (_, routes, _) =
-            left(CompileError::Policy { policy: "login".into(), pages: Vec::new(), reason: String::new() });
+    fn a_failed_auth_policy_closes_only_its_own_routes() {
+        let (_, routes, _) = degrade(CompileError::Policy {
+            policy: "login".into(),
+            pages: Vec::new(),
+            reason: String::new(),
+        });
         assert_eq!(routes, ["admin x", "asked", "inner", "store", "open"]);
     }
 
     #[test]
     fn a_missing_error_page_is_left_out() {
-        let (_, routes, document) = left(CompileError::Policy {
+        let (_, routes, document) = degrade(CompileError::Policy {
             policy: "pages".into(),
             pages: vec!["sorry.html".into()],
             reason: String::new(),
@@ -220,20 +226,20 @@ routes:
     }
 
     #[test]
-    fn a_listener_closes_with_its_last_certificate_and_its_routes_do_not_move_to_others() {
+    fn losing_its_last_certificate_removes_a_listener_and_its_routes() {
         let certificate =
             |name: &str| CompileError::Certificate { certificate: name.into(), reason: String::new() };
-        let (listeners, _, mut document) = left(certificate("a"));
+        let (listeners, _, mut document) = degrade(certificate("a"));
         assert_eq!(listeners, ["cache", "secure", "web"]);
-        take_out(&mut document, &Unfit::Compile(certificate("b"))).unwrap();
+        remove_failed(&mut document, &PrepareError::Compile(certificate("b"))).unwrap();
         assert_eq!(document.listeners.keys().collect::<Vec<_>>(), ["cache", "web"]);
         assert!(!document.routes.iter().any(|route| route.name == "inner"));
     }
 
     #[test]
-    fn nothing_is_sent_to_a_service_that_cannot_be_verified() {
+    fn a_service_with_failed_tls_settings_receives_no_traffic() {
         let (listeners, routes, document) =
-            left(CompileError::ServiceTls { service: "store".into(), reason: String::new() });
+            degrade(CompileError::ServiceTls { service: "store".into(), reason: String::new() });
         assert_eq!(listeners, ["secure", "web"]);
         assert_eq!(routes, ["admin", "asked x", "inner", "store x", "open"]);
         assert!(document.routes.iter().all(|route| route.services().all(|service| service != "store")));

@@ -1,9 +1,8 @@
-//! Keeps the endpoints of the table in force as the registry and DNS have them.
+//! Keeps the endpoints of the active routing table in sync with the registry and DNS.
 //!
-//! Invariants: nothing here waits for a document to be compiled; a change touches the services that it concerns and no other;
-//! a new table gets the endpoints of the moment at which it comes into force, whenever it was compiled: those of the table
-//! before where a service is unchanged. Neighbours: `publish`
-//! says what changed, and brings new tables.
+//! Updates never wait for a document to compile, and touch only the affected services. A new table receives
+//! the endpoints that exist when it is activated, and takes those of unchanged services from the previous
+//! table.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,25 +22,27 @@ pub(super) struct Endpoints {
     cluster: Cluster,
     proxy: Arc<Proxy>,
     discovery: Discovery,
-    /// Those of the table in force. Held from reading the registry until the table has it, so that nothing older follows.
+    /// The services of the active table. The lock is held from reading the registry until the table is
+    /// swapped, so that older endpoints cannot overwrite newer ones.
     services: Mutex<Arc<BTreeSet<String>>>,
 }
 
-/// Whose endpoints are to be looked at.
+/// The services whose endpoints must be refreshed.
 #[derive(Debug, Default)]
-pub(super) struct Changed {
-    /// Those of every service.
+pub(super) struct ChangedServices {
+    /// Whether to refresh every service.
     pub(super) all: bool,
-    /// Those that have names.
+    /// Whether to refresh the services that have endpoints with DNS names.
     pub(super) named: bool,
     services: BTreeSet<String>,
-    /// Registered again as they were, which some clients do in place of heartbeats.
+    /// Instances that were registered again without changes, which some clients do instead of sending
+    /// heartbeats.
     repeated: Vec<Arc<Instance>>,
 }
 
 // === impl Changed ===
 
-impl Changed {
+impl ChangedServices {
     pub(super) fn add(&mut self, change: &ChangeKind) {
         match change {
             ChangeKind::Registered(instance)
@@ -72,7 +73,7 @@ fn is_same_endpoint(was: &Instance, now: &Instance) -> bool {
         && (&was.tags, &was.metadata) == (&now.tags, &now.metadata)
 }
 
-/// Those of `services` that instances of this name may be endpoints of: the service itself, and its subsets.
+/// Returns the service `name` and its subsets, as far as `services` contains them.
 fn with_subsets<'a>(
     services: &'a BTreeSet<String>,
     name: &str,
@@ -89,16 +90,16 @@ impl Endpoints {
         Self { cluster, proxy, discovery, services: Mutex::default() }
     }
 
-    /// Swaps the endpoints of those services that changed and that requests are sent to; false if there are none.
-    pub(super) async fn publish(&self, mut changed: Changed) -> bool {
-        let in_force = self.services.lock().await;
+    /// Updates the endpoints of the changed services. Returns `false` if the active table uses none of them.
+    pub(super) async fn publish(&self, mut changed: ChangedServices) -> bool {
+        let active = self.services.lock().await;
         let before = self.proxy.table();
         for instance in std::mem::take(&mut changed.repeated) {
             let Instance { id, name, address, epoch, tags, metadata, .. } = &*instance;
             let is_checked = self.cluster.read(|state| state.registry().is_checked(id));
-            let has_it =
+            let includes_instance =
                 |service: &&String| before.subset_of(service).is_none_or(|subset| subset.has(tags, metadata));
-            let mut services = with_subsets(&in_force, name).filter(has_it);
+            let mut services = with_subsets(&active, name).filter(includes_instance);
             if !services.all(|service| before.note_registration(service, address, *epoch, is_checked)) {
                 changed.touch(name);
             }
@@ -107,8 +108,8 @@ impl Endpoints {
             changed.services.extend(before.names().into_values().flatten());
         }
         let services: BTreeSet<&String> = match changed.all {
-            true => in_force.iter().collect(),
-            false => changed.services.iter().flat_map(|name| with_subsets(&in_force, name)).collect(),
+            true => active.iter().collect(),
+            false => changed.services.iter().flat_map(|name| with_subsets(&active, name)).collect(),
         };
         if services.is_empty() {
             return false;
@@ -130,14 +131,14 @@ impl Endpoints {
         true
     }
 
-    /// Puts the table of another document into force, which sends requests to `services`.
-    pub(super) async fn put_in_force(
+    /// Activates the routing table of a new document, which sends traffic to `services`.
+    pub(super) async fn activate(
         &self,
         table: RoutingTable,
         reserved: Reserved,
         services: Arc<BTreeSet<String>>,
     ) -> Result<(), PublishError> {
-        let mut in_force = self.services.lock().await;
+        let mut active = self.services.lock().await;
         let before = self.proxy.table();
         let changed: Vec<&String> =
             services.iter().filter(|name| table.differs_from(&before, name)).collect();
@@ -146,12 +147,12 @@ impl Endpoints {
             .read(|state| compile::registered(state.registry(), changed, |name| table.subset_of(name)));
         let table = table.with_names(self.discovery.names()).following(&before, &registered);
         self.proxy.publish_reserved(table, reserved).await?;
-        *in_force = services;
+        *active = services;
         self.discovery.follow(self.proxy.table().names()).await;
         Ok(())
     }
 
-    /// Has the names looked up again whose endpoints have failed within `time`.
+    /// Triggers new DNS lookups for the endpoints that failed within the last `time`.
     pub(super) async fn look_up_failed(&self, time: Duration) {
         self.discovery.note_failed(self.proxy.failed_within(time)).await;
     }

@@ -15,22 +15,21 @@ use tokio::sync::watch;
 use super::degraded_config::FailedPart;
 use crate::{config::document::Document, proxy::Proxy};
 
-/// What this node runs, for `/readyz`, `/metrics` and whoever asks.
+/// The status of this node's configuration, as reported by `/readyz`, `/metrics` and the admin API.
 #[derive(Debug, Default)]
 pub struct Published {
     pub(super) version: AtomicU64,
     pub(super) once: watch::Sender<bool>,
     pub(super) error: Mutex<String>,
-    /// What of the current document does not run here.
     pub(super) failed_parts: Mutex<Vec<FailedPart>>,
     pub(super) services: Mutex<Arc<BTreeSet<String>>>,
     pub(super) expirations: AtomicU64,
-    /// What was read here last to be proposed, and has not come back to be run.
+    /// The last document that this node proposed, cached to avoid parsing it again when it is staged.
     proposed: Mutex<Option<(Arc<str>, Document)>>,
 }
 
 impl Published {
-    /// The version that runs here; 0: none.
+    /// Returns the document version that this node runs, or 0 if it runs none.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
@@ -42,19 +41,19 @@ impl Published {
         *self.once.borrow()
     }
 
-    /// Returns when it has been.
+    /// Waits until the state that this node started with has been published.
     pub async fn first(&self) {
-        // The other end of it is in `self`.
+        // The wait cannot fail, because `self` holds the sender.
         let _ = self.once.subscribe().wait_for(|once| *once).await;
     }
 
-    /// Why the current document does not run here; empty if it does.
+    /// Returns why this node cannot run the active document, or an empty string if it can.
     #[must_use]
     pub fn error(&self) -> String {
         self.error.lock().clone()
     }
 
-    /// What of the document that runs does not, and why.
+    /// Returns the components of the active document that cannot run on this node.
     #[must_use]
     pub fn failed_parts(&self) -> Vec<FailedPart> {
         self.failed_parts.lock().clone()
@@ -68,34 +67,35 @@ impl Published {
             let problem = refused.unwrap_or_else(|| "this node does not run the current document yet".into());
             return CertificateReport { problem, ..CertificateReport::default() };
         };
-        // The revision first: what is shown is then no older.
-        let (revision, shown) = (certificate.revision(), certificate.certified());
+        // Read the revision first, so that the certificate is at least as new as the reported revision.
+        let (revision, served) = (certificate.revision(), certificate.certified());
         CertificateReport {
-            domains: shown.as_ref().map(|shown| shown.domains()).unwrap_or_default(),
-            not_after: shown.map(|shown| shown.not_after()),
+            domains: served.as_ref().map(|served| served.domains()).unwrap_or_default(),
+            not_after: served.map(|served| served.not_after()),
             problem: certificate.problem().or(refused).or_else(|| certificate.warning()).unwrap_or_default(),
             revision,
         }
     }
 
-    /// The services of the document that runs.
+    /// Returns the services of the running document.
     #[must_use]
     pub fn services(&self) -> Arc<BTreeSet<String>> {
         self.services.lock().clone()
     }
 
-    /// Says that `content`, which is this document, is about to be proposed: it need not be read a second time.
+    /// Caches the parsed form of a document that is about to be proposed, so that the publisher need not
+    /// parse it again.
     pub fn will_run(&self, content: Arc<str>, document: Document) {
         *self.proposed.lock() = Some((content, document));
     }
 
-    /// What `content` was read as, if it was the last.
+    /// Takes the cached document if it was parsed from `content`.
     pub(super) fn proposed(&self, content: &str) -> Option<Document> {
         let mut proposed = self.proposed.lock();
-        proposed.take_if(|(known, _)| **known == *content).map(|(_, document)| document)
+        proposed.take_if(|(cached, _)| **cached == *content).map(|(_, document)| document)
     }
 
-    /// Instances that expired since this node started.
+    /// Returns the number of instances that have expired since this node started.
     #[must_use]
     pub fn expirations(&self) -> u64 {
         self.expirations.load(Ordering::Relaxed)

@@ -82,7 +82,7 @@ async fn a_document_with_a_key_of_a_newer_format_is_refused() {
     let content = on_any_port("limits: { streams: 10 }");
     let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
     cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
-    publisher.publish(Work { staged: true, ..Work::default() }).await;
+    publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
     let Fate::Refused { reason } = cluster.fate(1, TIMEOUT).await else { panic!("it was not refused") };
     assert!(reason.contains("`limits.streams` requires the storage format 6"), "{reason}");
     cluster.shutdown().await;
@@ -98,15 +98,15 @@ async fn a_document_that_an_older_release_accepted_runs() {
     let document = NewDocument { expected: None, content: text.into(), by: String::new(), at_ms: 0 };
     let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
     assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
-    publisher.publish(Work { staged: true, ..Work::default() }).await;
+    publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
     assert_eq!(cluster.fate(1, TIMEOUT).await, Fate::Activated);
-    publisher.publish(Work { whole: true, ..Work::default() }).await;
+    publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
     assert_eq!(publisher.published.version(), 1);
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_registers_while_a_document_is_staged_is_there_once_it_runs() {
+async fn an_instance_registered_during_staging_is_an_endpoint_after_activation() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_of_one(&folder).await;
     let (proxy, mut publisher) = publisher(&cluster);
@@ -114,7 +114,7 @@ async fn what_registers_while_a_document_is_staged_is_there_once_it_runs() {
     let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
     let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
     assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
-    publisher.publish(Work { staged: true, ..Work::default() }).await;
+    publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
 
     let registration = Registration {
         id: "a".into(),
@@ -128,7 +128,7 @@ async fn what_registers_while_a_document_is_staged_is_there_once_it_runs() {
     cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
 
     assert_eq!(cluster.fate(1, TIMEOUT).await, Fate::Activated);
-    publisher.publish(Work { whole: true, ..Work::default() }).await;
+    publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
     let backends = proxy.backends();
     let addresses: Vec<&str> =
         backends.iter().flat_map(|service| &service.endpoints).map(|endpoint| &*endpoint.address).collect();
@@ -154,7 +154,8 @@ async fn until_endpoints_are(proxy: &Proxy, expected: &[&str]) {
 
 #[test]
 fn endpoints_change_while_a_document_is_compiled() {
-    // Documents are compiled on its one thread for blocking work, which the test can hold. The cluster needs others.
+    // Give the publisher a runtime with a single blocking thread, which the test can occupy to stall
+    // compilation.
     let mut control = tokio::runtime::Builder::new_multi_thread();
     let control = control.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -196,7 +197,7 @@ fn endpoints_change_while_a_document_is_compiled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_a_document_leaves_as_it_is_goes_on_and_another_one_keeps_its_instances() {
+async fn a_new_document_reuses_unchanged_services_and_keeps_the_instances_of_changed_ones() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_of_one(&folder).await;
     let (proxy, mut publisher) = publisher(&cluster);
@@ -217,9 +218,9 @@ async fn a_service_that_a_document_leaves_as_it_is_goes_on_and_another_one_keeps
         let content = on_any_port(&format!("services: {{ a: {{}}, b: {b} }}"));
         let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
         cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
-        publisher.publish(Work { staged: true, ..Work::default() }).await;
+        publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
         assert_eq!(cluster.fate(version, TIMEOUT).await, Fate::Activated);
-        publisher.publish(Work { whole: true, ..Work::default() }).await;
+        publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
         until_endpoints_are(&proxy, &["127.0.0.1:1", "127.0.0.1:2"]).await;
         plans.push(proxy.table().upstreams[0].clone());
     }
@@ -228,9 +229,9 @@ async fn a_service_that_a_document_leaves_as_it_is_goes_on_and_another_one_keeps
 }
 
 #[test]
-fn a_refusal_is_about_its_own_version_only() {
-    let said = refusal(12, "address in use");
-    assert_eq!(refusal_of(12, &said), Some("address in use"));
-    assert_eq!(refusal_of(1, &said), None);
+fn a_refusal_matches_only_its_own_version() {
+    let error = refusal(12, "address in use");
+    assert_eq!(refusal_of(12, &error), Some("address in use"));
+    assert_eq!(refusal_of(1, &error), None);
     assert_eq!(refusal_of(12, ""), None);
 }

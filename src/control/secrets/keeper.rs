@@ -1,9 +1,10 @@
-//! Keeps the cluster's key within this node's reach.
+//! Maintains this node's access to the cluster's encryption key.
 //!
-//! Job: [`keep`] wraps the key anew when this node's files change. Where the operator has given the nodes no secret, each has
-//! its own: one that lacks the key requests it, and another one grants it. Invariants: a node with an operator's secret grants
-//! nothing, because the key would then lie beside the data; lasting secrets are deleted only if the operator says so, and
-//! no live node has their key.
+//! [`keep`] wraps the key again when this node's key files change. If the operator has configured no secret,
+//! each node generates its own; a node that lacks the key requests it, and another node grants it. A node
+//! with a configured secret never grants the key, because the recipient could then decrypt it from its data
+//! directory alone. Persistent secrets are deleted only if the operator sets `secrets.start_over` and no live
+//! node has the key.
 
 use std::time::Duration;
 
@@ -17,33 +18,37 @@ use super::{
     store::{DEADLINE, SecretError, Secrets},
 };
 
-/// Between two attempts, and between two looks at a key that this node lacks.
+/// Retry interval after a failure, and while this node lacks the key.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// For how long a node may lack the key before that is a problem: its state may be behind, or a grant under way.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a node may lack the key before it reports an error. Its state may be lagging, or a grant may be
+/// in flight.
+const MISSING_KEY_GRACE: Duration = Duration::from_secs(3);
 
-/// A request of this length is no public key, but asks who has the key: every such node responds with an empty grant.
-const QUESTION_BYTES: usize = 8;
+/// A key request of this length is a probe instead of a public key. Every node that has the key responds with
+/// an empty grant.
+const PROBE_BYTES: usize = 8;
 
-/// How long they have for it.
-const QUESTION_TIME: Duration = Duration::from_secs(10);
+/// How long to wait for a node that has the key to respond to a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-struct Keeper {
+struct KeyMaintainer {
     secrets: Secrets,
-    /// `secrets.start_over`, until this node has had a key.
+    /// The setting `secrets.start_over`. It is cleared once this node has obtained the key.
     may_start_over: bool,
     locked_since: Option<Instant>,
-    /// What was logged last, so that it is logged once.
+    /// The last logged problem, to avoid logging it again.
     logged: Option<String>,
 }
 
-/// Runs until it is dropped. `may_start_over`: whether secrets that this node cannot decrypt when it starts are deleted.
+/// Maintains this node's access to the key until dropped. With `may_start_over`, secrets that no live node
+/// can decrypt at startup are deleted.
 pub async fn keep(secrets: Secrets, may_start_over: bool) {
     let mut changes = secrets.cluster.sealed_changes();
-    let mut keeper = Keeper { secrets: secrets.clone(), may_start_over, locked_since: None, logged: None };
-    // Beside the keeper, which may wait for a quorum.
-    let tell = async {
+    let mut keeper =
+        KeyMaintainer { secrets: secrets.clone(), may_start_over, locked_since: None, logged: None };
+    // Notify subscribers concurrently with the keeper, because the keeper may block waiting for a quorum.
+    let notify = async {
         loop {
             secrets.changes.send_replace(());
             tokio::select! {
@@ -52,18 +57,18 @@ pub async fn keep(secrets: Secrets, may_start_over: bool) {
             }
         }
     };
-    tokio::join!(tell, keeper.run());
+    tokio::join!(notify, keeper.run());
 }
 
 // === impl Keeper ===
 
-impl Keeper {
+impl KeyMaintainer {
     async fn run(&mut self) {
         let mut changes = self.secrets.changes();
         loop {
-            let result = self.look().await;
+            let result = self.reconcile().await;
             if let Err(error) = &result {
-                tracing::debug!(%error, "the key of the cluster's secrets is not wrapped yet");
+                tracing::debug!(%error, "cannot wrap the key of the cluster's secrets; retrying");
             }
             tokio::select! {
                 _ = changes.changed() => {}
@@ -72,7 +77,7 @@ impl Keeper {
         }
     }
 
-    async fn look(&mut self) -> Result<(), SecretError> {
+    async fn reconcile(&mut self) -> Result<(), SecretError> {
         let Secrets { cluster, .. } = &self.secrets;
         let found = cluster.read(|state| Some((state.sealed().key()?, self.secrets.key(state.sealed()))));
         match found {
@@ -87,14 +92,14 @@ impl Keeper {
             Some((id, None)) => {
                 let since = *self.locked_since.get_or_insert_with(Instant::now);
                 let requested = self.request(id).await;
-                if since.elapsed() >= PATIENCE {
+                if since.elapsed() >= MISSING_KEY_GRACE {
                     if self.may_start_over && self.is_held_elsewhere(id).await? {
                         self.may_start_over = false;
                         error!(
                             "`secrets.start_over` is ignored, because another node has the key: give this one its files"
                         );
                     }
-                    self.give_up(requested.as_ref().err()).await?;
+                    self.handle_missing_key(requested.as_ref().err()).await?;
                 }
                 requested
             }
@@ -121,7 +126,7 @@ impl Keeper {
         }
         for (node, public) in requests {
             let wrap = match public.len() {
-                QUESTION_BYTES => Some(Bytes::new()),
+                PROBE_BYTES => Some(Bytes::new()),
                 _ if files.is_configured() => None,
                 _ => key.grant(&public),
             };
@@ -154,22 +159,22 @@ impl Keeper {
         if cluster.read(|state| state.members().count()) == 1 {
             return Ok(false);
         }
-        let (node, public) =
-            (cluster.node_id(), Bytes::from(rand::random::<[u8; QUESTION_BYTES]>().to_vec()));
+        let (node, public) = (cluster.node_id(), Bytes::from(rand::random::<[u8; PROBE_BYTES]>().to_vec()));
         self.secrets.propose(Seal::Request { key, node, public }).await?;
         let has_response =
             |state: &State| state.sealed().holders().get(&node).is_some_and(|own| own.grant.is_some());
-        let asked = Instant::now();
-        while !cluster.read(has_response) && asked.elapsed() < QUESTION_TIME {
+        let sent_at = Instant::now();
+        while !cluster.read(has_response) && sent_at.elapsed() < PROBE_TIMEOUT {
             tokio::time::sleep(RETRY).await;
         }
-        // A node that is cut off has heard nothing.
+        // Confirm the quorum, because a partitioned node would have missed the responses.
         cluster.linearizable(DEADLINE).await.map_err(|error| SecretError::NotDone(error.reason))?;
         Ok(cluster.read(has_response))
     }
 
-    /// Says that this node lacks the key, or replaces it if nothing is lost by that or the operator has accepted the loss.
-    async fn give_up(&mut self, cause: Option<&SecretError>) -> Result<(), SecretError> {
+    /// Logs that this node lacks the key, or replaces the key if no persistent secret is lost or the operator
+    /// has accepted the loss.
+    async fn handle_missing_key(&mut self, cause: Option<&SecretError>) -> Result<(), SecretError> {
         let Secrets { cluster, .. } = &self.secrets;
         let is_current = cluster.linearizable(DEADLINE).await.is_ok();
         let locked = cluster.read(|state| {
@@ -177,7 +182,8 @@ impl Keeper {
             self.secrets.key(sealed).is_none().then(|| (sealed.revision(), sealed.has_lasting_values()))
         });
         let Some((revision, has_lasting)) = locked else { return Ok(()) };
-        // Only the leader: nodes with different secrets would take turns for ever.
+        // Only the leader replaces the key on its own; otherwise nodes with different secrets would keep
+        // replacing each other's keys.
         let leads = cluster.leads();
         if is_current && (self.may_start_over || (leads && !has_lasting)) {
             self.secrets.replace_key(revision).await?;

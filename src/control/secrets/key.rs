@@ -1,7 +1,8 @@
-//! The key that the cluster's secrets are encrypted with, and how it is wrapped.
+//! The key that encrypts the cluster's secrets.
 //!
-//! Values: AES-256-GCM with a random nonce, bound to their name. Wraps: AES key wrap (RFC 3394), which gives the same bytes
-//! for the same secret, so that a node sees whether its wraps are current. Grants: the same, with a secret agreed by X25519.
+//! Values are encrypted with AES-256-GCM, using a random nonce and their name as associated data. The key is
+//! wrapped with AES key wrap (RFC 3394), which is deterministic, so a node can check whether its stored wraps
+//! are current. A grant is a wrap under a secret agreed by X25519.
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey},
@@ -14,7 +15,7 @@ use bytes::Bytes;
 const KEY_BYTES: usize = 32;
 const WRAP_BYTES: usize = KEY_BYTES + 8;
 
-/// No `Debug`: nothing may print it.
+/// The cluster's encryption key. It does not implement `Debug`, so that it cannot be logged.
 #[derive(Clone)]
 pub(super) struct Key {
     id: u64,
@@ -28,7 +29,7 @@ impl Key {
         Self { id: rand::random(), bytes: rand::random() }
     }
 
-    /// Random, and no secret.
+    /// Returns the key's random, public identifier.
     pub(super) fn id(&self) -> u64 {
         self.id
     }
@@ -36,11 +37,11 @@ impl Key {
     pub(super) fn encrypt(&self, name: &str, clear: &[u8]) -> Bytes {
         let mut bytes = clear.to_vec();
         let nonce = self.cipher().seal_in_place_append_tag(Aad::from(name), &mut bytes);
-        let nonce = nonce.expect("what fits into memory can be encrypted");
+        let nonce = nonce.expect("the plaintext is within the size limit of AES-GCM");
         [&nonce.as_ref()[..], &bytes].concat().into()
     }
 
-    /// None: it was not encrypted with this key and this name.
+    /// Returns `None` if the value was modified, or was not encrypted with this key and name.
     pub(super) fn decrypt(&self, name: &str, sealed: &[u8]) -> Option<Bytes> {
         let (nonce, rest) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let (nonce, mut bytes) = (Nonce::assume_unique_for_key(*nonce), rest.to_vec());
@@ -51,11 +52,11 @@ impl Key {
 
     pub(super) fn wrap(&self, secret: &[u8]) -> Bytes {
         let mut wrap = vec![0; WRAP_BYTES];
-        wrapper(secret, self.id).wrap(&self.bytes, &mut wrap).expect("the lengths are the algorithm's");
+        wrapper(secret, self.id).wrap(&self.bytes, &mut wrap).expect("the buffer sizes match AES key wrap");
         wrap.into()
     }
 
-    /// None: `secret` did not wrap it.
+    /// Unwraps a key. Returns `None` if it was not wrapped with `secret`.
     pub(super) fn from_wrap(id: u64, wrap: &[u8], secret: &[u8]) -> Option<Self> {
         let wrap: &[u8; WRAP_BYTES] = wrap.try_into().ok()?;
         let mut bytes = [0; KEY_BYTES];
@@ -63,44 +64,46 @@ impl Key {
         Some(Self { id, bytes })
     }
 
-    /// Wrapped for whoever has the secret of this [`public_key`]; none: it is not one.
+    /// Wraps the key for the owner of an X25519 public key. Returns `None` if `public` is invalid.
     pub(super) fn grant(&self, public: &[u8]) -> Option<Bytes> {
-        let once: [u8; KEY_BYTES] = rand::random();
-        Some([public_key(&once), self.wrap(&agreed(&once, public)?)].concat().into())
+        let ephemeral: [u8; KEY_BYTES] = rand::random();
+        Some([public_key(&ephemeral), self.wrap(&shared_secret(&ephemeral, public)?)].concat().into())
     }
 
     pub(super) fn from_grant(id: u64, grant: &[u8], secret: &[u8]) -> Option<Self> {
         let (public, wrap) = grant.split_at_checked(KEY_BYTES)?;
-        Self::from_wrap(id, wrap, &agreed(secret, public)?)
+        Self::from_wrap(id, wrap, &shared_secret(secret, public)?)
     }
 
     fn cipher(&self) -> RandomizedNonceKey {
-        RandomizedNonceKey::new(&AES_256_GCM, &self.bytes).expect("the length is the algorithm's")
+        RandomizedNonceKey::new(&AES_256_GCM, &self.bytes).expect("an AES-256 key has 32 bytes")
     }
 }
 
-/// For which a node with this secret requests the key.
+/// Derives the X25519 public key that a node sends when it requests the cluster's key.
 pub(super) fn public_key(secret: &[u8]) -> Bytes {
-    let public = private_key(secret).compute_public_key().expect("every key of X25519 has one");
+    let public = private_key(secret).compute_public_key().expect("every X25519 private key has a public key");
     Bytes::copy_from_slice(public.as_ref())
 }
 
 fn private_key(secret: &[u8]) -> PrivateKey {
-    PrivateKey::from_private_key(&X25519, derived(secret, "request").as_ref()).expect("any 32 bytes are one")
+    PrivateKey::from_private_key(&X25519, derive_key(secret, "request").as_ref())
+        .expect("any 32 bytes are a valid X25519 key")
 }
 
-fn agreed(secret: &[u8], public: &[u8]) -> Option<Vec<u8>> {
+fn shared_secret(secret: &[u8], public: &[u8]) -> Option<Vec<u8>> {
     let public = UnparsedPublicKey::new(&X25519, public);
     agreement::agree(&private_key(secret), public, (), |shared| Ok(shared.to_vec())).ok()
 }
 
 fn wrapper(secret: &[u8], id: u64) -> AesKek {
-    let key = derived(secret, &format!("wrap {id}"));
-    AesKek::new(&AES_256, key.as_ref()).expect("the length is the algorithm's")
+    let key = derive_key(secret, &format!("wrap {id}"));
+    AesKek::new(&AES_256, key.as_ref()).expect("an AES-256 key has 32 bytes")
 }
 
-/// The peers' secret is a key of other MACs, too: here it is the message, so that none of those yields this.
-fn derived(secret: &[u8], purpose: &str) -> hmac::Tag {
+/// Derives a key for one purpose. The secret is the HMAC message, because the peer secret is already the key
+/// of other MACs, which must never produce this value.
+fn derive_key(secret: &[u8], purpose: &str) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, format!("gogate secrets: {purpose}").as_bytes()), secret)
 }
 
@@ -109,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_opens_with_its_key_and_its_name_and_unchanged() {
+    fn decryption_requires_the_same_key_and_name_and_intact_ciphertext() {
         let key = Key::generate();
         let sealed = key.encrypt("a", b"clear");
         assert_eq!(key.decrypt("a", &sealed).unwrap(), "clear");
@@ -123,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrap_and_a_grant_open_with_their_secret_only() {
+    fn wraps_and_grants_require_the_matching_secret() {
         let key = Key::generate();
         let (wrap, grant) = (key.wrap(b"one"), key.grant(&public_key(b"one")).unwrap());
         assert_eq!(Key::from_wrap(key.id, &wrap, b"one").unwrap().bytes, key.bytes);

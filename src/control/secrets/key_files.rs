@@ -1,8 +1,8 @@
-//! This node's secrets that wrap and unwrap the cluster's key.
+//! The local secrets that wrap and unwrap the cluster's encryption key.
 //!
-//! Job: [`KeyFiles`] has the lines of the files that the node file names, and makes a secret of the node's own where it names
-//! none. Invariants: all of them unwrap; one file wraps: `secrets.key_file`, else `peer.secret_file`, else the node's own,
-//! which is on its disk before anything is wrapped with it. Neighbours: `credentials` reads the files again when they change.
+//! Every secret is tried for unwrapping. Only one file is used for wrapping: `secrets.key_file`, or else
+//! `peer.secret_file`, or else a secret that the node generates. A generated secret is synced to disk before
+//! it wraps anything.
 
 use std::{
     collections::BTreeMap,
@@ -15,61 +15,61 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// In the data folder.
+/// The file in the data directory that holds the node's generated secret.
 const OWN_FILE: &str = "secrets.key";
 
-/// Secrets of one file that count: each is a wrap in the replicated state.
+/// Maximum number of secrets read from one file, because each adds a wrapped key to the replicated state.
 const LINES_MAX: usize = 32;
 
-/// Of a line of `secrets.key_file`.
+/// Minimum length of a line in `secrets.key_file`.
 const KEY_BYTES_MIN: usize = 32;
 
-/// Where secrets are from.
+/// The file that a secret comes from, in order of preference for wrapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeySource {
-    /// `secrets.key_file`
+    /// The file named by `secrets.key_file`.
     KeyFile,
-    /// `peer.secret_file`
+    /// The file named by `peer.secret_file`.
     Peers,
-    /// The file in the data folder.
+    /// The file that the node generates in its data directory.
     Own,
-    /// `secrets.old_key_file`, which never wraps.
+    /// The file named by `secrets.old_key_file`, which is only used for unwrapping.
     Old,
 }
 
-/// The secrets that this node has.
+/// The secrets loaded from this node's key files.
 pub struct KeyFiles {
     data_dir: PathBuf,
-    /// None of the lists is empty.
+    /// The lines of each file. No list is empty.
     secrets: Mutex<BTreeMap<KeySource, Vec<String>>>,
-    /// Held while the node's own is made.
-    making: Mutex<()>,
+    /// Serializes the generation of the node's own secret.
+    generation_lock: Mutex<()>,
     pub(super) changed: Notify,
 }
 
 // === impl KeyFiles ===
 
 impl KeyFiles {
-    /// With the node's own secret, if it has made one.
+    /// Loads the node's generated secret from the data directory, if there is one.
     #[must_use]
     pub fn new(data_dir: &Path) -> Self {
         let files = Self {
             data_dir: data_dir.to_owned(),
             secrets: Mutex::default(),
-            making: Mutex::default(),
+            generation_lock: Mutex::default(),
             changed: Notify::new(),
         };
         if let Ok(text) = std::fs::read_to_string(data_dir.join(OWN_FILE)) {
-            // `make_own` reports what is wrong with it, if it is ever needed.
+            // Ignore an invalid file here, because `make_own` reports the error if the secret is ever needed.
             let _ = files.replace(KeySource::Own, &text);
         }
         files
     }
 
-    /// One secret a line.
+    /// Replaces the secrets of `source` with the lines of `text`.
     ///
     /// # Errors
-    /// There is none, or a key file has a line that anybody could guess; nothing has changed then.
+    /// Fails without changing anything if `text` is empty, or if `secrets.key_file` has a guessable line.
     pub fn replace(&self, source: KeySource, text: &str) -> Result<(), String> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let lines: Vec<String> = lines.take(LINES_MAX).map(str::to_owned).collect();
@@ -79,7 +79,8 @@ impl KeyFiles {
                     .to_owned(),
             );
         }
-        // Each line wraps the key, so a comment or the first line of a PEM file would open all backups.
+        // Every line wraps the key, so a guessable line such as a comment or a PEM header would let anyone
+        // decrypt the backups.
         let is_key = |line: &String| {
             line.len() >= KEY_BYTES_MIN && !line.starts_with('#') && !line.contains(char::is_whitespace)
         };
@@ -93,38 +94,38 @@ impl KeyFiles {
         Ok(())
     }
 
-    /// Those that may unwrap.
+    /// Returns all secrets to try when unwrapping the key.
     pub(super) fn all(&self) -> Vec<String> {
         self.secrets.lock().values().flatten().cloned().collect()
     }
 
-    /// Those that wrap; none: [`Self::make_own`] comes first.
+    /// Returns the secrets to wrap the key with, or `None` if [`Self::make_own`] must generate one first.
     pub(super) fn wrapping(&self) -> Option<Vec<String>> {
         let secrets = self.secrets.lock();
         secrets.iter().find(|(source, _)| **source != KeySource::Old).map(|(_, lines)| lines.clone())
     }
 
-    /// Whether the operator has given this node a secret to wrap with.
+    /// Returns whether the operator has configured a secret for wrapping the key.
     pub(super) fn is_configured(&self) -> bool {
         self.secrets.lock().keys().any(|source| matches!(source, KeySource::KeyFile | KeySource::Peers))
     }
 
-    /// Reads the node's own secret, or makes it. Waits for the disk.
+    /// Loads the node's own secret, or generates it. Blocks on disk I/O.
     pub(super) fn make_own(&self) -> Result<(), String> {
-        let _alone = self.making.lock();
+        let _guard = self.generation_lock.lock();
         let path = self.data_dir.join(OWN_FILE);
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_own(&path),
             read => read,
         };
-        let kept =
+        let loaded =
             text.map_err(|error| error.to_string()).and_then(|text| self.replace(KeySource::Own, &text));
-        kept.map_err(|problem| format!("{}: {problem}", path.display()))
+        loaded.map_err(|problem| format!("{}: {problem}", path.display()))
     }
 
     fn write_own(&self, path: &Path) -> io::Result<String> {
         let text = format!("{}\n", BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
-        // Readable by its owner only.
+        // A temporary file is created readable only by its owner.
         let mut file = tempfile::NamedTempFile::new_in(&self.data_dir)?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;

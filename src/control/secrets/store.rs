@@ -1,4 +1,4 @@
-//! Secrets by name, in clear text for the caller and encrypted for the cluster.
+//! A replicated key-value store that encrypts values on write and decrypts them on read.
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::timeout};
 
 use super::{key::Key, key_files::KeyFiles};
 
-/// How long a change may take, and the wait for the key before it.
+/// Timeout of a write, and separately of waiting for the encryption key.
 pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 
 const OLD_FORMAT: &str = "the cluster's storage format cannot hold secrets yet: upgrade all nodes, \
@@ -31,29 +31,30 @@ const FOREIGN_BACKUP: &str = "the backup's certificates are encrypted with a key
     `secrets.key` from one of its data folders; or restore with --without-secrets (HTTP: ?without_secrets), \
     and new certificates are ordered, also that of the internal CA";
 
-/// The cluster's secrets, as this node can read them. Cheap to clone.
+/// This node's handle to the cluster's secrets. Cheap to clone.
 #[derive(Clone)]
 pub struct Secrets {
     pub(super) cluster: Cluster,
     pub(super) files: Arc<KeyFiles>,
-    /// Stays when the secret that unwrapped it leaves its file, to be wrapped with the next one.
+    /// The cached encryption key. It outlives the rotation of a key file, so that it can be wrapped with the
+    /// new secret.
     key: Arc<Mutex<Option<Key>>>,
     pub(super) changes: watch::Sender<()>,
 }
 
-/// Why a secret was not changed, or may not have been.
+/// An error from writing or removing a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretError {
-    /// It does not have the revision that was expected.
+    /// The secret does not have the expected revision.
     #[error("another node has changed the secret meanwhile")]
     Conflict {
-        /// The revision that it has; 0: it is absent.
+        /// The secret's current revision, or 0 if it does not exist.
         current: u64,
     },
-    /// It may have been changed, or may yet be.
+    /// The outcome is unknown; the change may still be applied.
     #[error("{0}")]
     Unknown(String),
-    /// It was not changed.
+    /// The change was not applied.
     #[error("{0}")]
     NotDone(String),
 }
@@ -61,19 +62,19 @@ pub enum SecretError {
 // === impl Secrets ===
 
 impl Secrets {
-    /// [`keep`](super::keep) must run beside it.
+    /// Creates the handle. The caller must also run the [`keep`](super::keep) task.
     #[must_use]
     pub fn new(cluster: Cluster, files: Arc<KeyFiles>) -> Self {
         Self { cluster, files, key: Arc::default(), changes: watch::Sender::new(()) }
     }
 
-    /// Stores up to 64 KiB, and returns their revision once this node has them. `expected`: the revision that the name must
-    /// have; 0: it must be absent.
+    /// Stores up to 64 KiB and returns the new revision once this node has applied it. If `expected` is set,
+    /// the secret must have that revision, where 0 means that it must not exist.
     pub async fn put(&self, name: &str, clear: &[u8], expected: Option<u64>) -> Result<u64, SecretError> {
         self.store(name, clear, expected, true).await
     }
 
-    /// As [`Self::put`], for what is made anew if it is lost: no backup has it.
+    /// Like [`Self::put`], but excludes the secret from backups. Use it for values that can be regenerated.
     pub async fn put_transient(
         &self,
         name: &str,
@@ -83,12 +84,13 @@ impl Secrets {
         self.store(name, clear, expected, false).await
     }
 
-    /// `expected`: as of [`Self::put`].
+    /// Removes a secret. If `expected` is set, the secret must have that revision.
     pub async fn remove(&self, name: &str, expected: Option<u64>) -> Result<(), SecretError> {
         self.propose(Seal::Remove { name: name.into(), expected }).await.map(drop)
     }
 
-    /// The revision and the content, as this node last knew them. None: it is absent, or there is a [`Self::problem`].
+    /// Reads a secret and its revision from the local replica. Returns `None` if it does not exist or cannot
+    /// be decrypted; see [`Self::problem`].
     #[must_use]
     pub fn get(&self, name: &str) -> Option<(u64, Bytes)> {
         let (key, value) = self.cluster.read(|state| {
@@ -98,7 +100,7 @@ impl Secrets {
         Some((value.revision, key.decrypt(name, &value.bytes)?))
     }
 
-    /// Also of what this node cannot decrypt.
+    /// Returns the revision of a secret, even if this node cannot decrypt it.
     #[must_use]
     pub fn revision(&self, name: &str) -> Option<u64> {
         self.cluster.read(|state| Some(state.sealed().values().get(name)?.revision))
@@ -114,25 +116,25 @@ impl Secrets {
         })
     }
 
-    /// Tells when a secret or the [`Self::problem`] may have changed.
+    /// Returns a channel that is notified when a secret or [`Self::problem`] may have changed.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// Why this node can neither read nor store secrets, and what to do.
+    /// Returns an explanation for the operator if this node can neither read nor store secrets.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.cluster.read(|state| self.usable_key(state).err().map(str::to_owned))
     }
 
-    /// The secrets of a backup, encrypted with this cluster's key. Of its own backup the cluster takes only what it
-    /// lacks: a certificate may have been renewed or revoked since.
+    /// Re-encrypts the secrets of a backup with this cluster's key. From the cluster's own backup, only
+    /// missing secrets are taken, because a certificate may have been renewed or revoked since.
     pub async fn adopt(&self, backup: SealedBackup) -> Result<SealedBackup, SecretError> {
-        let known = self.cluster.read(|state| self.key(state.sealed())).filter(|key| key.id() == backup.key);
-        let theirs = known.or_else(|| self.unwrapped(backup.key, &backup.wraps));
+        let cached = self.cluster.read(|state| self.key(state.sealed())).filter(|key| key.id() == backup.key);
+        let theirs = cached.or_else(|| self.unwrap_key(backup.key, &backup.wraps));
         let theirs = theirs.ok_or_else(|| SecretError::NotDone(FOREIGN_BACKUP.to_owned()))?;
-        let ours = self.key_to_store().await?;
+        let ours = self.get_or_create_key().await?;
         let mut values = Vec::with_capacity(backup.values.len());
         for (name, sealed) in backup.values {
             if theirs.id() == ours.id() && self.revision(&name).is_some() {
@@ -153,13 +155,14 @@ impl Secrets {
         expected: Option<u64>,
         is_backed_up: bool,
     ) -> Result<u64, SecretError> {
-        let key = self.key_to_store().await?;
+        let key = self.get_or_create_key().await?;
         let bytes = key.encrypt(name, clear);
         self.propose(Seal::Put { key: key.id(), name: name.into(), bytes, is_backed_up, expected }).await
     }
 
-    /// The cluster's key, which is made for its first secret. A new cluster takes a moment to have the format for it.
-    async fn key_to_store(&self) -> Result<Key, SecretError> {
+    /// Returns the cluster's key, generating it on first use. Waits briefly, because a new cluster must first
+    /// raise its storage format.
+    async fn get_or_create_key(&self) -> Result<Key, SecretError> {
         let mut changes = self.changes();
         loop {
             match self.cluster.read(|state| (self.usable_key(state), state.sealed().revision())) {
@@ -167,7 +170,7 @@ impl Secrets {
                 (Ok(None), revision) => match self.replace_key(revision).await {
                     Ok(()) => {}
                     Err(SecretError::Conflict { current }) if self.has_reached(current) => {}
-                    // Of the caller's secret nothing was proposed.
+                    // The caller's secret has not been proposed yet, so its outcome is certain.
                     Err(error) => return Err(SecretError::NotDone(error.to_string())),
                 },
                 (Err(problem), _) => {
@@ -178,7 +181,8 @@ impl Secrets {
         }
     }
 
-    /// Gives the cluster a new key, and deletes its secrets, unless they have changed since the revision `expected`.
+    /// Replaces the cluster's key and deletes all secrets, unless they have changed since the revision
+    /// `expected`.
     pub(super) async fn replace_key(&self, expected: u64) -> Result<(), SecretError> {
         let key = Key::generate();
         let wraps = self.wrapping().await?.iter().map(|secret| key.wrap(secret.as_bytes())).collect();
@@ -186,7 +190,7 @@ impl Secrets {
         self.propose(Seal::NewKey { key: key.id(), node, wraps, expected }).await.map(drop)
     }
 
-    /// The secrets that this node wraps the key with; at least one.
+    /// Returns the secrets that this node wraps the key with, generating one if there are none.
     pub(super) async fn wrapping(&self) -> Result<Vec<String>, SecretError> {
         loop {
             if let Some(secrets) = self.files.wrapping() {
@@ -198,20 +202,20 @@ impl Secrets {
         }
     }
 
-    /// Returns once this node has applied the change, or the one that it is in conflict with.
+    /// Proposes a change and waits until this node has applied either it or the conflicting change.
     pub(super) async fn propose(&self, change: Seal) -> Result<u64, SecretError> {
-        // With a key the cluster repeats it until its outcome is known.
+        // An idempotency key lets the cluster retry the command until its outcome is known.
         let key = format!("secret {:032x}", rand::random::<u128>()).into();
         let command = Command::Once { key, fingerprint: [0; 16], command: Box::new(Command::Seal(change)) };
         match self.cluster.propose(command, DEADLINE).await {
-            Ok(Outcome::Sealed { revision }) => match self.reaches(revision).await {
+            Ok(Outcome::Sealed { revision }) => match self.wait_for_revision(revision).await {
                 true => Ok(revision),
                 false => {
                     Err(SecretError::Unknown("the secret is stored, but this node is behind".to_owned()))
                 }
             },
             Ok(Outcome::Refused(Refusal::SealedChanged { current })) => {
-                self.reaches(current).await;
+                self.wait_for_revision(current).await;
                 Err(SecretError::Conflict { current })
             }
             Ok(Outcome::Refused(refusal)) => Err(SecretError::NotDone(refusal.to_string())),
@@ -221,8 +225,8 @@ impl Secrets {
         }
     }
 
-    /// False: not in time.
-    async fn reaches(&self, revision: u64) -> bool {
+    /// Waits until this node has applied `revision`. Returns `false` on timeout.
+    async fn wait_for_revision(&self, revision: u64) -> bool {
         let mut changes = self.cluster.sealed_changes();
         let reached = async {
             while !self.has_reached(revision) {
@@ -236,7 +240,7 @@ impl Secrets {
         self.cluster.read(|state| state.sealed().revision() >= revision)
     }
 
-    /// None: the cluster has none yet.
+    /// Returns the encryption key, or `Ok(None)` if the cluster has not generated one yet.
     fn usable_key(&self, state: &State) -> Result<Option<Key>, &'static str> {
         if state.format() < SEALED_SINCE {
             return Err(OLD_FORMAT);
@@ -249,20 +253,20 @@ impl Secrets {
         }
     }
 
-    /// None: there is none, or nothing that this node has unwraps it.
+    /// Returns the encryption key, or `None` if the cluster has none or no local secret unwraps it.
     pub(super) fn key(&self, sealed: &Sealed) -> Option<Key> {
         let id = sealed.key()?;
-        let mut known = self.key.lock();
-        if known.as_ref().is_none_or(|key| key.id() != id) {
-            *known = self.unwrapped(id, sealed.wraps()).or_else(|| {
+        let mut cached = self.key.lock();
+        if cached.as_ref().is_none_or(|key| key.id() != id) {
+            *cached = self.unwrap_key(id, sealed.wraps()).or_else(|| {
                 let grant = sealed.holders().get(&self.cluster.node_id())?.grant.as_ref()?;
                 self.files.all().iter().find_map(|secret| Key::from_grant(id, grant, secret.as_bytes()))
             });
         }
-        known.clone()
+        cached.clone()
     }
 
-    fn unwrapped<'a>(&self, id: u64, wraps: impl IntoIterator<Item = &'a Bytes>) -> Option<Key> {
+    fn unwrap_key<'a>(&self, id: u64, wraps: impl IntoIterator<Item = &'a Bytes>) -> Option<Key> {
         let secrets = self.files.all();
         let unwrap =
             |wrap: &Bytes| secrets.iter().find_map(|secret| Key::from_wrap(id, wrap, secret.as_bytes()));

@@ -1,8 +1,8 @@
-//! The keys of session tickets: made by the leader, kept among the cluster's secrets, used by every node.
+//! Shares TLS session ticket keys between nodes, so that a session can resume on any node.
 //!
-//! Job: [`keep`] rotates them while the document has a listener with TLS, and hands them to the proxy. Invariants: a key is
-//! known to all nodes for a period before it encrypts, and for one after; keys that nobody rotates go out of use, so that a
-//! stolen key opens no more than a day of sessions. Neighbours: the proxy's `routing::tickets` uses them.
+//! The leader rotates the keys while the document has a TLS listener. Every node accepts a key for one period
+//! before and after the period in which it encrypts. Keys that are not rotated go out of use, so that a
+//! stolen key exposes at most a day of sessions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,35 +15,35 @@ use crate::{
     proxy::{Proxy, TICKET_LIFETIME, TicketKeys},
 };
 
-/// Among the secrets.
+/// The name of the cluster secret that stores the ticket keys.
 const NAME: &str = "tickets";
 
-/// Between two looks at who leads, at the document and at the clock.
-const LOOK: Duration = Duration::from_secs(1);
+/// Interval between checks of whether the keys must be rotated.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how long one key encrypts.
+/// How long each key is used to encrypt new tickets.
 const PERIOD: Duration = TICKET_LIFETIME;
 
 /// Keys of this age are no longer used.
-const STALE: Duration = PERIOD.saturating_mul(3);
+const AGE_MAX: Duration = PERIOD.saturating_mul(3);
 
 #[derive(Clone, Copy)]
 struct Keys {
-    /// By the wall clock of the leader that rotated them last.
+    /// The time of the last rotation, by the leader's wall clock.
     rotated_ms: u64,
     previous: [u8; 32],
     current: [u8; 32],
     next: [u8; 32],
 }
 
-/// Runs until it is dropped.
+/// Passes the current ticket keys to the proxy and, on the leader, rotates them. Runs until dropped.
 pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
     let mut changes = secrets.changes();
     let mut in_use = None;
     loop {
         let (stored, now_ms) = (secrets.get(NAME), wall_clock_ms());
         let keys = stored.as_ref().and_then(|(_, bytes)| Keys::decode(bytes));
-        let fresh = keys.filter(|keys| keys.age(now_ms) < STALE);
+        let fresh = keys.filter(|keys| keys.age(now_ms) < AGE_MAX);
         if fresh.map(|keys| keys.next) != in_use {
             in_use = fresh.map(|keys| keys.next);
             proxy.use_ticket_keys(
@@ -57,12 +57,12 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
         {
             let expected = stored.map_or(0, |(revision, _)| revision);
             if let Err(error) = secrets.put_transient(NAME, &rotated.encode(), Some(expected)).await {
-                debug!(%error, "the keys of session tickets are not rotated yet");
+                debug!(%error, "cannot rotate the session ticket keys; retrying");
             }
         }
         tokio::select! {
             _ = changes.changed() => {}
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
@@ -70,7 +70,7 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
 // === impl Keys ===
 
 impl Keys {
-    /// Those that follow `keys`; none: it is not time yet.
+    /// Returns the next set of keys, or `None` if no rotation is due.
     fn rotated(keys: Option<Self>, now_ms: u64) -> Option<Self> {
         let (previous, current) = match keys {
             Some(keys) if keys.age(now_ms) < PERIOD => return None,
@@ -80,7 +80,8 @@ impl Keys {
         Some(Self { rotated_ms: now_ms, previous, current, next: rand::random() })
     }
 
-    /// A time in the future counts too, or a leader with a wrong clock would end all rotation.
+    /// Returns the time since the last rotation. A timestamp in the future also counts as age; otherwise a
+    /// leader with a wrong clock could stop all rotation.
     fn age(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.abs_diff(self.rotated_ms))
     }

@@ -1,10 +1,11 @@
-//! Asks DNS where endpoints are, so that no request has to.
+//! Resolves the host names of endpoints in the background, so that requests never wait for DNS.
 //!
-//! Job: [`Discovery`] is told which names the routing table has, and a staged document will have; [`Lookups`] asks for each
-//! every few seconds, and after a request to it failed, and puts what it learns into [`Names`]. Invariants: what was found last
-//! stays through every failure of DNS; a name that DNS itself says is gone keeps its addresses for [`GONE_AFTER`]; at most [`LOOKUPS_MAX`] are under way, and
-//! a name has at most [`FOUND_MAX`] addresses: whoever may register an instance chooses whose server is asked.
-//! Neighbours: `dns` looks up, `publish` makes endpoints of the names, `activation` waits for those that are new with a document.
+//! The publisher passes the names of the active and staged routing tables to [`Discovery`]. [`Lookups`]
+//! resolves each name every few seconds, and after a failed request, and publishes the results as [`Names`].
+//!
+//! The last known addresses stay in use while DNS fails, and for 30 s after DNS reports that a name does not
+//! exist. Concurrent lookups and addresses per name are limited, because any client that may register an
+//! instance can choose the name server that responds.
 
 mod addresses;
 
@@ -32,164 +33,167 @@ use self::addresses::Addresses;
 use super::source::{Sink, Source, Task};
 use crate::{
     config::{document::DnsName, node::NodeConfig},
-    control::dns::{FILES, LookupError, Records, Resolver, Server},
+    control::dns::{FILES, LookupError, Records, Resolver, SrvRecord},
     proxy::{Found, Names},
 };
 
-/// How long a document waits for the first response to a name that is new with it.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
+/// How long activation of a document waits for the first lookup of its new names.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Between two lookups of a name: after a failure, and where the TTL is shorter.
+/// Minimum interval between lookups of a name, used after a failure and for very short TTLs.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
-/// The same, where the TTL is longer: containers are made anew at other addresses long before it ends.
+/// Lookup interval for names with longer TTLs, because a recreated container changes its address long before
+/// the TTL expires.
 const PERIOD_USUAL: Duration = Duration::from_secs(5);
 
-/// The same, where very many names fail.
+/// Maximum backoff between lookups of a failing name, reached only if very many names fail.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
 
-/// How long DNS must say that a name does not exist. A server that has just started may say so of any.
-const GONE_AFTER: Duration = Duration::from_secs(30);
+/// How long DNS must report a name as nonexistent before its addresses are dropped. A server that has just
+/// started may report that for any name.
+const NXDOMAIN_GRACE: Duration = Duration::from_secs(30);
 
-/// How long the names of a staged document are kept that does not run yet.
-const STAGED_FOR: Duration = Duration::from_secs(120);
+/// How long the names of a staged document stay cached while it is not active.
+const STAGED_RETENTION: Duration = Duration::from_secs(120);
 
-/// For all that a lookup takes.
+/// Timeout of a whole lookup, including the targets of SRV records.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lookups under way.
+/// Maximum number of concurrent lookups.
 const LOOKUPS_MAX: usize = 64;
 
-/// Hosts of one SRV name that are looked up at once.
+/// Maximum number of concurrent lookups for the targets of one SRV name.
 const TARGETS_AT_ONCE: usize = 8;
 
-/// Addresses of a name.
-const FOUND_MAX: usize = 1000;
+/// Maximum number of addresses per name.
+const ADDRESSES_MAX: usize = 1000;
 
-/// Which services want a name.
-type Wanted = BTreeMap<DnsName, BTreeSet<String>>;
+/// The services that use each DNS name.
+type ServicesByName = BTreeMap<DnsName, BTreeSet<String>>;
 
-/// What is known of names, and how to ask for more.
+/// A handle for reading resolved addresses and choosing the names to resolve.
 #[derive(Debug, Clone)]
 pub struct Discovery {
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<LookupCommand>,
     names: watch::Receiver<Arc<Names>>,
     errors: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
 #[derive(Debug)]
-enum Order {
-    /// These are the names of the table in force, and no others.
-    Follow(Wanted),
+enum LookupCommand {
+    /// Replaces the tracked names with those of the active routing table.
+    Follow(ServicesByName),
     /// Requests to these addresses have failed.
     Failed(BTreeSet<SocketAddr>),
-    /// These may be soon; the sender is dropped when each was looked up once.
+    /// Resolves the names of a staged document. The sender is dropped once each name has been looked up.
     Prepare(BTreeSet<DnsName>, oneshot::Sender<()>),
 }
 
-/// Looks names up.
+/// The task that resolves names and caches their addresses.
 pub struct Lookups {
     servers: Vec<SocketAddr>,
-    orders: mpsc::Receiver<Order>,
+    commands: mpsc::Receiver<LookupCommand>,
     names: watch::Sender<Arc<Names>>,
     errors: Arc<Mutex<BTreeMap<String, u64>>>,
     resolver: Arc<Resolver>,
-    /// When [`FILES`] were written that the resolver was made of.
+    /// The modification times of [`FILES`] when the resolver was created.
     files: [Option<SystemTime>; 2],
-    known: BTreeMap<DnsName, Known>,
-    /// Those that are not being looked up, by [`Known::due`]; one that does not agree with it is of no account.
+    cached: BTreeMap<DnsName, CachedLookup>,
+    /// The schedule of upcoming lookups. An entry whose time differs from [`CachedLookup::due`] is stale and is
+    /// skipped.
     due: BTreeSet<(Instant, DnsName)>,
     running: FuturesUnordered<BoxFuture<'static, (DnsName, Result<Response, LookupError>)>>,
     waiting: Vec<(BTreeSet<DnsName>, oneshot::Sender<()>)>,
     started: Instant,
-    /// How many names could not be looked up, a second ago.
+    /// The number of names whose lookups are failing, updated every second.
     failing: u32,
 }
 
-/// What is known of a name.
-struct Known {
+/// The addresses and lookup schedule of one name.
+struct CachedLookup {
     services: BTreeSet<String>,
-    /// It stays so long without any.
+    /// The name stays cached until this time even if no service uses it.
     staged_until: Instant,
-    /// When it is looked up next; none: it is being looked up.
+    /// The time of the next lookup, or `None` while a lookup is in flight.
     due: Option<Instant>,
     addresses: Addresses,
-    /// Those of them that are in use.
+    /// The addresses that were last published.
     found: Option<Arc<[Found]>>,
     was_looked_up: bool,
-    /// How many lookups in a row failed, or left hosts unknown.
+    /// The number of consecutive lookups that failed completely or for some SRV targets.
     failures: u32,
     gone_since: Option<Instant>,
 }
 
 struct Response {
     found: Vec<Found>,
-    /// Hosts of an SRV record, as [`Found::host`], that could not be looked up: they stay where they were.
+    /// SRV targets (`host:port`) whose lookup failed, and which keep their previous addresses.
     unknown: Vec<Arc<str>>,
     ttl: Duration,
 }
 
-/// Both ends; `servers`: who is asked instead of those of the system.
+/// Creates the handle and its lookup task. If `servers` is not empty, it replaces the system's name servers.
 #[must_use]
 pub fn channel(servers: Vec<SocketAddr>) -> (Discovery, Lookups) {
-    // Whoever orders waits for room.
-    let (orders, ordered) = mpsc::channel(1);
+    // A capacity of one is enough, because senders wait for space.
+    let (commands, receiver) = mpsc::channel(1);
     let (found, names) = watch::channel(Arc::new(Names::new(!servers.is_empty())));
     let errors = Arc::<Mutex<_>>::default();
     let lookups = Lookups {
         resolver: Arc::new(Resolver::new(&servers)),
         files: files(),
         servers,
-        orders: ordered,
+        commands: receiver,
         names: found,
         errors: Arc::clone(&errors),
-        known: BTreeMap::new(),
+        cached: BTreeMap::new(),
         due: BTreeSet::new(),
         running: FuturesUnordered::new(),
         waiting: Vec::new(),
         started: Instant::now(),
         failing: 0,
     };
-    (Discovery { orders, names, errors }, lookups)
+    (Discovery { commands, names, errors }, lookups)
 }
 
 // === impl Discovery ===
 
 impl Discovery {
-    /// What is known now.
+    /// Returns the current addresses of all names.
     #[must_use]
     pub fn names(&self) -> Arc<Names> {
         self.names.borrow().clone()
     }
 
-    /// Tells of every change of the names.
+    /// Returns a channel that is notified when the addresses of a name change.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Arc<Names>> {
         self.names.clone()
     }
 
-    /// Has the names of the table in force looked up from now on, and no others.
-    pub async fn follow(&self, wanted: Wanted) {
-        // An error says that the node ends.
-        let _ = self.orders.send(Order::Follow(wanted)).await;
+    /// Replaces the tracked names with those of the active routing table.
+    pub async fn follow(&self, wanted: ServicesByName) {
+        // Sending fails only when the node shuts down.
+        let _ = self.commands.send(LookupCommand::Follow(wanted)).await;
     }
 
-    /// Has the names looked up again that lead to these addresses, to which requests have failed.
+    /// Reports addresses to which requests have failed, so that their names are resolved again.
     pub async fn note_failed(&self, addresses: BTreeSet<SocketAddr>) {
-        // An error says that the node ends.
-        let _ = self.orders.send(Order::Failed(addresses)).await;
+        // Sending fails only when the node shuts down.
+        let _ = self.commands.send(LookupCommand::Failed(addresses)).await;
     }
 
-    /// Has the names looked up that a document will want, and waits for that if DNS responds soon.
-    pub async fn prepare(&self, wanted: Wanted) {
+    /// Resolves the names of a staged document, waiting up to a second for the results.
+    pub async fn prepare(&self, wanted: ServicesByName) {
         let (sender, done) = oneshot::channel();
-        if self.orders.send(Order::Prepare(wanted.into_keys().collect(), sender)).await.is_ok() {
-            // Either way: what is known by then.
-            let _ = timeout(FIRST_WAIT, done).await;
+        if self.commands.send(LookupCommand::Prepare(wanted.into_keys().collect(), sender)).await.is_ok() {
+            // After a timeout, continue with the addresses that have been resolved so far.
+            let _ = timeout(FIRST_LOOKUP_TIMEOUT, done).await;
         }
     }
 
-    /// Lookups that failed, by the services that wanted them.
+    /// Returns the number of failed lookups for each service.
     #[must_use]
     pub fn errors(&self) -> BTreeMap<String, u64> {
         self.errors.lock().clone()
@@ -206,101 +210,108 @@ impl Source for Lookups {
 }
 
 impl Lookups {
-    /// Looks names up until nobody wants to know any more.
+    /// Resolves names until all [`Discovery`] handles are dropped.
     pub async fn run(mut self) {
-        let mut look = tokio::time::interval(PERIOD_MIN);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut maintenance = tokio::time::interval(PERIOD_MIN);
+        maintenance.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let next = self.due.first().map(|(due, _)| *due).filter(|_| self.running.len() < LOOKUPS_MAX);
             tokio::select! {
-                order = self.orders.recv() => match order {
-                    Some(order) => self.take(order),
+                command = self.commands.recv() => match command {
+                    Some(command) => self.handle(command),
                     None => return,
                 },
                 Some((name, result)) = self.running.next() => self.finish(name, result),
-                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.begin(),
-                _ = look.tick(), if !self.known.is_empty() => {
-                    self.look_at_files();
-                    self.forget();
-                    let failing = self.known.values().filter(|known| known.failures > 0).count();
+                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.start_next_lookup(),
+                _ = maintenance.tick(), if !self.cached.is_empty() => {
+                    self.reload_resolver_if_changed();
+                    self.evict_unused();
+                    let failing = self.cached.values().filter(|cached| cached.failures > 0).count();
                     self.failing = u32::try_from(failing).unwrap_or(u32::MAX);
                 }
             }
         }
     }
 
-    fn take(&mut self, order: Order) {
-        match order {
-            Order::Follow(wanted) => {
+    fn handle(&mut self, command: LookupCommand) {
+        match command {
+            LookupCommand::Follow(wanted) => {
                 let now = Instant::now();
-                for (name, known) in &mut self.known {
-                    // Whoever is registered with it next may be elsewhere, whatever was staged.
-                    if !known.services.is_empty() && !wanted.contains_key(name) {
-                        known.staged_until = now;
+                for (name, cached) in &mut self.cached {
+                    // Evict a name that is no longer used even if it was staged, because the next instance
+                    // with that name may have another address.
+                    if !cached.services.is_empty() && !wanted.contains_key(name) {
+                        cached.staged_until = now;
                     }
-                    known.services.clear();
+                    cached.services.clear();
                 }
                 let services: BTreeSet<_> = wanted.values().flatten().collect();
                 self.errors.lock().retain(|service, _| services.contains(service));
                 for (name, services) in wanted {
-                    self.known(name, Instant::now()).services = services;
+                    self.entry(name, Instant::now()).services = services;
                 }
-                self.forget();
+                self.evict_unused();
             }
-            Order::Failed(addresses) => {
+            LookupCommand::Failed(addresses) => {
                 self.drop_missing(&addresses);
-                self.look_again(|known| {
-                    known
+                self.refresh_now(|cached| {
+                    cached
                         .found
                         .iter()
                         .flat_map(|found| found.iter())
                         .any(|found| addresses.contains(&found.address))
                 });
             }
-            Order::Prepare(names, done) => {
+            LookupCommand::Prepare(names, done) => {
                 for name in &names {
-                    // Before all that waits: a document waits for them.
-                    self.known(name.clone(), self.started).staged_until = Instant::now() + STAGED_FOR;
+                    // Schedule the lookup ahead of all others, because a document is waiting for it.
+                    self.entry(name.clone(), self.started).staged_until = Instant::now() + STAGED_RETENTION;
                 }
                 self.waiting.push((names, done));
             }
         }
-        self.tell_waiting();
+        self.notify_waiters();
     }
 
-    /// What is known of a name, which is looked up from `due` on.
-    fn known(&mut self, name: DnsName, due: Instant) -> &mut Known {
-        self.known.entry(name.clone()).or_insert_with(|| {
+    /// Returns the cache entry of a name. A new entry gets its first lookup at `due`.
+    fn entry(&mut self, name: DnsName, due: Instant) -> &mut CachedLookup {
+        self.cached.entry(name.clone()).or_insert_with(|| {
             self.due.insert((due, name));
-            Known::new(due)
+            CachedLookup::new(due)
         })
     }
 
-    /// Drops what nobody wants any more.
-    fn forget(&mut self) {
+    /// Evicts the names that neither a service nor a staged document uses.
+    fn evict_unused(&mut self) {
         let now = Instant::now();
-        let is_wanted = |known: &Known| !known.services.is_empty() || known.staged_until > now;
-        let left: Vec<_> =
-            self.known.iter().filter(|(_, known)| !is_wanted(known)).map(|(name, _)| name.clone()).collect();
+        let is_wanted = |cached: &CachedLookup| !cached.services.is_empty() || cached.staged_until > now;
+        let left: Vec<_> = self
+            .cached
+            .iter()
+            .filter(|(_, cached)| !is_wanted(cached))
+            .map(|(name, _)| name.clone())
+            .collect();
         if left.is_empty() {
             return;
         }
-        self.known.retain(|_, known| is_wanted(known));
+        self.cached.retain(|_, cached| is_wanted(cached));
         self.names.send_modify(|names| {
             let names = Arc::make_mut(names);
             left.into_iter().for_each(|name| names.set(name, None));
         });
     }
 
-    /// Looks up the next one that is due.
-    fn begin(&mut self) {
+    /// Starts the next scheduled lookup.
+    fn start_next_lookup(&mut self) {
         let Some((due, name)) = self.due.pop_first() else { return };
-        let Some(known) = self.known.get_mut(&name).filter(|known| known.due == Some(due)) else { return };
-        known.due = None;
+        let Some(cached) = self.cached.get_mut(&name).filter(|cached| cached.due == Some(due)) else {
+            return;
+        };
+        cached.due = None;
         let resolver = Arc::clone(&self.resolver);
         self.running.push(Box::pin(async move {
             let result = look_up(&resolver, &name, Instant::now() + LOOKUP_TIMEOUT);
-            // Anybody's server may have written the response: what panics over it is not to end the node.
+            // DNS responses are untrusted, so a panic while parsing one must not stop the node.
             let result = AssertUnwindSafe(result).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(LookupError::new("the response cannot be read")));
             (name, result)
@@ -309,111 +320,114 @@ impl Lookups {
 
     fn finish(&mut self, name: DnsName, result: Result<Response, LookupError>) {
         let now = Instant::now();
-        let Some(known) = self.known.get_mut(&name) else { return };
-        known.was_looked_up = true;
+        let Some(cached) = self.cached.get_mut(&name) else { return };
+        cached.was_looked_up = true;
         let (found, ttl, failure) = match result {
             Ok(mut response) => {
-                known.gone_since = None;
-                let last = known.found.iter().flat_map(|found| found.iter());
+                cached.gone_since = None;
+                let last = cached.found.iter().flat_map(|found| found.iter());
                 let unknown = last.filter(|found| response.unknown.contains(&found.host));
                 response.found.extend(unknown.cloned());
-                // As all nodes have them, whatever order DNS has.
+                // Sort the addresses, so that all nodes have the same list whatever order DNS returned.
                 response.found.sort_unstable();
                 response.found.dedup_by_key(|found| found.address);
-                response.found.truncate(FOUND_MAX);
+                response.found.truncate(ADDRESSES_MAX);
                 let failure = response.unknown.first().map(|host| format!("no response for its host {host}"));
-                known.addresses.note(response.found, response.ttl, now);
-                (known.addresses.all(FOUND_MAX), response.ttl, failure)
+                cached.addresses.record(response.found, response.ttl, now);
+                (cached.addresses.all(ADDRESSES_MAX), response.ttl, failure)
             }
             Err(failure) if failure.is_gone => {
-                let gone_since = *known.gone_since.get_or_insert(now);
-                known.addresses.note_gone(gone_since + GONE_AFTER, now);
-                (known.addresses.all(FOUND_MAX), PERIOD_MAX, Some(failure.reason))
+                let gone_since = *cached.gone_since.get_or_insert(now);
+                cached.addresses.record_nxdomain(gone_since + NXDOMAIN_GRACE, now);
+                (cached.addresses.all(ADDRESSES_MAX), PERIOD_MAX, Some(failure.reason))
             }
-            Err(failure) => (known.found.clone(), PERIOD_MAX, Some(failure.reason)),
+            Err(failure) => (cached.found.clone(), PERIOD_MAX, Some(failure.reason)),
         };
         let wait = if let Some(reason) = failure {
             let mut errors = self.errors.lock();
-            for service in &known.services {
+            for service in &cached.services {
                 *errors.entry(service.clone()).or_default() += 1;
             }
             drop(errors);
-            if known.failures == 0 {
+            if cached.failures == 0 {
                 warn!(%name, reason, "cannot look up the name of an endpoint: its last addresses stay in use");
             }
-            // Half of the places are for the others, however many names fail for long.
+            // Back off so that persistently failing names occupy at most half of the lookup slots.
             let pause = LOOKUP_TIMEOUT * self.failing / (LOOKUPS_MAX as u32 / 2);
-            let pause = pause.min(PERIOD_MIN * 2_u32.saturating_pow(known.failures));
-            known.failures = known.failures.saturating_add(1);
+            let pause = pause.min(PERIOD_MIN * 2_u32.saturating_pow(cached.failures));
+            cached.failures = cached.failures.saturating_add(1);
             pause.clamp(PERIOD_MIN, ttl.max(PERIOD_MIN))
         } else {
-            if std::mem::take(&mut known.failures) > 0 {
-                info!(%name, "the name of an endpoint is found again");
+            if std::mem::take(&mut cached.failures) > 0 {
+                info!(%name, "DNS lookup of an endpoint succeeds again");
             }
             ttl.clamp(PERIOD_MIN, PERIOD_USUAL)
         };
-        if known.found != found {
+        if cached.found != found {
             debug!(%name, ?found, "the addresses of a service changed");
-            known.found.clone_from(&found);
+            cached.found.clone_from(&found);
             self.names.send_modify(|names| Arc::make_mut(names).set(name.clone(), found));
         }
-        known.due = Some(now + wait);
+        cached.due = Some(now + wait);
         self.due.insert((now + wait, name));
-        self.tell_waiting();
+        self.notify_waiters();
     }
 
-    fn tell_waiting(&mut self) {
-        let known = &self.known;
-        let is_done = |name: &DnsName| known.get(name).is_none_or(|known| known.was_looked_up);
+    fn notify_waiters(&mut self) {
+        let cached = &self.cached;
+        let is_done = |name: &DnsName| cached.get(name).is_none_or(|cached| cached.was_looked_up);
         self.waiting.retain(|(names, done)| !done.is_closed() && !names.iter().all(is_done));
     }
 
-    /// Begins anew with every name if the system looks names up in another way now.
-    fn look_at_files(&mut self) {
+    /// Recreates the resolver and resolves all names again if resolv.conf or the hosts file has changed.
+    fn reload_resolver_if_changed(&mut self) {
         let files = files();
         if files == self.files {
             return;
         }
         (self.files, self.resolver) = (files, Arc::new(Resolver::new(&self.servers)));
-        self.look_again(|_| true);
+        self.refresh_now(|_| true);
     }
 
-    /// Has some names looked up now that are not being looked up.
-    fn look_again(&mut self, is_wanted: impl Fn(&Known) -> bool) {
+    /// Schedules an immediate lookup of the matching names, unless one is in flight.
+    fn refresh_now(&mut self, is_wanted: impl Fn(&CachedLookup) -> bool) {
         let now = Instant::now();
-        for (name, known) in self.known.iter_mut().filter(|(_, known)| is_wanted(known)) {
-            if let Some(due) = known.due.filter(|due| *due > now) {
+        for (name, cached) in self.cached.iter_mut().filter(|(_, cached)| is_wanted(cached)) {
+            if let Some(due) = cached.due.filter(|due| *due > now) {
                 self.due.remove(&(due, name.clone()));
                 self.due.insert((now, name.clone()));
-                known.due = Some(now);
+                cached.due = Some(now);
             }
         }
     }
 
-    /// Ends the use of addresses that are missing from the last response to their name, where another name has them now, or
-    /// requests to them have `failed`. Where DNS knows no such name, it may know none: a failure says nothing then. And of
-    /// those of a name that cannot be looked up any more, where another name got them since: container engines hand the
-    /// address of a stopped container on.
+    /// Drops stale addresses before their TTL expires, because container engines reuse the address of a
+    /// stopped container.
+    ///
+    /// An address that is missing from its name's last response is dropped if another name has it, or if
+    /// requests to it have `failed`. Failed requests are ignored after NXDOMAIN, because the server may have
+    /// lost all its names. If a name's lookups fail, it also loses the addresses that another name has
+    /// acquired since its last response.
     fn drop_missing(&mut self, failed: &BTreeSet<SocketAddr>) {
-        if !self.known.values().any(|known| known.addresses.has_missing() || known.failures > 0) {
+        if !self.cached.values().any(|cached| cached.addresses.has_missing() || cached.failures > 0) {
             return;
         }
-        // Since when somebody has them.
+        // The latest time at which a name acquired each IP address.
         let mut used = BTreeMap::new();
-        for (found, since) in self.known.values().flat_map(|known| known.addresses.last()) {
+        for (found, since) in self.cached.values().flat_map(|cached| cached.addresses.last()) {
             let newest = used.entry(found.address.ip()).or_insert(*since);
             *newest = (*newest).max(*since);
         }
-        for (name, known) in &mut self.known {
-            let has_name = known.gone_since.is_none();
+        for (name, cached) in &mut self.cached {
+            let has_name = cached.gone_since.is_none();
             let is_over = |found: &Found| {
                 used.contains_key(&found.address.ip()) || (has_name && failed.contains(&found.address))
             };
-            let has_lost = known.failures > 0
-                && known.addresses.drop_lost(|found| used.get(&found.address.ip()).copied());
-            if known.addresses.drop_missing(is_over) || has_lost {
-                known.found = known.addresses.all(FOUND_MAX);
-                let found = known.found.clone();
+            let has_lost = cached.failures > 0
+                && cached.addresses.drop_lost(|found| used.get(&found.address.ip()).copied());
+            if cached.addresses.drop_missing(is_over) || has_lost {
+                cached.found = cached.addresses.all(ADDRESSES_MAX);
+                let found = cached.found.clone();
                 self.names.send_modify(|names| Arc::make_mut(names).set(name.clone(), found));
             }
         }
@@ -422,7 +436,7 @@ impl Lookups {
 
 // === impl Known ===
 
-impl Known {
+impl CachedLookup {
     fn new(now: Instant) -> Self {
         Self {
             services: BTreeSet::new(),
@@ -443,20 +457,21 @@ fn files() -> [Option<SystemTime>; 2] {
     FILES.map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok())
 }
 
-async fn look_up(resolver: &Resolver, name: &DnsName, by: Instant) -> Result<Response, LookupError> {
+async fn look_up(resolver: &Resolver, name: &DnsName, deadline: Instant) -> Result<Response, LookupError> {
     match name {
         DnsName::Host(address) => {
             let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-            in_time(by, addresses(resolver, host, port.parse().unwrap_or(0), 1, 0)).await
+            with_deadline(deadline, addresses(resolver, host, port.parse().unwrap_or(0), 1, 0)).await
         }
         DnsName::Srv(name) => {
-            let Records { mut records, ttl } = in_time(by, resolver.servers(name)).await?;
-            records.truncate(FOUND_MAX);
-            let lookups = records.into_iter().map(|Server { host, port, weight, priority }| async move {
-                // A host whose server is silent does not cost the others.
+            let Records { mut records, ttl } = with_deadline(deadline, resolver.servers(name)).await?;
+            records.truncate(ADDRESSES_MAX);
+            let lookups = records.into_iter().map(|SrvRecord { host, port, weight, priority }| async move {
+                // Time out each target separately, so that one unresponsive server does not fail the other
+                // targets.
                 let found = addresses(resolver, &host, port, u32::from(weight).max(1), priority);
-                let found = in_time(by, found).await;
-                (place(&host, port), found)
+                let found = with_deadline(deadline, found).await;
+                (host_and_port(&host, port), found)
             });
             let mut lookups = stream::iter(lookups).buffer_unordered(TARGETS_AT_ONCE);
             let mut all = Response { found: Vec::new(), unknown: Vec::new(), ttl };
@@ -467,7 +482,7 @@ async fn look_up(resolver: &Resolver, name: &DnsName, by: Instant) -> Result<Res
                         all.found.extend(response.found);
                         all.ttl = all.ttl.min(response.ttl);
                     }
-                    // The others are there.
+                    // Skip a target that does not exist, and use the remaining targets.
                     Err(error) if error.is_gone => {}
                     Err(error) => {
                         all.unknown.push(host);
@@ -480,11 +495,11 @@ async fn look_up(resolver: &Resolver, name: &DnsName, by: Instant) -> Result<Res
     }
 }
 
-async fn in_time<T>(
-    by: Instant,
+async fn with_deadline<T>(
+    deadline: Instant,
     lookup: impl Future<Output = Result<T, LookupError>>,
 ) -> Result<T, LookupError> {
-    timeout_at(by, lookup).await.unwrap_or_else(|_| Err(LookupError::new("no response in time")))
+    timeout_at(deadline, lookup).await.unwrap_or_else(|_| Err(LookupError::new("no response in time")))
 }
 
 async fn addresses(
@@ -495,13 +510,13 @@ async fn addresses(
     priority: u16,
 ) -> Result<Response, LookupError> {
     let Records { records, ttl } = resolver.addresses(host).await?;
-    let host = place(host, port);
+    let host = host_and_port(host, port);
     let found = |ip| Found { address: SocketAddr::new(ip, port), host: Arc::clone(&host), weight, priority };
     Ok(Response { found: records.into_iter().map(found).collect(), unknown: Vec::new(), ttl })
 }
 
-/// [`Found::host`]
-fn place(host: &str, port: u16) -> Arc<str> {
+/// Formats a host and port as [`Found::host`] stores them.
+fn host_and_port(host: &str, port: u16) -> Arc<str> {
     format!("{}:{port}", host.trim_end_matches('.')).into()
 }
 
@@ -515,11 +530,11 @@ mod tests {
 
     fn follow(lookups: &mut Lookups, hosts: &[&str]) {
         let wanted = hosts.iter().map(|host| (name(host), BTreeSet::from([(*host).to_owned()])));
-        lookups.take(Order::Follow(wanted.collect()));
+        lookups.handle(LookupCommand::Follow(wanted.collect()));
     }
 
-    /// DNS says that the host has this address; none: it cannot tell.
-    fn say(lookups: &mut Lookups, host: &str, last: Option<u8>) {
+    /// Completes a lookup of `host` with the address `10.0.0.{last}`, or with a failure if `last` is `None`.
+    fn complete_lookup(lookups: &mut Lookups, host: &str, last: Option<u8>) {
         let found = |last| Found {
             address: ([10, 0, 0, last], 80).into(),
             host: host.into(),
@@ -531,7 +546,7 @@ mod tests {
         lookups.finish(name(host), response.ok_or(LookupError::new("no response")));
     }
 
-    fn has(discovery: &Discovery, host: &str) -> Option<u8> {
+    fn last_octet(discovery: &Discovery, host: &str) -> Option<u8> {
         match discovery.names().get(&name(host))?[0].address.ip() {
             std::net::IpAddr::V4(ip) => Some(ip.octets()[3]),
             std::net::IpAddr::V6(_) => None,
@@ -539,54 +554,54 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_that_comes_back_is_looked_up_again_whatever_was_staged() {
+    async fn an_unused_name_is_evicted_even_if_it_was_recently_staged() {
         let (discovery, mut lookups) = channel(Vec::new());
-        lookups.take(Order::Prepare([name("shop")].into(), oneshot::channel().0));
-        say(&mut lookups, "shop", Some(1));
+        lookups.handle(LookupCommand::Prepare([name("shop")].into(), oneshot::channel().0));
+        complete_lookup(&mut lookups, "shop", Some(1));
         follow(&mut lookups, &["shop"]);
-        assert_eq!(has(&discovery, "shop"), Some(1));
+        assert_eq!(last_octet(&discovery, "shop"), Some(1));
         follow(&mut lookups, &[]);
         follow(&mut lookups, &["shop"]);
-        assert_eq!(has(&discovery, "shop"), None);
+        assert_eq!(last_octet(&discovery, "shop"), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_that_is_gone_is_forgotten_though_some_lookups_fail() {
+    async fn a_nonexistent_name_expires_despite_intermittent_lookup_failures() {
         let (discovery, mut lookups) = channel(Vec::new());
         follow(&mut lookups, &["shop"]);
         for round in 0..2 {
-            say(&mut lookups, "shop", Some(1));
-            for second in 0..=GONE_AFTER.as_secs() {
-                assert_eq!(has(&discovery, "shop"), Some(1), "round {round}, second {second}");
+            complete_lookup(&mut lookups, "shop", Some(1));
+            for second in 0..=NXDOMAIN_GRACE.as_secs() {
+                assert_eq!(last_octet(&discovery, "shop"), Some(1), "round {round}, second {second}");
                 match second % 4 {
-                    1 => say(&mut lookups, "shop", None),
+                    1 => complete_lookup(&mut lookups, "shop", None),
                     _ => lookups.finish(name("shop"), Err(LookupError::gone())),
                 }
                 tokio::time::advance(Duration::from_secs(1)).await;
             }
-            assert_eq!(has(&discovery, "shop"), None);
+            assert_eq!(last_octet(&discovery, "shop"), None);
         }
-        // Its service is gone, and another one has the name.
-        lookups.take(Order::Follow([(name("shop"), ["other".to_owned()].into())].into()));
+        // The error count of a removed service is dropped, even if another service uses the same name.
+        lookups.handle(LookupCommand::Follow([(name("shop"), ["other".to_owned()].into())].into()));
         assert_eq!(discovery.errors(), BTreeMap::new());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_address_of_a_name_that_cannot_be_looked_up_is_whose_it_is_since() {
+    async fn a_failing_name_loses_an_address_that_another_name_acquires() {
         let (discovery, mut lookups) = channel(Vec::new());
         follow(&mut lookups, &["shop", "blog", "both"]);
         for (host, last) in [("shop", 1), ("blog", 2), ("both", 1)] {
-            say(&mut lookups, host, Some(last));
+            complete_lookup(&mut lookups, host, Some(last));
         }
         let seen = |lookups: &mut Lookups| {
-            lookups.take(Order::Failed(BTreeSet::new()));
-            ["shop", "blog", "both"].map(|host| has(&discovery, host))
+            lookups.handle(LookupCommand::Failed(BTreeSet::new()));
+            ["shop", "blog", "both"].map(|host| last_octet(&discovery, host))
         };
         tokio::time::advance(Duration::from_secs(5)).await;
-        say(&mut lookups, "shop", None);
-        assert_eq!(seen(&mut lookups), [Some(1), Some(2), Some(1)], "names may share one");
-        say(&mut lookups, "blog", Some(1));
-        // `blog` has left its old address for as long as the TTL says.
+        complete_lookup(&mut lookups, "shop", None);
+        assert_eq!(seen(&mut lookups), [Some(1), Some(2), Some(1)], "names may share an address");
+        complete_lookup(&mut lookups, "blog", Some(1));
+        // `blog` now has the address of `shop`, so `shop` loses it.
         assert_eq!(seen(&mut lookups), [None, Some(1), Some(1)]);
     }
 }

@@ -1,9 +1,8 @@
-//! This node's own copy of the gateway document, `gateway.file`, and when it is proposed to the cluster.
+//! Proposes this node's `gateway.file` to the cluster.
 //!
-//! An empty cluster is given it at once; any other one only after its content changed: on SIGHUP, or by itself
-//! (`gateway.watch`). Invariants: a file that nobody touched, or that comes late, never undoes what was applied elsewhere, for which
-//! the data folder has what this node last proposed or applied (`ReloadState`); a file with problems changes nothing, and the log,
-//! `/readyz?verbose`, `/metrics` and `gogate config status` have them. Neighbours: `config::check` and `compile` judge.
+//! A cluster without a document receives the file immediately. Otherwise the file is proposed only after its
+//! content has changed, on SIGHUP or automatically with `gateway.watch`. An invalid file changes nothing, and
+//! is reported in the log, `/readyz?verbose`, `/metrics` and `gogate config status`.
 
 mod action;
 mod default_part;
@@ -31,36 +30,38 @@ use crate::config::{
 };
 pub use crate::control::clock::wall_clock_ms;
 
-/// How long one proposal may take.
+/// Timeout of one proposal or linearizable read.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the nodes may take to say whether they can run it: longer than the leader waits for them.
+/// Timeout for a staged document to be activated or rejected. It is longer than the leader's own wait for the
+/// nodes.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Between two tries, while there is no leader.
+/// Retry interval while the cluster has no leader.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Between two tries of a file that the nodes refused: what they lacked may be there by then.
+/// Retry interval for a file that the nodes rejected, because the cause, such as a missing certificate, may
+/// have been fixed.
 const REFUSED_RETRY: Duration = Duration::from_secs(60);
 
-/// Why the file is looked at first.
+/// The reason that is logged for the first reload after startup.
 const START: &str = "start";
 
-/// Proposes a file.
+/// The task that watches the gateway file and proposes its changes.
 pub struct Reload {
-    /// To whom.
+    /// The cluster to which the file is proposed.
     pub cluster: Cluster,
     /// This node's name.
     pub node: String,
-    /// `gateway.file`
+    /// The path of the gateway file (`gateway.file`).
     pub file: PathBuf,
-    /// `gateway.watch`
+    /// Whether changes are proposed without waiting for SIGHUP (`gateway.watch`).
     pub watch: bool,
-    /// Keeps over restarts what became of the file.
+    /// The file in which the reload state is saved across restarts.
     pub memory: PathBuf,
     /// Notified on SIGHUP.
     pub hangup: Arc<Notify>,
-    /// Has why the file is refused; empty: it is not.
+    /// Publishes the reason why the file is rejected, or an empty string.
     pub refused: watch::Sender<String>,
 }
 
@@ -89,24 +90,24 @@ impl Source for GatewayFile {
 // === impl Reload ===
 
 impl Reload {
-    /// Proposes the file when it should be; ends by being dropped.
+    /// Proposes the file at startup and after changes, until the task is dropped.
     pub async fn run(self) {
-        // Before it is read for the first time, so that no change falls between.
+        // Record the file's metadata before the first read, so that no change is missed.
         let first = named_file::stamp(&self.file);
         let mut changed = Box::pin(reader::changed(&self.file, first));
-        let mut known = self.recall().await;
+        let mut saved = self.load_state().await;
         let (mut why, mut is_settled) = (START, true);
         loop {
             let was_settled = is_settled;
             is_settled = if Stamp::lost_its_name(first, reader::stamp(&self.file).await) {
                 error!(file = %self.file.display(), why, "{LOST_ITS_NAME}");
-                self.say(format!("{}: {LOST_ITS_NAME}", self.file.display()));
+                self.report_error(format!("{}: {LOST_ITS_NAME}", self.file.display()));
                 true
             } else {
-                self.look(&mut known, why).await
+                self.reload(&mut saved, why).await
             };
             if was_settled && !is_settled {
-                info!(file = %self.file.display(), why, "the gateway file could not be proposed yet; it is tried again");
+                info!(file = %self.file.display(), why, "cannot propose the gateway file yet; retrying");
             }
             why = tokio::select! {
                 () = self.hangup.notified() => "SIGHUP",
@@ -115,41 +116,41 @@ impl Reload {
                     "the file changed"
                 }
                 () = tokio::time::sleep(RETRY), if !is_settled => why,
-                () = self.applied(&known.sha256), if !known.refused.is_empty() => {
-                    known.refused.clear();
-                    "it was applied"
+                () = self.wait_until_active(&saved.sha256), if !saved.refused.is_empty() => {
+                    saved.refused.clear();
+                    "the file was applied elsewhere"
                 }
-                () = tokio::time::sleep(REFUSED_RETRY), if !known.refused.is_empty() => "it was refused before",
+                () = tokio::time::sleep(REFUSED_RETRY), if !saved.refused.is_empty() => "retry after rejection",
             };
         }
     }
 
-    /// What was known before a restart; at first, that the file is there as it is.
-    async fn recall(&self) -> ReloadState {
-        if let Some(known) = ReloadState::load(&self.memory).await {
-            return known;
+    /// Loads the saved reload state. Without one, the file's current content counts as unchanged.
+    async fn load_state(&self) -> ReloadState {
+        if let Some(saved) = ReloadState::load(&self.memory).await {
+            return saved;
         }
         let content = tokio::fs::read(&self.file).await.unwrap_or_default();
-        let known = ReloadState {
+        let saved = ReloadState {
             sha256: sha256_hex(content),
             version: self.current_version(),
             ..ReloadState::default()
         };
-        known.save(&self.memory).await;
-        known
+        saved.save(&self.memory).await;
+        saved
     }
 
     fn current_version(&self) -> u64 {
         self.cluster.read(|state| state.documents().current_version())
     }
 
-    /// The last version with this content.
+    /// Returns the latest document version with this content hash.
     fn version_of(&self, sha256: &str) -> Option<u64> {
         self.cluster.read(|state| state.documents().last_version_of(sha256))
     }
 
-    /// Returns once the current document has this content.
-    async fn applied(&self, sha256: &str) {
+    /// Waits until the active document has this content hash.
+    async fn wait_until_active(&self, sha256: &str) {
         let is_current = || {
             let current = self.cluster.read(|state| state.documents().current().cloned());
             current.is_some_and(|current| current.sha256 == sha256)
@@ -159,30 +160,30 @@ impl Reload {
         }
     }
 
-    /// Reads the file, and proposes it if it is to be; false: that is to be tried again.
-    async fn look(&self, known: &mut ReloadState, why: &str) -> bool {
+    /// Reads the file and proposes it if necessary. Returns `false` if the attempt must be retried.
+    async fn reload(&self, saved: &mut ReloadState, why: &str) -> bool {
         let file = self.file.display();
         let content = match reader::read(&self.file, why).await {
             Ok(content) => content,
             Err(refused) => {
-                self.say(refused);
+                self.report_error(refused);
                 return true;
             }
         };
         let sha256 = sha256_hex(content.as_bytes());
-        let mut step = next_action(&self.cluster, known, &content, &sha256).await;
+        let mut step = next_action(&self.cluster, saved, &content, &sha256).await;
         if matches!(step, FileAction::Propose(_)) {
-            // What was wrong with the content before is not with this one.
-            self.say(String::new());
-            // What this node last knew may be old.
+            // Clear the error of the previous content.
+            self.report_error(String::new());
+            // Decide again after a linearizable read, because the local replica may be stale.
             if self.cluster.linearizable(TIMEOUT).await.is_err() {
                 return false;
             }
-            step = next_action(&self.cluster, known, &content, &sha256).await;
+            step = next_action(&self.cluster, saved, &content, &sha256).await;
         }
         let refused = match step {
             FileAction::Propose(current)
-                if current > 0 && why == START && !self.watch && known.sha256 != sha256 =>
+                if current > 0 && why == START && !self.watch && saved.sha256 != sha256 =>
             {
                 info!(%file, "the gateway file changed while this node was away; SIGHUP proposes it");
                 return true;
@@ -191,12 +192,12 @@ impl Reload {
                 Some(refused) => refused,
                 None => return false,
             },
-            FileAction::Runs => {
+            FileAction::AlreadyActive => {
                 info!(%file, why, "the gateway file equals what runs: nothing to do");
                 String::new()
             }
             FileAction::Unchanged => {
-                info!(%file, why, "the gateway file has not changed, so what runs stays; `gogate config apply` applies it all the same");
+                info!(%file, why, "the gateway file has not changed, so it is not proposed; use `gogate config apply` to apply it anyway");
                 String::new()
             }
             FileAction::Replaced(version) => {
@@ -204,31 +205,31 @@ impl Reload {
                 String::new()
             }
         };
-        self.say(refused.clone());
-        let version = match known.sha256 == sha256 {
-            // Whatever came since is newer than the file.
-            true if refused.is_empty() => known.version,
+        self.report_error(refused.clone());
+        let version = match saved.sha256 == sha256 {
+            // The file is unchanged, so all later versions still count as newer than the file.
+            true if refused.is_empty() => saved.version,
             _ => self
                 .version_of(&sha256)
                 .filter(|_| refused.is_empty())
                 .unwrap_or_else(|| self.current_version()),
         };
         let now = ReloadState { sha256, version, refused };
-        if now != *known {
+        if now != *saved {
             now.save(&self.memory).await;
-            *known = now;
+            *saved = now;
         }
         true
     }
 
-    /// Tells why the file is refused, which is empty if it is not.
-    fn say(&self, refused: String) {
+    /// Reports why the file is rejected. An empty string clears the error.
+    fn report_error(&self, refused: String) {
         self.cluster.report_file(refused.clone());
         self.refused.send_replace(refused);
     }
 
-    /// Proposes `content` to follow version `current`: why it was refused, which is empty if it was not. None: it may
-    /// be tried again.
+    /// Proposes `content` as the successor of version `current`. Returns an empty string on success, the
+    /// reason if it was rejected, or `None` if the attempt must be retried.
     async fn propose(&self, content: Arc<str>, current: u64, why: &str) -> Option<String> {
         let file = self.file.display();
         let whole = self.cluster.read(|state| {
@@ -239,7 +240,7 @@ impl Reload {
             Ok(content) => content,
             Err(problems) => {
                 problems.iter().for_each(|problem| error!("{}", problem.in_file(&file.to_string())));
-                error!(%file, why, "the gateway file does not fit the named parts of the document; what runs stays");
+                error!(%file, why, "the gateway file does not fit the named parts of the document; keeping the current configuration");
                 return Some(format!(
                     "{file} does not fit the named parts of the document: `gogate config apply --dry-run {file}` says why"
                 ));
@@ -250,14 +251,14 @@ impl Reload {
         let version = match self.cluster.propose(Command::PutDocument(document), TIMEOUT).await {
             Ok(Outcome::Staged { version }) => version,
             Ok(Outcome::Documented { .. }) => return Some(String::new()),
-            // Another document came first: what is to be done with this one is seen then.
+            // Another document is staged. Wait for its outcome, and then decide about the file again.
             Ok(Outcome::Refused(Refusal::Staging { version })) => {
                 self.cluster.fate(version, DECISION_TIMEOUT).await;
                 return None;
             }
             Ok(Outcome::Refused(Refusal::StaleDocument { .. })) => return None,
             Ok(outcome) => {
-                error!(%file, why, ?outcome, "the cluster refused the gateway file; what runs stays");
+                error!(%file, why, ?outcome, "the cluster refused the gateway file; keeping the current configuration");
                 return Some(format!("{file} was refused by the cluster: the log says why"));
             }
             Err(error) => {
@@ -267,17 +268,17 @@ impl Reload {
         };
         match self.cluster.fate(version, DECISION_TIMEOUT).await {
             Fate::Activated => {
-                info!(%file, why, version, "the gateway file is the current document");
+                info!(%file, why, version, "gateway file activated");
                 Some(String::new())
             }
             Fate::Refused { reason } => {
-                error!(%file, why, version, refused_by = %reason, "the gateway file was refused; what runs stays");
+                error!(%file, why, version, refused_by = %reason, "the gateway file was refused; keeping the current configuration");
                 Some(format!(
                     "{file} was refused by {reason}; it is tried again each minute, and at once by `gogate config apply {file}`"
                 ))
             }
             Fate::Staged | Fate::Unknown => {
-                warn!(%file, why, version, "the gateway file is written, but not in force yet");
+                warn!(%file, why, version, "gateway file submitted, activation pending");
                 None
             }
         }

@@ -1,7 +1,7 @@
-//! What this node has to say about containers: for `config status`, the console and the log.
+//! The notices of this node's sources, for `gogate config status`, the console and the log.
 //!
-//! Invariant: a notice is logged when it appears, and names labels and rules, never the values of middlewares. Neighbour: `observation` tells
-//! other nodes.
+//! A notice is logged once, when it appears. It may name labels and rules, but never middleware values, which
+//! can contain passwords.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,35 +13,35 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-/// The view with a node's notices.
+/// The name under which peers request a node's notices.
 pub const NOTICES: &str = "docker notices";
-/// The view with a node's [`Duties`].
+/// The name under which peers request a node's [`Duties`].
 pub const DUTIES: &str = "docker duties";
 
-/// Notices that a node tells of.
-const TOLD_MAX: usize = 500;
-/// How long a node may take to tell its duties.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of notices that a node reports.
+const NOTICES_MAX: usize = 500;
+/// Timeout for requesting the [`Duties`] of a peer.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Something that an operator should know.
+/// A problem that a source reports to the operator.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Notice {
-    /// Empty: it is about all of them.
+    /// The affected container, or an empty string if the problem concerns the whole source.
     pub container: String,
-    /// What is the matter.
+    /// A description of the problem.
     pub text: String,
 }
 
-/// What the leader must know of each node.
+/// The sources that a node is responsible for, as reported to the leader.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Duties {
-    /// The engine that it reports, also while that cannot be reached.
+    /// The id of the Docker engine that the node watches, even while the engine is unreachable.
     pub(super) engine: Option<String>,
-    /// Whether it has a `gateway.file`.
+    /// Whether the node has a `gateway.file`.
     pub(super) has_file: bool,
 }
 
-/// Shared by the tasks of one node.
+/// The status of this node's sources, shared by their tasks.
 #[derive(Debug)]
 pub struct Status {
     duties: Mutex<Duties>,
@@ -49,46 +49,47 @@ pub struct Status {
     notices: Mutex<BTreeMap<&'static str, BTreeSet<Notice>>>,
 }
 
-/// The duties of each member; none of those that do not respond.
+/// Requests the [`Duties`] of all members. The entry of a member that does not respond is `None`.
 pub(super) async fn duties_of_all(cluster: &Cluster) -> Vec<Option<Duties>> {
-    let said = cluster.member_observations(DUTIES, ASK_TIMEOUT).await;
-    said.into_iter().map(|(_, json)| serde_json::from_slice(&json?).ok()).collect()
+    let responses = cluster.member_observations(DUTIES, REQUEST_TIMEOUT).await;
+    responses.into_iter().map(|(_, json)| serde_json::from_slice(&json?).ok()).collect()
 }
 
 impl Notice {
     pub(super) fn new(container: &str, text: impl Into<String>) -> Self {
-        // Labels are anybody's, and this goes to terminals.
-        let shown = |text: &str| text.chars().filter(|c| !c.is_control()).take(400).collect();
-        Self { container: shown(container), text: shown(&text.into()) }
+        // Labels are untrusted and notices are printed to terminals, so strip control characters and limit
+        // the length.
+        let sanitize = |text: &str| text.chars().filter(|c| !c.is_control()).take(400).collect();
+        Self { container: sanitize(container), text: sanitize(&text.into()) }
     }
 }
 
 impl Status {
-    /// `has_file`: whether this node has a `gateway.file`.
+    /// Creates an empty status. `has_file` is whether this node has a `gateway.file`.
     #[must_use]
     pub fn new(has_file: bool) -> Self {
         Self { duties: Mutex::new(Duties { engine: None, has_file }), notices: Mutex::default() }
     }
 
-    /// For the view [`DUTIES`].
+    /// Returns the sources that this node is responsible for.
     pub fn duties(&self) -> Duties {
         self.duties.lock().clone()
     }
 
-    /// For the view [`NOTICES`].
+    /// Returns the current notices of all sources, up to a limit.
     pub fn notices(&self) -> Vec<Notice> {
-        self.notices.lock().values().flatten().take(TOLD_MAX).cloned().collect()
+        self.notices.lock().values().flatten().take(NOTICES_MAX).cloned().collect()
     }
 
     pub(super) fn set_engine(&self, engine: &str) {
         self.duties.lock().engine = Some(engine.to_owned());
     }
 
-    /// Replaces the notices of an author.
+    /// Replaces the notices of `source`, and logs the new ones.
     pub(super) fn set_notices(&self, source: &'static str, notices: BTreeSet<Notice>) {
         let mut by_source = self.notices.lock();
-        let known = by_source.entry(source).or_default();
-        for Notice { container, text } in notices.difference(known) {
+        let previous = by_source.entry(source).or_default();
+        for Notice { container, text } in notices.difference(previous) {
             warn!(
                 source,
                 container = container.as_str(),
@@ -96,6 +97,6 @@ impl Status {
                 "service discovery problem"
             );
         }
-        *known = notices;
+        *previous = notices;
     }
 }

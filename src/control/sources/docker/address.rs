@@ -1,4 +1,5 @@
-//! Where all nodes reach a port of a container: at its address in a network, or where the machine publishes it.
+//! Chooses the address at which all nodes can reach a container's port, either in a container network or
+//! published on the host.
 
 use std::{
     collections::BTreeMap,
@@ -7,36 +8,44 @@ use std::{
 
 use super::container::{Container, Network};
 
-/// Where this node stands.
+/// This node's own address and networks, which determine the container addresses that it can reach.
 #[derive(Debug, Default)]
-pub(super) struct Viewpoint {
-    /// At which other nodes reach it; none: it is a cluster of one.
+pub(super) struct NodeLocation {
+    /// The IP address advertised to peers, or `None` on a standalone node.
     pub(super) advertised: Option<IpAddr>,
-    /// Those of the container that it runs in; empty: it has the machine's.
+    /// The networks of the container that this node runs in. Empty if the node uses the host's network.
     pub(super) networks: BTreeMap<String, Network>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Reached {
+pub(super) struct ContainerAddress {
     pub(super) address: SocketAddr,
-    /// Whether it is a port of the machine, which no other container gets by chance.
+    /// Whether the address is a host port, which another container cannot inherit by accident.
     pub(super) is_published: bool,
-    /// Who may not reach it, and what to do.
-    pub(super) doubt: Option<&'static str>,
+    /// A warning for the operator if some nodes may be unable to reach the address.
+    pub(super) warning: Option<&'static str>,
 }
 
-const ONE_NODE: &str = "only nodes on its machine reach it, and on others its address may be another container's: \
+const HOST_LOCAL_WARNING: &str = "only nodes on its machine reach it, and on others its address may be another container's: \
     publish its port, or put it and the nodes into one network";
-const OTHER_NETWORK: &str = "it is in no network that gogate's container is in: add it to one";
+const NO_SHARED_NETWORK_WARNING: &str =
+    "the container shares no network with gogate's container: add it to one";
 
-impl Viewpoint {
-    /// `network`: the one that a label or the node file names. None: it has no address.
-    pub(super) fn reach(&self, container: &Container, port: u16, network: Option<&str>) -> Option<Reached> {
-        // Nodes in containers that know each other by the addresses of these share their networks.
+impl NodeLocation {
+    /// Chooses the address for a container's port, preferring `network` among its networks. Returns `None` if
+    /// the container has no address.
+    pub(super) fn reach(
+        &self,
+        container: &Container,
+        port: u16,
+        network: Option<&str>,
+    ) -> Option<ContainerAddress> {
+        // If the node advertises its container's address, the nodes share a container network and that
+        // address is not the host's.
         let machine = self.advertised.filter(|own| self.networks.values().all(|known| known.address != *own));
         let gateway = self.networks.values().find_map(|network| network.gateway);
         let host = machine.or(gateway).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        let at_host = |address| Reached { address, is_published: true, doubt: None };
+        let at_host = |address| ContainerAddress { address, is_published: true, warning: None };
         if container.network_mode == "host" {
             return Some(at_host(SocketAddr::new(host, port)));
         }
@@ -45,15 +54,19 @@ impl Viewpoint {
             (host.is_loopback() || !address.is_loopback()).then(|| at_host(SocketAddr::new(address, port)))
         });
         let Some((name, network)) = self.network_of(container, network) else { return published };
-        let doubt = match machine {
+        let warning = match machine {
             Some(machine) if network.has(machine) => None,
             Some(_) if published.is_some() => return published,
-            Some(machine) if !machine.is_loopback() => Some(ONE_NODE),
+            Some(machine) if !machine.is_loopback() => Some(HOST_LOCAL_WARNING),
             _ if self.networks.is_empty() || self.networks.contains_key(name) => None,
             _ if published.is_some() => return published,
-            _ => Some(OTHER_NETWORK),
+            _ => Some(NO_SHARED_NETWORK_WARNING),
         };
-        Some(Reached { address: SocketAddr::new(network.address, port), is_published: false, doubt })
+        Some(ContainerAddress {
+            address: SocketAddr::new(network.address, port),
+            is_published: false,
+            warning,
+        })
     }
 
     fn network_of<'a>(
@@ -62,7 +75,7 @@ impl Viewpoint {
         named: Option<&str>,
     ) -> Option<(&'a String, &'a Network)> {
         let all = &container.networks;
-        // Compose puts the project before the names of its networks.
+        // Compose prefixes network names with the project name.
         let of_project = container.label("com.docker.compose.project").zip(named);
         let of_project = of_project.map(|(project, name)| format!("{project}_{name}"));
         let named = named.into_iter().chain(of_project.as_deref()).find_map(|name| all.get_key_value(name));
@@ -91,30 +104,30 @@ mod tests {
 
     fn check(advertised: Option<&str>, own: &[(&str, &str)], of: &Container, expected: (&str, Option<&str>)) {
         let advertised = advertised.map(|address| address.parse().unwrap());
-        let viewpoint = Viewpoint { advertised, networks: container(own, None).networks };
-        let reached = viewpoint.reach(of, 80, None).unwrap();
-        assert_eq!((reached.address.to_string().as_str(), reached.doubt), expected);
+        let location = NodeLocation { advertised, networks: container(own, None).networks };
+        let reached = location.reach(of, 80, None).unwrap();
+        assert_eq!((reached.address.to_string().as_str(), reached.warning), expected);
     }
 
     #[test]
-    fn one_machine_uses_the_network_that_gogate_is_in() {
+    fn a_single_host_prefers_the_network_shared_with_gogate() {
         let shop = container(&[("back", "172.19.0.5"), ("front", "172.18.0.5")], Some("0.0.0.0"));
         let own = [("front", "172.18.0.2"), ("peers", "172.20.0.2")];
         check(None, &[], &shop, ("172.19.0.5:80", None));
         check(None, &own, &shop, ("172.18.0.5:80", None));
         check(Some("172.20.0.2"), &own, &shop, ("172.18.0.5:80", None));
         let apart = container(&[("back", "172.19.0.5")], None);
-        check(None, &own, &apart, ("172.19.0.5:80", Some(OTHER_NETWORK)));
+        check(None, &own, &apart, ("172.19.0.5:80", Some(NO_SHARED_NETWORK_WARNING)));
     }
 
     #[test]
-    fn several_machines_use_the_published_port_and_say_what_only_one_reaches() {
+    fn multiple_hosts_use_published_ports_and_warn_about_host_local_addresses() {
         let shop = |published_at| container(&[("front", "172.18.0.5")], published_at);
         let node = Some("10.0.0.1");
         check(node, &[], &shop(Some("0.0.0.0")), ("10.0.0.1:8000", None));
         check(node, &[("front", "172.18.0.2")], &shop(Some("10.1.0.1")), ("10.1.0.1:8000", None));
-        check(node, &[], &shop(Some("127.0.0.1")), ("172.18.0.5:80", Some(ONE_NODE)));
-        check(node, &[], &shop(None), ("172.18.0.5:80", Some(ONE_NODE)));
+        check(node, &[], &shop(Some("127.0.0.1")), ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)));
+        check(node, &[], &shop(None), ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)));
         check(node, &[], &container(&[("lan", "10.0.0.77")], None), ("10.0.0.77:80", None));
     }
 }

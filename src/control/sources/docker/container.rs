@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use serde_json::Value;
 
-/// What Docker waits between the signal to stop and SIGKILL, unless the container says otherwise.
+/// Docker's default number of seconds between the stop signal and SIGKILL.
 const STOP_TIMEOUT: u64 = 10;
 
-/// Numbers of Linux for the signals that images stop with.
+/// The Linux numbers of the signals that images use as their stop signal.
 const SIGNALS: [(&str, &str); 8] = [
     ("HUP", "1"),
     ("INT", "2"),
@@ -25,20 +25,20 @@ pub(super) struct Container {
     pub(super) name: String,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) is_running: bool,
-    /// Neither paused, nor starting or unhealthy by its health check.
+    /// Whether the container is not paused, and its health status is neither `starting` nor `unhealthy`.
     pub(super) is_healthy: bool,
-    /// A node of gogate, of this cluster or another one.
+    /// Whether the container runs a gogate node, of any cluster.
     pub(super) is_gateway: bool,
     /// `host`, `container:ID`, or the name of a network.
     pub(super) network_mode: String,
     pub(super) networks: BTreeMap<String, Network>,
-    /// Its TCP ports, and where each is published.
+    /// The exposed TCP ports, each with the host addresses at which it is published.
     pub(super) ports: BTreeMap<u16, Vec<(IpAddr, u16)>>,
     pub(super) stop_timeout: Duration,
     stop_signal: String,
 }
 
-/// A container's place in a network.
+/// A container's attachment to a Docker network.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Network {
     pub(super) address: IpAddr,
@@ -101,18 +101,18 @@ impl Container {
         self.labels.get(key).map(String::as_str)
     }
 
-    /// Whether a signal tells it to stop; others make it reload or reopen files.
+    /// Returns whether `signal` stops the container. Other signals usually make it reload or reopen files.
     pub(super) fn stops_at(&self, signal: &str) -> bool {
         ["", "9", "15", signal_number(&self.stop_signal)].contains(&signal_number(signal))
     }
 
-    /// Whether it can connect to the machine's loopback addresses by itself.
+    /// Returns whether the container can already connect to the host's loopback addresses.
     pub(super) fn shares_loopback(&self) -> bool {
         self.network_mode == "host" || self.networks.values().any(|network| network.address.is_loopback())
     }
 }
 
-/// `gogate sample` is a service like any other.
+/// Returns whether the container runs a gogate node. `gogate sample` counts as an ordinary service.
 fn is_gateway(json: &Value) -> bool {
     let config = &json["Config"];
     let command = [&json["Path"]].into_iter().chain(items(&json["Args"]));
@@ -141,7 +141,7 @@ impl Network {
             .or_else(|| with(["GlobalIPv6Address", "IPv6Gateway", "GlobalIPv6PrefixLen"]))
     }
 
-    /// Whether another address is in it.
+    /// Returns whether `other` is in this network's subnet.
     pub(super) fn has(&self, other: IpAddr) -> bool {
         let same_bits = match (self.address, other) {
             (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),

@@ -1,7 +1,7 @@
-//! The client of a Docker engine.
+//! A read-only client of the Docker Engine API.
 //!
-//! Invariants: it only reads, and needs no more than `/containers` and `/events`, which socket proxies allow; every response is
-//! bounded in time and size, but for the stream of events.
+//! It requires only `/containers` and `/events`, which socket proxies allow. Every response except the event
+//! stream is limited in time and size.
 
 use std::time::Duration;
 
@@ -24,13 +24,14 @@ use super::{container::Container, names::short_hash};
 use crate::config::docker::DockerEndpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of a response: the list of 10,000 containers with many labels.
+/// Maximum size of a response, enough to list 10,000 containers with many labels.
 const BODY_MAX: usize = 64 << 20;
-/// Bytes of an event, which repeats the labels.
+/// Maximum size of one event, which includes the container's labels.
 const EVENT_MAX: usize = 8 << 20;
-/// Events that wait. While there are more, the engine keeps them, and what it drops is found by the next list.
+/// Capacity of the event queue. If the engine drops events while the queue is full, the next listing finds
+/// the changes.
 const EVENTS_MAX: usize = 4096;
-/// `{"type":["container","network"]}`
+/// The path of the event stream, with the URL-encoded filter `{"type":["container","network"]}`.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 
 #[derive(Debug)]
@@ -47,11 +48,11 @@ pub(super) enum EventKind {
     Started,
     Signalled(String),
     Ended,
-    /// Its health, name or networks.
+    /// The container's health, name or networks changed.
     Changed,
 }
 
-/// The events from the moment of subscription; an error is the last one.
+/// A subscription to the engine's events. An error ends the stream.
 #[derive(Debug)]
 pub(super) struct Events {
     pub(super) queue: mpsc::Receiver<Result<Event, String>>,
@@ -61,8 +62,9 @@ pub(super) struct Events {
 // === impl Engine ===
 
 impl Engine {
-    /// What all nodes that ask this engine call it. Machines that were copied have one id, so the name counts, too. Where a
-    /// socket proxy keeps both to itself, it is called after the node.
+    /// Returns an id for the engine that is the same on all nodes. It includes the engine's name, because
+    /// cloned machines share Docker's id. If a socket proxy blocks `/info`, the id is derived from the node's
+    /// name.
     pub(super) async fn identity(&self, node: &str) -> Result<String, String> {
         match self.json::<Value>("/info").await? {
             Ok(info) if info["ID"].is_string() => Ok(short_hash(&format!("{} {}", info["ID"], info["Name"]))),
@@ -71,19 +73,19 @@ impl Engine {
         }
     }
 
-    /// The ids of those that run.
+    /// Returns the ids of the running containers.
     pub(super) async fn list(&self) -> Result<Vec<String>, String> {
         #[derive(Deserialize)]
-        struct Listed {
+        struct ContainerSummary {
             #[serde(rename = "Id")]
             id: String,
         }
-        let listed = self.json::<Vec<Listed>>("/containers/json").await?;
+        let listed = self.json::<Vec<ContainerSummary>>("/containers/json").await?;
         let listed = listed.map_err(|status| format!("GET /containers/json: {status}"))?;
         Ok(listed.into_iter().map(|listed| listed.id).collect())
     }
 
-    /// None: there is no such container.
+    /// Inspects a container. Returns `None` if it does not exist.
     pub(super) async fn inspect(&self, id: &str) -> Result<Option<Container>, String> {
         let Some(mut container) = self.describe(id).await? else { return Ok(None) };
         if let Some(other) = container.network_mode.strip_prefix("container:")
@@ -102,7 +104,8 @@ impl Engine {
         }
         match self.json::<Value>(&format!("/containers/{id}/json")).await? {
             Ok(json) if json["State"].is_object() => Ok(Some(Container::of(id, &json))),
-            // Taken for a container that has stopped, it would end the traffic to one that runs.
+            // A malformed response must not be mistaken for a stopped container, which would cut off its
+            // traffic.
             Ok(_) => Err("GET /containers/ID/json: this is not Docker's API".to_owned()),
             Err(StatusCode::NOT_FOUND) => Ok(None),
             Err(status) => Err(format!("GET /containers/ID/json: {status}")),
@@ -124,7 +127,7 @@ impl Engine {
         Ok(Events { queue, _tasks: tasks })
     }
 
-    /// The inner error is a status other than 200.
+    /// Fetches and parses a JSON response. The inner error is an HTTP status other than 200.
     async fn json<T: DeserializeOwned>(&self, path: &str) -> Result<Result<T, StatusCode>, String> {
         let mut tasks = JoinSet::new();
         let read = async {
@@ -139,7 +142,7 @@ impl Engine {
         timeout(TIMEOUT, read).await.map_err(|_| format!("GET {path}: no response in time"))?
     }
 
-    /// The connection ends with `tasks`.
+    /// Sends a GET request on a new connection, which is closed when `tasks` is dropped.
     async fn get(&self, path: &str, tasks: &mut JoinSet<()>) -> Result<Response<Incoming>, String> {
         let failed = |error: std::io::Error| error.to_string();
         match &self.0 {
@@ -167,13 +170,13 @@ async fn send(
     sender.send_request(request).await.map_err(|error| error.to_string())
 }
 
-/// Passes on each line of the body; returns why there are no more.
+/// Sends each line of the body as an event, and returns the reason why the stream ended.
 async fn forward(mut body: Incoming, sender: &mpsc::Sender<Result<Event, String>>) -> String {
     let mut line = Vec::new();
     while let Some(Ok(frame)) = body.frame().await {
         let Ok(data) = frame.into_data() else { continue };
-        for piece in data.split_inclusive(|byte| *byte == b'\n') {
-            line.extend_from_slice(piece);
+        for chunk in data.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(chunk);
             if line.len() > EVENT_MAX {
                 return "an event is too long".to_owned();
             } else if line.ends_with(b"\n") {
@@ -191,7 +194,7 @@ async fn forward(mut body: Incoming, sender: &mpsc::Sender<Result<Event, String>
 // === impl Event ===
 
 impl Event {
-    /// None: it changes nothing for requests.
+    /// Parses an event. Returns `None` if it does not affect routing.
     fn of(json: &Value) -> Option<Self> {
         let (action, actor) = (json["Action"].as_str()?, &json["Actor"]);
         let attribute = |name: &str| actor["Attributes"][name].as_str();

@@ -1,16 +1,16 @@
-//! Containers with labels → instances of the registry, and the part `docker` of the document.
+//! Turns labelled containers into registered instances and into the part `docker` of the gateway document.
 //!
-//! 1. [`reporter`], on each node with `discovery.docker`, follows its `engine`. `labels` reads each `container`, and `address`
-//!    says where it is reached. A container that may get requests is an instance without a TTL.
-//! 2. What labels say about routes is a record of the `catalog`: one for each engine and content, however many containers have
-//!    it. Labels hold passwords, and only nodes may make routes of them, so records are among the cluster's secrets.
-//! 3. [`writer`], on the leader, makes the part of all records: `routers` decides what each router may do in its
-//!    `surroundings`, `translation` has `import` translate it, and `part` puts the routes together.
-//! 4. [`orphans`], on the leader, removes what belongs to engines that no node reports any more.
+//! 1. On each node with `discovery.docker`, [`reporter`] watches the engine and registers each healthy
+//!    container as an instance without a TTL.
+//! 2. The routing labels are stored in the `catalog`, as one record per engine and distinct set of labels.
+//!    Records are cluster secrets, because labels contain passwords and only nodes may turn them into routes.
+//! 3. On the leader, [`writer`] builds the part from all records. `routers` decides what each router may do,
+//!    `translation` converts it, and `part` assembles the routes.
+//! 4. On the leader, [`orphans`] cleans up after engines that no node watches any more.
 //!
-//! Invariants: labels are untrusted: they name no file, take no host of another part and go round no login; whatever is wrong
-//! with one container concerns its own routers, and is a notice in [`status`]. A container that starts or stops with known
-//! labels makes no version of the document.
+//! Labels are untrusted. They cannot name a file, take a host from another part or bypass authentication. A
+//! problem with one container affects only its own routers and is reported in [`status`]. Starting or
+//! stopping a container with known labels creates no document version.
 
 mod address;
 mod catalog;

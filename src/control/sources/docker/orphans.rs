@@ -1,8 +1,9 @@
-//! What becomes of the containers of an engine that no node reports any more.
+//! Removes, on the leader, the containers of Docker engines that no node watches any more.
 //!
-//! The leader decides. A published port stays in use while it accepts connections: the node may have died, and not its machine.
-//! An address in a network goes after [`PATIENCE`], since nobody would hear that another container has it. Labels stay as long
-//! as one of their instances. A node that returns adds what is missing.
+//! A published port stays in use while it accepts connections, because the node may have failed while its
+//! machine still runs. An address in a container network is removed after 30 s, because its reuse by another
+//! container would go unnoticed. Labels stay as long as one of their instances. A node that returns restores
+//! whatever is missing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,29 +29,29 @@ use super::{
 };
 use crate::control::secrets::Secrets;
 
-/// Between two looks; also how long a port may take to accept.
+/// Interval between checks for orphaned containers, and the connect timeout of a probe.
 const PERIOD: Duration = Duration::from_secs(2);
-/// How long a node may take to restart.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long an engine may go unwatched before cleanup, which gives its node time to restart.
+const RESTART_GRACE: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Concurrent probes.
+/// Maximum number of concurrent TCP probes.
 const PROBES: usize = 128;
 
 #[derive(Default)]
 struct Orphans {
-    /// Since when nobody reports each engine.
+    /// The unwatched engines, each with the time at which that was first noticed.
     engines: BTreeMap<String, Instant>,
     /// The instances whose last probe failed.
-    silent: BTreeSet<Arc<str>>,
+    unreachable: BTreeSet<Arc<str>>,
 }
 
-/// Ends by being dropped.
+/// Removes orphaned containers while this node is the leader. Runs until dropped.
 pub async fn run(cluster: Cluster, secrets: Secrets) {
     let mut orphans = Orphans::default();
     loop {
         tokio::time::sleep(PERIOD).await;
         if cluster.leads() {
-            orphans.look(&cluster, &secrets).await;
+            orphans.clean_up(&cluster, &secrets).await;
         } else {
             orphans = Orphans::default();
         }
@@ -61,11 +62,14 @@ fn reached_by(instance: &Instance) -> &str {
     instance.metadata.get(names::REACHED_BY).map_or("", String::as_str)
 }
 
-/// Those of one engine. Whoever may register can choose any id, but not have the leader connect to what is forbidden to it.
+/// Returns the instances of an engine. Instances from restricted callers are excluded, because a caller could
+/// forge the id to make the leader probe a forbidden address.
 fn instances(cluster: &Cluster, engine: &str) -> Vec<Arc<Instance>> {
     cluster.read(|state| {
         let (registry, start) = (state.registry(), names::instances_of(engine));
-        let is_ours = |one: &&Arc<Instance>| reached_by(one) == names::LOGIN || !registry.is_checked(&one.id);
+        let is_ours = |instance: &&Arc<Instance>| {
+            reached_by(instance) == names::LOGIN || !registry.is_checked(&instance.id)
+        };
         registry.beginning_with(&start).filter(is_ours).cloned().collect()
     })
 }
@@ -75,11 +79,11 @@ async fn accepts(instance: &Instance) -> bool {
 }
 
 impl Orphans {
-    async fn look(&mut self, cluster: &Cluster, secrets: &Secrets) {
+    async fn clean_up(&mut self, cluster: &Cluster, secrets: &Secrets) {
         let mut engines: BTreeSet<String> = cluster.read(|state| {
             let instances = state.registry().beginning_with(names::INSTANCES);
             let of_instances =
-                instances.filter_map(|one| one.metadata.get(names::ENGINE).map(String::as_str));
+                instances.filter_map(|instance| instance.metadata.get(names::ENGINE).map(String::as_str));
             let of_records = state.sealed().values().keys().filter_map(|name| Some(records::split(name)?.0));
             of_instances.chain(of_records).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
         });
@@ -90,17 +94,19 @@ impl Orphans {
             }
         }
         self.engines.retain(|engine, _| engines.contains(engine));
-        let was_silent = std::mem::take(&mut self.silent);
+        let was_unreachable = std::mem::take(&mut self.unreachable);
         for engine in engines {
             let is_overdue =
-                self.engines.entry(engine.clone()).or_insert_with(Instant::now).elapsed() >= PATIENCE;
-            let (published, others): (Vec<_>, Vec<_>) =
-                instances(cluster, &engine).into_iter().partition(|one| reached_by(one) == names::PUBLISHED);
-            let mut gone = self.probe(&published, &was_silent).await;
-            let is_needed = |one: &Instance| reached_by(one) == names::LOGIN && !published.is_empty();
-            gone.extend(others.into_iter().filter(|one| is_overdue && !is_needed(one)));
+                self.engines.entry(engine.clone()).or_insert_with(Instant::now).elapsed() >= RESTART_GRACE;
+            let (published, others): (Vec<_>, Vec<_>) = instances(cluster, &engine)
+                .into_iter()
+                .partition(|instance| reached_by(instance) == names::PUBLISHED);
+            let mut gone = self.probe(&published, &was_unreachable).await;
+            let is_needed =
+                |instance: &Instance| reached_by(instance) == names::LOGIN && !published.is_empty();
+            gone.extend(others.into_iter().filter(|instance| is_overdue && !is_needed(instance)));
             for instance in gone {
-                info!(id = &*instance.id, "no node reports this container any more: it is removed");
+                info!(id = &*instance.id, "deregistering a container whose Docker engine no node watches");
                 let command = Command::DeregisterEpoch { id: instance.id.clone(), epoch: instance.epoch };
                 if cluster.propose(command, TIMEOUT).await.is_err() {
                     return;
@@ -112,23 +118,27 @@ impl Orphans {
         }
     }
 
-    /// Those that have failed twice in a row.
-    async fn probe(&mut self, all: &[Arc<Instance>], was_silent: &BTreeSet<Arc<str>>) -> Vec<Arc<Instance>> {
+    /// Probes the instances and returns those that have failed twice in a row.
+    async fn probe(
+        &mut self,
+        all: &[Arc<Instance>],
+        was_unreachable: &BTreeSet<Arc<str>>,
+    ) -> Vec<Arc<Instance>> {
         let mut gone = Vec::new();
-        for some in all.chunks(PROBES) {
-            let probes: Vec<_> = some.iter().map(|instance| accepts(instance)).collect();
-            for (_, instance) in join_all(probes).await.into_iter().zip(some).filter(|(accepts, _)| !accepts)
+        for batch in all.chunks(PROBES) {
+            let probes: Vec<_> = batch.iter().map(|instance| accepts(instance)).collect();
+            for (_, instance) in join_all(probes).await.into_iter().zip(batch).filter(|(accepts, _)| !accepts)
             {
-                self.silent.insert(instance.id.clone());
-                gone.extend(was_silent.contains(&instance.id).then(|| instance.clone()));
+                self.unreachable.insert(instance.id.clone());
+                gone.extend(was_unreachable.contains(&instance.id).then(|| instance.clone()));
             }
         }
         gone
     }
 }
 
-/// Notes of labels without an instance that no container has them. Those that define middlewares stay while any instance may
-/// need them.
+/// Marks label records without a live instance as absent. Records that define middlewares stay while the
+/// engine has any instance that may need them.
 async fn retire_labels(secrets: &Secrets, engine: &str, living: &[Arc<Instance>]) {
     let services: BTreeSet<&str> = living.iter().map(|instance| &*instance.name).collect();
     for (name, _) in secrets.names(&records::name(engine, "")) {

@@ -1,9 +1,11 @@
-//! Follows one engine, and keeps its containers in the registry and their labels in the catalog.
+//! Watches one Docker engine, and syncs its containers to the registry and their labels to the catalog.
 //!
-//! Invariants: a container is an instance from when it is healthy until it is told to stop; who leaves is removed before who
-//! comes is added, as Docker hands addresses on; an event costs what its container needs; while the engine cannot be reached,
-//! nothing changes. Several nodes may follow one engine: each writes only what is not there yet, and mends what another one
-//! wrote only every [`REPAIR`], so that two who disagree do not keep the cluster busy.
+//! A container is registered from when it is healthy until it receives its stop signal. Deregistrations
+//! precede registrations, because Docker reuses addresses. An event causes work only for its own container,
+//! and nothing changes while the engine is unreachable.
+//!
+//! Several nodes may watch the same engine. Each writes only missing data, and corrects another node's writes
+//! only every few seconds, so that a disagreement cannot flood the cluster.
 
 mod wanted;
 
@@ -23,9 +25,9 @@ use gogate_cluster::{
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
 
-use self::wanted::{Wanted, Wish};
+use self::wanted::{DesiredInstance, DesiredState};
 use super::{
-    address::Viewpoint,
+    address::NodeLocation,
     catalog::{Catalog, Changed},
     container::Container,
     engine::{Engine, Event, EventKind},
@@ -42,55 +44,58 @@ use crate::{
     },
 };
 
-/// Between two tries of what failed.
+/// Retry interval after a failure.
 const TICK: Duration = Duration::from_millis(500);
-/// Between two comparisons with what the cluster has.
-const REPAIR: Duration = Duration::from_secs(5);
-/// Between two comparisons with the engine's list, which finds events that were lost.
-const LIST: Duration = Duration::from_secs(30);
-/// How long one change of the cluster may take.
+/// Interval between reconciliations with the cluster's state.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between full container listings, which make up for lost events.
+const LIST_INTERVAL: Duration = Duration::from_secs(30);
+/// Timeout of a linearizable read.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Concurrent calls of the engine, and concurrent changes of the cluster.
-const INSPECTIONS: usize = 8;
-/// Records of all engines, and their bytes: a quarter of what the cluster's secrets may be, so that certificates have room.
+/// Maximum number of concurrent inspect calls to the engine.
+const INSPECTIONS_MAX: usize = 8;
+/// Maximum count and total bytes of the label records of all engines. It is a quarter of the capacity for
+/// secrets, to leave space for certificates.
 const RECORDS_MAX: (usize, usize) = (5000, 8 << 20);
 
 const SOURCE: &str = "docker engine";
-const FULL: &str = "it is left out: the cluster keeps 5000 different sets of labels, and 8 MiB in all";
+const CATALOG_FULL: &str =
+    "the container is left out: the cluster stores at most 5000 different sets of labels, and 8 MiB in all";
 
-/// The task of a node with `discovery.docker`.
+/// The task that watches the Docker engine configured in `discovery.docker`.
 pub struct Reporter {
     sink: Sink,
     config: DockerConfig,
     engine: Engine,
     node: String,
-    /// What the machine is called; in a container, the beginning of its id.
+    /// This machine's host name. Inside a container, it is a prefix of the container id.
     host: String,
-    /// None: it is a cluster of one.
+    /// The advertised peer address, or `None` on a standalone node.
     advertise: Option<String>,
 }
 
-/// One connection to the engine.
+/// The state of one subscription to the engine's events.
 struct Session<'a> {
     reporter: &'a Reporter,
     engine_id: String,
-    wanted: Wanted<'a>,
+    wanted: DesiredState<'a>,
     catalog: Catalog,
-    /// The containers to be inspected now, and those that could not be.
+    /// The ids of the containers to inspect next. Those whose inspection fails move to `unread`.
     changed: BTreeSet<String>,
     unread: BTreeSet<String>,
-    /// The digests of the labels that wait for their routes.
+    /// The digests of label sets whose routes are not in the document yet.
     unrouted: BTreeSet<String>,
-    /// Those that were told to stop, and when they count again if they still run.
+    /// Containers that received a stop signal, each with the time at which it is registered again if it still
+    /// runs.
     stopping: &'a mut BTreeMap<String, Instant>,
-    /// Why the cluster does not have all of it.
+    /// The error of the last write to the cluster, if it failed.
     failure: Option<String>,
 }
 
 // === impl Reporter ===
 
 impl Reporter {
-    /// None: this node follows no engine.
+    /// Returns `None` if the node has no `discovery.docker` section.
     #[must_use]
     pub fn new(node: &NodeConfig, cluster: Cluster, secrets: Secrets, status: Arc<Status>) -> Option<Self> {
         Self::with_sink(node, Sink { cluster, secrets, status, published: Arc::default() })
@@ -108,15 +113,17 @@ impl Reporter {
         })
     }
 
-    /// Ends by being dropped.
+    /// Watches the engine and reconnects after errors, until the task is dropped.
     pub async fn run(self) {
         let mut stopping = BTreeMap::new();
         loop {
             let start = Instant::now();
             let Err(error) = self.follow(&mut stopping).await;
-            // Socket proxies end every connection after some minutes.
-            if start.elapsed() < REPAIR {
-                // Nobody hears whether they start again.
+            // Report only connections that fail quickly, because socket proxies close every connection after
+            // a few minutes.
+            if start.elapsed() < RECONCILE_INTERVAL {
+                // Forget the stopping containers, because their restart events would be missed while
+                // disconnected.
                 stopping.clear();
                 let text = format!(
                     "the engine at {} cannot be read, so its containers stay as they are: {error}",
@@ -131,7 +138,7 @@ impl Reporter {
     async fn follow(&self, stopping: &mut BTreeMap<String, Instant>) -> Result<Infallible, String> {
         let engine_id = self.engine.identity(&self.node).await?;
         self.sink.status.set_engine(&engine_id);
-        // Before the list, so that nothing falls between.
+        // Subscribe to events before listing the containers, so that no change is missed.
         let mut events = self.engine.events().await?;
         let mut secrets = self.sink.secrets.changes();
         let mut session = Session::begin(self, engine_id, stopping).await?;
@@ -143,35 +150,35 @@ impl Reporter {
             tokio::select! {
                 biased;
                 event = events.queue.recv() => next = Some(event.unwrap_or_else(|| Err(String::new()))),
-                _ = ticks.tick() => session.look_again(),
+                _ = ticks.tick() => session.queue_reinspections(),
                 _ = secrets.changed() => {}
             }
             while let Some(Ok(event)) = &next {
-                session.note(event);
+                session.handle_event(event);
                 next = events.queue.try_recv().ok();
             }
-            // What stops does not wait for an engine that is slow to describe others.
-            session.settle().await;
+            // Deregister stopping containers first, because inspecting the others may be slow.
+            session.flush().await;
             next.transpose()?;
-            if listed.elapsed() >= LIST {
+            if listed.elapsed() >= LIST_INTERVAL {
                 session.compare_list().await?;
                 listed = Instant::now();
             }
-            if session.failure.is_none() && repaired.is_none_or(|at| at.elapsed() >= REPAIR) {
+            if session.failure.is_none() && repaired.is_none_or(|at| at.elapsed() >= RECONCILE_INTERVAL) {
                 session.compare_cluster();
                 repaired = Some(Instant::now());
             }
             if !session.changed.is_empty() {
                 session.inspect().await;
-                session.settle().await;
+                session.flush().await;
             }
         }
     }
 
-    /// The containers that could be read, and the ids of the others.
+    /// Inspects containers, and returns the results and the ids whose inspection failed.
     async fn inspect(&self, ids: Vec<String>) -> (Vec<(String, Option<Container>)>, BTreeSet<String>) {
         let (mut read, mut unread) = (Vec::new(), BTreeSet::new());
-        for ids in ids.chunks(INSPECTIONS) {
+        for ids in ids.chunks(INSPECTIONS_MAX) {
             let calls: Vec<_> = ids.iter().map(|id| self.engine.inspect(id)).collect();
             for (found, id) in join_all(calls).await.into_iter().zip(ids) {
                 match found {
@@ -183,7 +190,7 @@ impl Reporter {
         (read, unread)
     }
 
-    async fn viewpoint(&self, containers: &[Container]) -> Result<Viewpoint, String> {
+    async fn location(&self, containers: &[Container]) -> Result<NodeLocation, String> {
         let mut advertised = None;
         if let Some(address) = &self.advertise {
             let found = tokio::net::lookup_host(address.as_str()).await;
@@ -196,7 +203,7 @@ impl Reporter {
                 || addresses.any(|address| Some(address) == advertised && !address.is_loopback())
         };
         let networks = containers.iter().find(is_own).map(|own| own.networks.clone());
-        Ok(Viewpoint { advertised, networks: networks.unwrap_or_default() })
+        Ok(NodeLocation { advertised, networks: networks.unwrap_or_default() })
     }
 
     fn instance(&self, id: &str) -> Option<Arc<Instance>> {
@@ -214,25 +221,26 @@ impl<'a> Session<'a> {
     ) -> Result<Self, String> {
         let (read, unread) = reporter.inspect(reporter.engine.list().await?).await;
         let containers: Vec<Container> = read.into_iter().filter_map(|(_, found)| found).collect();
-        let viewpoint = reporter.viewpoint(&containers).await?;
+        let location = reporter.location(&containers).await?;
         info!(endpoint = %reporter.config.endpoint, containers = containers.len(), "following the Docker engine");
-        let mut wanted = Wanted::new(&reporter.config, engine_id.clone(), viewpoint);
+        let mut wanted = DesiredState::new(&reporter.config, engine_id.clone(), location);
         containers
             .into_iter()
-            .filter(|one| !stopping.contains_key(&one.id))
-            .for_each(|one| wanted.insert(one));
+            .filter(|container| !stopping.contains_key(&container.id))
+            .for_each(|container| wanted.insert(container));
         let (changed, unrouted) = Default::default();
         let catalog = Catalog::default();
         let mut session =
             Self { reporter, engine_id, wanted, catalog, changed, unread, unrouted, stopping, failure: None };
-        // What stopped while nobody looked goes before its address is registered for another one.
+        // Find the containers that stopped while disconnected, so that they are deregistered before their
+        // addresses are reused.
         let _ = reporter.sink.cluster.linearizable(TIMEOUT).await;
         session.compare_cluster();
         session.changed.clear();
         Ok(session)
     }
 
-    fn note(&mut self, Event { container: id, kind }: &Event) {
+    fn handle_event(&mut self, Event { container: id, kind }: &Event) {
         let time = match kind {
             EventKind::Started | EventKind::Changed => {
                 if matches!(kind, EventKind::Started) {
@@ -242,9 +250,11 @@ impl<'a> Session<'a> {
                 return;
             }
             EventKind::Signalled(signal) => match self.wanted.container(id) {
-                Some(container) if container.stops_at(signal) => container.stop_timeout + REPAIR,
-                // It has only just started.
-                None if self.changed.contains(id) && Container::default().stops_at(signal) => REPAIR,
+                Some(container) if container.stops_at(signal) => container.stop_timeout + RECONCILE_INTERVAL,
+                // The container has just started and has not been inspected yet.
+                None if self.changed.contains(id) && Container::default().stops_at(signal) => {
+                    RECONCILE_INTERVAL
+                }
                 _ => return,
             },
             EventKind::Ended => 2 * TICK,
@@ -253,8 +263,8 @@ impl<'a> Session<'a> {
         self.wanted.remove(id);
     }
 
-    /// At those that could not be read, and those that should have stopped by now.
-    fn look_again(&mut self) {
+    /// Queues another inspection for containers whose inspection failed or whose stop timeout has passed.
+    fn queue_reinspections(&mut self) {
         let now = Instant::now();
         self.changed.extend(self.unread.iter().cloned());
         self.changed.extend(self.stopping.iter().filter(|(_, end)| **end <= now).map(|(id, _)| id.clone()));
@@ -281,14 +291,15 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Finds what the cluster has lost, and what it has of this engine beside what is wanted.
+    /// Compares the cluster's instances and records of this engine with the desired state, and queues the
+    /// corrections.
     fn compare_cluster(&mut self) {
         let start = names::instances_of(&self.engine_id);
         let registered: BTreeSet<Arc<str>> = self.reporter.sink.cluster.read(|state| {
             state.registry().beginning_with(&start).map(|instance| instance.id.clone()).collect()
         });
         let (lacking, mut surplus) = self.wanted.compare(registered);
-        // The engine is asked first: another node may have heard of a stop sooner.
+        // Inspect a container before registering it again, because another node may have seen it stop first.
         self.changed.extend(lacking);
         for id in self.unread.iter().chain(&self.changed) {
             let start = names::instances_of_container(&self.engine_id, id);
@@ -297,14 +308,15 @@ impl<'a> Session<'a> {
         self.wanted.pending.obsolete.extend(surplus);
         let _ = self.read_catalog();
         let stored = self.catalog.entries().filter(|entry| entry.records.contains_key(&self.engine_id));
-        // Of a container that could not be read nobody knows the labels.
+        // Do not retire stored labels while an inspection has failed, because that container may still have
+        // them.
         let stored = stored.map(|entry| &entry.digest).filter(|_| self.unread.is_empty());
         let all = stored.chain(self.wanted.digests());
         let wrong: Vec<String> = all.filter(|digest| self.record(digest).is_some()).cloned().collect();
         self.wanted.pending.digests.extend(wrong);
     }
 
-    /// Takes in what became of labels; those that the cluster has lost are stored again.
+    /// Refreshes the label catalog, and queues records that the cluster has lost to be stored again.
     fn read_catalog(&mut self) -> Result<(), String> {
         let mut changed = Changed::default();
         let read =
@@ -331,7 +343,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// The record that is to be stored, and the revision that it replaces; none: the cluster has it.
+    /// Returns the record to store and the revision that it replaces, or `None` if the cluster is up to date.
     fn record(&self, digest: &str) -> Option<(Record, u64)> {
         let entry = self.catalog.get(digest);
         let stored = entry.and_then(|entry| entry.records.get(&self.engine_id));
@@ -349,42 +361,44 @@ impl<'a> Session<'a> {
         stored.is_none_or(|(_, stored)| *stored != record).then_some((record, revision))
     }
 
-    /// Brings the cluster up to date; what fails stays pending.
-    async fn settle(&mut self) {
+    /// Writes the pending changes to the cluster. Failed changes stay pending.
+    async fn flush(&mut self) {
         let failure = match self.read_catalog() {
             Ok(()) if self.wanted.pending.is_empty() => None,
             _ => self.write().await.err(),
         };
-        // Once is no news: there was an election, or another node was faster.
+        // Report only repeated failures, because a single one is usually an election or a race with another
+        // node.
         let lasting = failure.as_ref().filter(|_| self.failure.is_some());
-        let lasting = lasting.map(|why| Notice::new("", format!("changes of containers wait: {why}")));
+        let lasting = lasting
+            .map(|why| Notice::new("", format!("cannot write container changes to the cluster: {why}")));
         self.failure = failure;
         self.reporter.sink.report(SOURCE, self.wanted.notices().cloned().chain(lasting).collect());
     }
 
     async fn write(&mut self) -> Result<(), String> {
         let reporter = self.reporter;
-        // What is compared with must have all that was written before.
+        // Catch up first, so that the comparisons below see all earlier writes.
         reporter.sink.cluster.linearizable(TIMEOUT).await.map_err(|error| error.reason)?;
         self.deregister().await?;
         self.read_catalog()?;
         let stored = self.store_records().await;
         self.read_catalog()?;
         self.deregister().await?;
-        let wishes = self.wanted.pending_wishes().filter(|wish| {
+        let instances = self.wanted.pending_instances().filter(|desired| {
             reporter
-                .instance(&wish.registration.id)
-                .is_none_or(|known| known.address != wish.registration.address)
+                .instance(&desired.registration.id)
+                .is_none_or(|existing| existing.address != desired.registration.address)
         });
-        let commands = wishes.map(Wish::command).collect();
+        let commands = instances.map(DesiredInstance::command).collect();
         reporter.sink.update_instances(commands).await?;
         self.wanted.pending.containers.clear();
         stored
     }
 
     async fn deregister(&mut self) -> Result<(), String> {
-        let known = self.wanted.pending.obsolete.iter().filter(|id| self.reporter.instance(id).is_some());
-        let commands = known.map(|id| Command::Deregister { id: id.clone() }).collect();
+        let existing = self.wanted.pending.obsolete.iter().filter(|id| self.reporter.instance(id).is_some());
+        let commands = existing.map(|id| Command::Deregister { id: id.clone() }).collect();
         self.reporter.sink.update_instances(commands).await?;
         self.wanted.pending.obsolete.clear();
         Ok(())
@@ -401,7 +415,7 @@ impl<'a> Session<'a> {
             if revision == 0 {
                 let size = records::digest(&record.labels).1;
                 if count >= RECORDS_MAX.0 || bytes + size > RECORDS_MAX.1 {
-                    self.wanted.refuse(&digest, FULL);
+                    self.wanted.refuse(&digest, CATALOG_FULL);
                     continue;
                 }
                 (count, bytes) = (count + 1, bytes + size);

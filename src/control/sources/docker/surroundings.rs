@@ -1,4 +1,4 @@
-//! What the other parts of the document have, as far as it concerns the routers of containers.
+//! A summary of the document's other parts, which constrain the routers of containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,36 +11,39 @@ use crate::config::{
     document::{Document, HostPattern, PathPattern, PolicyKind, Route, declared_name, default_listeners},
 };
 
-/// The sections with names that a part of labels has, beside its routes.
+/// The sections with named entries that the `docker` part can have in addition to routes.
 const SECTIONS: [&str; 3] = ["services", "policies", "budgets"];
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Surroundings {
-    /// Those for HTTP.
+    /// The HTTP listeners, by name.
     pub(super) listeners: BTreeMap<String, Listener>,
-    /// The others, and their services.
+    /// The non-HTTP listeners, each with the services that it forwards to.
     pub(super) streams: BTreeMap<String, BTreeSet<String>>,
     pub(super) services: BTreeSet<String>,
-    /// Each, and whether it keeps somebody out.
+    /// The name of each policy, and whether the policy restricts access.
     pub(super) policies: BTreeMap<String, bool>,
-    /// By service: the policies that keep somebody out on a route to it.
+    /// For each service, the access control policies on the routes to it.
     pub(super) guards: BTreeMap<String, BTreeSet<String>>,
-    /// The services that decide about logins, or get streams: no router leads to them.
+    /// Services that container routers may not target, because they handle forward authentication or TCP
+    /// streams.
     pub(super) reserved: BTreeSet<String>,
-    /// Whether somebody else has a part of the same name: without labels, it is left alone.
+    /// Whether an operator wrote a part named `docker`. Such a part is left alone while there are no labels.
     pub(super) has_foreign_part: bool,
-    /// As they are written, `*.example.com` too.
+    /// The hosts that other parts route, including wildcards such as `*.example.com`.
     hosts: BTreeMap<String, Host>,
-    /// What they use of the part of labels, by section and name: it stays, or the document would be invalid.
+    /// Entries of the `docker` part that other parts refer to, by section and name. They must be retained, or
+    /// the document would become invalid.
     pub(super) used: BTreeMap<(&'static str, String), Value>,
 }
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Listener {
     pub(super) is_tls: bool,
-    /// Whether it orders certificates, so that gogate redirects to it by itself.
+    /// Whether the listener uses ACME, in which case gogate redirects HTTP requests to it automatically.
     pub(super) has_acme: bool,
-    /// Whether a route sends all its requests to HTTPS, as `redirections` of an entry point does.
+    /// Whether a route redirects all of the listener's requests to HTTPS, like `redirections` of a Traefik
+    /// entry point.
     pub(super) redirects: bool,
     pub(super) policies: Vec<String>,
 }
@@ -48,16 +51,16 @@ pub(super) struct Listener {
 #[derive(Debug, PartialEq)]
 struct Host {
     part: String,
-    /// Whether it leaves no request to a wildcard.
+    /// Whether a route matches every request for this host, so that none falls through to a wildcard.
     is_whole: bool,
 }
 
-fn is_guard(kind: &PolicyKind) -> bool {
+fn restricts_access(kind: &PolicyKind) -> bool {
     use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt};
     matches!(kind, IpAllow(_) | IpDeny(_) | Jwt(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | AnyOf(_))
 }
 
-fn takes_all(route: &Route) -> bool {
+fn is_catch_all(route: &Route) -> bool {
     let matches = &route.matches;
     let is_any_path = match &matches.path {
         PathPattern::Any => true,
@@ -67,20 +70,20 @@ fn takes_all(route: &Route) -> bool {
     is_any_path && matches.methods.is_empty() && matches.headers.is_empty() && matches.query.is_empty()
 }
 
-/// Adds the texts in a value that may name an entry of the part of labels.
-fn mentions(value: &Value, found: &mut Vec<String>) {
+/// Collects the strings in `value` that may refer to an entry of the `docker` part.
+fn collect_references(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::String(text) if text.contains(ENDING) => found.push(text.clone()),
-        Value::Array(items) => items.iter().for_each(|item| mentions(item, found)),
+        Value::Array(items) => items.iter().for_each(|item| collect_references(item, found)),
         Value::Object(fields) if value["part"] != PART => {
-            fields.values().for_each(|one| mentions(one, found));
+            fields.values().for_each(|one| collect_references(one, found));
         }
         _ => {}
     }
 }
 
 impl Surroundings {
-    /// `whole`: the document; empty before the first.
+    /// Summarizes the document `whole`, which is empty if the cluster has no document yet.
     pub(super) fn of(whole: &str) -> Result<Self, String> {
         let mut own = Self::default();
         if whole.is_empty() {
@@ -100,7 +103,7 @@ impl Surroundings {
             .cloned()
             .collect();
         for (name, policy) in document.policies.iter().filter(|(name, _)| is_theirs("policies", name)) {
-            own.policies.insert(name.clone(), policy.kinds.iter().any(is_guard));
+            own.policies.insert(name.clone(), policy.kinds.iter().any(restricts_access));
             for kind in &policy.kinds {
                 if let PolicyKind::ForwardAuth(login) = kind {
                     own.reserved.insert(login.service.clone());
@@ -137,11 +140,14 @@ impl Surroundings {
     fn add_route(&mut self, route: &Route, written: &Value, document: &Document) {
         let is_to_https =
             written["redirect"]["to"].as_str().is_some_and(|to| to.starts_with("https://{host}"));
-        let has_guard =
-            |name: &&String| document.policies.get(*name).is_some_and(|one| one.kinds.iter().any(is_guard));
+        let has_guard = |name: &&String| {
+            document.policies.get(*name).is_some_and(|one| one.kinds.iter().any(restricts_access))
+        };
         for (_, listener) in self.listeners.iter_mut().filter(|(name, _)| route.is_on(name)) {
-            listener.redirects |=
-                is_to_https && !listener.is_tls && route.matches.host == HostPattern::Any && takes_all(route);
+            listener.redirects |= is_to_https
+                && !listener.is_tls
+                && route.matches.host == HostPattern::Any
+                && is_catch_all(route);
             for service in route.services() {
                 let guards = route.policies_with(&listener.policies).filter(has_guard).cloned();
                 self.guards.entry(declared_name(service).to_owned()).or_default().extend(guards);
@@ -154,24 +160,24 @@ impl Surroundings {
         };
         let part = written["part"].as_str().unwrap_or("default").to_owned();
         self.hosts.entry(host).or_insert(Host { part, is_whole: false }).is_whole |=
-            takes_all(route) && !route.matches.one_level;
+            is_catch_all(route) && !route.matches.one_level;
     }
 
     fn add_used(&mut self, json: &Value) {
         let mut names = Vec::new();
-        mentions(json, &mut names);
+        collect_references(json, &mut names);
         while let Some(name) = names.pop() {
             for section in SECTIONS.into_iter().filter(|section| json[*section][&name]["part"] == PART) {
                 let mut entry = json[section][&name].clone();
                 entry.as_object_mut().map(|fields| fields.remove("part"));
                 if self.used.insert((section, name.clone()), entry.clone()).is_none() {
-                    mentions(&entry, &mut names);
+                    collect_references(&entry, &mut names);
                 }
             }
         }
     }
 
-    /// The other part that would lose requests to a route for this host or wildcard.
+    /// Returns the part that would lose requests to a new route for this host or wildcard.
     pub(super) fn owner_of(&self, host: &str) -> Option<&str> {
         let above = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
         let mut names = [host.to_owned()].into_iter().chain(above);

@@ -1,8 +1,8 @@
-//! On the leader: keeps the part `docker` of the document as the labels of all engines say.
+//! Maintains, on the leader, the part `docker` of the gateway document from the labels of all engines.
 //!
-//! Invariants: the part follows from the catalog and the other parts alone, so any leader writes the same, and puts it back
-//! when somebody replaces it; a router that the document cannot have is found and closed, and holds up no other; labels stay for
-//! [`GRACE`] after their last container.
+//! The part depends only on the catalog and the other parts, so every leader writes the same text and
+//! restores it if it is overwritten. A router that makes the document invalid is isolated and denies all
+//! requests, without blocking other routers. Labels are retained for 30 s after their last container stops.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,25 +42,25 @@ use crate::{
 
 /// How long a router outlives its last container.
 const GRACE: Duration = Duration::from_secs(30);
-/// Between two looks at who leads, and at the version of the document.
+/// Polling interval for leadership and the document version.
 const TICK: Duration = Duration::from_millis(250);
-/// Between two tries of a part that was refused.
+/// Retry interval after the part was rejected.
 const RETRY: Duration = Duration::from_secs(10);
-/// Routers of one container that are found to be invalid, before the rest are left out.
+/// Number of invalid routers of one container after which its remaining routers are omitted.
 const SEARCHES_MAX: usize = 3;
-/// Records that are removed at once.
+/// Maximum number of label records that are removed concurrently.
 const REMOVALS: usize = 256;
 const SOURCE: &str = "docker labels";
 
-/// The task; it runs on every node, as any may come to lead.
+/// The task that writes the part `docker`. It runs on every node, but acts only on the leader.
 pub struct Writer {
-    /// Whose document it is.
+    /// The cluster whose document is updated.
     pub cluster: Cluster,
-    /// Need not read again what was checked here.
+    /// Caches the validated document, so that the publisher need not parse it again.
     pub published: Arc<Published>,
-    /// Has the labels.
+    /// The store that holds the label records.
     pub secrets: Secrets,
-    /// Gets the notices.
+    /// Receives notices about invalid labels.
     pub status: Arc<Status>,
 }
 
@@ -68,35 +68,37 @@ pub(super) struct PartWriter {
     pub(super) sink: Sink,
 }
 
-/// What a leader remembers.
+/// The writer's state during one period of leadership.
 #[derive(Default)]
-struct Term {
+struct LeaderState {
     planner: Planner,
     changed: Changed,
-    /// The version of the document that has the part as the catalog says, and whose other parts the planner knows.
+    /// The last document version whose `docker` part matches the catalog and whose other parts the planner
+    /// has read.
     version: Option<u64>,
-    /// The records without a container, their revision, and when they go.
+    /// Records without a running container, by digest and engine, with their revision and removal time.
     absent: BTreeMap<(String, String), (u64, Instant)>,
-    /// Whether the document has to be searched for routers that it cannot have.
+    /// Whether the last part failed validation, so that the next plan must search for the invalid routers.
     is_invalid: bool,
-    /// Whether containers may wait to hear that the document has their routes.
+    /// Whether reporters may be waiting for confirmation that their routes are in the document.
     is_awaited: bool,
     has_seen_labels: bool,
-    /// Since when labels wait for the first document.
+    /// The time since which labels have been waiting for the cluster's first document.
     waiting_since: Option<Instant>,
-    /// Since when the document has routes of labels that the catalog does not have.
+    /// The time since which the document has had container routes while the catalog is empty.
     unexplained_since: Option<Instant>,
     not_before: Option<Instant>,
 }
 
-/// The work that is too long for the thread of the control plane.
+/// Builds the part from the catalog. It runs on a blocking thread, because it is too slow for the control
+/// thread.
 #[derive(Default)]
 struct Planner {
     catalog: Catalog,
     surroundings: Surroundings,
     translator: Translator,
     verdicts: Verdicts,
-    /// The part as it was planned last.
+    /// The text of the most recently built part.
     text: Arc<str>,
     notices: BTreeSet<Notice>,
 }
@@ -104,7 +106,7 @@ struct Planner {
 // === impl Writer ===
 
 impl Writer {
-    /// Ends by being dropped.
+    /// Updates the part while this node is the leader. Runs until dropped.
     pub async fn run(self) {
         let Self { cluster, published, secrets, status } = self;
         PartWriter { sink: Sink { cluster, published, secrets, status } }.run().await;
@@ -114,20 +116,20 @@ impl Writer {
 impl PartWriter {
     pub(super) async fn run(self) {
         let mut changes = self.sink.secrets.changes();
-        let mut term: Option<Term> = None;
+        let mut term: Option<LeaderState> = None;
         loop {
             if !self.sink.cluster.leads() {
                 if term.take().is_some() {
                     self.sink.report(SOURCE, BTreeSet::new());
                 }
             } else if let Some(term) = &mut term {
-                if let Err(why) = self.look(term).await {
-                    let notice = Notice::new("", format!("the routes of containers stay as they are: {why}"));
+                if let Err(why) = self.reconcile(term).await {
+                    let notice = Notice::new("", format!("cannot update the routes of containers: {why}"));
                     self.sink.report(SOURCE, term.planner.notices.iter().cloned().chain([notice]).collect());
                     term.not_before = Some(Instant::now() + RETRY);
                 }
             } else if self.sink.cluster.linearizable(RETRY).await.is_ok() {
-                term = Some(Term::default());
+                term = Some(LeaderState::default());
                 continue;
             }
             tokio::select! {
@@ -137,7 +139,7 @@ impl PartWriter {
         }
     }
 
-    async fn look(&self, term: &mut Term) -> Result<(), String> {
+    async fn reconcile(&self, term: &mut LeaderState) -> Result<(), String> {
         if term.not_before.is_some_and(|time| time > Instant::now()) {
             return Ok(());
         }
@@ -150,12 +152,12 @@ impl PartWriter {
         term.has_seen_labels |= !is_empty;
         if term.version != Some(version) || term.changed.concerns_routes {
             if is_empty && !whole.contains(ENDING) {
-                *term = Term { version: Some(version), ..Term::default() };
+                *term = LeaderState { version: Some(version), ..LeaderState::default() };
                 self.sink.report(SOURCE, BTreeSet::new());
             } else if !term.has_seen_labels
                 && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < GRACE
             {
-                // A backup has the part and no labels: the nodes are about to report them.
+                // A restored backup contains the part but no labels, so give the nodes time to report them.
             } else if version == 0 && self.awaits_file().await {
                 let text = "containers wait for the first document, as a node has a `gateway.file` or does not respond";
                 if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY {
@@ -175,7 +177,8 @@ impl PartWriter {
         Ok(())
     }
 
-    /// A node's `gateway.file` is applied by itself only as the first version. One that does not respond may have one.
+    /// Returns whether any node has a `gateway.file` or does not respond. The part must wait then, because an
+    /// unchanged file is applied automatically only as the first version.
     async fn awaits_file(&self) -> bool {
         duties_of_all(&self.sink.cluster)
             .await
@@ -183,14 +186,15 @@ impl PartWriter {
             .any(|duties| duties.as_ref().is_none_or(|own| own.has_file))
     }
 
-    async fn write(&self, term: &mut Term, version: u64, whole: Arc<str>) -> Result<(), String> {
+    async fn write(&self, term: &mut LeaderState, version: u64, whole: Arc<str>) -> Result<(), String> {
         let is_known = term.version.take() == Some(version) && !term.planner.text.is_empty();
         let Changed { has_removals, .. } = mem::take(&mut term.changed);
         let (mut planner, is_invalid) = (mem::take(&mut term.planner), mem::take(&mut term.is_invalid));
         let (before, base) = (planner.text.clone(), whole.clone());
         let planned = tokio::task::spawn_blocking(move || {
             if has_removals {
-                // What a router was in the way of may be gone.
+                // Check the rejected routers again, because the routers that they conflicted with may have
+                // been removed.
                 planner.verdicts.clear();
             }
             let read = if is_known { Ok(()) } else { planner.read(&base) };
@@ -213,15 +217,17 @@ impl PartWriter {
         Ok(())
     }
 
-    /// Unless `term` has a version afterwards, the part is planned again.
+    /// Submits the part and sets `term.version` on success. If the version stays unset, the part is built
+    /// again.
     async fn replace(
         &self,
-        term: &mut Term,
+        term: &mut LeaderState,
         version: u64,
         whole: Arc<str>,
         text: Arc<str>,
     ) -> Result<(), String> {
-        // Beside another document, the text could take a host that is somebody's by now.
+        // If the document has changed since planning, keep the old part, because the new one could take a
+        // host that another part now owns.
         let (stale, is_stale) = tokio::sync::watch::channel(false);
         let make = move |current: &str| {
             if current == &*whole {
@@ -244,25 +250,25 @@ impl PartWriter {
         Ok(())
     }
 
-    async fn remove_absent(&self, term: &Term) {
+    async fn remove_absent(&self, term: &LeaderState) {
         let now = Instant::now();
         let due = term.absent.iter().filter(|(_, (_, end))| *end <= now).take(REMOVALS);
         let due: Vec<_> =
             due.map(|((digest, engine), (revision, _))| (records::name(engine, digest), *revision)).collect();
         let removals: Vec<_> =
             due.iter().map(|(name, revision)| self.sink.secrets.remove(name, Some(*revision))).collect();
-        // What fails is due again.
+        // Failed removals are retried on the next tick.
         join_all(removals).await;
     }
 }
 
-impl Term {
+impl LeaderState {
     fn note_absent(&mut self) {
         for digest in mem::take(&mut self.changed.digests) {
-            let known =
+            let previous =
                 self.absent.range((digest.clone(), String::new())..).take_while(|(key, _)| key.0 == digest);
-            let known: BTreeMap<_, _> = known.map(|(key, value)| (key.clone(), *value)).collect();
-            for key in known.keys() {
+            let previous: BTreeMap<_, _> = previous.map(|(key, value)| (key.clone(), *value)).collect();
+            for key in previous.keys() {
                 self.absent.remove(key);
             }
             let catalog = &self.planner.catalog;
@@ -271,7 +277,7 @@ impl Term {
             let records = catalog.get(&digest).into_iter().flat_map(|entry| &entry.records);
             for (engine, (revision, _)) in records.filter(|(_, (_, record))| !record.is_present) {
                 let key = (digest.clone(), engine.clone());
-                let same = known.get(&key).filter(|(before, _)| before == revision).copied();
+                let same = previous.get(&key).filter(|(before, _)| before == revision).copied();
                 self.absent.insert(key, same.unwrap_or_else(|| (*revision, Instant::now() + GRACE)));
             }
         }
@@ -290,15 +296,16 @@ impl Planner {
         Ok(())
     }
 
-    /// `beside`: a document that has refused the part; routers are closed or left out until it takes it.
-    fn plan(&mut self, beside: Option<&str>) -> Result<(), String> {
+    /// Builds the part. If `rejected_by` is a document in which the part was invalid, bisects for the
+    /// offending routers and disables or omits them until the part is valid.
+    fn plan(&mut self, rejected_by: Option<&str>) -> Result<(), String> {
         let Self { catalog, surroundings, translator, verdicts, .. } = self;
         let mut notices = BTreeSet::new();
         let routers = routers::resolve(catalog, surroundings, &mut notices);
         translator.begin();
-        // The routers before this place are valid together.
+        // The routers before this index are known to be valid together.
         let mut valid = 0;
-        while let Some(whole) = beside {
+        while let Some(whole) = rejected_by {
             let mut problem = |routers: &[Router<'_>]| {
                 let notices = &mut BTreeSet::new();
                 let text = Builder { translator, surroundings, verdicts, notices }.build(routers);
@@ -318,10 +325,10 @@ impl Planner {
             let verdict = match verdicts.remove(&key) {
                 None => Verdict::Closed(why),
                 Some(Verdict::Closed(_)) => Verdict::LeftOut(why),
-                // It is not the routers.
+                // The router is already omitted, so the problem has another cause.
                 Some(Verdict::LeftOut(_)) => return Err(why),
             };
-            // Each search checks the whole document several times: one container does not get many.
+            // Limit the searches per container, because each one validates the whole document several times.
             if verdicts.keys().filter(|(digest, _)| *digest == key.0).count() >= SEARCHES_MAX {
                 let why = "the document refuses several routers of this container";
                 for other in routers[valid..].iter().filter(|other| other.entry.digest == key.0) {

@@ -11,34 +11,34 @@ use super::{
     state::ReloadState,
 };
 
-/// What is to be done with a valid file.
+/// The decision about a valid gateway file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FileAction {
-    /// It is to follow this version; 0: it is to be the first.
+    /// Propose the file as the successor of this version, or as the first document if the version is 0.
     Propose(u64),
-    /// It is the current document.
-    Runs,
-    /// Nobody touched it.
+    /// The file matches the active document.
+    AlreadyActive,
+    /// The file has not changed since this node last processed it.
     Unchanged,
-    /// It was applied elsewhere as this version, which another one has replaced.
+    /// The same content was applied elsewhere as this version, and has been replaced since.
     Replaced(u64),
 }
 
 pub(super) async fn next_action(
     cluster: &Cluster,
-    known: &ReloadState,
+    saved: &ReloadState,
     content: &Arc<str>,
     sha256: &str,
 ) -> FileAction {
-    let (action, kept) = cluster.read(|state| {
-        let kept: Vec<_> = state.documents().iter().rev().cloned().collect();
-        (FileAction::of(state.documents(), known, sha256), kept)
+    let (action, versions) = cluster.read(|state| {
+        let versions: Vec<_> = state.documents().iter().rev().cloned().collect();
+        (FileAction::of(state.documents(), saved, sha256), versions)
     });
-    let (current, file) = (kept.first().map_or(0, |current| current.version), content.clone());
-    match tokio::task::spawn_blocking(move || default_part::history(&kept, &file)).await {
-        Ok(History::Current) => FileAction::Runs,
+    let (current, file) = (versions.first().map_or(0, |current| current.version), content.clone());
+    match tokio::task::spawn_blocking(move || default_part::history(&versions, &file)).await {
+        Ok(History::Current) => FileAction::AlreadyActive,
         Ok(History::First) => FileAction::Propose(current),
-        Ok(History::Was(version)) if version > known.version && known.sha256 != sha256 => {
+        Ok(History::Was(version)) if version > saved.version && saved.sha256 != sha256 => {
             FileAction::Replaced(version)
         }
         _ => action,
@@ -46,19 +46,20 @@ pub(super) async fn next_action(
 }
 
 impl FileAction {
-    fn of(documents: &Documents, known: &ReloadState, sha256: &str) -> Self {
+    fn of(documents: &Documents, saved: &ReloadState, sha256: &str) -> Self {
         let Some(current) = documents.current() else { return Self::Propose(0) };
         if current.sha256 == sha256 {
-            return Self::Runs;
+            return Self::AlreadyActive;
         }
-        if known.sha256 == sha256 {
-            // What the nodes refused is still to come, unless somebody applied another document since.
-            let is_to_come = !known.refused.is_empty() && known.version == current.version;
-            return if is_to_come { Self::Propose(current.version) } else { Self::Unchanged };
+        if saved.sha256 == sha256 {
+            // Retry a rejected file, unless another document has been applied since.
+            let is_pending = !saved.refused.is_empty() && saved.version == current.version;
+            return if is_pending { Self::Propose(current.version) } else { Self::Unchanged };
         }
-        // The same file reaches the nodes at different times, and some of them after it was replaced: then it was applied
-        // after what this node's file had before. What somebody puts back was applied before that.
-        match documents.last_version_of(sha256).filter(|version| *version > known.version) {
+        // A rollout reaches the nodes at different times, so this content may already have been applied and
+        // replaced. Its version is then newer than that of the file's previous content. A deliberate revert
+        // has an older version, and is proposed.
+        match documents.last_version_of(sha256).filter(|version| *version > saved.version) {
             Some(version) => Self::Replaced(version),
             None => Self::Propose(current.version),
         }
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
     use crate::config::sha256_hex;
 
-    /// A state to which these contents were applied, the first as version 1.
+    /// Returns a state in which `contents` were activated in order, starting at version 1.
     fn state(contents: &[&str]) -> State {
         let mut state = State::default();
         state.apply(Command::RaiseFormat { to: FORMAT }, 0, &mut Vec::new());
@@ -88,31 +89,31 @@ mod tests {
 
     #[test]
     fn a_file_is_proposed_if_it_changed_and_was_not_applied_since() {
-        let check = |versions: &[&str], known: (&str, u64), file: &str, expected: FileAction| {
-            let (content, refused) = known.0.split_once(' ').unwrap_or((known.0, ""));
-            let known = ReloadState {
+        let check = |versions: &[&str], saved: (&str, u64), file: &str, expected: FileAction| {
+            let (content, refused) = saved.0.split_once(' ').unwrap_or((saved.0, ""));
+            let saved = ReloadState {
                 sha256: sha256_hex(content.as_bytes()),
-                version: known.1,
+                version: saved.1,
                 refused: refused.to_owned(),
             };
-            let step = FileAction::of(state(versions).documents(), &known, &sha256_hex(file.as_bytes()));
-            assert_eq!(step, expected, "{versions:?} {known:?} {file}");
+            let step = FileAction::of(state(versions).documents(), &saved, &sha256_hex(file.as_bytes()));
+            assert_eq!(step, expected, "{versions:?} {saved:?} {file}");
         };
         check(&[], ("a", 0), "a", FileAction::Propose(0));
-        check(&["a"], ("a", 1), "a", FileAction::Runs);
-        // Applied elsewhere, or rolled back.
+        check(&["a"], ("a", 1), "a", FileAction::AlreadyActive);
+        // Another document was applied or rolled back elsewhere.
         check(&["a", "b"], ("a", 1), "a", FileAction::Unchanged);
         check(&["a", "b"], ("a", 1), "c", FileAction::Propose(2));
-        // Refused, and nothing came after it; then something did.
+        // A rejected file is retried only until another document is applied.
         check(&["a"], ("b refused", 1), "b", FileAction::Propose(1));
         check(&["a", "c"], ("b refused", 1), "b", FileAction::Unchanged);
-        // Back to what it was before.
+        // The operator reverts the file to its earlier content.
         check(&["a", "b"], ("b", 2), "a", FileAction::Propose(2));
-        // The same file was applied by another node, and taken back or replaced, before it came to this one.
+        // Another node applied the same file, and it was replaced before the file reached this node.
         check(&["a", "b", "a"], ("a", 1), "b", FileAction::Replaced(2));
         check(&["a", "b", "c"], ("a", 1), "b", FileAction::Replaced(2));
-        check(&["a", "b", "c"], ("b", 2), "c", FileAction::Runs);
-        // Longer ago than texts are kept.
+        check(&["a", "b", "c"], ("b", 2), "c", FileAction::AlreadyActive);
+        // The version is so old that the history no longer has its text.
         let many: Vec<String> = (3..=100).map(|number| number.to_string()).collect();
         let many: Vec<&str> = ["a", "b"].into_iter().chain(many.iter().map(|text| &**text)).collect();
         check(&many, ("a", 1), "b", FileAction::Replaced(2));

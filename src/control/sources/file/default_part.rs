@@ -1,7 +1,7 @@
-//! The gateway file beside named parts: it is the default part and those that its entries name, and leaves the others as they
-//! are.
+//! Combines the gateway file with a document that has named parts. The file replaces the default part and
+//! every part that it mentions.
 //!
-//! All of this takes long with a large document: not on a thread that responds to calls.
+//! Call these functions on a blocking thread, because they are slow for a large document.
 
 use std::sync::Arc;
 
@@ -18,39 +18,42 @@ use crate::{
     control::publish::compile,
 };
 
-/// What the history says of a file, which no version has as it was written.
+/// The result of searching the version history for the file's parts. Hashes cannot find them, because each
+/// version also contains other parts.
 pub(super) enum History {
-    /// Its parts are in force.
+    /// The file's parts match the active document.
     Current,
-    /// Named parts came first, and none of its own has ever been there.
+    /// No retained version has any entry in the file's parts.
     First,
-    /// Its parts were in force in this version, the last time.
+    /// The file's parts were last active in this version.
     Was(u64),
-    /// Nothing that the hashes of versions do not say.
-    Silent,
+    /// The search found nothing, so the content hashes decide.
+    Inconclusive,
 }
 
-/// `kept`: newest first.
-pub(super) fn history(kept: &[Arc<Version>], file: &str) -> History {
-    let is_divided = kept.first().is_some_and(|current| has_named_parts(&current.content));
-    let Some(file) = is_divided.then(|| Entries::parse(file).ok()).flatten() else { return History::Silent };
+/// Searches `versions`, newest first, for the parts of `file`.
+pub(super) fn history(versions: &[Arc<Version>], file: &str) -> History {
+    let is_divided = versions.first().is_some_and(|current| has_named_parts(&current.content));
+    let Some(file) = is_divided.then(|| Entries::parse(file).ok()).flatten() else {
+        return History::Inconclusive;
+    };
     let parts: Vec<&str> = file.parts().into_keys().chain([DEFAULT_PART]).collect();
     let own_of =
         |entries: &Entries| -> Vec<Value> { parts.iter().map(|part| entries.json_of(part)).collect() };
     let (wanted, mut is_first) = (own_of(&file), true);
-    for (index, version) in kept.iter().enumerate() {
+    for (index, version) in versions.iter().enumerate() {
         let Ok(had) = Entries::parse(&version.content).map(|entries| own_of(&entries)) else {
-            return History::Silent;
+            return History::Inconclusive;
         };
         if had == wanted {
             return if index == 0 { History::Current } else { History::Was(version.version) };
         }
         is_first &= had.iter().all(|part| *part == json!({}));
     }
-    if is_first { History::First } else { History::Silent }
+    if is_first { History::First } else { History::Inconclusive }
 }
 
-/// The document that a valid `file` makes of `current`.
+/// Returns the document that results from applying a valid `file` to `current`.
 pub(super) fn document(current: &Arc<str>, file: Arc<str>) -> Result<Arc<str>, Vec<Problem>> {
     if !has_named_parts(current) {
         return Ok(file);

@@ -12,7 +12,8 @@ use crate::{
     control::publish::compile,
 };
 
-/// Returns the file's stamp once it is another one than `seen` and nobody is writing it.
+/// Waits until the file's metadata differs from `seen` and has stopped changing, and returns the new
+/// metadata.
 pub(super) async fn changed(path: &Path, seen: Option<Stamp>) -> Option<Stamp> {
     let mut changing = Changing::default();
     loop {
@@ -29,13 +30,13 @@ pub(super) async fn stamp(path: &Path) -> Option<Stamp> {
     tokio::task::spawn_blocking(move || named_file::stamp(&file)).await.unwrap_or_default()
 }
 
-/// The text of the file, or why it cannot be a document: in short, and without any value of it, for whoever asks
-/// whether this node is ready.
+/// Reads and validates the file. Details are logged; the returned error is short and quotes no values,
+/// because `/readyz` shows it.
 pub(super) async fn read(path: &Path, why: &str) -> Result<Arc<str>, String> {
     let file = path.display().to_string();
     let read = tokio::fs::read(path).await;
     let bytes = read.map_err(|error| {
-        error!(%file, why, %error, "the gateway file cannot be read; what runs stays");
+        error!(%file, why, %error, "the gateway file cannot be read; keeping the current configuration");
         format!("{file} cannot be read: {error}")
     })?;
     let checked = tokio::task::spawn_blocking(move || {
@@ -44,16 +45,16 @@ pub(super) async fn read(path: &Path, why: &str) -> Result<Arc<str>, String> {
         Ok((text, compile::compiles(document).err().unwrap_or_default()))
     });
     let checked = checked.await.unwrap_or_else(|error| {
-        Err(vec![Problem::general(format!("it could not be checked: {error}"), None)])
+        Err(vec![Problem::general(format!("the gateway file could not be checked: {error}"), None)])
     });
-    let (text, unfit) = checked.map_err(|problems| {
+    let (text, compile_errors) = checked.map_err(|problems| {
         for problem in &problems {
             error!("{}", problem.in_file(&file));
         }
-        error!(%file, why, problems = problems.len(), "the gateway file is not valid; what runs stays");
+        error!(%file, why, problems = problems.len(), "invalid gateway file; keeping the current configuration");
         format!("{file} is not valid: `gogate check {file}` says why")
     })?;
-    let Some(reason) = unfit.first() else { return Ok(text) };
-    error!(%file, why, %reason, "the gateway file cannot run on this node; what runs stays");
+    let Some(reason) = compile_errors.first() else { return Ok(text) };
+    error!(%file, why, %reason, "the gateway file cannot run on this node; keeping the current configuration");
     Err(format!("{file} cannot run on this node: {reason}; correct that, and send SIGHUP"))
 }

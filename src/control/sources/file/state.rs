@@ -9,14 +9,15 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-/// What this node knows of its file.
+/// The result of the last reload of the gateway file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReloadState {
-    /// Of the content that was last proposed or applied; before that, of what was there at first.
+    /// The hash of the content that was last processed, or of the initial content.
     pub(super) sha256: String,
-    /// The version that had it when the file got it, or was current then.
+    /// The document version that had this content when the file changed, or else the version that was active
+    /// then.
     pub(super) version: u64,
-    /// Why the nodes cannot run it; empty: they can.
+    /// The reason why the cluster rejected the content, or an empty string.
     pub(super) refused: String,
 }
 
@@ -26,16 +27,16 @@ impl ReloadState {
     }
 
     pub(super) async fn save(&self, file: &Path) {
-        let text = serde_json::to_vec(self).expect("texts and numbers are always JSON");
+        let text = serde_json::to_vec(self).expect("strings and numbers always serialize");
         let path = file.to_owned();
         let written = tokio::task::spawn_blocking(move || replace(&path, &text)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
-            warn!(file = %file.display(), %error, "after a restart this node will not know what it made of its gateway file");
+            warn!(file = %file.display(), %error, "cannot save the reload state of the gateway file");
         }
     }
 }
 
-/// Replaces a file whole: after a crash it has its old content or its new one.
+/// Replaces a file atomically, so that a crash leaves either the old or the new content.
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;

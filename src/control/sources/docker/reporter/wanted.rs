@@ -1,7 +1,7 @@
-//! What the cluster should have of one engine, and what of that is still to be written.
+//! The desired instances and label records of one engine, and the changes that have not been written yet.
 //!
-//! Invariants: pure; a container is an instance only once the cluster has its labels, and these have no rival; no instance is
-//! both wanted and obsolete.
+//! This module does no I/O. A container is registered only once the cluster has its labels and they conflict
+//! with no others. No instance is both desired and obsolete.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use gogate_cluster::state::{Command, Registrar, Registration};
 use crate::{
     config::docker::DockerConfig,
     control::sources::docker::{
-        address::Viewpoint,
+        address::NodeLocation,
         container::Container,
         labels::{self, Labels, Reading},
         names, records,
@@ -21,67 +21,68 @@ use crate::{
     },
 };
 
-/// What one container may say about routes.
+/// Maximum size of the routing labels of one container.
 const BYTES_MAX: usize = 32 << 10;
-const TOO_LARGE: &str = "it is left out: its labels have more than 32 KiB";
+const TOO_LARGE: &str = "the container is left out: its labels have more than 32 KiB";
 
 #[derive(Debug)]
-pub(super) struct Wanted<'a> {
+pub(super) struct DesiredState<'a> {
     config: &'a DockerConfig,
     engine_id: String,
-    viewpoint: Viewpoint,
-    /// All that run, by id.
-    containers: BTreeMap<String, Running>,
-    /// By digest.
-    groups: BTreeMap<String, Group>,
-    /// By the id of a container, or by a digest.
+    location: NodeLocation,
+    /// The running containers, by id.
+    containers: BTreeMap<String, RunningContainer>,
+    /// The groups of containers with equal labels, by label digest.
+    groups: BTreeMap<String, LabelGroup>,
+    /// The current notices, by container id or label digest.
     notices: BTreeMap<String, Vec<Notice>>,
-    pub(super) pending: Pending,
+    pub(super) pending: PendingChanges,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    /// Whose instances may be missing.
+pub(super) struct PendingChanges {
+    /// The ids of containers whose instances may need to be registered.
     pub(super) containers: BTreeSet<String>,
-    /// Whose record may differ.
+    /// The digests of label sets whose stored record may be outdated.
     pub(super) digests: BTreeSet<String>,
-    /// The instances that are to go.
+    /// The ids of the instances to deregister.
     pub(super) obsolete: BTreeSet<Arc<str>>,
 }
 
-/// An instance that should be there.
+/// An instance that should be registered.
 #[derive(Debug)]
-pub(super) struct Wish {
+pub(super) struct DesiredInstance {
     pub(super) registration: Registration,
-    /// Whether a label names the address, and must not lead to what only the node can reach.
+    /// Whether the address comes from an untrusted label, and must be checked against the forbidden
+    /// addresses.
     is_checked: bool,
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningContainer {
     container: Container,
-    /// None: it is not for the gateway.
+    /// The digest of the container's labels, or `None` if the gateway ignores the container.
     digest: Option<String>,
-    wishes: Vec<Wish>,
+    instances: Vec<DesiredInstance>,
 }
 
 /// The containers with equal labels.
 #[derive(Debug)]
-struct Group {
+struct LabelGroup {
     labels: Arc<Labels>,
-    /// Names and ids.
+    /// The name and id of each container.
     containers: BTreeSet<(String, String)>,
-    /// The services that they must not join; none: the cluster does not have the labels yet.
+    /// The services that these containers must not join, or `None` until the cluster has stored the labels.
     withheld: Option<BTreeSet<String>>,
 }
 
-impl Pending {
+impl PendingChanges {
     pub(super) fn is_empty(&self) -> bool {
         self.containers.is_empty() && self.digests.is_empty() && self.obsolete.is_empty()
     }
 }
 
-impl Wish {
+impl DesiredInstance {
     pub(super) fn command(&self) -> Command {
         let registration = self.registration.clone();
         if !self.is_checked {
@@ -96,29 +97,30 @@ impl Wish {
 
 // === impl Wanted ===
 
-impl<'a> Wanted<'a> {
-    pub(super) fn new(config: &'a DockerConfig, engine_id: String, viewpoint: Viewpoint) -> Self {
+impl<'a> DesiredState<'a> {
+    pub(super) fn new(config: &'a DockerConfig, engine_id: String, location: NodeLocation) -> Self {
         let (containers, groups, notices, pending) = Default::default();
-        Self { config, engine_id, viewpoint, containers, groups, notices, pending }
+        Self { config, engine_id, location, containers, groups, notices, pending }
     }
 
-    /// Adds a container that runs, or replaces what was known of it.
+    /// Adds a running container, or replaces its previous entry.
     pub(super) fn insert(&mut self, container: Container) {
         let id = container.id.clone();
-        let known = self.containers.get(&id).and_then(|known| self.groups.get(known.digest.as_ref()?));
-        let known = known.map(|group| (group.labels.clone(), group.withheld.clone()));
+        let previous =
+            self.containers.get(&id).and_then(|previous| self.groups.get(previous.digest.as_ref()?));
+        let previous = previous.map(|group| (group.labels.clone(), group.withheld.clone()));
         self.remove(&id);
-        let (mut notices, mut wishes, mut digest) = (Vec::new(), Vec::new(), None);
+        let (mut notices, mut instances, mut digest) = (Vec::new(), Vec::new(), None);
         if let Some(reading) = labels::read(&container, self.config) {
             let (own, bytes) = records::digest(&reading.labels);
             if bytes > BYTES_MAX {
                 notices.push(Notice::new(&container.name, TOO_LARGE));
             } else {
-                wishes = self.wishes(&container, &reading, &mut notices);
+                instances = self.instances(&container, &reading, &mut notices);
                 let withheld =
-                    known.filter(|(labels, _)| **labels == reading.labels).and_then(|known| known.1);
+                    previous.filter(|(labels, _)| **labels == reading.labels).and_then(|previous| previous.1);
                 let new =
-                    || Group { labels: Arc::new(reading.labels), containers: BTreeSet::new(), withheld };
+                    || LabelGroup { labels: Arc::new(reading.labels), containers: BTreeSet::new(), withheld };
                 let group = self.groups.entry(own.clone()).or_insert_with(new);
                 group.containers.insert((container.name.clone(), id.clone()));
                 self.pending.digests.insert(own.clone());
@@ -128,15 +130,17 @@ impl<'a> Wanted<'a> {
         if !notices.is_empty() {
             self.notices.insert(id.clone(), notices);
         }
-        self.containers.insert(id.clone(), Running { container, digest, wishes });
-        self.sort_out(&id);
+        self.containers.insert(id.clone(), RunningContainer { container, digest, instances });
+        self.queue_instances(&id);
     }
 
     pub(super) fn remove(&mut self, id: &str) {
-        let Some(Running { container, digest, wishes }) = self.containers.remove(id) else { return };
+        let Some(RunningContainer { container, digest, instances }) = self.containers.remove(id) else {
+            return;
+        };
         self.notices.remove(id);
         self.pending.containers.remove(id);
-        self.pending.obsolete.extend(wishes.into_iter().map(|wish| wish.registration.id));
+        self.pending.obsolete.extend(instances.into_iter().map(|desired| desired.registration.id));
         let Some(digest) = digest else { return };
         if let Some(group) = self.groups.get_mut(&digest) {
             group.containers.remove(&(container.name, container.id));
@@ -148,9 +152,14 @@ impl<'a> Wanted<'a> {
         self.pending.digests.insert(digest);
     }
 
-    fn wishes(&self, container: &Container, reading: &Reading, notices: &mut Vec<Notice>) -> Vec<Wish> {
+    fn instances(
+        &self,
+        container: &Container,
+        reading: &Reading,
+        notices: &mut Vec<Notice>,
+    ) -> Vec<DesiredInstance> {
         let start = names::instances_of_container(&self.engine_id, &container.id);
-        let wish = |service: &str, address: String, reached_by: &str| {
+        let desired = |service: &str, address: String, reached_by: &str| {
             let metadata = [
                 ("container", container.name.as_str()),
                 (names::ENGINE, self.engine_id.as_str()),
@@ -168,33 +177,37 @@ impl<'a> Wanted<'a> {
                     .collect(),
                 tags: Vec::new(),
             };
-            Wish { registration, is_checked: reached_by == names::LOGIN && !container.shares_loopback() }
+            DesiredInstance {
+                registration,
+                is_checked: reached_by == names::LOGIN && !container.shares_loopback(),
+            }
         };
-        let logins = reading.logins.iter().map(|(name, address)| wish(name, address.clone(), names::LOGIN));
-        let mut wishes: Vec<Wish> = logins.collect();
+        let logins =
+            reading.logins.iter().map(|(name, address)| desired(name, address.clone(), names::LOGIN));
+        let mut instances: Vec<DesiredInstance> = logins.collect();
         for (service, port) in &reading.ports {
-            let mut say = |text: &str| notices.push(Notice::new(&container.name, text));
+            let mut report = |text: &str| notices.push(Notice::new(&container.name, text));
             let Some(port) = port.or(container.ports.keys().next().copied()) else {
-                say(
-                    "it exposes no port: name one with the label `gogate.port` or `….loadbalancer.server.port`",
+                report(
+                    "the container exposes no port: name one with the label `gogate.port` or `….loadbalancer.server.port`",
                 );
                 continue;
             };
-            let Some(reached) = self.viewpoint.reach(container, port, reading.network.as_deref()) else {
-                say("it has no address: add it to a network, or publish its port");
+            let Some(reached) = self.location.reach(container, port, reading.network.as_deref()) else {
+                report("the container has no address: add it to a network, or publish its port");
                 continue;
             };
-            reached.doubt.into_iter().for_each(say);
+            reached.warning.into_iter().for_each(report);
             if container.is_healthy {
                 let reached_by = if reached.is_published { names::PUBLISHED } else { names::NETWORK };
-                wishes.push(wish(service, reached.address.to_string(), reached_by));
+                instances.push(desired(service, reached.address.to_string(), reached_by));
             }
         }
-        wishes
+        instances
     }
 
-    /// The cluster has these labels; their containers may join all services but `withheld`. Until the document has their
-    /// routes, they join no more than they have.
+    /// Records that the cluster has these labels, so their containers may join all services except
+    /// `withheld`. They join no additional service until the document has their routes.
     pub(super) fn admit(&mut self, digest: &str, mut withheld: BTreeSet<String>, is_routed: bool) {
         let Some(group) = self.groups.get_mut(digest) else { return };
         if !is_routed {
@@ -207,21 +220,24 @@ impl<'a> Wanted<'a> {
         group.withheld = Some(withheld);
         self.notices.remove(digest);
         let ids: Vec<String> = group.containers.iter().map(|(_, id)| id.clone()).collect();
-        ids.iter().for_each(|id| self.sort_out(id));
+        ids.iter().for_each(|id| self.queue_instances(id));
     }
 
-    /// Says why the cluster does not get these labels.
+    /// Adds a notice that explains why these labels are not stored.
     pub(super) fn refuse(&mut self, digest: &str, why: &str) {
         if let Some((_, container)) = self.labels(digest) {
             self.notices.insert(digest.to_owned(), vec![Notice::new(container, why)]);
         }
     }
 
-    /// Has the instances of a container added, or removed where they are withheld.
-    fn sort_out(&mut self, id: &str) {
-        let Some(Running { digest: Some(digest), wishes, .. }) = self.containers.get(id) else { return };
+    /// Queues the instances of a container for registration, or for deregistration if their service is
+    /// withheld.
+    fn queue_instances(&mut self, id: &str) {
+        let Some(RunningContainer { digest: Some(digest), instances, .. }) = self.containers.get(id) else {
+            return;
+        };
         let withheld = self.groups.get(digest).and_then(|group| group.withheld.as_ref());
-        for Wish { registration, .. } in wishes {
+        for DesiredInstance { registration, .. } in instances {
             if withheld.is_some_and(|withheld| withheld.contains(&*registration.name)) {
                 self.pending.obsolete.insert(registration.id.clone());
             } else {
@@ -231,29 +247,33 @@ impl<'a> Wanted<'a> {
         self.pending.containers.insert(id.to_owned());
     }
 
-    /// Its wishes, and of each whether it is to be registered; none: that is not known yet.
-    fn judged<'b>(&'b self, running: &'b Running) -> impl Iterator<Item = (&'b Wish, Option<bool>)> {
+    /// Returns each desired instance of a container and whether it may be registered, or `None` if that is
+    /// undecided.
+    fn with_admission<'b>(
+        &'b self,
+        running: &'b RunningContainer,
+    ) -> impl Iterator<Item = (&'b DesiredInstance, Option<bool>)> {
         let withheld = running.digest.as_ref().and_then(|digest| self.groups.get(digest)?.withheld.as_ref());
         running
-            .wishes
+            .instances
             .iter()
-            .map(move |wish| (wish, withheld.map(|all| !all.contains(&*wish.registration.name))))
+            .map(move |desired| (desired, withheld.map(|all| !all.contains(&*desired.registration.name))))
     }
 
-    pub(super) fn pending_wishes(&self) -> impl Iterator<Item = &Wish> {
+    pub(super) fn pending_instances(&self) -> impl Iterator<Item = &DesiredInstance> {
         let running = self.pending.containers.iter().filter_map(|id| self.containers.get(id));
-        let wishes = running.flat_map(|running| self.judged(running));
-        wishes.filter(|(_, is_admitted)| *is_admitted == Some(true)).map(|(wish, _)| wish)
+        let instances = running.flat_map(|running| self.with_admission(running));
+        instances.filter(|(_, is_admitted)| *is_admitted == Some(true)).map(|(desired, _)| desired)
     }
 
-    /// The containers that lack an instance, and the instances that no container should have.
+    /// Returns the containers with a missing instance, and the registered instances that are not desired.
     pub(super) fn compare(&self, mut registered: BTreeSet<Arc<str>>) -> (Vec<String>, BTreeSet<Arc<str>>) {
         let mut lacking = Vec::new();
         for (id, running) in &self.containers {
-            for (wish, is_admitted) in
-                self.judged(running).filter(|(_, is_admitted)| *is_admitted != Some(false))
+            for (desired, is_admitted) in
+                self.with_admission(running).filter(|(_, is_admitted)| *is_admitted != Some(false))
             {
-                if !registered.remove(&wish.registration.id) && is_admitted.is_some() {
+                if !registered.remove(&desired.registration.id) && is_admitted.is_some() {
                     lacking.push(id.clone());
                 }
             }
@@ -273,7 +293,8 @@ impl<'a> Wanted<'a> {
         self.groups.keys()
     }
 
-    /// With the name of a container that has them; none: no container that runs has.
+    /// Returns the labels with this digest and the name of one container that has them, or `None` if no such
+    /// container runs.
     pub(super) fn labels(&self, digest: &str) -> Option<(&Arc<Labels>, &str)> {
         let group = self.groups.get(digest)?;
         Some((&group.labels, &group.containers.first()?.0))
