@@ -1,8 +1,7 @@
-//! The files that say who may talk to this node, read again when they change.
+//! Reloads the files with tokens, TLS certificates and secrets when they change, and on SIGHUP.
 //!
-//! Job: looks at each set of files every second and at SIGHUP, and hands what was read to whoever uses it.
-//! Invariants: files that cannot be used change nothing, and that is logged; no message repeats what is in them.
-//! Neighbours: `node` reads them for the first time and refuses to start; `admin::auth` uses the tokens.
+//! If a file is invalid, the error is logged and the previous credentials stay in use. No message quotes a
+//! file's content.
 
 use std::{
     path::{Path, PathBuf},
@@ -30,9 +29,9 @@ use crate::{
     tls::{self, Clients},
 };
 
-/// Files that are used together.
+/// A set of credential files that are watched and reloaded together.
 pub struct Watched {
-    /// The key of the node file.
+    /// The node file setting that names the files, for log messages.
     key: &'static str,
     files: Vec<PathBuf>,
     seen: Vec<Option<Stamp>>,
@@ -40,10 +39,10 @@ pub struct Watched {
     load: Box<dyn FnMut() -> Result<(), String> + Send>,
 }
 
-/// The content of a tokens file.
+/// Reads and parses a tokens file.
 ///
 /// # Errors
-/// Every problem, a line each.
+/// Returns all problems of the file, one per line.
 pub fn read_tokens(file: &Path) -> Result<Vec<Credential>, String> {
     warn_of_permissions(file);
     let problems = match config::read(file) {
@@ -58,30 +57,30 @@ pub fn read_tokens(file: &Path) -> Result<Vec<Credential>, String> {
     Err(lines.join("\n"))
 }
 
-/// The text of a file with the peers' secret, or with keys.
+/// Reads a file that contains the peer secret or encryption keys.
 ///
 /// # Errors
-/// That it cannot be read.
+/// Fails if the file cannot be read.
 pub fn read_secret(file: &Path) -> Result<String, String> {
     warn_of_permissions(file);
     config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
 }
 
-/// What the admin API is served with. Whoever shows a certificate has to show one of the CA; whether one is needed
-/// depends on the call.
+/// Builds the TLS configuration of the admin API. A client certificate is optional in the handshake, because
+/// only some calls need one, but it must be signed by the configured CA.
 ///
 /// # Errors
-/// What is wrong with the files.
+/// Fails if a file is unreadable or invalid.
 pub fn read_admin_tls(files: &TlsFiles) -> Result<Arc<ServerConfig>, String> {
     warn_of_permissions(&files.key);
     let clients = files.ca.as_deref().map_or(Clients::Unasked, Clients::Asked);
     tls::server(&files.cert, &files.key, clients, &["h2", "http/1.1"])
 }
 
-/// Both ends of connections between peers; `advertise` is by which this node is reached.
+/// Builds the client and server TLS configurations for peer connections.
 ///
 /// # Errors
-/// What is wrong with the files, also that the certificate is for another host.
+/// Fails if a file is unreadable or invalid, or if the certificate does not cover the host in `advertise`.
 pub fn read_peer_tls(
     files: &TlsFiles,
     advertise: &str,
@@ -97,33 +96,34 @@ pub fn read_peer_tls(
     Ok((client, tls::server(cert, key, Clients::Required(ca), &["h2"])?))
 }
 
-/// Whoever may write such a file may do everything, and whoever may read it is closer to that than need be.
+/// Logs a warning if a credential file has loose permissions, because write access to it gives full control
+/// of the node.
 pub fn warn_of_permissions(file: &Path) {
     if let Some(problem) = permissions::open_file(file) {
         warn!(file = %file.display(), "{problem}");
     }
 }
 
-/// Documents lie there with their secrets.
+/// Logs a warning if the data directory has loose permissions, because the stored documents contain secrets.
 pub fn warn_of_open_folder(folder: &Path) {
     if let Some(problem) = permissions::open_folder(folder) {
         warn!(folder = %folder.display(), "{problem}");
     }
 }
 
-/// Looks at files until it is dropped.
+/// Polls the credential files and reloads those that changed. SIGHUP reloads all of them.
 pub async fn keep(mut all: Vec<Watched>, mut hangup: Signal) {
     loop {
-        let is_told = tokio::select! {
+        let is_forced = tokio::select! {
             () = tokio::time::sleep(LOOK) => false,
             _ = hangup.recv() => true,
         };
-        let looked = tokio::task::spawn_blocking(move || {
-            all.iter_mut().for_each(|watched| watched.look(is_told));
+        let polled = tokio::task::spawn_blocking(move || {
+            all.iter_mut().for_each(|watched| watched.reload_if_changed(is_forced));
             all
         });
-        match looked.await {
-            Ok(looked) => all = looked,
+        match polled.await {
+            Ok(polled) => all = polled,
             Err(error) => {
                 error!(%error, "credential files are no longer reloaded: restart the node");
                 return std::future::pending().await;
@@ -135,7 +135,8 @@ pub async fn keep(mut all: Vec<Watched>, mut hangup: Signal) {
 // === impl Watched ===
 
 impl Watched {
-    /// `load` reads the files, and puts what they say to use. They were read for the first time before.
+    /// Watches files that the caller has already loaded once. The callback `load` reads and applies them
+    /// after each change.
     pub fn new(
         key: &'static str,
         files: Vec<PathBuf>,
@@ -145,7 +146,7 @@ impl Watched {
         Self { key, files, seen, changing: Changing::default(), load: Box::new(load) }
     }
 
-    /// The tokens file of `access`.
+    /// Watches `admin.tokens_file` and updates the tokens in `access`.
     pub fn tokens(file: PathBuf, access: Arc<Access>) -> Self {
         let path = file.clone();
         Self::new("admin.tokens_file", vec![file], move || {
@@ -154,7 +155,7 @@ impl Watched {
         })
     }
 
-    /// What the admin API is served with.
+    /// Watches the TLS files of the admin API.
     pub fn admin_tls(files: TlsFiles, server: Arc<ArcSwap<ServerConfig>>) -> Self {
         Self::new("admin.tls", paths(&files), move || {
             server.store(read_admin_tls(&files)?);
@@ -162,16 +163,16 @@ impl Watched {
         })
     }
 
-    /// What peers prove to each other.
-    pub fn peer_tls(files: TlsFiles, advertise: String, ends: Arc<PeerTls>) -> Self {
+    /// Watches the files for mutual TLS between peers.
+    pub fn peer_tls(files: TlsFiles, advertise: String, peer_tls: Arc<PeerTls>) -> Self {
         Self::new("peer.tls", paths(&files), move || {
             let (client, server) = read_peer_tls(&files, &advertise)?;
-            ends.replace(client, server);
+            peer_tls.replace(client, server);
             Ok(())
         })
     }
 
-    /// The word that all peers know.
+    /// Watches the file with the shared secret that authenticates peers.
     pub fn peer_secret(file: PathBuf, secret: Arc<PeerSecret>, keys: Arc<KeyFiles>) -> Self {
         let path = file.clone();
         Self::new("peer.secret_file", vec![file], move || {
@@ -181,7 +182,7 @@ impl Watched {
         })
     }
 
-    /// Keys of the cluster's secrets.
+    /// Watches a key file that protects the cluster's secrets.
     pub fn key_file(key: &'static str, file: PathBuf, source: KeySource, keys: Arc<KeyFiles>) -> Self {
         let path = file.clone();
         Self::new(key, vec![file], move || {
@@ -190,9 +191,9 @@ impl Watched {
         })
     }
 
-    fn look(&mut self, is_told: bool) {
+    fn reload_if_changed(&mut self, is_forced: bool) {
         let now: Vec<Option<Stamp>> = self.files.iter().map(|file| stamp(file)).collect();
-        if !self.changing.is_done(&self.seen, &now) && !is_told {
+        if !self.changing.is_done(&self.seen, &now) && !is_forced {
             return;
         }
         let before = std::mem::replace(&mut self.seen, now);

@@ -19,16 +19,15 @@
 pub mod admin;
 pub mod backup;
 pub mod certificates;
-mod clock;
 pub mod consul;
 pub mod credentials;
-mod dns;
 pub mod drain;
 pub mod heartbeats;
 pub mod limits;
 pub mod named_parts;
 pub mod observation;
 pub mod publish;
+mod resolver;
 mod search;
 pub mod secrets;
 pub mod sources;

@@ -11,14 +11,14 @@ use gogate_cluster::{
 };
 use tokio::time::Instant;
 
-use super::{
+use super::publish::{Published, compile};
+use crate::{
     clock::wall_clock_ms,
-    publish::{Published, compile},
-};
-use crate::config::{
-    Problem,
-    document::Document,
-    named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part},
+    config::{
+        Problem,
+        document::Document,
+        named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part},
+    },
 };
 
 /// The first storage format in which every member understands named parts.

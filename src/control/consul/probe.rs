@@ -27,7 +27,7 @@ use tokio_rustls::{
 
 use super::host_and_port;
 use crate::{
-    control::dns::Resolver,
+    control::resolver::Resolver,
     http_client::send_over,
     proxy::{Descriptors, Proxy, ask_grpc},
     tls,

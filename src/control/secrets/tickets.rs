@@ -11,7 +11,7 @@ use tracing::debug;
 
 use super::store::Secrets;
 use crate::{
-    control::clock::wall_clock_ms,
+    clock::wall_clock_ms,
     proxy::{Proxy, TICKET_LIFETIME, TicketKeys},
 };
 

@@ -33,7 +33,7 @@ use self::addresses::Addresses;
 use super::source::{Sink, Source, Task};
 use crate::{
     config::{document::DnsName, node::NodeConfig},
-    control::dns::{FILES, LookupError, Records, Resolver, SrvRecord},
+    control::resolver::{FILES, LookupError, Records, Resolver, SrvRecord},
     proxy::{Found, Names},
 };
 

@@ -23,12 +23,12 @@ use self::{
     state::ReloadState,
 };
 use super::source::{Sink, Source, Task};
+pub use crate::clock::wall_clock_ms;
 use crate::config::{
     named_file::{self, LOST_ITS_NAME, Stamp},
     node::NodeConfig,
     sha256_hex,
 };
-pub use crate::control::clock::wall_clock_ms;
 
 /// Timeout of one proposal or linearizable read.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use gogate_cluster::state::{Change, ChangeKind, Instance};
 
-use crate::control::reload::wall_clock_ms;
+use crate::clock::wall_clock_ms;
 
 /// What an event takes beside its texts, for the ring's bound: itself, the instance, its places in maps.
 const OVERHEAD: usize = 400;

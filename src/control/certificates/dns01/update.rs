@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::{
     clock::wall_clock_ms,
     config::document::{DnsServer, TsigAlgorithm},
-    control::dns::over_tcp,
+    control::resolver::over_tcp,
 };
 
 /// Timeout for one exchange with the name server.

@@ -36,9 +36,9 @@ use super::{
     status::{Notice, Status},
 };
 use crate::{
+    clock::wall_clock_ms,
     config::{docker::DockerConfig, node::NodeConfig},
     control::{
-        clock::wall_clock_ms,
         secrets::Secrets,
         sources::source::{Sink, WRITES_MAX},
     },
