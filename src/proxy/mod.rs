@@ -107,7 +107,10 @@ pub use self::{
     },
     worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
 };
-pub(crate) use self::{limiter::client_rates::ClientRates, upstream::health::http2::ask_grpc};
+pub(crate) use self::{
+    head::grpc::timeout as grpc_timeout, limiter::client_rates::ClientRates,
+    upstream::health::http2::ask_grpc,
+};
 
 /// How long a scrape waits for a worker.
 const GATHER_WAIT: Duration = Duration::from_secs(2);

@@ -20,6 +20,7 @@ use crate::{
         query::TIMEOUT_MAX,
         response::Response,
     },
+    proxy::grpc_timeout,
 };
 
 /// Bytes of a message: a registration's body and what surrounds it.
@@ -77,24 +78,14 @@ pub(crate) fn has_service(name: &str) -> bool {
     own.is_some() && all().any(|call| call.rpc.names.iter().any(|name| name.split('/').next() == own))
 }
 
-/// What the client gives the call.
+/// Returns the client's `grpc-timeout`, or `None` if the header is absent.
 fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    let Some(value) = headers.get(TIMEOUT) else { return Ok(None) };
-    let read = || {
-        let text = value.to_str().ok()?;
-        let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-        let number: u64 = number.parse().ok().filter(|_| number.len() <= 8)?;
-        Some(match unit {
-            "H" => Duration::from_secs(number * 3600),
-            "M" => Duration::from_secs(number * 60),
-            "S" => Duration::from_secs(number),
-            "m" => Duration::from_millis(number),
-            "u" => Duration::from_micros(number),
-            "n" => Duration::from_nanos(number),
-            _ => return None,
-        })
-    };
-    read().map(Some).ok_or_else(|| ApiError::Malformed("`grpc-timeout` is not a duration".into()))
+    match grpc_timeout(headers) {
+        None if headers.contains_key(TIMEOUT) => {
+            Err(ApiError::Malformed("`grpc-timeout` is not a duration".into()))
+        }
+        timeout => Ok(timeout),
+    }
 }
 
 #[cfg(test)]
