@@ -1,10 +1,11 @@
-//! The gRPC interfaces of gogate: messages and stubs generated from `gogate/v1/*.proto`.
+//! gogate's gRPC messages, clients and servers, generated from `gogate/v1/*.proto`.
 //!
-//! Nothing is written by hand here; the comments are in the `.proto` files.
+//! `control.proto` defines the admin API for services and operators, and `peer.proto` the internal protocol
+//! between nodes. Both are documented in those files.
 
 #![forbid(unsafe_code)]
 
-/// `gogate.v1`: node to node (`peer.proto`); services and operators to a node (`control.proto`).
+/// The generated code of the protobuf package `gogate.v1`.
 #[allow(missing_docs, clippy::all)]
 pub mod v1 {
     tonic::include_proto!("gogate.v1");
