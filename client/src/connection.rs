@@ -1,6 +1,7 @@
-//! One connection to a node, for one call.
+//! An HTTP/1.1 connection to a node, used for a single call.
 //!
-//! Invariant: hyper's connection is driven beside the call and ends with it: no task is left behind.
+//! hyper's connection future is polled together with the call and is not spawned, so no task outlives the
+//! call.
 
 use std::{pin::Pin, time::Duration};
 
@@ -19,13 +20,12 @@ use tokio::{
 
 use super::tls::Tls;
 
-/// How long a node may take to accept a connection.
+/// Timeout for the TCP connection, and separately for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An open connection.
 pub(super) struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    /// None: it has ended.
+    /// hyper's connection future, which performs the I/O, or `None` once the connection has closed.
     driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -36,34 +36,36 @@ impl Connection {
     pub(super) async fn open(node: &str, tls: Option<&Tls>) -> Result<Self, String> {
         let stream = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(node)).await {
             Ok(connected) => connected.map_err(|error| error.to_string())?,
-            Err(_) => return Err("no connection in time".into()),
+            Err(_) => return Err("connection timed out".into()),
         };
         let _ = stream.set_nodelay(true);
-        let Some(tls) = tls else { return Self::over(stream).await };
+        let Some(tls) = tls else { return Self::from_stream(stream).await };
         match tokio::time::timeout(CONNECT_TIMEOUT, tls.connect(node, stream)).await {
-            Ok(stream) => Self::over(stream?).await,
-            Err(_) => Err("no TLS in time".into()),
+            Ok(stream) => Self::from_stream(stream?).await,
+            Err(_) => Err("TLS handshake timed out".into()),
         }
     }
 
-    async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Result<Self, String> {
-        let shaken = http1::handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = shaken.map_err(|error| error.to_string())?;
+    async fn from_stream(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> Result<Self, String> {
+        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let (sender, connection) = handshake.map_err(|error| error.to_string())?;
         let driver = Box::pin(async move {
-            // Whoever awaits a response learns of the error there.
+            // Ignore the error here, because the response future reports it too.
             let _ = connection.await;
         });
         Ok(Self { sender, driver: Some(driver) })
     }
 
-    /// Sends the request; returns with the response's head.
+    /// Sends the request and returns as soon as the response headers have arrived.
     pub(super) async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, String> {
         let response = self.sender.send_request(request);
         drive(&mut self.driver, response).await.map_err(|error| error.to_string())
     }
 
-    /// Does `work`, which waits for what comes over this connection.
-    pub(super) async fn driven<T>(&mut self, work: impl Future<Output = T>) -> T {
+    /// Awaits `work` while polling the connection, so that `work` can read the response body.
+    pub(super) async fn drive_until<T>(&mut self, work: impl Future<Output = T>) -> T {
         drive(&mut self.driver, work).await
     }
 }

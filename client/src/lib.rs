@@ -1,12 +1,15 @@
 //! The client of gogate's admin API.
 #![doc = include_str!("../README.md")]
 //!
-//! # Inside
+//! # Retries
 //!
-//! Invariants: a call that may have changed something is never sent twice, unless twice changes no more than once: the next
-//! node is tried only if this one did not get the call, or said that nothing was written. What broke off in between, or was
-//! met with 504, is [`Error::Unknown`]. The node that responded last is asked first. Deliberately absent: a pool of
-//! connections, a list of CAs, and anything that knows how a node works inside.
+//! A call goes first to the node that responded most recently. The client tries the next node if the first
+//! did not receive the call or reported that nothing was written. A write that may have taken effect is sent
+//! again only if it is [idempotent](Call::repeatable()). If a broken connection or a 504 response leaves the
+//! outcome of a write unknown, the call fails with [`Error::Unknown`].
+//!
+//! The client deliberately has no connection pool, no built-in root certificates, and no dependency on the
+//! internals of a node.
 
 #![forbid(unsafe_code)]
 
@@ -36,98 +39,101 @@ use self::{connection::Connection, tls::Tls};
 pub use registration::{Instance, Registration};
 pub use watch::{Event, Watch};
 
-// The runtime, and the crates whose types are in this interface: a program needs no other dependency.
+// Re-export the runtime and the crates whose types appear in this API, so that users need no other
+// dependency.
 pub use ::{bytes, http, serde_json, tokio};
 #[cfg(feature = "tls")]
 pub use tokio_rustls::rustls;
 
-/// How long a response may take: more than the API's own default, so that its response comes first.
+/// Default response timeout. It exceeds the admin API's default timeout, so that the node's own error
+/// response arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of a response: a list of very many instances.
+/// Maximum size of a response body, large enough for a very long list of instances.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// The kind of problem that a document has which is written, and does not run on every node yet.
-const NOT_YET: &str = "not-yet";
+/// The problem type for a gateway document that is stored but not yet active on every node.
+const ACTIVATION_PENDING_KIND: &str = "not-yet";
 
-/// Talks to any of several nodes. Cheap to clone.
+/// An admin API client that fails over between nodes. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct Client {
     nodes: Arc<[String]>,
     token: Option<Token>,
-    /// None: `http://`.
+    /// The TLS connector, or `None` for plain HTTP.
     tls: Option<Tls>,
     response_timeout: Duration,
-    /// The place of the node that responded last, which is asked first.
-    last: Arc<AtomicUsize>,
+    /// Index of the node that responded most recently. The next call tries this node first.
+    preferred_node: Arc<AtomicUsize>,
 }
 
-/// The caller's credential; never printed.
+/// A bearer token that is redacted in `Debug` output.
 #[derive(Clone)]
 struct Token(String);
 
-/// One call of the admin API.
+/// A request to the admin API.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// GET, POST, …
+    /// The HTTP method.
     pub method: Method,
-    /// The path with its query.
+    /// The request path, including the query string.
     pub path: String,
-    /// In addition to those that every call has.
+    /// Request headers in addition to `Host` and `Authorization`, which the client sets.
     pub headers: Vec<(HeaderName, String)>,
-    /// Usually JSON.
+    /// The request body, usually JSON.
     pub body: Bytes,
-    /// Whether it may be sent again though a node may have received it: it is idempotent.
+    /// Whether the call is idempotent, and can therefore be retried after a node may have received it.
     pub repeatable: bool,
 }
 
-/// A node's response, whatever its status.
+/// A response from a node, successful or not.
 #[derive(Debug)]
 pub struct Reply {
-    /// 200, 404, …
+    /// The HTTP status code.
     pub status: StatusCode,
-    /// Usually JSON.
+    /// The response body, usually JSON.
     pub body: Bytes,
 }
 
-/// Why a call failed, and what is known of its outcome.
+/// The error of a failed call. The variant shows whether the call may have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// An address cannot be used.
+    /// A node address is invalid, or no address was given.
     #[error("{0}")]
     Address(String),
-    /// A node refused it, and nothing was changed. One exception: of the kind `not-yet`, the document is written but does not run on
-    /// every node yet.
+    /// A node rejected the call, and nothing was changed. The exception is the kind `not-yet`, which means
+    /// that the gateway document was stored but is not yet active on every node.
     #[error("{detail}")]
     Refused {
         /// The HTTP status.
         status: u16,
-        /// The last part of the problem's type, such as `not-found`; empty if it has none.
+        /// The last segment of the RFC 9457 problem type, such as `not-found`. Empty if the response has no
+        /// type.
         kind: String,
-        /// The node's message.
+        /// The error message from the node.
         detail: String,
     },
-    /// The outcome is unknown: it may have taken effect, or may do so yet.
+    /// The outcome is unknown. The call may have taken effect, or may still take effect later.
     #[error("{0}")]
     Unknown(String),
-    /// No node responds; nothing was changed.
+    /// No node could be reached, and nothing was changed.
     #[error("{0}")]
     Unreachable(String),
-    /// The response is none of the admin API.
+    /// The response does not have the format of an admin API response.
     #[error("{0}: is this the admin API?")]
     InvalidResponse(String),
 }
 
-/// What became of a call at one node.
+/// The result of sending a call to one node.
 enum Attempt {
     Responded(Reply),
-    /// The node did not receive it.
+    /// The node did not receive the call.
     NotSent(String),
-    /// The node may have received it.
-    BrokeOff(String),
+    /// The connection failed or timed out after the node may have received the call.
+    Interrupted(String),
 }
 
-/// The body of a refusal (RFC 9457).
+/// The problem details (RFC 9457) in the body of an error response.
 #[derive(Deserialize)]
 struct Problem {
     #[serde(default)]
@@ -140,10 +146,10 @@ struct Problem {
     nodes: BTreeMap<String, String>,
 }
 
-/// What is wrong with one key of what was sent.
+/// A validation error for one key of the submitted document.
 #[derive(Deserialize)]
 struct KeyProblem {
-    /// 0: not known.
+    /// The line number in the submitted document, or 0 if unknown.
     #[serde(default)]
     line: usize,
     path: String,
@@ -160,19 +166,20 @@ impl fmt::Debug for Token {
 // === impl Client ===
 
 impl Client {
-    /// A client of the nodes at `addresses`, each `http://HOST:PORT` or `HOST:PORT`. It sends `token` with every call.
+    /// Creates a client for the nodes at `addresses`, each `http://HOST:PORT` or `HOST:PORT`. The client
+    /// sends `token` as a bearer token with every call.
     ///
     /// # Errors
-    /// When an address cannot be used, or there is none.
+    /// Returns [`Error::Address`] if an address is invalid or the list is empty.
     pub fn new(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         token: Option<String>,
     ) -> Result<Self, Error> {
-        Self::with(addresses, token, None)
+        Self::from_addresses(addresses, token, None)
     }
 
-    /// A client of the nodes at `addresses`, each `https://HOST:PORT`. `tls` says which CA is trusted, and may have a client
-    /// certificate instead of a token.
+    /// Creates a client for the nodes at `addresses`, each `https://HOST:PORT`. `tls` specifies the trusted
+    /// CAs, and may contain a client certificate to use instead of a token.
     ///
     /// ```no_run
     /// use gogate_client::{
@@ -192,17 +199,17 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// When an address cannot be used, or there is none.
+    /// Returns [`Error::Address`] if an address is invalid or the list is empty.
     #[cfg(feature = "tls")]
     pub fn with_tls(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         token: Option<String>,
         tls: Arc<rustls::ClientConfig>,
     ) -> Result<Self, Error> {
-        Self::with(addresses, token, Some(Tls(tls.into())))
+        Self::from_addresses(addresses, token, Some(Tls(tls.into())))
     }
 
-    fn with(
+    fn from_addresses(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         token: Option<String>,
         tls: Option<Tls>,
@@ -225,55 +232,61 @@ impl Client {
             }
             if is_secure && tls.is_none() {
                 return Err(Error::Address(format!(
-                    "{address}: which CA signed the nodes' certificates? Name its file: --ca FILE or GOGATE_CA; in a program, Client::with_tls"
+                    "{address}: https:// requires the CA that signed the nodes' certificates: use --ca FILE or GOGATE_CA; in a program, Client::with_tls"
                 )));
             }
             if !is_secure && tls.is_some() {
                 return Err(Error::Address(format!(
-                    "{address}: with a CA, every address begins with https://"
+                    "{address}: with a CA, every address must begin with https://"
                 )));
             }
             nodes.push(authority.to_owned());
         }
         if nodes.is_empty() {
-            return Err(Error::Address("no node is named: use http://HOST:PORT".into()));
+            return Err(Error::Address("no node address was given: use http://HOST:PORT".into()));
         }
         let token = token.map(Token);
-        Ok(Self { nodes: nodes.into(), token, tls, response_timeout: RESPONSE_TIMEOUT, last: Arc::default() })
+        Ok(Self {
+            nodes: nodes.into(),
+            token,
+            tls,
+            response_timeout: RESPONSE_TIMEOUT,
+            preferred_node: Arc::default(),
+        })
     }
 
-    /// The nodes that it talks to, each as `HOST:PORT`.
+    /// Returns the addresses of the client's nodes, each as `HOST:PORT`.
     #[must_use]
     pub fn nodes(&self) -> &[String] {
         &self.nodes
     }
 
-    /// The same client, which waits no longer than `response_timeout` for one node.
+    /// Returns a copy of the client that waits at most `response_timeout` for each node's response.
     #[must_use]
     pub fn with_timeout(&self, response_timeout: Duration) -> Self {
         Self { response_timeout, ..self.clone() }
     }
 
-    /// Sends a call to any node.
+    /// Sends a call, failing over between nodes, and returns the successful response.
     ///
     /// # Errors
-    /// When the response is an error, no node responds, or the outcome is unknown.
+    /// Returns an error if the status is not 2xx, no node responds, or the outcome is unknown.
     pub async fn call(&self, call: &Call) -> Result<Reply, Error> {
         let reply = self.send(call).await?;
         if reply.status.is_success() { Ok(reply) } else { Err(reply.into_error()) }
     }
 
-    /// Sends a call to any node; returns the response, whatever its status.
+    /// Sends a call, failing over between nodes, and returns the response even if its status is an error.
     ///
     /// # Errors
-    /// When no node responds, or the outcome is unknown.
+    /// Returns an error if no node responds, or if the connection failed after a write was sent.
     pub async fn send(&self, call: &Call) -> Result<Reply, Error> {
         let mut failures = Vec::new();
-        let (mut refusal, mut unclear) = (None, None);
-        for (place, node) in self.in_turn() {
+        let (mut refusal, mut unknown_outcome) = (None, None);
+        for (index, node) in self.nodes_by_preference() {
             match self.attempt(node, call).await {
-                // 503: nothing was written, and another node may have a quorum. 504: the outcome is unknown, so only what may be
-                // sent twice goes to another node.
+                // After a 503 nothing was written, so try another node, which may have a quorum. After a 504
+                // the outcome is unknown, so retry only an idempotent call.
                 Attempt::Responded(reply)
                     if reply.status == StatusCode::SERVICE_UNAVAILABLE
                         || call.repeatable && reply.is_outcome_unknown() =>
@@ -284,61 +297,66 @@ impl Client {
                     }
                 }
                 Attempt::Responded(reply) => {
-                    self.last.store(place, Ordering::Relaxed);
+                    self.preferred_node.store(index, Ordering::Relaxed);
                     return Ok(reply);
                 }
-                Attempt::BrokeOff(problem) if !call.method.is_safe() => {
+                Attempt::Interrupted(problem) if !call.method.is_safe() => {
                     let unknown = format!("{}://{node} received the call, but {problem}", self.scheme());
                     let unknown = Error::Unknown(unknown);
                     if !call.repeatable {
                         return Err(unknown);
                     }
-                    // Another node may report the outcome; that it did nothing itself is no such report.
-                    unclear.get_or_insert(unknown);
+                    // Keep this error unless another node gives a definite response. A 503 from another node
+                    // does not show whether this node executed the call.
+                    unknown_outcome.get_or_insert(unknown);
                 }
-                Attempt::NotSent(problem) | Attempt::BrokeOff(problem) => failures.push((node, problem)),
+                Attempt::NotSent(problem) | Attempt::Interrupted(problem) => failures.push((node, problem)),
             }
         }
-        match (unclear, refusal) {
-            (Some(unclear), _) => Err(unclear),
+        match (unknown_outcome, refusal) {
+            (Some(unknown_outcome), _) => Err(unknown_outcome),
             (None, Some(refusal)) => Ok(refusal),
             (None, None) => Err(self.unreachable(&failures)),
         }
     }
 
-    /// Registers `instance`, and sends heartbeats for it until the guard is closed or dropped.
+    /// Registers `instance` and sends heartbeats until the returned guard is closed or dropped.
     ///
     /// # Errors
-    /// When no node accepts the registration. It may be repeated, since the instance has an id.
+    /// Returns an error if no node accepts the registration. Retrying is safe, because the instance has an
+    /// id.
     pub async fn register(&self, instance: Instance) -> Result<Registration, Error> {
         Registration::begin(&self.shuffled(), instance).await
     }
 
-    /// The same, and begins before any node responds: it tries until one accepts the registration, whose
-    /// [status](Registration::status) says why none does.
+    /// Registers `instance` in the background and keeps it registered. Unlike [`Client::register`], this
+    /// returns immediately and retries until a node accepts. [`Registration::status`] reports the latest
+    /// error.
     pub fn keep_registered(&self, instance: Instance) -> Registration {
         Registration::begin_unregistered(&self.shuffled(), instance)
     }
 
-    /// Watches the instances of `service`, or everything.
+    /// Subscribes to changes of the instances of `service`. With `None`, subscribes to all services and to
+    /// the gateway document.
     ///
     /// # Errors
-    /// When no node accepts the watcher.
+    /// Returns an error if no node accepts the subscription.
     pub async fn watch(&self, service: Option<&str>) -> Result<Watch, Error> {
         Watch::begin(&self.shuffled(), service).await
     }
 
-    /// The same client with the nodes in an order of its own, for what lasts: thousands of programs have the same list, and would all
-    /// stay at its first node, or all move to its second.
+    /// Returns a copy of the client with its nodes in random order, for long-lived registrations and watches.
+    /// Otherwise thousands of clients with the same list would all use the first node, and all fail over to
+    /// the second.
     fn shuffled(&self) -> Self {
         let (mut nodes, order) = (self.nodes.to_vec(), RandomState::new());
         nodes.sort_by_key(|node| order.hash_one(node));
-        Self { nodes: nodes.into(), last: Arc::default(), ..self.clone() }
+        Self { nodes: nodes.into(), preferred_node: Arc::default(), ..self.clone() }
     }
 
-    /// The nodes with their places, beginning with the one that responded last.
-    fn in_turn(&self) -> impl Iterator<Item = (usize, &String)> {
-        let (before, after) = self.nodes.split_at(self.last.load(Ordering::Relaxed));
+    /// Returns the nodes with their indexes, starting with the node that responded most recently.
+    fn nodes_by_preference(&self) -> impl Iterator<Item = (usize, &String)> {
+        let (before, after) = self.nodes.split_at(self.preferred_node.load(Ordering::Relaxed));
         (before.len()..).zip(after).chain((0..).zip(before))
     }
 
@@ -348,7 +366,7 @@ impl Client {
         let mut connection = match connected {
             Ok(Ok(connection)) => connection,
             Ok(Err(problem)) => return Attempt::NotSent(problem),
-            Err(_) => return Attempt::NotSent("no connection in time".into()),
+            Err(_) => return Attempt::NotSent("connection timed out".into()),
         };
         let request = match self.request(node, call) {
             Ok(request) => request,
@@ -356,7 +374,7 @@ impl Client {
         };
         let response = async {
             let (head, body) = connection.send(request).await?.into_parts();
-            let body = connection.driven(Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
+            let body = connection.drive_until(Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
             Ok::<_, String>(Reply {
                 status: head.status,
                 body: body.map_err(|error| error.to_string())?.to_bytes(),
@@ -364,12 +382,12 @@ impl Client {
         };
         match tokio::time::timeout(self.response_timeout, response).await {
             Ok(Ok(reply)) => Attempt::Responded(reply),
-            // What a port for TLS says to a request without.
+            // hyper reports this error when a TLS port responds to a plaintext request.
             Ok(Err(error)) if self.tls.is_none() && error.contains("invalid HTTP version") => {
                 Attempt::NotSent("it requires TLS: use https:// and --ca".into())
             }
-            Ok(Err(error)) => Attempt::BrokeOff(format!("the connection broke off: {error}")),
-            Err(_) => Attempt::BrokeOff(format!("it did not respond within {:?}", self.response_timeout)),
+            Ok(Err(error)) => Attempt::Interrupted(format!("the connection was interrupted: {error}")),
+            Err(_) => Attempt::Interrupted(format!("it did not respond within {:?}", self.response_timeout)),
         }
     }
 
@@ -379,10 +397,10 @@ impl Client {
 
     fn unreachable(&self, failures: &[(&String, String)]) -> Error {
         let scheme = self.scheme();
-        let said = failures
+        let messages = failures
             .iter()
             .map(|(node, problem)| format!("no gogate node responds at {scheme}://{node}: {problem}"));
-        Error::Unreachable(said.collect::<Vec<_>>().join("\n"))
+        Error::Unreachable(messages.collect::<Vec<_>>().join("\n"))
     }
 
     fn request(&self, node: &str, call: &Call) -> http::Result<Request<Full<Bytes>>> {
@@ -402,7 +420,8 @@ fn is_host_and_port(text: &str) -> bool {
     !authority.host().is_empty() && authority.port_u16().is_some_and(|port| port > 0) && !text.contains('@')
 }
 
-/// Percent-encodes everything but unreserved characters (RFC 3986, section 2.3), for a part of a path or of a query.
+/// Percent-encodes a path segment or query value. Only unreserved characters (RFC 3986, section 2.3) are left
+/// unchanged.
 #[must_use]
 pub fn encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
@@ -416,7 +435,7 @@ pub fn encode(text: &str) -> String {
     encoded
 }
 
-/// The path of the instance with this id.
+/// Returns the admin API path of the instance with this id.
 #[must_use]
 pub fn instance_path(id: &str) -> String {
     format!("/v1/services/{}", encode(id))
@@ -425,42 +444,44 @@ pub fn instance_path(id: &str) -> String {
 // === impl Call ===
 
 impl Call {
-    /// A call without a body.
+    /// Creates a call without a body. Calls with a safe method, such as GET, are repeatable.
     pub fn new(method: Method, path: impl Into<String>) -> Self {
         let repeatable = method.is_safe();
         Self { method, path: path.into(), headers: Vec::new(), body: Bytes::new(), repeatable }
     }
 
-    /// A GET.
+    /// Creates a GET call.
     pub fn get(path: impl Into<String>) -> Self {
         Self::new(Method::GET, path)
     }
 
-    /// The same, which may be sent twice.
+    /// Marks the call as idempotent, so that the client may send it more than once.
     #[must_use]
     pub fn repeatable(self) -> Self {
         Self { repeatable: true, ..self }
     }
 
-    /// The same, done once however often it is sent: it gets an `Idempotency-Key`, which the cluster remembers for an hour.
+    /// Adds a random `Idempotency-Key`, so that the call takes effect at most once however often it is
+    /// retried. The cluster remembers the key for an hour.
     #[must_use]
     pub fn once(mut self) -> Self {
-        // The keys of a hasher are the standard library's random numbers.
+        // `RandomState` provides random numbers without a dependency on `rand`.
         let random = || RandomState::new().build_hasher().finish();
         let key = format!("{:016x}{:016x}", random(), random());
         self.headers.push((HeaderName::from_static("idempotency-key"), key));
         self.repeatable()
     }
 
-    /// The same, done only if this version of the gateway document is the current one (0: if there is none). So a node that was
-    /// paused, and gets on with the call long after another one did it, changes nothing.
+    /// Adds `If-Match`, so that the call succeeds only if `version` is the current version of the gateway
+    /// document. Use 0 to require that no document exists. This prevents a suspended node from applying the
+    /// call long after a retry has succeeded at another node.
     #[must_use]
     pub fn if_version(mut self, version: u64) -> Self {
         self.headers.push((header::IF_MATCH, format!("\"{version}\"")));
         self
     }
 
-    /// The same with a body in JSON.
+    /// Sets a JSON body and its `Content-Type`.
     #[must_use]
     pub fn json(mut self, body: &serde_json::Value) -> Self {
         self.body = body.to_string().into();
@@ -472,20 +493,21 @@ impl Call {
 // === impl Reply ===
 
 impl Reply {
-    /// The body, which has to be JSON.
+    /// Parses the body as JSON.
     ///
     /// # Errors
-    /// When it is not.
+    /// Returns [`Error::InvalidResponse`] if the body is not valid JSON.
     pub fn json(&self) -> Result<serde_json::Value, Error> {
         serde_json::from_slice(&self.body)
             .map_err(|error| Error::InvalidResponse(format!("the response is not JSON: {error}")))
     }
 
-    /// Of the kind `not-yet`, a 504 says what was done.
+    /// Returns true for a 504 response, unless its problem type is `not-yet`, which confirms that the
+    /// document was stored.
     fn is_outcome_unknown(&self) -> bool {
         let is_known = || {
             let problem = serde_json::from_slice::<Problem>(&self.body);
-            problem.is_ok_and(|problem| problem.kind() == NOT_YET)
+            problem.is_ok_and(|problem| problem.kind() == ACTIVATION_PENDING_KIND)
         };
         self.status == StatusCode::GATEWAY_TIMEOUT && !is_known()
     }
@@ -499,7 +521,7 @@ impl Reply {
             }
         };
         let (kind, detail) = (problem.kind().to_owned(), problem.to_string());
-        if self.status == StatusCode::GATEWAY_TIMEOUT && kind != NOT_YET {
+        if self.status == StatusCode::GATEWAY_TIMEOUT && kind != ACTIVATION_PENDING_KIND {
             Error::Unknown(detail)
         } else {
             Error::Refused { status: self.status.as_u16(), kind, detail }
@@ -510,7 +532,7 @@ impl Reply {
 // === impl Problem ===
 
 impl Problem {
-    /// The last part of its type.
+    /// Returns the last segment of the problem type, such as `not-found`.
     fn kind(&self) -> &str {
         self.r#type.rsplit(':').next().unwrap_or_default()
     }
@@ -552,13 +574,15 @@ mod tests {
 
     use super::*;
 
-    /// A node that accepts and never responds, and one that responds to every connection once.
-    async fn hung_and_well() -> (TcpListener, [String; 2]) {
-        let (hung, well) = (TcpListener::bind("127.0.0.1:0").await, TcpListener::bind("127.0.0.1:0").await);
-        let (hung, well) = (hung.unwrap(), well.unwrap());
-        let addresses = [&hung, &well].map(|listener| listener.local_addr().unwrap().to_string());
+    /// Starts two mock nodes. The first accepts connections but never responds, and the second responds with
+    /// 200.
+    async fn start_hung_and_healthy_nodes() -> (TcpListener, [String; 2]) {
+        let (hung, healthy) =
+            (TcpListener::bind("127.0.0.1:0").await, TcpListener::bind("127.0.0.1:0").await);
+        let (hung, healthy) = (hung.unwrap(), healthy.unwrap());
+        let addresses = [&hung, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
         tokio::spawn(async move {
-            while let Ok((mut stream, _)) = well.accept().await {
+            while let Ok((mut stream, _)) = healthy.accept().await {
                 let _ = stream.read(&mut [0; 1024]).await;
                 let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").await;
             }
@@ -567,27 +591,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_hangs_costs_a_heartbeat_one_timeout_and_the_next_heartbeat_nothing() {
-        let (hung, addresses) = hung_and_well().await;
+    async fn heartbeat_fails_over_from_a_hung_node_and_then_prefers_the_healthy_node() {
+        let (hung, addresses) = start_hung_and_healthy_nodes().await;
         let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_secs(2));
         let heartbeat = Call::new(Method::PUT, "/v1/services/a/heartbeat").repeatable();
         assert!(client.call(&heartbeat).await.is_ok());
-        assert_eq!(client.last.load(Ordering::Relaxed), 1, "the one that answered is asked first");
+        assert_eq!(
+            client.preferred_node.load(Ordering::Relaxed),
+            1,
+            "the node that responded should be tried first"
+        );
         drop(hung);
         assert!(client.call(&heartbeat).await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_call_that_may_have_changed_something_is_not_sent_to_a_second_node() {
-        let (_hung, addresses) = hung_and_well().await;
+    async fn non_idempotent_call_is_not_retried_after_a_timeout() {
+        let (_hung, addresses) = start_hung_and_healthy_nodes().await;
         let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_millis(100));
         let removed = client.call(&Call::new(Method::DELETE, "/v1/services/a")).await;
         assert!(matches!(removed, Err(Error::Unknown(_))), "{removed:?}");
     }
 
     #[tokio::test]
-    async fn a_change_with_a_key_is_made_at_the_next_node() {
-        let (_hung, addresses) = hung_and_well().await;
+    async fn call_with_an_idempotency_key_is_retried_at_the_next_node() {
+        let (_hung, addresses) = start_hung_and_healthy_nodes().await;
         let client = Client::new(addresses, None).unwrap().with_timeout(Duration::from_secs(2));
         let change = Call::new(Method::POST, "/v1/config/rollback").once().if_version(7);
         let names: Vec<_> = change.headers.iter().map(|(name, _)| name.as_str()).collect();
@@ -598,8 +626,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn that_other_nodes_did_nothing_does_not_say_what_became_of_a_call_that_broke_off() {
-        let (_hung, [hung, _]) = hung_and_well().await;
+    async fn timed_out_write_stays_unknown_when_other_nodes_are_unreachable() {
+        let (_hung, [hung, _]) = start_hung_and_healthy_nodes().await;
         let gone = "127.0.0.1:1".to_owned();
         let client = Client::new([hung, gone], None).unwrap().with_timeout(Duration::from_millis(100));
         let registration = Call::new(Method::POST, "/v1/services").repeatable();
@@ -610,13 +638,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_page_links_to_no_file_which_rustdoc_would_not_have() {
+    fn readme_has_no_relative_links_that_would_break_in_rustdoc() {
         let mut targets = include_str!("../README.md").split("](").skip(1);
         assert_eq!(targets.find(|target| !target.starts_with("https://")), None);
     }
 
     #[test]
-    fn addresses_that_cannot_be_used_are_refused() {
+    fn invalid_addresses_are_rejected() {
         for addresses in [vec![], vec![" "], vec!["https://a:7070"], vec!["http://a:7070", "nonsense"]] {
             let refused = Client::new(&addresses, None);
             assert!(matches!(refused, Err(Error::Address(_))), "{addresses:?}");
@@ -625,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lasts_uses_the_nodes_in_any_order() {
+    fn shuffled_client_can_produce_every_node_order() {
         let client = Client::new(["a:1", "b:1", "c:1"], None).unwrap();
         let orders: std::collections::BTreeSet<_> = (0..1000).map(|_| client.shuffled().nodes).collect();
         assert_eq!(orders.len(), 6);

@@ -1,9 +1,11 @@
-//! An instance that stays registered for as long as its guard lives.
+//! Keeps an instance registered for the lifetime of a guard.
 //!
-//! Invariants: three heartbeats are sent in each TTL, to any node that responds; an instance that the cluster no longer knows is
-//! registered again; it is deregistered once the guard is closed or dropped. If that takes longer than [`DEREGISTER_TIMEOUT`], it
-//! expires by itself. Heartbeats and the deregistration name the registration that they belong to, its epoch: where a new process
-//! has registered the same id before the old one stops, the old one changes nothing of it.
+//! A background task sends three heartbeats per TTL to any reachable node, and registers the instance again
+//! if the cluster has removed it. Closing or dropping the guard deregisters the instance. If deregistration
+//! takes longer than [`DEREGISTER_TIMEOUT`], the instance is left to expire.
+//!
+//! Heartbeats and the deregistration carry the epoch of their registration, so that an old process cannot
+//! affect a new process that has registered the same id.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -17,49 +19,50 @@ use tokio::{
 
 use super::{Call, Client, Error, instance_path};
 
-/// Between the first two tries while no node accepts the registration; it doubles three times.
-const RETRY: Duration = Duration::from_millis(250);
+/// Initial delay between registration attempts. The delay doubles after each failure, up to three times.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// From a registration to its first heartbeat. Where another service has registered the same address since, this one gets no
-/// requests before it.
-const FIRST_HEARTBEAT: Duration = Duration::from_secs(1);
+/// Delay from registration to the first heartbeat. It is short because, if another service has since
+/// registered the same address, this instance receives no requests until its next heartbeat.
+const FIRST_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest that a node may take for a heartbeat: the admin API's own default.
+/// Maximum server-side timeout of a heartbeat, equal to the admin API's default timeout.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a call that is on its way when the guard is closed may take.
-const LAST_CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for an in-flight call when the guard is closed.
+const IN_FLIGHT_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TTL_DEFAULT: Duration = Duration::from_secs(30);
 
 /// One instance of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
-    /// Unique in the cluster.
+    /// The instance id, which is unique in the cluster.
     pub id: String,
-    /// The service that it belongs to.
+    /// The name of the service that the instance belongs to.
     pub name: String,
-    /// Where the gateways reach it: `host:port`.
+    /// The `host:port` to which gateways forward requests.
     pub address: String,
-    /// How long it stays registered without a heartbeat; zero: for ever.
+    /// How long the instance stays registered without a heartbeat. Zero disables expiry.
     #[serde(serialize_with = "write_ttl", deserialize_with = "read_ttl")]
     pub ttl: Duration,
-    /// For the weighted balancers, at least 1.
+    /// The weight for weighted load balancing. Must be at least 1.
     pub weight: u32,
-    /// Free to use.
+    /// User-defined key-value pairs.
     pub metadata: BTreeMap<String, String>,
-    /// Free to use, and to filter by.
+    /// User-defined tags, by which instances can be filtered.
     pub tags: Vec<String>,
-    /// The index at which it was registered; set by the cluster.
+    /// The cluster index at which the instance was registered. The cluster sets this field.
     #[serde(default)]
     pub epoch: u64,
 }
 
-/// Keeps an instance registered; deregisters it when it is dropped.
+/// A guard that keeps an instance registered, and deregisters it on drop.
 ///
-/// After a drop the runtime has to run for another moment. To be sure, await [`Registration::close`].
+/// After a drop, deregistration runs in the background and needs the runtime to keep running. Await
+/// [`Registration::close`] to be sure that it has finished.
 #[derive(Debug)]
 #[must_use = "the instance is deregistered when this is dropped"]
 pub struct Registration {
@@ -69,18 +72,19 @@ pub struct Registration {
     task: JoinHandle<Result<(), Error>>,
 }
 
-/// What keeps an instance registered.
-struct Keeper {
-    /// Waits no longer for a node than a heartbeat may.
+/// The state of the background task that sends heartbeats and re-registers the instance.
+struct HeartbeatTask {
+    /// A client whose response timeout is shortened to fit the heartbeat interval.
     client: Client,
-    /// From one heartbeat to the next.
+    /// The interval between heartbeats.
     period: Duration,
     instance: Instance,
-    /// Of the registration that lives by its heartbeats; none: there is none.
+    /// The epoch of the current registration, or `None` while the instance is not registered.
     epoch: Option<u64>,
-    /// The next registration. It is the same call until one is known to be done, so that one that arrives late changes nothing.
+    /// The next registration call. Retries reuse its idempotency key until one succeeds, so that a delayed
+    /// duplicate has no effect.
     registration: Call,
-    /// Calls that failed since the last one that did not.
+    /// The number of consecutive failed calls.
     failures: u32,
     status: watch::Sender<Result<(), Error>>,
 }
@@ -88,8 +92,8 @@ struct Keeper {
 // === impl Instance ===
 
 impl Instance {
-    /// An instance of the service `name` at `address`, a `host:port`, with a TTL of 30 s. Its id is made of both, so that a process
-    /// that restarts at the same address replaces its old instance.
+    /// Creates an instance of the service `name` at `address` (`host:port`) with a TTL of 30 s. The id is
+    /// `NAME-ADDRESS`, so that a process that restarts at the same address replaces its old instance.
     #[must_use]
     pub fn new(name: impl Into<String>, address: impl Into<String>) -> Self {
         let (name, address) = (name.into(), address.into());
@@ -105,13 +109,13 @@ impl Instance {
         }
     }
 
-    /// The call that registers it once, without heartbeats.
+    /// Returns the call that registers this instance once, without sending heartbeats.
     #[must_use]
     pub fn registration(&self) -> Call {
         let Self { id, name, address, ttl, weight, metadata, tags, epoch: _ } = self;
         let body = json!({"id": id, "name": name, "address": address, "ttl": format!("{}ms", ttl.as_millis()),
             "weight": weight, "metadata": metadata, "tags": tags});
-        // It has an id: twice is once.
+        // Registration is idempotent, because the instance has an id.
         Call::new(Method::POST, "/v1/services").json(&body).repeatable()
     }
 }
@@ -133,41 +137,42 @@ fn read_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::E
 // === impl Registration ===
 
 impl Registration {
-    /// Keeps `instance` registered, which a node has accepted already.
+    /// Registers `instance`, then starts the background task that keeps it registered.
     pub(super) async fn begin(client: &Client, instance: Instance) -> Result<Self, Error> {
-        let mut keeper = Keeper::new(client, instance);
-        let instance = keeper.register(client).await?;
-        Ok(Self::keep(keeper, instance))
+        let mut heartbeats = HeartbeatTask::new(client, instance);
+        let instance = heartbeats.register(client).await?;
+        Ok(Self::spawn(heartbeats, instance))
     }
 
-    /// Keeps `instance` registered from when a node accepts it.
+    /// Starts the background task without waiting for the first registration.
     pub(super) fn begin_unregistered(client: &Client, instance: Instance) -> Self {
-        Self::keep(Keeper::new(client, instance.clone()), instance)
+        Self::spawn(HeartbeatTask::new(client, instance.clone()), instance)
     }
 
-    fn keep(keeper: Keeper, instance: Instance) -> Self {
-        let status = keeper.status.subscribe();
+    fn spawn(heartbeats: HeartbeatTask, instance: Instance) -> Self {
+        let status = heartbeats.status.subscribe();
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(keeper.run(stopped));
+        let task = tokio::spawn(heartbeats.run(stopped));
         Self { instance, status, stop, task }
     }
 
-    /// The instance as it was first registered; its epoch is 0 if it was not when this began.
+    /// Returns the instance as it was first registered. After [`Client::keep_registered`], returns the
+    /// instance that was passed in, without an epoch from the cluster.
     #[must_use]
     pub fn instance(&self) -> &Instance {
         &self.instance
     }
 
-    /// Whether the instance is registered. An error says why it is not, or why it is about to expire, for example because the
-    /// token was revoked; everything is tried again until this is closed.
+    /// Returns `Ok` if the instance is registered. Failed calls are retried until the guard is closed.
     ///
     /// # Errors
-    /// The last one, while it is not registered, or no heartbeat is accepted.
+    /// Returns the latest error while the instance is not registered or its heartbeats fail, for example
+    /// because the token was revoked.
     pub fn status(&self) -> Result<(), Error> {
         self.status.borrow().clone()
     }
 
-    /// Waits until the status is another one than was last returned here, and returns it.
+    /// Waits until the registration status changes, and returns the new status.
     ///
     /// ```no_run
     /// # async fn watch(mut registration: gogate_client::Registration) {
@@ -181,19 +186,22 @@ impl Registration {
     /// ```
     ///
     /// # Errors
-    /// As of [`Registration::status`].
+    /// Returns the same errors as [`Registration::status`].
     pub async fn changed(&mut self) -> Result<(), Error> {
         if self.status.changed().await.is_err() {
-            // The task has panicked, which its runtime reports: there is no other status to come.
+            // The background task has panicked, which the runtime reports. The status will never change
+            // again.
             std::future::pending::<()>().await;
         }
         self.status.borrow_and_update().clone()
     }
 
-    /// Deregisters it, and returns when that is done. What another process has registered under its id since stays.
+    /// Deregisters the instance and waits for the result. A newer registration of the same id by another
+    /// process is not affected.
     ///
     /// # Errors
-    /// When no node accepts that in time: the instance then expires by itself.
+    /// Returns an error if no node accepts the deregistration in time. The instance then expires after its
+    /// TTL.
     pub async fn close(self) -> Result<(), Error> {
         drop(self.stop);
         match self.task.await {
@@ -203,13 +211,14 @@ impl Registration {
     }
 }
 
-// === impl Keeper ===
+// === impl HeartbeatTask ===
 
-impl Keeper {
+impl HeartbeatTask {
     fn new(client: &Client, instance: Instance) -> Self {
         let period = if instance.ttl.is_zero() { Duration::MAX } else { instance.ttl / 3 };
-        // A node that hangs must not let the instance expire: a second one is asked within the same period.
-        let timeout = period.mul_f64(0.75).min(client.response_timeout).max(RETRY);
+        // Time out early enough to try a second node within one heartbeat interval, so that a hung node
+        // cannot make the instance expire.
+        let timeout = period.mul_f64(0.75).min(client.response_timeout).max(RETRY_DELAY);
         Self {
             client: client.with_timeout(timeout),
             period,
@@ -217,16 +226,19 @@ impl Keeper {
             instance,
             epoch: None,
             failures: 0,
-            status: watch::Sender::new(Err(Error::Unreachable("no node was asked yet".into()))),
+            status: watch::Sender::new(Err(Error::Unreachable(
+                "the first registration attempt has not finished yet".into(),
+            ))),
         }
     }
 
     /// Keeps the instance registered until `stopped` resolves, then deregisters it.
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) -> Result<(), Error> {
-        let mut pause = if self.epoch.is_some() { self.period.min(FIRST_HEARTBEAT) } else { Duration::ZERO };
+        let mut pause =
+            if self.epoch.is_some() { self.period.min(FIRST_HEARTBEAT_DELAY) } else { Duration::ZERO };
         loop {
             tokio::select! {
-                // The guard sends nothing: it is gone.
+                // The guard signals shutdown by dropping the sender.
                 _ = &mut stopped => break,
                 () = tokio::time::sleep(pause) => {}
             }
@@ -234,8 +246,9 @@ impl Keeper {
             tokio::select! {
                 next = &mut renewal => pause = next,
                 _ = &mut stopped => {
-                    // A registration that is on its way would outlive the deregistration.
-                    let _ = tokio::time::timeout(LAST_CALL_TIMEOUT, renewal).await;
+                    // Wait for the in-flight call, because a registration could otherwise arrive after the
+                    // deregistration.
+                    let _ = tokio::time::timeout(IN_FLIGHT_CALL_TIMEOUT, renewal).await;
                     break;
                 }
             }
@@ -243,22 +256,23 @@ impl Keeper {
         self.deregister().await
     }
 
-    /// Sends a heartbeat, or registers the instance where it is not registered. Returns when to do so again.
+    /// Sends a heartbeat, or registers the instance if necessary. Returns the delay until the next renewal.
     async fn renew(&mut self) -> Duration {
         if let Some(epoch) = self.epoch {
             match self.heartbeat(epoch).await {
                 Ok(()) => {
-                    self.note_success();
+                    self.record_success();
                     return self.period;
                 }
                 Err(Error::Refused { status: 404, .. }) => self.epoch = None,
-                // After 409 another process has the id, which may end before this one does.
+                // Keep sending heartbeats even after a 409, because the process that took over the id may
+                // exit first.
                 Err(error) => {
                     self.failures += 1;
                     let is_refused = matches!(error, Error::Refused { status: 400..=499, .. });
-                    // The next heartbeat makes up for one that was lost: a TTL has three.
+                    // Do not report a single lost heartbeat, because three are sent per TTL.
                     if is_refused || self.failures > 1 {
-                        self.note(Err(error));
+                        self.publish_status(Err(error));
                     }
                     return self.period;
                 }
@@ -266,10 +280,10 @@ impl Keeper {
         }
         let client = self.client.clone();
         match self.register(&client).await {
-            Ok(_) => self.period.min(FIRST_HEARTBEAT),
+            Ok(_) => self.period.min(FIRST_HEARTBEAT_DELAY),
             Err(error) => {
-                self.note(Err(error));
-                let pause = RETRY * 2u32.pow(self.failures.min(3));
+                self.publish_status(Err(error));
+                let pause = RETRY_DELAY * 2u32.pow(self.failures.min(3));
                 self.failures += 1;
                 pause
             }
@@ -277,7 +291,8 @@ impl Keeper {
     }
 
     async fn heartbeat(&self, epoch: u64) -> Result<(), Error> {
-        // A node that has no leader says so early enough for all of three nodes to be asked in two periods.
+        // Limit how long a node waits for a leader, so that three nodes can be tried within two heartbeat
+        // intervals.
         let timeout = (self.period / 2).min(HEARTBEAT_TIMEOUT_MAX).as_millis();
         let path = format!("{}/heartbeat?timeout={timeout}ms", instance_path(&self.instance.id));
         let heartbeat = Call::new(Method::PUT, path).json(&json!({ "epoch": epoch })).repeatable();
@@ -290,20 +305,20 @@ impl Keeper {
             .map_err(|error| Error::InvalidResponse(format!("the response is not an instance: {error}")))?;
         self.epoch = Some(instance.epoch);
         self.registration = self.instance.registration().once();
-        self.note_success();
+        self.record_success();
         Ok(instance)
     }
 
-    fn note_success(&mut self) {
+    fn record_success(&mut self) {
         self.failures = 0;
-        self.note(Ok(()));
+        self.publish_status(Ok(()));
     }
 
-    fn note(&self, status: Result<(), Error>) {
-        self.status.send_if_modified(|known| {
-            let is_news = *known != status;
-            *known = status;
-            is_news
+    fn publish_status(&self, status: Result<(), Error>) {
+        self.status.send_if_modified(|current| {
+            let has_changed = *current != status;
+            *current = status;
+            has_changed
         });
     }
 
@@ -312,7 +327,8 @@ impl Keeper {
         let deregister = Call::new(Method::DELETE, instance_path(&self.instance.id));
         let deregister = deregister.json(&json!({ "epoch": epoch })).repeatable();
         match tokio::time::timeout(DEREGISTER_TIMEOUT, self.client.call(&deregister)).await {
-            // This registration is gone already, as after a first try whose response was lost, or another one has taken its id.
+            // The registration no longer exists. For example, an earlier attempt succeeded but its response
+            // was lost, or another process has taken over the id.
             Ok(Err(Error::Refused { status: 404 | 409, .. })) => Ok(()),
             Ok(done) => done.map(drop),
             Err(_) => Err(Error::Unknown(format!("no node responded within {DEREGISTER_TIMEOUT:?}"))),

@@ -1,15 +1,16 @@
-//! The part of a connection to `https://` nodes.
+//! TLS for connections to `https://` nodes.
 //!
-//! Invariant: without the feature `tls` there is no value of [`Tls`], so that nothing else has to ask for the feature.
+//! Without the `tls` feature, [`Tls`] is an uninhabited type, so that other modules need no conditional
+//! compilation.
 
 use tokio::net::TcpStream;
 
-/// Whose certificates are trusted, and which one is shown.
+/// A TLS connector with the trusted CAs and an optional client certificate.
 #[cfg(feature = "tls")]
 #[derive(Clone)]
 pub(super) struct Tls(pub(super) tokio_rustls::TlsConnector);
 
-/// Nobody has one.
+/// An uninhabited placeholder for builds without the `tls` feature.
 #[cfg(not(feature = "tls"))]
 #[derive(Clone)]
 pub(super) enum Tls {}
@@ -18,7 +19,7 @@ pub(super) enum Tls {}
 
 #[cfg(feature = "tls")]
 impl Tls {
-    /// Shakes hands with `node`, a `HOST:PORT`, whose certificate has to be for that host.
+    /// Performs the TLS handshake with `node` (`HOST:PORT`) and verifies its certificate for that host.
     pub(super) async fn connect(
         &self,
         node: &str,

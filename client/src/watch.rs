@@ -1,8 +1,8 @@
-//! A watch that survives the loss of nodes.
+//! A subscription to changes that fails over between nodes.
 //!
-//! Invariants: events come in the order of their indexes, each once; after a node is lost, the next one continues from the index
-//! that was reached, or begins with a snapshot if its history does not go back that far; a node that sends nothing for [`SILENCE`]
-//! counts as lost.
+//! Each event is delivered once, in index order. After a disconnect, the next node resumes from the last
+//! received index, or sends a snapshot if it no longer has the events since then. A node that sends nothing
+//! for [`IDLE_TIMEOUT`] counts as disconnected.
 
 use std::time::Duration;
 
@@ -16,40 +16,40 @@ use tokio::time::Instant;
 
 use super::{Call, Client, Error, Instance, RESPONSE_BYTES_MAX, Reply, connection::Connection, encode};
 
-/// More than a node lets pass between two comments.
-const SILENCE: Duration = Duration::from_secs(45);
+/// Idle timeout of the event stream. It exceeds the interval between a node's keep-alive comments.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Between two rounds over the nodes while none accepts the watcher, at first and at most.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Initial and maximum backoff after all nodes have failed to accept the subscription.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// A change, and the index at which it happened.
+/// A change in the cluster, with the cluster index at which it happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// The current state. It replaces everything that was known before.
+    /// The complete current state, which replaces any state built from earlier events.
     Snapshot {
         /// The cluster's index at this event.
         index: u64,
-        /// All instances of what is watched.
+        /// All instances of the watched services.
         instances: Vec<Instance>,
-        /// The current version of the gateway document; only for those who watch everything.
+        /// The current version of the gateway document. Set only if the watch is not limited to one service.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         config_version: Option<u64>,
     },
-    /// An instance is new.
+    /// A new instance was registered.
     Registered {
         /// The cluster's index at this event.
         index: u64,
-        /// The instance.
+        /// The new instance.
         #[serde(flatten)]
         instance: Instance,
     },
-    /// An instance replaced the one of the same id.
+    /// An instance was replaced by a registration with the same id.
     Updated {
         /// The cluster's index at this event.
         index: u64,
-        /// The instance as it is now.
+        /// The instance after the update.
         #[serde(flatten)]
         instance: Instance,
     },
@@ -57,68 +57,71 @@ pub enum Event {
     Deregistered {
         /// The cluster's index at this event.
         index: u64,
-        /// The instance as it was.
+        /// The instance before its removal.
         #[serde(flatten)]
         instance: Instance,
     },
-    /// An instance was not heard from in time.
+    /// An instance expired because no heartbeat arrived within its TTL.
     Expired {
         /// The cluster's index at this event.
         index: u64,
-        /// The instance as it was.
+        /// The instance before it expired.
         #[serde(flatten)]
         instance: Instance,
     },
-    /// Another gateway document is current; only for those who watch everything.
+    /// A new version of the gateway document became current. Sent only if the watch is not limited to one
+    /// service.
     Config {
         /// The cluster's index at this event.
         index: u64,
-        /// Its version.
+        /// The new version of the gateway document.
         version: u64,
     },
 }
 
-/// A watch. Reads only while [`Watch::next`] is awaited.
+/// A subscription to changes. It reads from the network only while [`Watch::next`] is awaited.
 pub struct Watch {
     client: Client,
     path: String,
-    /// The place of the node that it is connected to, or that is asked next.
-    place: usize,
-    stream: Option<Stream>,
-    /// The index that was reached.
-    last: Option<u64>,
+    /// Index, modulo the number of nodes, of the connected node or of the node to try next.
+    node_index: usize,
+    stream: Option<EventStream>,
+    /// The last cluster index received, from which a new connection resumes.
+    last_index: Option<u64>,
 }
 
-struct Stream {
+struct EventStream {
     connection: Connection,
     body: Incoming,
-    /// Received, but not a whole block yet; and up to where no end of one was found.
-    text: Vec<u8>,
+    /// Received bytes that have not been parsed yet.
+    buffer: Vec<u8>,
+    /// The number of bytes of `buffer` already searched for the end of a block.
     searched: usize,
-    heard: Instant,
+    /// The time at which data last arrived.
+    last_received: Instant,
 }
 
-/// One block of a stream.
+/// One block of a server-sent event stream, terminated by a blank line.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Block {
+struct SseBlock {
     name: String,
     data: String,
-    /// Every event up to this index was sent.
+    /// The index from a keep-alive comment. The node has sent all events up to this index.
     reached: Option<u64>,
 }
 
-/// Why a node did not accept the watcher.
-enum Refusal {
-    /// The next node may.
-    Here(String),
-    /// No node will.
-    Everywhere(Error),
+/// The reason why a node did not accept the subscription.
+enum SubscribeError {
+    /// This node failed, but another node may accept the subscription.
+    Retryable(String),
+    /// Every node would reject the subscription for the same reason.
+    Fatal(Error),
 }
 
 // === impl Event ===
 
 impl Event {
-    /// The index at which it happened.
+    /// Returns the cluster index at which the event happened.
     #[must_use]
     pub fn index(&self) -> u64 {
         match self {
@@ -140,77 +143,80 @@ impl Watch {
             Some(name) => format!("/v1/watch?name={}", encode(name)),
             None => "/v1/watch".to_owned(),
         };
-        let place = client.in_turn().next().map_or(0, |(place, _)| place);
-        let mut watch = Self { client: client.clone(), path, place, stream: None, last: None };
-        watch.stream = Some(watch.round().await?);
+        let node_index = client.nodes_by_preference().next().map_or(0, |(node_index, _)| node_index);
+        let mut watch = Self { client: client.clone(), path, node_index, stream: None, last_index: None };
+        watch.stream = Some(watch.connect_to_any_node().await?);
         Ok(watch)
     }
 
-    /// The next event. Waits for as long as it takes; when its node is lost, it continues at another one, and while none can be
-    /// reached it tries again. Cancel-safe: no event is lost when the future is dropped.
+    /// Waits for the next event, without a timeout. If the connection is lost, the watch resumes at another
+    /// node, and keeps retrying while no node is reachable.
+    ///
+    /// This method is cancel-safe. No event is lost if the future is dropped.
     ///
     /// # Errors
-    /// When a node refuses the watcher for a reason that every node has, such as a missing credential. Called again, it tries
-    /// again, and continues where it was.
+    /// Returns an error if a node rejects the subscription with a 4xx status, for example because a
+    /// credential is missing. Calling this method again retries from the same index.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
                 self.stream = Some(self.reconnect().await?);
                 continue;
             };
-            while let Some(block) = stream.block() {
-                self.last = block.reached.max(self.last);
+            while let Some(block) = stream.next_block() {
+                self.last_index = block.reached.max(self.last_index);
                 if block.name == "end" {
                     break;
                 }
                 if let Some(event) = block.event() {
-                    // A snapshot may be of an older index: after a restore it is what holds.
-                    self.last = Some(event.index());
+                    // Accept a lower index too, because a snapshot can go backwards after a restore from
+                    // backup.
+                    self.last_index = Some(event.index());
                     return Ok(event);
                 }
             }
-            if !stream.more().await {
+            if !stream.fill_buffer().await {
                 self.stream = None;
-                self.place += 1;
+                self.node_index += 1;
             }
         }
     }
 
-    async fn reconnect(&mut self) -> Result<Stream, Error> {
-        let mut pause = PAUSE_MIN;
+    async fn reconnect(&mut self) -> Result<EventStream, Error> {
+        let mut pause = BACKOFF_MIN;
         loop {
-            match self.round().await {
+            match self.connect_to_any_node().await {
                 Err(Error::Unreachable(_)) => {}
                 done => return done,
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Asks every node once, from the one whose turn it is.
-    async fn round(&mut self) -> Result<Stream, Error> {
+    /// Tries each node once, starting at `node_index`, and returns the first stream that opens.
+    async fn connect_to_any_node(&mut self) -> Result<EventStream, Error> {
         let mut failures = Vec::new();
         let nodes = self.client.nodes.clone();
         for _ in 0..nodes.len() {
-            let node = &nodes[self.place % nodes.len()];
+            let node = &nodes[self.node_index % nodes.len()];
             match self.open(node).await {
                 Ok(stream) => return Ok(stream),
-                Err(Refusal::Everywhere(error)) => return Err(error),
-                Err(Refusal::Here(problem)) => failures.push((node, problem)),
+                Err(SubscribeError::Fatal(error)) => return Err(error),
+                Err(SubscribeError::Retryable(problem)) => failures.push((node, problem)),
             }
-            self.place += 1;
+            self.node_index += 1;
         }
         Err(self.client.unreachable(&failures))
     }
 
-    async fn open(&self, node: &str) -> Result<Stream, Refusal> {
+    async fn open(&self, node: &str) -> Result<EventStream, SubscribeError> {
         let mut call = Call::get(&*self.path);
-        if let Some(last) = self.last {
-            call.headers.push((http::HeaderName::from_static("last-event-id"), last.to_string()));
+        if let Some(last_index) = self.last_index {
+            call.headers.push((http::HeaderName::from_static("last-event-id"), last_index.to_string()));
         }
         let request = self.client.request(node, &call);
-        let request = request.map_err(|error| Refusal::Everywhere(Error::Address(error.to_string())))?;
+        let request = request.map_err(|error| SubscribeError::Fatal(Error::Address(error.to_string())))?;
         let opened = async {
             let mut connection = Connection::open(node, self.client.tls.as_ref()).await?;
             let response = connection.send(request).await?;
@@ -218,63 +224,72 @@ impl Watch {
         };
         let (mut connection, response) =
             match tokio::time::timeout(self.client.response_timeout, opened).await {
-                Ok(opened) => opened.map_err(Refusal::Here)?,
-                Err(_) => return Err(Refusal::Here("no response in time".into())),
+                Ok(opened) => opened.map_err(SubscribeError::Retryable)?,
+                Err(_) => return Err(SubscribeError::Retryable("the request timed out".into())),
             };
         let (head, body) = response.into_parts();
         if head.status == StatusCode::OK {
-            return Ok(Stream { connection, body, text: Vec::new(), searched: 0, heard: Instant::now() });
+            return Ok(EventStream {
+                connection,
+                body,
+                buffer: Vec::new(),
+                searched: 0,
+                last_received: Instant::now(),
+            });
         }
-        let body = connection.driven(Limited::new(body, RESPONSE_BYTES_MAX).collect());
+        let body = connection.drive_until(Limited::new(body, RESPONSE_BYTES_MAX).collect());
         let body = match tokio::time::timeout(self.client.response_timeout, body).await {
             Ok(Ok(body)) => body.to_bytes(),
             Ok(Err(_)) | Err(_) => Bytes::new(),
         };
         let error = Reply { status: head.status, body }.into_error();
-        // What is the client's fault is so at every node.
+        // Every node would return the same 4xx status, so do not fail over.
         Err(if head.status.is_client_error() {
-            Refusal::Everywhere(error)
+            SubscribeError::Fatal(error)
         } else {
-            Refusal::Here(error.to_string())
+            SubscribeError::Retryable(error.to_string())
         })
     }
 }
 
-// === impl Stream ===
+// === impl EventStream ===
 
-impl Stream {
-    /// Waits for more of it; false: it has ended, or nothing came for too long.
-    async fn more(&mut self) -> bool {
-        let frame = self.connection.driven(self.body.frame());
-        let Ok(Some(Ok(frame))) = tokio::time::timeout_at(self.heard + SILENCE, frame).await else {
+impl EventStream {
+    /// Reads more data into the buffer. Returns false if the stream has ended, timed out or exceeded the size
+    /// limit.
+    async fn fill_buffer(&mut self) -> bool {
+        let frame = self.connection.drive_until(self.body.frame());
+        let Ok(Some(Ok(frame))) = tokio::time::timeout_at(self.last_received + IDLE_TIMEOUT, frame).await
+        else {
             return false;
         };
-        self.heard = Instant::now();
+        self.last_received = Instant::now();
         if let Ok(bytes) = frame.into_data() {
-            self.text.extend_from_slice(&bytes);
+            self.buffer.extend_from_slice(&bytes);
         }
-        self.text.len() <= RESPONSE_BYTES_MAX
+        self.buffer.len() <= RESPONSE_BYTES_MAX
     }
 
-    /// The next whole block.
-    fn block(&mut self) -> Option<Block> {
-        let Some(end) = memchr::memmem::find(&self.text[self.searched..], b"\n\n") else {
-            // The first half of an end may be there.
-            self.searched = self.text.len().saturating_sub(1);
+    /// Removes and returns the next complete block from the buffer.
+    fn next_block(&mut self) -> Option<SseBlock> {
+        let Some(end) = memchr::memmem::find(&self.buffer[self.searched..], b"\n\n") else {
+            // Search the last byte again next time, because it may be the first of the two terminating
+            // newlines.
+            self.searched = self.buffer.len().saturating_sub(1);
             return None;
         };
         let end = self.searched + end;
-        let block = Block::read(&String::from_utf8_lossy(&self.text[..end]));
-        self.text.drain(..end + 2);
+        let block = SseBlock::parse(&String::from_utf8_lossy(&self.buffer[..end]));
+        self.buffer.drain(..end + 2);
         self.searched = 0;
         Some(block)
     }
 }
 
-// === impl Block ===
+// === impl SseBlock ===
 
-impl Block {
-    fn read(text: &str) -> Self {
+impl SseBlock {
+    fn parse(text: &str) -> Self {
         let mut block = Self::default();
         for line in text.lines() {
             let (field, value) = line.split_once(':').unwrap_or((line, ""));
@@ -289,7 +304,7 @@ impl Block {
         block
     }
 
-    /// None: a comment, or an event of a later version.
+    /// Converts the block to an event. Returns `None` for a comment or an event type from a newer release.
     fn event(self) -> Option<Event> {
         let Value::Object(mut fields) = serde_json::from_str(&self.data).ok()? else { return None };
         fields.insert("event".to_owned(), self.name.into());
@@ -302,16 +317,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_read_as_a_node_writes_them() {
+    fn server_sent_events_and_keep_alive_comments_are_parsed() {
         let instance = r#"{"id":"a","name":"api","address":"h:1","ttl":"1500ms","weight":1,"metadata":{},"tags":["x"],"epoch":7,"expires_in_ms":1500,"index":7}"#;
-        let block = Block::read(&format!("id: 7\nevent: registered\ndata: {instance}"));
-        let Some(Event::Registered { index: 7, instance }) = block.event() else { panic!("it is one") };
+        let block = SseBlock::parse(&format!("id: 7\nevent: registered\ndata: {instance}"));
+        let Some(Event::Registered { index: 7, instance }) = block.event() else {
+            panic!("expected a `registered` event at index 7")
+        };
         assert_eq!((instance.ttl, instance.epoch), (Duration::from_millis(1500), 7));
-        let snapshot = Block::read("id: 9\nevent: snapshot\ndata: {\"index\":9,\"instances\":[]}");
+        let snapshot = SseBlock::parse("id: 9\nevent: snapshot\ndata: {\"index\":9,\"instances\":[]}");
         let expected = Event::Snapshot { index: 9, instances: Vec::new(), config_version: None };
         assert_eq!(snapshot.event(), Some(expected));
-        assert_eq!(Block::read(": index=12").reached, Some(12));
-        assert_eq!(Block::read("event: later\ndata: {\"index\":1}").event(), None);
-        assert_eq!(Block::read(":").event(), None);
+        assert_eq!(SseBlock::parse(": index=12").reached, Some(12));
+        assert_eq!(SseBlock::parse("event: later\ndata: {\"index\":1}").event(), None);
+        assert_eq!(SseBlock::parse(":").event(), None);
     }
 }

@@ -1,8 +1,8 @@
-//! A service that registers itself as `hello`.
+//! An example service that registers itself as `hello`.
 //!
-//!     cargo run -- http://127.0.0.1:7070        the admin API of any node; several with commas
-//!
-//! Once a gateway document has the service `hello: {}` and a route to it, every node sends requests here.
+//! Start it with `cargo run -- http://127.0.0.1:7070`. The argument is the admin API of any node, or a
+//! comma-separated list of several. Once the gateway document has the service `hello: {}` and a route to that
+//! service, every node forwards requests here.
 
 use std::error::Error;
 
@@ -32,12 +32,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
         _ = terminate.recv() => {}
         result = tokio::signal::ctrl_c() => result?,
     }
-    // The server goes on meanwhile: gateways may send requests until they know.
+    // Keep serving during deregistration, because gateways send requests until they have applied the change.
     registration.close().await?;
     Ok(())
 }
 
-/// Says hello on every connection. A real service has its framework here.
+/// Responds with "hello" on every connection. A real service would run its web framework here.
 async fn serve(listener: TcpListener) -> Result<(), std::io::Error> {
     loop {
         let (stream, _) = listener.accept().await?;
