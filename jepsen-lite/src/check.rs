@@ -1,7 +1,7 @@
-//! `jepsen-lite check`: are the operations in these logs linearizable?
+//! The subcommand `jepsen-lite check`, which checks operation logs for linearizability.
 //!
-//! Invariants: one verdict for all files, the worst of them; what ran out of time or memory, and what cannot
-//! be read, is never valid. Neighbours: `logs` reads, `linearizability` judges.
+//! The verdict is the worst verdict of any file. An unreadable log, or a search that runs out of time or
+//! memory, is never reported as valid.
 
 use std::{
     fs::File,
@@ -12,52 +12,52 @@ use std::{
 
 use crate::{
     checker::Verdict,
-    linearizability::{self, Finding, Limits, Partial},
-    logs::{self, Format, KeyLog, Logged},
-    model::{Register, Texts},
+    linearizability::{self, Limits, PartialLinearization, SearchResult},
+    logs::{self, Format, KeyLog, LogModel},
+    model::{KvModel, Register},
 };
 
-/// So many operations of a partial order are printed at most; it is its end that tells.
-const ORDER_SHOWN: usize = 200;
+/// Maximum number of operations printed from the end of a partial linearization.
+const PRINTED_OPERATIONS_MAX: usize = 200;
 
-/// Judges logs of operations: is there an order in which every response is as the model says?
+/// Checks whether logs of operations are linearizable with respect to a model.
 ///
-/// A call that never returned, or with `:info`, may take effect at any time after it, or never. Exit code:
-/// 0 valid, 1 violated, 2 inconclusive (out of time or memory, or a log that cannot be read).
+/// A call that never returned, or ended with `:info`, may take effect at any later time, or never. Exit code:
+/// 0 valid, 1 violated, 2 inconclusive (out of time or memory, or an unreadable log).
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// What the operations are done to
+    /// The data model to check the operations against
     #[arg(long, value_enum)]
     model: ModelName,
-    /// How the logs are written
+    /// The format of the log files
     #[arg(long, value_enum)]
     format: Format,
-    /// How long one log may take, in seconds
+    /// Time limit for each log file, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
-    /// The logs
+    /// The log files to check
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ModelName {
-    /// One register, or one a key: read, write, cas; nil at first
+    /// One register per key, initially nil, with read, write and cas
     Register,
-    /// A text under each key: get, put, append; empty at first
+    /// One string per key, initially empty, with get, put and append
     Kv,
 }
 
-/// Judges each file, and prints what it comes to.
+/// Checks each file, prints its result, and returns the worst verdict.
 pub fn run(arguments: &Arguments) -> Verdict {
     let verdicts = arguments.files.iter().map(|file| match arguments.model {
         ModelName::Register => check::<Register>(arguments, file),
-        ModelName::Kv => check::<Texts>(arguments, file),
+        ModelName::Kv => check::<KvModel>(arguments, file),
     });
-    verdicts.fold(Verdict::Valid, worse)
+    verdicts.fold(Verdict::Valid, worse_verdict)
 }
 
-fn worse(one: Verdict, other: Verdict) -> Verdict {
+fn worse_verdict(one: Verdict, other: Verdict) -> Verdict {
     match (one, other) {
         (Verdict::Violated, _) | (_, Verdict::Violated) => Verdict::Violated,
         (Verdict::Inconclusive, _) | (_, Verdict::Inconclusive) => Verdict::Inconclusive,
@@ -65,7 +65,7 @@ fn worse(one: Verdict, other: Verdict) -> Verdict {
     }
 }
 
-fn check<M: Logged>(arguments: &Arguments, file: &Path) -> Verdict {
+fn check<M: LogModel>(arguments: &Arguments, file: &Path) -> Verdict {
     let limits = Limits::within(Duration::from_secs(arguments.timeout));
     let log = File::open(file).map_err(logs::LogError::Io);
     let mut keys = match log.and_then(|log| logs::read::<M>(arguments.format, BufReader::new(log))) {
@@ -75,25 +75,26 @@ fn check<M: Logged>(arguments: &Arguments, file: &Path) -> Verdict {
             return Verdict::Inconclusive;
         }
     };
-    // A key that takes all the time there is must not keep a violation on another from being found.
-    keys.sort_by_key(|of_key| of_key.history.len());
-    let operations: usize = keys.iter().map(|of_key| of_key.history.len()).sum();
+    // Check short histories first, so that a key that uses up the time limit cannot hide a violation on
+    // another key.
+    keys.sort_by_key(|key_log| key_log.history.len());
+    let operations: usize = keys.iter().map(|key_log| key_log.history.len()).sum();
     let mut verdict = Verdict::Valid;
-    for of_key in &keys {
-        let name = match &of_key.key {
+    for key_log in &keys {
+        let name = match &key_log.key {
             Some(key) => format!("{}: key {key}", file.display()),
             None => file.display().to_string(),
         };
-        verdict = worse(
+        verdict = worse_verdict(
             verdict,
-            match linearizability::search(&of_key.model, &of_key.history, limits) {
-                Finding::Valid => Verdict::Valid,
-                Finding::Violated(partial) => {
+            match linearizability::search(&key_log.model, &key_log.history, limits) {
+                SearchResult::Valid => Verdict::Valid,
+                SearchResult::Violated(partial) => {
                     println!("{name}: not linearizable");
-                    print_partial(of_key, &partial);
+                    print_partial(key_log, &partial);
                     Verdict::Violated
                 }
-                Finding::Inconclusive(why) => {
+                SearchResult::Inconclusive(why) => {
                     println!("{name}: inconclusive: {why}");
                     Verdict::Inconclusive
                 }
@@ -109,18 +110,18 @@ fn check<M: Logged>(arguments: &Arguments, file: &Path) -> Verdict {
     verdict
 }
 
-fn print_partial<M: Logged>(of_key: &KeyLog<M>, partial: &Partial) {
-    let (count, all) = (partial.order.len(), of_key.history.len());
-    println!("  the longest order in which everything fits has {count} of its {all} operations:");
-    let hidden = count.saturating_sub(ORDER_SHOWN);
+fn print_partial<M: LogModel>(key_log: &KeyLog<M>, partial: &PartialLinearization) {
+    let (count, all) = (partial.order.len(), key_log.history.len());
+    println!("  the longest valid order has {count} of {all} operations:");
+    let hidden = count.saturating_sub(PRINTED_OPERATIONS_MAX);
     if hidden > 0 {
-        println!("    … {hidden} before these");
+        println!("    … {hidden} earlier operations");
     }
     for operation in &partial.order[hidden..] {
-        println!("    {}", of_key.words[*operation]);
+        println!("    {}", key_log.descriptions[*operation]);
     }
-    println!("  none of these can come next, and the first of them to return has to:");
+    println!("  one of these operations must come next, but the model allows none:");
     for operation in &partial.next {
-        println!("    {}", of_key.words[*operation]);
+        println!("    {}", key_log.descriptions[*operation]);
     }
 }

@@ -1,9 +1,12 @@
-//! The verdict on a history: pure, from the clients' records alone.
+//! Checks a recorded history against gogate's guarantees. The verdict is a pure function of the history.
 //!
-//! Job: say whether what was acknowledged is there, what was removed is gone, what was refused never shows,
-//! and whether the run had enough in it to mean anything. Invariant: what may have happened is allowed both
-//! ways, so that every violation is one. Neighbours: the files below hold the rules, one for each work or promise;
-//! `history` the records, `report` tells.
+//! Acknowledged writes must be visible, rejected writes must never appear, and the run must contain enough
+//! writes and faults to be conclusive. An operation with an unknown outcome may or may not have taken effect,
+//! so that no false violation is reported. Each submodule contains the rules for one workload or guarantee.
+//! Labels such as P6 refer to the guarantees in gogate's README.
+//!
+//! `.ci/run` retries an inconclusive run if all of its doubts begin with "only" and a number, or end with
+//! "had no effect".
 
 mod budgets;
 mod certificates;
@@ -26,159 +29,161 @@ use serde::Serialize;
 
 use crate::{
     history::{self, Call, Change, Event, Fault, FaultKind, FaultStatus, Operation, Outcome},
-    workload::Work,
+    workload::WorkloadKind,
 };
 
 pub use leadership::{Failover, failovers};
-pub use progress::{PROGRESS_CLIENT, PROGRESS_WITHIN, WRITES_IN_A_ROW};
+pub use progress::{PROGRESS_CLIENT, PROGRESS_TIMEOUT, WRITES_IN_A_ROW};
 
-/// The client whose reads at the end are held against everything that was written.
+/// The name of the client whose reads at the end of the run are compared with all writes.
 pub const FINAL_CLIENT: &str = "final";
 
-/// The client that changes the members, one change after another.
-pub const CHANGING_CLIENT: &str = "members";
+/// The name of the client that makes all membership changes, one at a time.
+pub const MEMBERSHIP_CLIENT: &str = "members";
 
-/// What a run must have had in it, or it proves nothing.
+/// The minimum activity that a run needs to be conclusive.
 #[derive(Debug, Clone)]
-pub struct Demands {
-    /// Every node has to be read at the end.
+pub struct Requirements {
+    /// The nodes that must have been read at the end of the run.
     pub nodes: Vec<String>,
-    /// At least so many acknowledged changes of the members.
+    /// Minimum number of acknowledged membership changes.
     pub changes_min: usize,
-    /// At least so many acknowledged writes.
+    /// Minimum number of acknowledged writes.
     pub acknowledged_min: usize,
-    /// Faults of these kinds …
+    /// The kinds of faults that count towards `faults_min`.
     pub faults: Vec<FaultKind>,
-    /// … at least so many that took hold.
+    /// Minimum number of faults that took effect.
     pub faults_min: usize,
-    /// None may have failed to take hold, unless there was nothing to do it to.
-    pub all_take_hold: bool,
+    /// Whether every fault that was not skipped must have taken effect.
+    pub all_must_take_effect: bool,
 }
 
-/// Something that must not be.
+/// A violation of a guarantee, with its evidence.
 #[derive(Debug, Clone, Serialize)]
 pub struct Violation {
-    /// Which rule was broken, in a few words.
+    /// A short name of the violated rule.
     pub rule: &'static str,
-    /// What was seen.
+    /// A description of the observed behaviour.
     pub text: String,
-    /// The operations that show it.
+    /// The operations that prove the violation.
     pub operations: Vec<Operation>,
 }
 
-/// What a history comes to.
+/// The result of checking a history.
 #[derive(Debug, Default, Serialize)]
-pub struct Judgement {
-    /// What must not be.
+pub struct CheckResult {
     pub violations: Vec<Violation>,
-    /// Why the run does not mean as much as it should.
+    /// The reasons why the run is inconclusive.
     pub doubts: Vec<String>,
-    /// What was measured, for people.
+    /// Human-readable measurements for the report.
     pub figures: Vec<String>,
-    /// `register ok` → how many, and so on.
+    /// Operation counts by kind and outcome, with keys such as `register ok`.
     pub counts: BTreeMap<String, usize>,
-    /// Writes that were acknowledged.
+    /// The number of acknowledged writes.
     pub acknowledged: usize,
-    /// Faults of the demanded kind that took hold.
+    /// The number of faults of the required kinds that took effect.
     pub faults: usize,
 }
 
-/// Three ways a run can end; the exit code.
+/// The overall result of a run, which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Nothing wrong, and enough was tried.
+    /// No violation was found, and the run had enough writes and faults.
     Valid,
-    /// Something must not be.
+    /// At least one guarantee was violated.
     Violated,
-    /// Nothing wrong was seen, but too little was tried, or the harness failed.
+    /// No violation was found, but the run had too little activity or the harness failed.
     Inconclusive,
 }
 
-/// Judges a history of clients that write what is theirs alone.
-pub fn check(events: &[Event], demands: &Demands) -> Judgement {
-    judge(events, demands, |operations, judgement| {
-        registry::check(operations, demands, judgement);
+/// Checks a history in which each instance is written by a single client.
+pub fn check(events: &[Event], requirements: &Requirements) -> CheckResult {
+    check_with_rules(events, requirements, |operations, judgement| {
+        registry::check(operations, requirements, judgement);
         documents::check(operations, judgement);
         leadership::check(events, operations, judgement);
         progress::check(events, operations, judgement);
     })
 }
 
-/// Judges the history of a rolling upgrade, which has both writes and proxied requests.
-pub fn check_upgrade(events: &[Event], demands: &Demands) -> Judgement {
-    judge(events, demands, |operations, judgement| {
-        registry::check(operations, demands, judgement);
+/// Checks the history of a rolling upgrade, which has both writes and proxied requests.
+pub fn check_upgrade(events: &[Event], requirements: &Requirements) -> CheckResult {
+    check_with_rules(events, requirements, |operations, judgement| {
+        registry::check(operations, requirements, judgement);
         documents::check(operations, judgement);
         traffic::check(events, operations, judgement);
     })
 }
 
-/// Judges a history of this work.
-pub fn check_work(work: Work, events: &[Event], demands: &Demands) -> Judgement {
-    judge(events, demands, |operations, judgement| {
+/// Checks a history with the rules of the given workload.
+pub fn check_workload(work: WorkloadKind, events: &[Event], requirements: &Requirements) -> CheckResult {
+    check_with_rules(events, requirements, |operations, judgement| {
         let members = match work {
-            Work::Membership => membership::names_at_the_end(operations),
-            _ => demands.nodes.clone(),
+            WorkloadKind::Membership => membership::final_member_names(operations),
+            _ => requirements.nodes.clone(),
         };
         match work {
-            Work::Registry => contended::check(operations, judgement),
-            Work::Leases => leases::check(events, operations, judgement),
-            Work::Documents => {
+            WorkloadKind::Registry => contended::check(operations, judgement),
+            WorkloadKind::Leases => leases::check(events, operations, judgement),
+            WorkloadKind::Documents => {
                 documents::check(operations, judgement);
                 served::check(events, operations, judgement);
             }
-            Work::Traffic => {
+            WorkloadKind::Traffic => {
                 documents::check(operations, judgement);
                 traffic::check(events, operations, judgement);
             }
-            Work::Budgets => {
+            WorkloadKind::Budgets => {
                 documents::check(operations, judgement);
                 budgets::check(events, operations, judgement);
             }
-            Work::Certificates => {
+            WorkloadKind::Certificates => {
                 documents::check(operations, judgement);
                 certificates::check(operations, &members, judgement);
             }
-            Work::StartFirst => start_first::check(operations, judgement),
-            Work::Watches => watches::check(events, operations, judgement),
-            Work::Membership => {
+            WorkloadKind::StartFirst => start_first::check(operations, judgement),
+            WorkloadKind::Watches => watches::check(events, operations, judgement),
+            WorkloadKind::Membership => {
                 contended::check(operations, judgement);
-                membership::check(operations, demands, judgement);
+                membership::check(operations, requirements, judgement);
             }
         }
-        judgement.doubt_unread(operations, &members);
+        judgement.flag_unread_nodes(operations, &members);
     })
 }
 
-fn judge(events: &[Event], demands: &Demands, rules: impl FnOnce(&[Operation], &mut Judgement)) -> Judgement {
+fn check_with_rules(
+    events: &[Event],
+    requirements: &Requirements,
+    rules: impl FnOnce(&[Operation], &mut CheckResult),
+) -> CheckResult {
     let operations = history::operations(events);
-    let mut judgement = Judgement::default();
+    let mut judgement = CheckResult::default();
     for event in events {
         if let Event::Finding { at_us, node, problem, log } = event {
             let text = format!("{:.3} s: {node}: {problem}\n{log}", seconds(*at_us));
             judgement.violation("a process failed", text, Vec::new());
         }
     }
-    leadership::one_of_a_term(&operations, &mut judgement);
+    leadership::check_one_leader_per_term(&operations, &mut judgement);
     leadership::check_clocks(events, &operations, &mut judgement);
     rules(&operations, &mut judgement);
     judgement.count(&operations);
-    judgement.doubt_unexpected(&operations);
-    judgement.doubt_too_little(events, demands);
+    judgement.flag_unexpected_responses(&operations);
+    judgement.flag_insufficient_activity(events, requirements);
     judgement
 }
 
-/// Microseconds as seconds, for people.
+/// Converts microseconds to seconds for display.
 #[expect(clippy::cast_precision_loss, reason = "for display")]
 pub fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-// === impl Judgement ===
+// === impl CheckResult ===
 
-impl Judgement {
-    /// What it comes to.
+impl CheckResult {
     pub fn verdict(&self) -> Verdict {
         match (self.violations.is_empty(), self.doubts.is_empty()) {
             (false, _) => Verdict::Violated,
@@ -206,8 +211,8 @@ impl Judgement {
         }
     }
 
-    /// A response that the contract does not know for this call is no proof of anything, but has to be seen.
-    fn doubt_unexpected(&mut self, operations: &[Operation]) {
+    /// Marks the run as inconclusive if a call received a status that the API does not specify for it.
+    fn flag_unexpected_responses(&mut self, operations: &[Operation]) {
         let mut unexpected: BTreeMap<(&str, u16), (usize, &str)> = BTreeMap::new();
         for operation in operations {
             if let Some((status, reason)) = unexpected_response(operation) {
@@ -215,12 +220,14 @@ impl Judgement {
             }
         }
         for ((kind, status), (times, reason)) in unexpected {
-            self.doubts.push(format!("{times} × {kind} was answered {status}, for example: {reason}"));
+            self.doubts.push(format!(
+                "{times} × {kind} received the unexpected status {status}, for example: {reason}"
+            ));
         }
     }
 
-    /// What a node last knew has to be seen.
-    fn doubt_unread(&mut self, operations: &[Operation], nodes: &[String]) {
+    /// Marks the run as inconclusive if a node has no successful final read.
+    fn flag_unread_nodes(&mut self, operations: &[Operation], nodes: &[String]) {
         let read = |operation: &&Operation| {
             operation.client == FINAL_CLIENT
                 && operation.call == Call::List { stale: false }
@@ -232,52 +239,52 @@ impl Judgement {
         }
     }
 
-    fn doubt_too_little(&mut self, events: &[Event], demands: &Demands) {
+    fn flag_insufficient_activity(&mut self, events: &[Event], requirements: &Requirements) {
         let faults: Vec<&Fault> = events
             .iter()
             .filter_map(|event| match event {
-                Event::Fault { fault, .. } if demands.faults.contains(&fault.kind) => Some(fault),
+                Event::Fault { fault, .. } if requirements.faults.contains(&fault.kind) => Some(fault),
                 _ => None,
             })
             .collect();
         self.faults = faults.iter().filter(|fault| fault.status == FaultStatus::Installed).count();
-        if self.faults < demands.faults_min {
-            let (kinds, seen) = (&demands.faults, faults.len());
+        if self.faults < requirements.faults_min {
+            let (kinds, seen) = (&requirements.faults, faults.len());
             self.doubts.push(format!(
-                "only {} of {} faults ({kinds:?}) took hold; {seen} were tried",
-                self.faults, demands.faults_min
+                "only {} of {} faults ({kinds:?}) took effect; {seen} were tried",
+                self.faults, requirements.faults_min
             ));
         }
-        if demands.all_take_hold {
+        if requirements.all_must_take_effect {
             for fault in faults.iter().filter(|fault| fault.status == FaultStatus::Indeterminate) {
                 let Fault { kind, nodes, note, .. } = fault;
                 self.doubts.push(format!("{note} ({kind:?} of {}) had no effect", nodes.join(", ")));
             }
         }
-        if self.acknowledged < demands.acknowledged_min {
+        if self.acknowledged < requirements.acknowledged_min {
             self.doubts.push(format!(
-                "only {} writes were acknowledged; {} are needed to mean something",
-                self.acknowledged, demands.acknowledged_min
+                "only {} writes were acknowledged; {} are required",
+                self.acknowledged, requirements.acknowledged_min
             ));
         }
     }
 }
 
-/// The status and reason of a response that the contract does not give for this call.
+/// Returns the status and reason of the response if the API does not specify that status for the call.
 fn unexpected_response(operation: &Operation) -> Option<(u16, &str)> {
-    let (status, reason, known) = match &operation.outcome {
+    let (status, reason, is_expected) = match &operation.outcome {
         Outcome::Ok { .. } => return None,
         Outcome::Unknown { status, reason } => ((*status)?, reason, *status == Some(504)),
         Outcome::Fail { status, reason } => {
             let status = (*status)?;
-            let known = match &operation.call {
+            let is_expected = match &operation.call {
                 Call::Register { flaw: Some(_), .. } | Call::PutConfig { flaw: Some(_), .. } => {
                     (400..=499).contains(&status)
                 }
                 Call::Deregister { .. } | Call::Heartbeat { .. } | Call::Get { .. } => status == 404,
                 Call::GetConfig { version, .. } => version.is_some() && status == 404,
                 Call::PutConfig { flaw: None, .. } => status == 409 || status == 412,
-                // While no route is there.
+                // The proxy responds with 404 until the first document adds the marker route.
                 Call::Serve => status == 404,
                 Call::HeartbeatEpoch { .. } | Call::DeregisterEpoch { .. } | Call::Change(_) => {
                     status == 404 || status == 409
@@ -292,16 +299,16 @@ fn unexpected_response(operation: &Operation) -> Option<(u16, &str)> {
                 | Call::Request => false,
             } || status == 429
                 || status == 503;
-            (status, reason, known)
+            (status, reason, is_expected)
         }
     };
-    (!known).then_some((status, reason.as_str()))
+    (!is_expected).then_some((status, reason.as_str()))
 }
 
 // === impl Call ===
 
 impl Call {
-    /// For counting.
+    /// Returns the label under which the report counts this call.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Register { flaw: None, .. } => "register",
@@ -329,7 +336,7 @@ impl Call {
         }
     }
 
-    /// Whether an acknowledgement of it is a promise about the state.
+    /// Returns whether this call is a valid write, which must persist once it is acknowledged.
     pub fn is_write(&self) -> bool {
         matches!(
             self,

@@ -1,9 +1,8 @@
-//! One client of one cluster: asks nodes through the public admin API and records what it saw.
+//! A test client that calls nodes through their public interfaces and records each [`Call`] and [`Outcome`]
+//! in the history.
 //!
-//! Job: turn a [`Call`] into a request, the response into an [`Outcome`], and record both. Invariants: only a
-//! request that was never sent, or that got a refusal, is a failure; a timeout, a broken
-//! connection and every response that the contract does not explain are `unknown`. Neighbours: `http` moves the
-//! bytes, `history` keeps the record, `workload` and the scenarios decide what to ask.
+//! A call counts as failed only if it was never sent or the node rejected it. After a timeout, a broken
+//! connection or a response that the API does not specify, the outcome is unknown.
 
 mod events;
 mod grpc;
@@ -23,90 +22,87 @@ use rustls::ClientConfig;
 use serde_json::{Value, json};
 
 use self::{
-    events::{Events, ServerEvent},
-    grpc::GrpcEvents,
+    events::{EventStream, ServerEvent},
+    grpc::GrpcEventStream,
     http::{Connection, HttpError, Response},
     http2::Http2,
 };
-use crate::history::{Call, Change, Member, Outcome, Recorder, Seen, WatchEvent, content_hash};
+use crate::history::{Call, Change, Member, Observation, Outcome, Recorder, WatchEvent, content_hash};
 
-/// What one value of an instance's metadata may hold.
+/// Maximum number of payload bytes in one metadata value of an instance.
 const METADATA_BYTES: usize = 240;
 
-/// Between two looks whether a node has taken another's place.
-const REPLACEMENT_LOOK: Duration = Duration::from_millis(100);
+/// The interval at which the member list is polled while a dead node is being replaced.
+const REPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where a node's admin API is, by the node's name.
+/// The name and address of each node that a client can connect to.
 pub type Nodes = Arc<[(String, SocketAddr)]>;
 
-/// A client. It has one thing in flight at a time.
+/// A blocking client with one request in flight at a time.
 pub struct Client {
     name: String,
     nodes: Nodes,
     protocol: Protocol,
     sessions: Vec<Option<Session>>,
     recorder: Arc<Recorder>,
-    patience: Patience,
+    timeouts: Timeouts,
 }
 
-/// How a client speaks. HTTP/2 is for [`Client::request`] alone.
+/// The HTTP version and TLS settings of a client. Only [`Client::request`] supports HTTP/2.
 #[derive(Debug, Clone, Default)]
 pub struct Protocol {
     pub is_http2: bool,
-    /// None: clear text.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Arc<ClientConfig>>,
 }
 
-/// A connection that may be used again.
+/// A reusable connection to one node.
 enum Session {
     Http1(Connection),
     Http2(Http2),
 }
 
-/// How long a client waits.
+/// The server-side and client-side timeouts of a call.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
-    /// Sent to the node as `?timeout=`; none: the node's own default.
-    pub asked: Option<Duration>,
-    /// After this the client gives up.
-    pub own: Duration,
+pub struct Timeouts {
+    /// The timeout sent to the node as `?timeout=`, or `None` for the node's default.
+    pub server: Option<Duration>,
+    /// The time after which the client stops waiting for the response.
+    pub client: Duration,
 }
 
-/// An instance as a client writes it.
+/// A service instance that a test client registers.
 #[derive(Debug, Clone)]
 pub struct Instance {
-    /// Unique in the cluster.
     pub id: String,
-    /// Its service.
+    /// The name of the instance's service.
     pub name: String,
-    /// `host:port`.
     pub address: String,
-    /// Something that tells this content from every other; ASCII.
+    /// ASCII data that distinguishes this write from all others.
     pub payload: String,
-    /// How long it lives without a heartbeat; 0: for ever.
+    /// The time to live without a heartbeat. 0 disables expiry.
     pub ttl_ms: u64,
 }
 
 // === impl Client ===
 
 impl Client {
-    /// A client of all `nodes`.
-    pub fn new(name: String, nodes: Nodes, recorder: Arc<Recorder>, patience: Patience) -> Self {
+    pub fn new(name: String, nodes: Nodes, recorder: Arc<Recorder>, timeouts: Timeouts) -> Self {
         let sessions = nodes.iter().map(|_| None).collect();
-        Self { name, nodes, protocol: Protocol::default(), sessions, recorder, patience }
+        Self { name, nodes, protocol: Protocol::default(), sessions, recorder, timeouts }
     }
 
-    /// The same client, speaking like this instead of HTTP/1.1 in clear text.
-    pub fn speaking(self, protocol: Protocol) -> Self {
+    /// Replaces the default protocol, which is plaintext HTTP/1.1.
+    pub fn with_protocol(self, protocol: Protocol) -> Self {
         Self { protocol, ..self }
     }
 
-    /// Its name in the history.
+    /// Returns the client's name in the history.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// How many nodes there are to ask.
+    /// Returns the number of nodes.
     pub fn nodes(&self) -> usize {
         self.nodes.len()
     }
@@ -117,44 +113,43 @@ impl Client {
         let body = instance.body().to_string();
         self.call(node, &call, "POST", "/v1/services", Some(&body), None, |response| {
             let epoch = response.json()?.get("epoch")?.as_u64()?;
-            Some(Seen::Registered { created: response.status == 201, epoch })
+            Some(Observation::Registered { created: response.status == 201, epoch })
         })
     }
 
-    /// Sends `body`, which has to be refused; `instance` is what it might be taken for.
+    /// Sends an invalid registration `body`, which the node must reject. `instance` identifies the write in
+    /// the history, and `flaw` describes the error.
     pub fn register_invalid(&mut self, node: usize, instance: &Instance, flaw: &str, body: &str) -> Outcome {
         let call = instance.registration(Some(flaw.to_owned()));
-        self.call(node, &call, "POST", "/v1/services", Some(body), None, |_| Some(Seen::Nothing))
+        self.call(node, &call, "POST", "/v1/services", Some(body), None, |_| Some(Observation::Nothing))
     }
 
-    /// Removes an instance.
     pub fn deregister(&mut self, node: usize, id: &str) -> Outcome {
         let path = format!("/v1/services/{id}");
         let call = Call::Deregister { id: id.to_owned() };
         self.call(node, &call, "DELETE", &path, None, None, |response| {
-            Some(Seen::Removed { index: response.header("x-gogate-index")?.parse().ok()? })
+            Some(Observation::Removed { index: response.header("x-gogate-index")?.parse().ok()? })
         })
     }
 
-    /// Says that an instance lives.
     pub fn heartbeat(&mut self, node: usize, id: &str) -> Outcome {
         let path = format!("/v1/services/{id}/heartbeat");
         let call = Call::Heartbeat { id: id.to_owned() };
-        self.call(node, &call, "PUT", &path, None, None, |_| Some(Seen::Nothing))
+        self.call(node, &call, "PUT", &path, None, None, |_| Some(Observation::Nothing))
     }
 
-    /// A heartbeat of the process that got this epoch.
+    /// Sends a heartbeat for the registration with this epoch.
     pub fn heartbeat_epoch(&mut self, node: usize, id: &str, epoch: u64) -> Outcome {
         let path = format!("/v1/services/{id}/heartbeat?epoch={epoch}");
         let call = Call::HeartbeatEpoch { id: id.to_owned(), epoch };
-        self.call(node, &call, "PUT", &path, None, None, |_| Some(Seen::Nothing))
+        self.call(node, &call, "PUT", &path, None, None, |_| Some(Observation::Nothing))
     }
 
     /// Removes an instance if it still has this epoch.
     pub fn deregister_epoch(&mut self, node: usize, id: &str, epoch: u64) -> Outcome {
         let path = format!("/v1/services/{id}?epoch={epoch}");
         let call = Call::DeregisterEpoch { id: id.to_owned(), epoch };
-        self.call(node, &call, "DELETE", &path, None, None, |_| Some(Seen::Nothing))
+        self.call(node, &call, "DELETE", &path, None, None, |_| Some(Observation::Nothing))
     }
 
     /// Reads an instance.
@@ -163,19 +158,19 @@ impl Client {
         let call = Call::Get { id: id.to_owned() };
         self.call(node, &call, "GET", &path, None, None, |response| {
             let json = response.json()?;
-            let content = instance_of(&json)?.1;
-            Some(Seen::Instance { content, epoch: json.get("epoch")?.as_u64()? })
+            let content = parse_instance(&json)?.1;
+            Some(Observation::Instance { content, epoch: json.get("epoch")?.as_u64()? })
         })
     }
 
     /// Reads all instances.
     pub fn list(&mut self, node: usize, stale: bool) -> Outcome {
         let path = if stale { "/v1/services?stale" } else { "/v1/services" };
-        self.call(node, &Call::List { stale }, "GET", path, None, None, instances_in)
+        self.call(node, &Call::List { stale }, "GET", path, None, None, parse_list_response)
     }
 
-    /// Replaces the gateway document by one that has `marker` in it, if its version is `if_match`. With a
-    /// `flaw` it has to be refused.
+    /// Replaces the gateway document with one that contains `marker`, if the current version is `if_match`.
+    /// If `flaw` is set, the node must reject the call.
     pub fn put_config(&mut self, node: usize, marker: &str, if_match: u64, flaw: Option<&str>) -> Outcome {
         let body = match flaw {
             Some(BAD_DOCUMENT) => json!({ "services": { marker: { "endpoints": "none" } } }),
@@ -184,13 +179,14 @@ impl Client {
         self.put_document(node, &body, marker, if_match, flaw)
     }
 
-    /// The same, filled up with so many spaces.
+    /// Writes a gateway document that contains `marker` and is padded with `spaces` spaces.
     pub fn put_large_config(&mut self, node: usize, marker: &str, if_match: u64, spaces: usize) -> Outcome {
         let body = json!({ "services": { marker: { "endpoints": [{ "address": "127.0.0.1:9" }] } } });
         self.put_document(node, &format!("{}{body}", " ".repeat(spaces)), marker, if_match, None)
     }
 
-    /// The same, with all that the document shall have in it.
+    /// Replaces the gateway document with `body`, which contains `marker`, if the current version is
+    /// `if_match`.
     pub fn put_document(
         &mut self,
         node: usize,
@@ -203,7 +199,7 @@ impl Client {
         let call = Call::PutConfig { marker: marker.to_owned(), if_match, flaw };
         let body = body.to_string();
         self.call(node, &call, "PUT", "/v1/config", Some(&body), Some(if_match), |response| {
-            Some(Seen::Version { version: response.json()?.get("version")?.as_u64()? })
+            Some(Observation::Version { version: response.json()?.get("version")?.as_u64()? })
         })
     }
 
@@ -217,58 +213,58 @@ impl Client {
         };
         self.call(node, &Call::GetConfig { stale, version }, "GET", &path, None, None, |response| {
             let version = response.header("x-gogate-version")?.parse().ok()?;
-            Some(Seen::Document { version, marker: marker_in(&response.text()) })
+            Some(Observation::Document { version, marker: find_marker(&response.text()) })
         })
     }
 
-    /// Asks who leads.
+    /// Reads the leader, term and applied index from a node.
     pub fn status(&mut self, node: usize) -> Outcome {
         self.call(node, &Call::Status, "GET", "/v1/cluster", None, None, |response| {
-            leader_of(&response.json()?)
+            parse_leader(&response.json()?)
         })
     }
 
-    /// Asks who takes part.
+    /// Reads the member list from a node.
     pub fn members(&mut self, node: usize) -> Outcome {
         self.call(node, &Call::Members, "GET", "/v1/cluster", None, None, |response| {
-            members_of(&response.json()?).map(|members| Seen::Members { members })
+            parse_members(&response.json()?).map(|members| Observation::Members { members })
         })
     }
 
-    /// Adds a node that waits at `address`, where the peers are.
+    /// Adds the waiting node with the peer address `address` to the cluster.
     pub fn add(&mut self, node: usize, name: &str, address: SocketAddr, learner: bool) -> Outcome {
         let call = Call::Change(Change::Add { name: name.to_owned(), learner });
         let role = if learner { "learner" } else { "voter" };
         let body = json!({ "address": address.to_string(), "role": role }).to_string();
         self.call(node, &call, "POST", "/v1/cluster/members", Some(&body), None, |response| {
-            Some(Seen::Node { id: response.json()?.get("id")?.as_u64()? })
+            Some(Observation::Node { id: response.json()?.get("id")?.as_u64()? })
         })
     }
 
-    /// Has a node vote that follows.
+    /// Promotes a learner to a voter.
     pub fn promote(&mut self, node: usize, id: u64) -> Outcome {
         let path = format!("/v1/cluster/members/{id}/promote");
         let call = Call::Change(Change::Promote { id });
-        self.call(node, &call, "POST", &path, None, None, |_| Some(Seen::Node { id }))
+        self.call(node, &call, "POST", &path, None, None, |_| Some(Observation::Node { id }))
     }
 
-    /// Has a node taken out.
+    /// Removes a member from the cluster.
     pub fn remove(&mut self, node: usize, id: u64) -> Outcome {
         let path = format!("/v1/cluster/members/{id}");
         let call = Call::Change(Change::Remove { id });
-        self.call(node, &call, "DELETE", &path, None, None, |_| Some(Seen::Node { id }))
+        self.call(node, &call, "DELETE", &path, None, None, |_| Some(Observation::Node { id }))
     }
 
-    /// Has another node lead.
+    /// Transfers leadership to the member `to`, or to a member that the leader chooses.
     pub fn transfer(&mut self, node: usize, to: Option<u64>) -> Outcome {
         let call = Call::Change(Change::Transfer { to });
         let body = to.map(|to| json!({ "to": to }).to_string());
         self.call(node, &call, "POST", "/v1/cluster/transfer-leader", body.as_deref(), None, |response| {
-            Some(Seen::Node { id: response.json()?.get("leader")?.as_u64()? })
+            Some(Observation::Node { id: response.json()?.get("leader")?.as_u64()? })
         })
     }
 
-    /// Waits until this node says that the place of the dead one was taken by a new one of its name, which votes.
+    /// Waits until `node` reports that the member `dead` has been replaced by a new voter with the same name.
     pub fn await_replacement(&mut self, node: usize, name: &str, dead: u64, within: Duration) -> Outcome {
         let call = Call::Change(Change::Replace { name: name.to_owned(), dead });
         let op = self.recorder.invoke(&self.name, &self.nodes[node].0, call);
@@ -276,63 +272,68 @@ impl Client {
         let outcome = loop {
             let response = self.exchange(node, "GET", "/v1/cluster", None, None);
             let members =
-                response.ok().and_then(|response| members_of(&response.json()?)).unwrap_or_default();
+                response.ok().and_then(|response| parse_members(&response.json()?)).unwrap_or_default();
             let new = members.iter().find(|(id, member)| {
                 **id != dead && member.name == name && member.voter && !members.contains_key(&dead)
             });
             if let Some((id, _)) = new {
-                break Outcome::Ok { seen: Seen::Node { id: *id } };
+                break Outcome::Ok { seen: Observation::Node { id: *id } };
             }
             if Instant::now() >= deadline {
-                break Outcome::Unknown { status: None, reason: "it was not seen in time".to_owned() };
+                break Outcome::Unknown {
+                    status: None,
+                    reason: "timed out waiting for the replacement".to_owned(),
+                };
             }
-            std::thread::sleep(REPLACEMENT_LOOK);
+            std::thread::sleep(REPLACEMENT_POLL_INTERVAL);
         };
         self.recorder.done(op, outcome.clone());
         outcome
     }
 
-    /// Asks the proxy for the marker of the document that it runs. This client's nodes are web addresses.
-    pub fn serve(&mut self, node: usize) -> Outcome {
+    /// Requests the marker of a proxy's active document. The client must have been created with proxy
+    /// addresses.
+    pub fn served_marker(&mut self, node: usize) -> Outcome {
         self.call(node, &Call::Serve, "GET", MARKER_PATH, None, None, |response| {
-            Some(Seen::Served { marker: response.text() })
+            Some(Observation::Served { marker: response.text() })
         })
     }
 
-    /// Sends a request through the proxy that has to get `expected`. This client's nodes are web
-    /// addresses.
+    /// Sends a request through a proxy, which must respond with the body `expected`. The client must have
+    /// been created with proxy addresses.
     pub fn request(&mut self, node: usize, path: &str, expected: &str) -> Outcome {
         self.call(node, &Call::Request, "GET", path, None, None, |response| {
-            (response.text() == expected).then_some(Seen::Nothing)
+            (response.text() == expected).then_some(Observation::Nothing)
         })
     }
 
-    /// Has the cluster replace a certificate.
+    /// Requests the renewal of a certificate.
     pub fn renew(&mut self, node: usize, name: &str) -> Outcome {
         let (call, path) = (Call::Renew { name: name.to_owned() }, format!("/v1/certificates/{name}/renew"));
-        self.call(node, &call, "POST", &path, None, None, |_| Some(Seen::Nothing))
+        self.call(node, &call, "POST", &path, None, None, |_| Some(Observation::Nothing))
     }
 
-    /// Asks the proxy for its certificate. This client's nodes are addresses with TLS.
-    pub fn shake_hands(&self, node: usize, host: &str) -> Outcome {
+    /// Performs a TLS handshake and records the proxy's certificate. The client must have been created with
+    /// the addresses of TLS listeners.
+    pub fn tls_handshake(&self, node: usize, host: &str) -> Outcome {
         let (name, address) = &self.nodes[node];
         let op = self.recorder.invoke(&self.name, name, Call::Handshake { host: host.to_owned() });
-        let outcome = handshake::shake_hands(*address, host, self.patience.own);
+        let outcome = handshake::tls_handshake(*address, host, self.timeouts.client);
         self.recorder.done(op, outcome.clone());
         outcome
     }
 
-    /// Follows all changes from behind the index `since` on, or from a snapshot on, and records them, until then
-    /// or until the stream ends. Tells where it is.
+    /// Records server-sent events after the index `since`, or starting with a snapshot, until the deadline or
+    /// the end of the stream. Returns the index from which to resume.
     pub fn watch(&mut self, node: usize, since: Option<u64>, until: Instant) -> Option<u64> {
         let path = since.map_or_else(|| "/v1/watch".to_owned(), |since| format!("/v1/watch?since={since}"));
         let (name, address) = &self.nodes[node];
-        let Ok(mut events) = Events::open(*address, &path, until) else { return since };
+        let Ok(mut events) = EventStream::open(*address, &path, until) else { return since };
         let mut last = since;
         while let Some(event) = events.next() {
             if let Some(index) = event.id {
-                if let Some(told) = told_by(&event) {
-                    self.recorder.watched(&self.name, name, index, told);
+                if let Some(change) = parse_watch_event(&event) {
+                    self.recorder.record_watch_event(&self.name, name, index, change);
                 }
                 last = Some(index);
             }
@@ -340,23 +341,23 @@ impl Client {
         last
     }
 
-    /// The same over gRPC.
+    /// Records watch events like [`Self::watch`], but over gRPC.
     pub fn watch_grpc(&mut self, node: usize, since: Option<u64>, until: Instant) -> Option<u64> {
         let (name, address) = &self.nodes[node];
-        let Ok(mut events) = GrpcEvents::open(*address, since, until) else { return since };
+        let Ok(mut events) = GrpcEventStream::open(*address, since, until) else { return since };
         let mut last = since;
         while let Some(event) = events.next() {
-            if let Some(told) = event.told {
-                self.recorder.watched(&self.name, name, event.index, told);
+            if let Some(change) = event.event {
+                self.recorder.record_watch_event(&self.name, name, event.index, change);
             }
             last = Some(event.index);
         }
         last
     }
 
-    /// Reads all instances, or those of one service, once something newer than `since` has happened to them, or `wait`
-    /// is over.
-    pub fn wait(
+    /// Long-polls the instances of `service`, or of all services, until a change after the index `since` or
+    /// the timeout `wait`.
+    pub fn long_poll(
         &mut self,
         node: usize,
         service: Option<&str>,
@@ -367,17 +368,17 @@ impl Client {
         path.extend(service.map(|service| format!("&name={service}")));
         path.extend(since.map(|since| format!("&index={since}")));
         let call = Call::Wait { service: service.map(str::to_owned), since };
-        self.call(node, &call, "GET", &path, None, None, instances_in)
+        self.call(node, &call, "GET", &path, None, None, parse_list_response)
     }
 
-    /// Asks, and does not record: used to wait for something.
+    /// Sends an unrecorded GET request and returns whether the status is 200.
     pub fn probe(&mut self, node: usize, path: &str) -> bool {
         let response = self.exchange(node, "GET", path, None, None);
         response.is_ok_and(|response| response.status == 200)
     }
 
-    /// Sends a request that no checker is to know of; returns the status and the body of the response.
-    pub fn unrecorded(
+    /// Sends a request without recording it in the history, and returns the response status and body.
+    pub fn send_unrecorded(
         &mut self,
         node: usize,
         method: &str,
@@ -404,10 +405,10 @@ impl Client {
     /// Returns the content hashes of all instances by id, from a linearizable read that is not recorded.
     pub fn instances(&mut self, node: usize) -> Option<BTreeMap<String, String>> {
         let response = self.exchange(node, "GET", "/v1/services", None, None).ok()?;
-        instances_of(&response.json().filter(|_| response.status == 200)?)
+        parse_instances(&response.json().filter(|_| response.status == 200)?)
     }
 
-    #[expect(clippy::too_many_arguments, reason = "one request, spelled out; every caller is above")]
+    #[expect(clippy::too_many_arguments, reason = "a private helper that takes each part of a request")]
     fn call(
         &mut self,
         node: usize,
@@ -416,18 +417,18 @@ impl Client {
         path: &str,
         body: Option<&str>,
         if_match: Option<u64>,
-        see: impl FnOnce(&Response) -> Option<Seen>,
+        observe: impl FnOnce(&Response) -> Option<Observation>,
     ) -> Outcome {
-        let path = match self.patience.asked {
+        let path = match self.timeouts.server {
             None => path.to_owned(),
-            Some(asked) => {
-                let joint = if path.contains('?') { '&' } else { '?' };
-                format!("{path}{joint}timeout={}ms", asked.as_millis())
+            Some(server) => {
+                let separator = if path.contains('?') { '&' } else { '?' };
+                format!("{path}{separator}timeout={}ms", server.as_millis())
             }
         };
         let op = self.recorder.invoke(&self.name, &self.nodes[node].0, call.clone());
         let response = self.exchange(node, method, &path, body, if_match);
-        let outcome = outcome_of(call, response, see);
+        let outcome = classify_response(call, response, observe);
         self.recorder.done(op, outcome.clone());
         outcome
     }
@@ -440,7 +441,7 @@ impl Client {
         body: Option<&str>,
         if_match: Option<u64>,
     ) -> Result<Response, HttpError> {
-        let deadline = Instant::now() + self.patience.own;
+        let deadline = Instant::now() + self.timeouts.client;
         let mut session = match self.sessions[node].take().filter(Session::is_usable) {
             Some(session) => session,
             None => self.protocol.open(self.nodes[node].1, deadline)?,
@@ -483,14 +484,14 @@ impl Session {
     }
 }
 
-/// The flaw of a document that is written with a wrong type.
+/// The `flaw` that makes [`Client::put_config`] send a document with a type error.
 pub const BAD_DOCUMENT: &str = "endpoints is not a list";
 
-/// What a response means for the one who asked: one table.
-fn outcome_of(
+/// Classifies a response or transport error as success, failure or unknown outcome.
+fn classify_response(
     call: &Call,
     response: Result<Response, HttpError>,
-    see: impl FnOnce(&Response) -> Option<Seen>,
+    observe: impl FnOnce(&Response) -> Option<Observation>,
 ) -> Outcome {
     let response = match response {
         Ok(response) => response,
@@ -499,14 +500,17 @@ fn outcome_of(
     };
     let status = Some(response.status);
     match response.status {
-        200..=299 => match see(&response) {
+        200..=299 => match observe(&response) {
             Some(seen) => Outcome::Ok { seen },
-            None => Outcome::Unknown { status, reason: format!("cannot be read: {}", response.excerpt()) },
+            None => Outcome::Unknown {
+                status,
+                reason: format!("cannot parse the response: {}", response.excerpt()),
+            },
         },
         404 if matches!(call, Call::GetConfig { version: None, .. }) => {
-            Outcome::Ok { seen: Seen::Document { version: 0, marker: None } }
+            Outcome::Ok { seen: Observation::Document { version: 0, marker: None } }
         }
-        // 503 promises that nothing was written.
+        // The API guarantees that nothing was written if the status is 503.
         400..=499 | 503 => Outcome::Fail { status, reason: response.excerpt() },
         _ => Outcome::Unknown { status, reason: response.excerpt() },
     }
@@ -521,7 +525,7 @@ impl Instance {
         Self { payload: id.clone(), id, name: service.into(), address: "127.0.0.1:9000".into(), ttl_ms: 0 }
     }
 
-    /// The hash of what is sent, and of what has to come back.
+    /// Returns the content hash, which later reads of this instance must match.
     pub fn content(&self) -> String {
         content_hash([&*self.id, &*self.name, &*self.address, &*self.payload])
     }
@@ -530,57 +534,61 @@ impl Instance {
         Call::Register { id: self.id.clone(), content: self.content(), ttl_ms: self.ttl_ms, flaw }
     }
 
-    /// As the API takes it. A value of the metadata may not be long: the payload is spread over several.
+    /// Returns the JSON body of the registration. The payload is split over several metadata values, because
+    /// their length is limited.
     pub fn body(&self) -> Value {
-        let pieces = self.payload.as_bytes().chunks(METADATA_BYTES).enumerate();
+        let chunks = self.payload.as_bytes().chunks(METADATA_BYTES).enumerate();
         let metadata: BTreeMap<String, Cow<'_, str>> =
-            pieces.map(|(number, piece)| (format!("{number:03}"), String::from_utf8_lossy(piece))).collect();
+            chunks.map(|(number, chunk)| (format!("{number:03}"), String::from_utf8_lossy(chunk))).collect();
         json!({
             "id": self.id, "name": self.name, "address": self.address, "ttl": format!("{}ms", self.ttl_ms), "metadata": metadata,
         })
     }
 }
 
-/// An instance's id and hash, from the API's form.
-fn instance_of(value: &Value) -> Option<(String, String)> {
+/// Returns the id and content hash of an instance in the API's JSON format.
+fn parse_instance(value: &Value) -> Option<(String, String)> {
     let text = |key: &str| value.get(key)?.as_str();
     let (id, name, address) = (text("id")?, text("name")?, text("address")?);
     let metadata: BTreeMap<&String, &Value> = value.get("metadata")?.as_object()?.iter().collect();
-    let payload = metadata.values().map(|piece| piece.as_str()).collect::<Option<String>>()?;
+    let payload = metadata.values().map(|chunk| chunk.as_str()).collect::<Option<String>>()?;
     Some((id.to_owned(), content_hash([id, name, address, &payload])))
 }
 
-/// What a list tells.
-fn instances_in(response: &Response) -> Option<Seen> {
+/// Parses the index and the instances of a list response.
+fn parse_list_response(response: &Response) -> Option<Observation> {
     let index = response.header("x-gogate-index")?.parse().ok()?;
-    Some(Seen::Instances { index, instances: instances_of(&response.json()?)? })
+    Some(Observation::Instances { index, instances: parse_instances(&response.json()?)? })
 }
 
-/// A list, or an object with the list in it.
-fn instances_of(value: &Value) -> Option<BTreeMap<String, String>> {
+/// Returns the content hashes by id from a JSON array of instances, or from an object that contains such an
+/// array.
+fn parse_instances(value: &Value) -> Option<BTreeMap<String, String>> {
     let list = match value {
         Value::Array(list) => list,
         Value::Object(object) => object.values().find_map(Value::as_array)?,
         _ => return None,
     };
-    list.iter().map(instance_of).collect()
+    list.iter().map(parse_instance).collect()
 }
 
-/// What an event says of instances; those of documents say nothing of them.
-fn told_by(event: &ServerEvent) -> Option<WatchEvent> {
+/// Parses a server-sent event about instances. Returns `None` for other events.
+fn parse_watch_event(event: &ServerEvent) -> Option<WatchEvent> {
     let data: Value = serde_json::from_str(&event.data).ok()?;
     match &*event.name {
-        "snapshot" => Some(WatchEvent::Snapshot { instances: instances_of(&data)? }),
+        "snapshot" => Some(WatchEvent::Snapshot { instances: parse_instances(&data)? }),
         "registered" | "updated" => {
-            let (id, content) = instance_of(&data)?;
+            let (id, content) = parse_instance(&data)?;
             Some(WatchEvent::Change { id, content: Some(content) })
         }
-        "deregistered" | "expired" => Some(WatchEvent::Change { id: instance_of(&data)?.0, content: None }),
+        "deregistered" | "expired" => {
+            Some(WatchEvent::Change { id: parse_instance(&data)?.0, content: None })
+        }
         _ => None,
     }
 }
 
-fn leader_of(value: &Value) -> Option<Seen> {
+fn parse_leader(value: &Value) -> Option<Observation> {
     let nodes = value.get("nodes")?.as_array()?;
     let leader = value.get("leader")?;
     let name = nodes
@@ -589,8 +597,8 @@ fn leader_of(value: &Value) -> Option<Seen> {
         .and_then(|node| node.get("name")?.as_str())
         .map(str::to_owned);
     let id = leader.as_u64();
-    Some(Seen::Leader {
-        // An id without a name is still somebody.
+    Some(Observation::Leader {
+        // Fall back to the id if the leader is missing from the member list.
         leader: name.or_else(|| id.map(|id| format!("#{id}"))),
         id,
         term: value.get("term")?.as_u64()?,
@@ -598,7 +606,7 @@ fn leader_of(value: &Value) -> Option<Seen> {
     })
 }
 
-fn members_of(value: &Value) -> Option<BTreeMap<u64, Member>> {
+fn parse_members(value: &Value) -> Option<BTreeMap<u64, Member>> {
     let member = |node: &Value| {
         let text = |key: &str| node.get(key)?.as_str();
         let member = Member { name: text("name")?.to_owned(), voter: text("role")? == "voter" };
@@ -607,20 +615,20 @@ fn members_of(value: &Value) -> Option<BTreeMap<u64, Member>> {
     value.get("nodes")?.as_array()?.iter().map(member).collect()
 }
 
-/// The first word of a document that is a marker.
-fn marker_in(document: &str) -> Option<String> {
+/// Returns the first word in `document` that starts with [`MARKER`].
+fn find_marker(document: &str) -> Option<String> {
     let rest = &document[document.find(MARKER)?..];
     let end = rest.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
     Some(rest[..end.unwrap_or(rest.len())].to_owned())
 }
 
-/// What every marker begins with.
+/// The prefix of every marker. A marker is a unique string that identifies one gateway document.
 pub const MARKER: &str = "marker-";
 
-/// Where a document with [`marker_route`] responds with its marker.
+/// The path at which [`marker_route`] responds with the document's marker.
 const MARKER_PATH: &str = "/marker";
 
-/// A route by which the proxy itself responds with `marker`.
+/// Returns a route that responds directly with `marker`.
 pub fn marker_route(marker: &str) -> Value {
     json!({ "name": "marker", "match": { "path": MARKER_PATH }, "respond": { "status": 200, "body": marker } })
 }
@@ -634,9 +642,9 @@ mod tests {
     }
 
     #[test]
-    fn a_response_is_a_failure_only_if_it_promises_that_nothing_was_written() {
+    fn response_is_a_failure_only_if_it_guarantees_that_nothing_was_written() {
         let call = Call::Deregister { id: "a".to_owned() };
-        let outcome = |response| outcome_of(&call, response, |_| Some(Seen::Nothing));
+        let outcome = |response| classify_response(&call, response, |_| Some(Observation::Nothing));
         assert!(matches!(outcome(response(204, "")), Outcome::Ok { .. }));
         for status in [400, 404, 412, 422, 429, 503] {
             assert!(matches!(outcome(response(status, "")), Outcome::Fail { .. }), "{status}");
@@ -650,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_hashes_like_what_is_read() {
+    fn content_hash_survives_a_json_round_trip() {
         let instance = Instance {
             id: "a".to_owned(),
             name: "s".to_owned(),
@@ -658,25 +666,28 @@ mod tests {
             payload: "p".repeat(METADATA_BYTES * 12 + 1),
             ttl_ms: 0,
         };
-        let read = instance_of(&instance.body()).unwrap();
+        let read = parse_instance(&instance.body()).unwrap();
         assert_eq!(read, ("a".to_owned(), instance.content()));
-        let listed = instances_of(&json!([instance.body()])).unwrap();
+        let listed = parse_instances(&json!([instance.body()])).unwrap();
         assert_eq!(listed.get("a"), Some(&instance.content()));
     }
 
     #[test]
     fn a_marker_is_found_in_yaml_and_in_json() {
-        assert_eq!(marker_in("{\"marker-c1-2\":{}}").as_deref(), Some("marker-c1-2"));
-        assert_eq!(marker_in("services:\n  marker-c1-2: {}").as_deref(), Some("marker-c1-2"));
-        assert_eq!(marker_in("services: {}"), None);
+        assert_eq!(find_marker("{\"marker-c1-2\":{}}").as_deref(), Some("marker-c1-2"));
+        assert_eq!(find_marker("services:\n  marker-c1-2: {}").as_deref(), Some("marker-c1-2"));
+        assert_eq!(find_marker("services: {}"), None);
     }
 
     #[test]
-    fn the_leader_goes_by_its_name() {
+    fn leader_id_is_resolved_to_its_name() {
         let status = json!({ "leader": 2, "term": 3, "applied": 4, "nodes": [{ "id": 2, "name": "n2" }] });
-        let seen = Seen::Leader { leader: Some("n2".to_owned()), id: Some(2), term: 3, applied: 4 };
-        assert_eq!(leader_of(&status), Some(seen));
+        let seen = Observation::Leader { leader: Some("n2".to_owned()), id: Some(2), term: 3, applied: 4 };
+        assert_eq!(parse_leader(&status), Some(seen));
         let nobody = json!({ "leader": null, "term": 3, "applied": 4, "nodes": [{ "id": 2, "name": "n2" }] });
-        assert_eq!(leader_of(&nobody), Some(Seen::Leader { leader: None, id: None, term: 3, applied: 4 }));
+        assert_eq!(
+            parse_leader(&nobody),
+            Some(Observation::Leader { leader: None, id: None, term: 3, applied: 4 })
+        );
     }
 }

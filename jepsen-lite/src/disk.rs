@@ -1,9 +1,9 @@
-//! A node's disk that can be slowed down or lose its power: a file system in this process's memory, which the node reaches by FUSE.
+//! A simulated disk that can be slowed down or lose power. It is an in-memory file system that the node
+//! accesses through FUSE.
 //!
-//! Invariants: it is mounted over the node's data folder in a mount namespace that only the node's process has, so the mount
-//! ends with that process, however it or the harness ends, and the kernel caches nothing from one start to the next. This process
-//! sees the folder below the mount. Neighbours: `files` decides what survives, `fuse` speaks the kernel's protocol, `mount`
-//! connects the two processes.
+//! The disk is mounted over the node's data directory in a mount namespace private to the node's process. The
+//! mount therefore disappears with that process, however it or the harness exits, and the kernel caches
+//! nothing across restarts. The harness itself sees the real directory underneath.
 
 mod files;
 mod fuse;
@@ -21,48 +21,49 @@ use std::{
 use rand::rngs::StdRng;
 use rustix::io::Errno;
 
-pub use self::files::Loss;
+pub use self::files::LostChanges;
 use self::{files::Files, fuse::Request};
 
-/// Half a MiB.
+/// The number of unsynced sectors (512 KiB) from which a sync counts as large.
 const LARGE_SECTORS: usize = 1024;
 
-/// Why the lock is never poisoned.
-const UNBROKEN: &str = "no thread panics while it holds a disk";
+const NOT_POISONED: &str = "no thread panics while it holds a disk";
 
-/// One node's disk, through all of its starts.
+/// The simulated disk of one node, which persists across restarts.
 #[derive(Default)]
 pub struct Disk {
     shared: Arc<Shared>,
     server: Option<JoinHandle<()>>,
 }
 
-/// The sync in which a disk stops. At a random moment there is hardly ever anything to lose.
+/// Selects the sync at which the disk blocks before a power cut. A cut at a random moment would rarely find
+/// unsynced data.
 #[derive(Debug, Clone, Copy)]
-pub struct Stall {
-    /// So many succeed before it.
+pub struct StallPlan {
+    /// The number of matching syncs that succeed before the disk blocks.
     pub after: usize,
-    pub counts: Syncs,
+    pub filter: SyncFilter,
 }
 
-/// The syncs that count. A log has so many small ones that no other would be hit by chance.
+/// The kinds of syncs at which the disk may block. Without a filter, the frequent small syncs of the Raft log
+/// would almost always be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Syncs {
+pub enum SyncFilter {
     All,
-    /// Not `fdatasync`.
+    /// Only `fsync` calls, not `fdatasync`.
     Full,
-    /// While [`LARGE_SECTORS`] wait for one.
+    /// Only syncs while at least [`LARGE_SECTORS`] sectors are unsynced.
     Large,
 }
 
 #[derive(Default)]
 struct Shared {
-    drive: Mutex<Drive>,
+    drive: Mutex<DiskState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Drive {
+struct DiskState {
     files: Files,
     power: Power,
     sync_delay: Duration,
@@ -73,26 +74,26 @@ struct Drive {
 enum Power {
     #[default]
     On,
-    Failing(Stall),
-    /// A sync waits, and everything behind it.
+    Failing(StallPlan),
+    /// A sync is blocked, and so are all later requests.
     Stalled,
-    /// The process was killed, and needs a response to end.
+    /// The process was killed. Its requests fail, because it cannot exit until they complete.
     Off,
 }
 
 // === impl Disk ===
 
 impl Disk {
-    /// A disk with what `folder` holds, all of it synced.
-    pub fn load(folder: &Path) -> io::Result<Self> {
+    /// Creates a disk with the contents of `directory`, all marked as synced.
+    pub fn load(directory: &Path) -> io::Result<Self> {
         let disk = Self::default();
-        disk.shared.drive().files = Files::load(folder)?;
+        disk.shared.drive().files = Files::load(directory)?;
         Ok(disk)
     }
 
-    /// Writes what a process would read into `folder`.
-    pub fn store(&self, folder: &Path) -> io::Result<()> {
-        self.shared.drive().files.store(folder)
+    /// Copies the current contents of the disk, including unsynced data, into `directory`.
+    pub fn store(&self, directory: &Path) -> io::Result<()> {
+        self.shared.drive().files.store(directory)
     }
 
     /// Returns the contents of the files in the root directory whose names begin with `prefix`.
@@ -110,13 +111,14 @@ impl Disk {
         self.shared.drive().delayed_syncs
     }
 
-    /// Serves a mount until it is gone.
+    /// Starts a thread that serves FUSE requests until the file system is unmounted.
     pub fn attach(&mut self, device: File) {
         let shared = self.shared.clone();
         self.server = Some(thread::spawn(move || shared.serve(&device)));
     }
 
-    /// Fails the requests of a process that got SIGKILL, and returns when its mount is gone. What was not synced stays so.
+    /// Fails the pending requests of a killed process and waits for the unmount. Unsynced data stays
+    /// unsynced.
     pub fn detach(&mut self) -> io::Result<()> {
         self.shared.drive().power = Power::Off;
         self.shared.changed.notify_all();
@@ -124,24 +126,24 @@ impl Disk {
             server.join().map_err(|_| io::Error::other("the file system of the harness failed"))?;
         }
         let mut drive = self.shared.drive();
-        drive.files.forget_removed();
+        drive.files.free_unlinked();
         drive.power = Power::On;
         Ok(())
     }
 
-    pub fn stall(&self, stall: Stall) {
+    pub fn stall(&self, stall: StallPlan) {
         self.shared.drive().power = Power::Failing(stall);
     }
 
-    /// Returns when the disk has stopped, or at `deadline`.
+    /// Waits until the disk blocks in a sync, or until `deadline`.
     pub fn await_stall(&self, deadline: Instant) {
         let left = deadline.saturating_duration_since(Instant::now());
-        let runs = |drive: &mut Drive| !matches!(drive.power, Power::Stalled);
-        drop(self.shared.changed.wait_timeout_while(self.shared.drive(), left, runs).expect(UNBROKEN));
+        let runs = |drive: &mut DiskState| !matches!(drive.power, Power::Stalled);
+        drop(self.shared.changed.wait_timeout_while(self.shared.drive(), left, runs).expect(NOT_POISONED));
     }
 
-    /// Loses some or all of what was not synced. The disk is detached.
-    pub fn cut_power(&self, rng: &mut StdRng) -> Loss {
+    /// Discards a random part of the unsynced changes. The disk must be detached.
+    pub fn cut_power(&self, rng: &mut StdRng) -> LostChanges {
         self.shared.drive().files.cut_power(rng)
     }
 }
@@ -149,8 +151,8 @@ impl Disk {
 // === impl Shared ===
 
 impl Shared {
-    fn drive(&self) -> MutexGuard<'_, Drive> {
-        self.drive.lock().expect(UNBROKEN)
+    fn drive(&self) -> MutexGuard<'_, DiskState> {
+        self.drive.lock().expect(NOT_POISONED)
     }
 
     fn serve(&self, mut device: &File) {
@@ -160,7 +162,7 @@ impl Shared {
                 let length = match device.read(&mut buffer) {
                     Ok(length) => length,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                    // The mount is gone.
+                    // The file system was unmounted.
                     Err(_) => return,
                 };
                 let request = Request::parse(&buffer[..length]);
@@ -168,10 +170,11 @@ impl Shared {
                     continue;
                 }
                 let response = request.response(self.execute(&request));
-                // An error means that the process was killed meanwhile.
+                // Ignore a write error, which means that the process has been killed.
                 let mut respond = move || drop(device.write(&response));
                 if request.is_sync() && !self.drive().sync_delay.is_zero() {
-                    // Another thread waits, because a slow sync does not block the rest of a real file system.
+                    // Delay the response on another thread, because a slow sync does not block the rest of a
+                    // real file system.
                     scope.spawn(move || {
                         self.delay_sync();
                         respond();
@@ -187,19 +190,19 @@ impl Shared {
     fn delay_sync(&self) {
         let mut drive = self.drive();
         drive.delayed_syncs += 1;
-        let (delay, runs) = (drive.sync_delay, |drive: &mut Drive| !matches!(drive.power, Power::Off));
-        drop(self.changed.wait_timeout_while(drive, delay, runs).expect(UNBROKEN));
+        let (delay, runs) = (drive.sync_delay, |drive: &mut DiskState| !matches!(drive.power, Power::Off));
+        drop(self.changed.wait_timeout_while(drive, delay, runs).expect(NOT_POISONED));
     }
 
     fn execute(&self, request: &Request<'_>) -> Result<Vec<u8>, Errno> {
         let mut drive = self.drive();
-        let Drive { files, power, .. } = &mut *drive;
+        let DiskState { files, power, .. } = &mut *drive;
         if let Power::Failing(stall) = power
             && request.is_sync()
-            && match stall.counts {
-                Syncs::All => true,
-                Syncs::Full => !request.is_data_sync(),
-                Syncs::Large => files.unsynced() >= LARGE_SECTORS,
+            && match stall.filter {
+                SyncFilter::All => true,
+                SyncFilter::Full => !request.is_data_sync(),
+                SyncFilter::Large => files.unsynced() >= LARGE_SECTORS,
             }
         {
             match stall.after.checked_sub(1) {
@@ -208,8 +211,10 @@ impl Shared {
             }
             self.changed.notify_all();
         }
-        drive =
-            self.changed.wait_while(drive, |drive| matches!(drive.power, Power::Stalled)).expect(UNBROKEN);
+        drive = self
+            .changed
+            .wait_while(drive, |drive| matches!(drive.power, Power::Stalled))
+            .expect(NOT_POISONED);
         match drive.power {
             Power::Off => Err(Errno::IO),
             _ => request.execute(&mut drive.files),

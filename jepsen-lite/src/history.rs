@@ -1,9 +1,11 @@
-//! What the clients saw: every operation from its start to its end, and every fault, in the order of one clock.
+//! The history of a run: the start and end of every operation, and every fault.
 //!
-//! Job: the record on which a run is judged, in memory and as JSON lines (`history.jsonl`). Invariants: an
-//! operation is recorded as begun before its first byte is sent and as ended after its response was read, so
-//! the recorded interval contains the real one; times are microseconds of one monotonic clock. Neighbours:
-//! `client` records, `nemesis` records its faults, `checker` reads.
+//! The history is kept in memory and written to `history.jsonl`. `--check` reads the files of earlier runs,
+//! so serialized names must not change.
+//!
+//! An operation's start is recorded before its first byte is sent, and its end after the response is read, so
+//! the recorded interval contains the real one. All times are microseconds since the start of the run, on one
+//! monotonic clock.
 
 use std::{
     collections::BTreeMap,
@@ -19,58 +21,36 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// One line of the history.
+/// One line of the history file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// A client is about to ask.
+    /// A client is about to send a request.
     Invoke {
-        /// When, in microseconds since the run began.
         at_us: u64,
-        /// The operation's number.
+        /// The operation id, which is unique within the run.
         op: u64,
-        /// Who asks.
         client: String,
-        /// Which node is asked.
         node: String,
-        /// What is asked.
         call: Call,
     },
-    /// The client knows what became of it, or knows that it does not.
+    /// An operation ended, possibly with an unknown outcome.
     Done {
-        /// When.
         at_us: u64,
-        /// The number given at the start.
+        /// The operation id from the matching `Invoke` event.
         op: u64,
-        /// What became of it.
         outcome: Outcome,
     },
-    /// A watcher was told of something.
-    Watched {
-        /// When.
-        at_us: u64,
-        /// Who.
-        watcher: String,
-        node: String,
-        index: u64,
-        /// What.
-        told: WatchEvent,
-    },
-    /// Something was done to the cluster.
-    Fault {
-        /// When.
-        at_us: u64,
-        /// What.
-        fault: Fault,
-    },
-    /// A process did what it must not do, whatever the clients saw.
+    /// A watcher received an event.
+    Watched { at_us: u64, watcher: String, node: String, index: u64, told: WatchEvent },
+    /// A fault was injected or removed.
+    Fault { at_us: u64, fault: Fault },
+    /// The harness saw a node misbehave, for example by crashing. This is always a violation.
     Finding {
-        /// When.
         at_us: u64,
         node: String,
-        /// What it did.
         problem: String,
-        /// The end of its log.
+        /// The last lines of the node's log.
         log: String,
     },
 }
@@ -79,346 +59,319 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "told", rename_all = "snake_case")]
 pub enum WatchEvent {
-    /// All that is there: id → hash of the content.
-    Snapshot {
-        /// By id.
-        instances: BTreeMap<String, String>,
-    },
-    /// An instance is there, with this content, or gone.
+    /// The content hashes of all instances, by id.
+    Snapshot { instances: BTreeMap<String, String> },
+    /// An instance was registered, updated or removed.
     Change {
-        /// Which one.
         id: String,
-        /// The hash of its content.
+        /// The new content hash, or `None` if the instance was removed.
         content: Option<String>,
     },
 }
 
-/// What a client asks of a node.
+/// A request that a client sends to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "call", rename_all = "snake_case")]
 pub enum Call {
     /// Add or replace an instance.
     Register {
         id: String,
-        /// The hash of everything that was sent ([`content_hash`]).
+        /// The [`content_hash`] of the instance.
         content: String,
-        /// How long it lives without a heartbeat; 0: for ever.
+        /// The time to live without a heartbeat. 0 disables expiry.
         #[serde(default)]
         ttl_ms: u64,
-        /// If set: what is wrong with it, so that it has to be refused.
+        /// Describes a deliberate error in the request. If set, the node must reject the registration.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         flaw: Option<String>,
     },
     /// Remove an instance.
     Deregister { id: String },
-    /// Say that an instance lives.
+    /// Send a heartbeat for an instance.
     Heartbeat { id: String },
-    /// A heartbeat for one registration of an instance.
+    /// Send a heartbeat that is valid only for the registration with this epoch.
     HeartbeatEpoch { id: String, epoch: u64 },
-    /// Remove one registration of an instance.
+    /// Remove an instance only if it still has this epoch.
     DeregisterEpoch { id: String, epoch: u64 },
     /// Read an instance.
     Get { id: String },
     /// Read all instances.
     List {
-        /// Whether the node may respond with what it last knew.
+        /// Whether the node may respond from its local state, which may be outdated.
         stale: bool,
     },
-    /// Read all instances, or those of a service, once something is newer.
+    /// Long-poll the list of instances.
     Wait {
-        /// Which service; none: all.
+        /// The service to list, or `None` for all services.
         service: Option<String>,
-        /// Newer than this index; none: at once.
+        /// The index after which to wait for a change. With `None`, the node responds immediately.
         since: Option<u64>,
     },
     /// Replace the gateway document.
     PutConfig {
-        /// A name that occurs in this document and no other.
+        /// A unique string that identifies this document.
         marker: String,
         /// The version that is to be replaced.
         if_match: u64,
-        /// If set: what is wrong with it, so that it has to be refused.
+        /// Describes a deliberate error in the request. If set, the node must reject the document.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         flaw: Option<String>,
     },
     /// Read the gateway document.
     GetConfig {
-        /// Whether the node may respond with what it last knew.
+        /// Whether the node may respond from its local state, which may be outdated.
         stale: bool,
-        /// An old version; none: the current one.
+        /// The version to read, or `None` for the current version.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         version: Option<u64>,
     },
-    /// Ask who leads.
+    /// Read the current leader and term.
     Status,
-    /// Ask who takes part.
+    /// Read the member list.
     Members,
-    /// Change who takes part, or who leads.
+    /// Change the membership or transfer leadership.
     Change(Change),
-    /// Ask the proxy for the marker of the document that it runs.
+    /// Request the marker that identifies the proxy's active document.
     Serve,
-    /// A request through the proxy, to a service that is always there.
+    /// Send a request through the proxy to a route that is always available.
     Request,
-    /// Have a certificate replaced.
+    /// Renew a certificate.
     Renew { name: String },
-    /// Ask the proxy for its certificate for a host.
+    /// Perform a TLS handshake to get the proxy's certificate for a host.
     Handshake { host: String },
 }
 
-/// A change of the members.
+/// A membership change or leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "snake_case")]
 pub enum Change {
-    /// A node that waits is added.
+    /// Add a node that is waiting to join.
     Add {
         name: String,
-        /// It is to follow only.
+        /// Whether the node joins as a non-voting learner.
         learner: bool,
     },
-    /// One that follows is to vote.
+    /// Promote a learner to a voter.
     Promote { id: u64 },
-    /// One is taken out for good.
+    /// Remove a member permanently.
     Remove { id: u64 },
-    /// A dead one's place is taken by a new one of its name, by itself.
+    /// Wait until a new node automatically replaces the dead member with the same name.
     Replace {
         name: String,
-        /// The dead one's id.
+        /// The id of the dead member.
         dead: u64,
     },
-    /// Another one is to lead.
+    /// Transfer leadership to another voter.
     Transfer {
-        /// Its id; none: whoever is best.
+        /// The id of the new leader, or `None` to let the current leader choose.
         to: Option<u64>,
     },
 }
 
-/// A node that takes part, by another's account.
+/// A cluster member, as reported in a node's member list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name.
     pub name: String,
-    /// Whether it votes.
     pub voter: bool,
 }
 
-/// What became of an operation.
+/// The outcome of an operation, as far as the client can know it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum Outcome {
-    /// Acknowledged.
+    /// The node acknowledged the operation.
     Ok {
-        /// What the response told.
         #[serde(default)]
-        seen: Seen,
+        seen: Observation,
     },
-    /// It has not happened and never will.
+    /// The operation did not take effect and never will.
     Fail {
-        /// The response's status; none: the request was never sent.
+        /// The response status, or `None` if the request was never sent.
         status: Option<u16>,
-        /// What was said.
+        /// The start of the response body, or the connection error.
         reason: String,
     },
-    /// It may have happened, or may yet.
+    /// The operation may have taken effect, or may still take effect later.
     Unknown {
         /// The response's status, if there was one.
         status: Option<u16>,
-        /// What was said.
+        /// The start of the response body, or the connection error.
         reason: String,
     },
 }
 
-/// What a response told.
+/// The data that a client observed in a successful response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "saw", rename_all = "snake_case")]
-pub enum Seen {
-    /// Nothing but yes.
+pub enum Observation {
+    /// The response contained no data that the checker needs.
     #[default]
     Nothing,
     /// An instance was registered.
     Registered {
-        /// It was not there before.
+        /// Whether the instance id was new.
         created: bool,
-        /// The number of this registration.
         epoch: u64,
     },
     /// An instance was removed.
     Removed {
-        /// At this index.
+        /// The cluster index of the removal.
         index: u64,
     },
-    /// One instance.
+    /// The result of reading one instance.
     Instance {
-        /// The hash of its content.
+        /// The [`content_hash`] of the instance.
         content: String,
-        /// The number of its registration.
         #[serde(default)]
         epoch: u64,
     },
-    /// All instances: id → hash of the content.
+    /// The result of listing instances.
     Instances {
-        /// `X-Gogate-Index`.
+        /// The cluster index from the `X-Gogate-Index` header.
         index: u64,
-        /// By id.
+        /// The content hashes by instance id.
         instances: BTreeMap<String, String>,
     },
-    /// The proxy's response.
-    Served {
-        /// The marker of the document that it runs.
-        marker: String,
-    },
-    /// What the proxy showed, and had the key for.
+    /// A proxy responded with the marker that identifies its active document.
+    Served { marker: String },
+    /// The certificate that a proxy presented in a successful handshake.
     Certificate {
         fingerprint: String,
-        /// False: it is self-signed.
+        /// True if the cluster's CA issued the certificate, and false if it is self-signed.
         is_issued: bool,
     },
-    /// The proxy's part of a handshake was wrong.
+    /// The handshake failed with a TLS error, such as a wrong key or host name.
     BadHandshake { reason: String },
-    /// The number of a new document.
-    Version {
-        /// The number.
-        version: u64,
-    },
-    /// A document; version 0 and no marker: there is none.
+    /// The version assigned to a newly written document.
+    Version { version: u64 },
+    /// The result of reading the gateway document. Version 0 means that no document exists.
     Document {
-        /// Its number.
         version: u64,
-        /// The marker in it, if one was found.
+        /// The unique string that identifies the document, if it contains one.
         marker: Option<String>,
     },
-    /// Who leads, by one node's account.
+    /// The leader and term that one node reports.
     Leader {
-        /// Its name; none: this node knows of none.
+        /// The leader's name, or `None` if the node knows no leader.
         leader: Option<String>,
-        /// Its id.
+        /// The leader's node id.
         #[serde(default)]
         id: Option<u64>,
         term: u64,
-        /// How far the asked node's state has come in the log.
+        /// The last log index that the responding node has applied.
         applied: u64,
     },
-    /// Who takes part, by one node's account.
-    Members {
-        /// By id.
-        members: BTreeMap<u64, Member>,
-    },
-    /// The node that a change was about, or that leads by it.
+    /// The members that one node reports, by node id.
+    Members { members: BTreeMap<u64, Member> },
+    /// The member affected by a membership change, or the new leader after a transfer.
     Node { id: u64 },
 }
 
-/// Something that was done to the cluster.
+/// A record of injecting or removing a fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// What was done.
     pub kind: FaultKind,
-    /// To whom.
     pub nodes: Vec<String>,
-    /// Whether it took hold.
     pub status: FaultStatus,
-    /// For the reader of a timeline.
+    /// Human-readable details for the report's timeline.
     pub note: String,
 }
 
-/// What was done.
+/// The action that starts or ends a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultKind {
-    /// Ended with SIGKILL.
+    /// The node was killed with SIGKILL.
     Kill,
     /// The node is sent SIGTERM.
     Stop,
-    /// The disk of a node that was killed lost what was not synced.
+    /// The disk of a killed node lost unsynced data.
     PowerCut,
-    /// Started again.
+    /// The node's process was started.
     Start,
-    /// Cut off from the others in both directions.
+    /// A follower was partitioned from all other nodes in both directions.
     Cut,
-    /// Cut off no more.
+    /// The partition of a follower was healed.
     Heal,
-    /// Caught up after the heal, and watched for a while: the cut's window ends here.
+    /// The rejoined follower has caught up, and the observation period after its partition has ended.
     Settled,
-    /// Responds again after its start.
+    /// The node serves requests again after a restart.
     Serves,
-    /// Stopped where it stood (SIGSTOP).
+    /// The node was paused with SIGSTOP.
     Pause,
-    /// Went on.
+    /// The node was resumed with SIGCONT.
     Continue,
-    /// Ways between nodes were cut.
+    /// Links between nodes were cut.
     Partition,
-    /// They were opened again. Its status says whether anything had been held up on them.
+    /// The cut links were restored. The status shows whether the partition blocked any traffic.
     Rejoin,
-    /// Ways between nodes were made slow.
+    /// Latency was added to links between nodes.
     Delay,
-    /// They were made fast again. Its status says whether anything had been late on them.
-    Hasten,
-    /// The wall clock was set off.
+    /// The added latency was removed. The status shows whether any traffic was delayed.
+    #[serde(rename = "hasten")]
+    DelayEnd,
+    /// The node's wall clock was skewed.
     ClockOff,
-    /// It was set right again. Its status says whether the node had been told the wrong time.
+    /// The wall clock was reset. The status shows whether libfaketime was loaded in the node.
     ClockRight,
-    /// It cannot write files any more, or open any.
+    /// The node's limit on file size or open descriptors was set to zero.
     Exhaust,
-    /// It can again.
-    Relieve,
+    /// The node's resource limit was restored.
+    #[serde(rename = "relieve")]
+    ExhaustEnd,
     /// Links or disks were impaired. The record names the nodes that must still acknowledge writes.
     Impair,
     /// The impairment is about to be removed. The status shows whether it delayed or blocked anything.
     Repair,
 }
 
-/// Whether a fault took hold. Only what was installed counts; the rest makes a run inconclusive.
+/// Whether a fault took effect. Only `Installed` faults count towards a conclusive run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultStatus {
-    /// It took hold.
+    /// The fault took effect.
     Installed,
-    /// There was nothing to do it to.
+    /// The fault had nothing to affect, for example because the node was already down.
     Skipped,
-    /// It cannot be told whether it took hold.
+    /// There is no evidence that the fault took effect.
     Indeterminate,
 }
 
-/// Takes events in, from any thread.
+/// A thread-safe recorder of history events.
 pub struct Recorder {
     start: Instant,
     next_op: AtomicU64,
-    tally: Tally,
-    inner: Mutex<Inner>,
+    outcome_counts: OutcomeCounts,
+    inner: Mutex<RecorderState>,
 }
 
-/// How operations ended so far, for the progress lines.
+/// The number of finished operations by outcome, for progress output.
 #[derive(Debug, Default)]
-pub struct Tally {
-    /// Acknowledged.
+pub struct OutcomeCounts {
     pub ok: AtomicU64,
-    /// Failed or refused.
     pub fail: AtomicU64,
-    /// Unknown.
     pub unknown: AtomicU64,
 }
 
-struct Inner {
+struct RecorderState {
     events: Vec<Event>,
     file: BufWriter<File>,
-    /// The first error of writing the file; told once, at the end.
-    broken: Option<io::Error>,
+    /// The first error from writing the history file, which [`Recorder::finish`] returns.
+    write_error: Option<io::Error>,
 }
 
-/// One operation, its start and end put together.
+/// An operation, combined from its `Invoke` and `Done` events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Operation {
-    /// Its number.
+    /// The operation id, which is unique within the run.
     pub op: u64,
-    /// Who asked.
     pub client: String,
-    /// Which node was asked.
     pub node: String,
-    /// What was asked.
     pub call: Call,
-    /// When it began.
     pub invoked_us: u64,
-    /// When it ended; none: the client never came back from it.
+    /// The end time, or `None` if the operation never finished.
     pub ended_us: Option<u64>,
-    /// What became of it; unknown if it never ended.
+    /// The outcome, which is unknown if the operation never finished.
     pub outcome: Outcome,
 }
 
@@ -434,28 +387,27 @@ impl Outcome {
 // === impl Recorder ===
 
 impl Recorder {
-    /// Records into `file`, which is made anew.
+    /// Creates a recorder that writes to `file`, truncating it if it exists.
     pub fn create(file: &Path) -> io::Result<Self> {
         let file = BufWriter::new(File::create(file)?);
         Ok(Self {
             start: Instant::now(),
             next_op: AtomicU64::new(0),
-            tally: Tally::default(),
-            inner: Mutex::new(Inner { events: Vec::new(), file, broken: None }),
+            outcome_counts: OutcomeCounts::default(),
+            inner: Mutex::new(RecorderState { events: Vec::new(), file, write_error: None }),
         })
     }
 
-    /// Now, on the history's clock.
+    /// Returns the microseconds since recording started.
     pub fn now_us(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// How operations ended so far.
-    pub fn tally(&self) -> &Tally {
-        &self.tally
+    pub fn outcome_counts(&self) -> &OutcomeCounts {
+        &self.outcome_counts
     }
 
-    /// An operation begins. Call it before the first byte is sent.
+    /// Records the start of an operation and returns its id. Call this before sending the first byte.
     pub fn invoke(&self, client: &str, node: &str, call: Call) -> u64 {
         let op = self.next_op.fetch_add(1, Ordering::Relaxed);
         self.push(|at_us| Event::Invoke {
@@ -468,49 +420,49 @@ impl Recorder {
         op
     }
 
-    /// An operation ended. Call it after the response was read.
+    /// Records the end of an operation. Call this after reading the response.
     pub fn done(&self, op: u64, outcome: Outcome) {
         let counter = match &outcome {
-            Outcome::Ok { .. } => &self.tally.ok,
-            Outcome::Fail { .. } => &self.tally.fail,
-            Outcome::Unknown { .. } => &self.tally.unknown,
+            Outcome::Ok { .. } => &self.outcome_counts.ok,
+            Outcome::Fail { .. } => &self.outcome_counts.fail,
+            Outcome::Unknown { .. } => &self.outcome_counts.unknown,
         };
         counter.fetch_add(1, Ordering::Relaxed);
         self.push(|at_us| Event::Done { at_us, op, outcome });
     }
 
-    /// A watcher was told of something.
-    pub fn watched(&self, watcher: &str, node: &str, index: u64, told: WatchEvent) {
+    /// Records an event that a watcher received.
+    pub fn record_watch_event(&self, watcher: &str, node: &str, index: u64, told: WatchEvent) {
         let (watcher, node) = (watcher.to_owned(), node.to_owned());
         self.push(|at_us| Event::Watched { at_us, watcher, node, index, told });
     }
 
-    /// Something was done to the cluster.
+    /// Records a fault at the current time.
     pub fn fault(&self, fault: Fault) {
         self.push(|at_us| Event::Fault { at_us, fault });
     }
 
-    /// Something was done to the cluster, at a time that was taken when it was done.
+    /// Records a fault that happened at the earlier time `at_us`.
     pub fn fault_at(&self, at_us: u64, fault: Fault) {
         self.push(|_| Event::Fault { at_us, fault });
     }
 
-    /// A process did what it must not do.
-    pub fn finding(&self, node: &str, problem: String, log: String) {
+    /// Records that a node misbehaved, together with the end of its log.
+    pub fn record_violation(&self, node: &str, problem: String, log: String) {
         self.push(|at_us| Event::Finding { at_us, node: node.to_owned(), problem, log });
     }
 
-    /// Ends the record: everything is in the file, and handed over for judgement.
+    /// Flushes the history file and returns all recorded events.
     pub fn finish(&self) -> io::Result<Vec<Event>> {
         let mut inner = self.inner.lock().expect("no thread panics while it records");
         inner.file.flush()?;
-        match inner.broken.take() {
+        match inner.write_error.take() {
             Some(error) => Err(error),
             None => Ok(std::mem::take(&mut inner.events)),
         }
     }
 
-    /// The time is taken under the lock, so that the lines stand in the order of their times.
+    /// Appends an event. The clock is read under the lock, so that events are in chronological order.
     fn push(&self, event: impl FnOnce(u64) -> Event) {
         let mut inner = self.inner.lock().expect("no thread panics while it records");
         let event = event(self.now_us());
@@ -518,7 +470,7 @@ impl Recorder {
             .map_err(io::Error::from)
             .and_then(|()| inner.file.write_all(b"\n"));
         if let Err(error) = written {
-            inner.broken.get_or_insert(error);
+            inner.write_error.get_or_insert(error);
         }
         inner.events.push(event);
     }
@@ -536,7 +488,7 @@ pub fn read(path: &Path) -> io::Result<Vec<Event>> {
     Ok(events)
 }
 
-/// Puts starts and ends together, in the order of the starts.
+/// Pairs `Invoke` and `Done` events into operations, sorted by start time.
 pub fn operations(events: &[Event]) -> Vec<Operation> {
     let mut operations: Vec<Operation> = Vec::new();
     let mut position = BTreeMap::new();
@@ -551,7 +503,10 @@ pub fn operations(events: &[Event]) -> Vec<Operation> {
                     call: call.clone(),
                     invoked_us: *at_us,
                     ended_us: None,
-                    outcome: Outcome::Unknown { status: None, reason: "it never ended".to_owned() },
+                    outcome: Outcome::Unknown {
+                        status: None,
+                        reason: "the operation never finished".to_owned(),
+                    },
                 });
             }
             Event::Done { at_us, op, outcome } => {
@@ -566,7 +521,8 @@ pub fn operations(events: &[Event]) -> Vec<Operation> {
     operations
 }
 
-/// FNV-1a of an instance's parts, each with its length, so that no two lists of parts run together.
+/// Returns the FNV-1a hash of an instance's fields. Each field is prefixed with its length, so that field
+/// boundaries affect the hash.
 pub fn content_hash<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     for part in parts {
@@ -583,7 +539,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_reads_back_as_it_was_recorded() {
+    fn history_round_trips_through_its_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
@@ -595,8 +551,8 @@ mod tests {
             status: FaultStatus::Installed,
             note: String::new(),
         });
-        recorder.done(op, Outcome::Ok { seen: Seen::Nothing });
-        recorder.finding("n1", "it ended by itself".to_owned(), "log".to_owned());
+        recorder.done(op, Outcome::Ok { seen: Observation::Nothing });
+        recorder.record_violation("n1", "it ended by itself".to_owned(), "log".to_owned());
         let open = recorder.invoke("c0", "n2", Call::Status);
         let events = recorder.finish().unwrap();
 
@@ -604,13 +560,13 @@ mod tests {
         let operations = operations(&events);
         assert_eq!(operations.len(), 2);
         assert!(operations[0].invoked_us <= operations[0].ended_us.unwrap());
-        assert_eq!(operations[0].outcome, Outcome::Ok { seen: Seen::Nothing });
+        assert_eq!(operations[0].outcome, Outcome::Ok { seen: Observation::Nothing });
         assert_eq!(operations[1].op, open);
         assert!(matches!(operations[1].outcome, Outcome::Unknown { .. }));
     }
 
     #[test]
-    fn a_hash_tells_parts_apart() {
+    fn content_hash_depends_on_field_boundaries() {
         assert_ne!(content_hash(["ab", "c"]), content_hash(["a", "bc"]));
         assert_eq!(content_hash(["ab", "c"]), content_hash(["ab", "c"]));
     }

@@ -1,10 +1,8 @@
-//! Is there an order, one operation after another, in which every response is as the model says?
+//! A linearizability checker for the operations on one key.
 //!
-//! Job: judge the operations on one key. An operation takes effect at one moment between its call and its
-//! return. One whose outcome is unknown never returned: it may take effect at any time after its call, or
-//! never. Invariants: `Valid` means that such an order was found, `Violated` that there is none; whatever ends
-//! the search before it is through (time, memory) makes it `Inconclusive`. Neighbours: `search` looks for the
-//! order, `cache` remembers where it has been, `model` says what each operation does.
+//! A history is linearizable if its operations can be ordered so that each takes effect between its call and
+//! its return, and every response matches the model. An operation with an unknown outcome may take effect at
+//! any time after its call, or never. A search that runs out of time or memory is inconclusive.
 
 mod cache;
 mod search;
@@ -16,69 +14,70 @@ pub use search::search;
 #[cfg(test)]
 use crate::model::Model;
 
-/// One operation, from its call to its return. Both are moments of one clock of any kind.
+/// An operation with its call and return times. The times may come from any single clock, such as line
+/// numbers.
 #[derive(Debug, Clone)]
 pub struct Interval<O> {
-    /// What was done.
     pub operation: O,
-    /// When it was called.
     pub called: u64,
-    /// When it returned; none: its outcome is unknown for ever. At the moment of another's call it does not
-    /// count as before that.
+    /// The return time, or `None` if the outcome is unknown. A return and a call at the same time count as
+    /// concurrent.
     pub returned: Option<u64>,
 }
 
-/// What a search may cost.
+/// The time and memory limits of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// When it has to end.
     pub deadline: Instant,
-    /// How many bytes it may remember its situations with, about.
+    /// Approximate maximum size of the cache of visited search states, in bytes.
     pub memory_max: usize,
 }
 
-/// What a search comes to.
+/// The result of a linearizability search.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Finding {
-    /// There is an order.
+pub enum SearchResult {
+    /// The history is linearizable.
     Valid,
-    /// There is none.
-    Violated(Partial),
-    /// It ended before that was clear, and why.
+    /// The history is not linearizable.
+    Violated(PartialLinearization),
+    /// The search was aborted for the given reason.
     Inconclusive(&'static str),
 }
 
-/// How far an order can be brought at most. Operations go by their places in the history.
+/// The longest valid order that the search found. Operations are identified by their index in the history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Partial {
-    /// In this order everything fits …
+pub struct PartialLinearization {
+    /// The linearized operations, in order.
     pub order: Vec<usize>,
-    /// … but none of these can come next: what was open then, before the first of them returned.
+    /// The pending operations, none of which the model allows after `order`.
     pub next: Vec<usize>,
 }
 
-/// With a table that grows, and what else there is, a search stays below 4 GiB.
+/// Memory limit of the search cache. It keeps the whole search below 4 GiB, even while the hash table grows.
 const MEMORY_MAX: usize = 2 << 30;
 
 // === impl Limits ===
 
 impl Limits {
-    /// So much time from now on, and a bounded memory.
+    /// Returns limits with a deadline `time` from now and the default memory limit.
     pub fn within(time: Duration) -> Self {
         Self { deadline: Instant::now() + time, memory_max: MEMORY_MAX }
     }
 }
 
-/// In this order the operations fit the model, and none comes after one that was called when it had returned.
+/// Asserts that `order` satisfies the model and respects the real-time order of the operations.
 #[cfg(test)]
 #[track_caller]
-pub fn assert_is_order<M: Model>(model: &M, history: &[Interval<M::Operation>], order: &[usize]) {
+pub fn assert_valid_order<M: Model>(model: &M, history: &[Interval<M::Operation>], order: &[usize]) {
     let mut state = model.initial();
-    for (place, operation) in order.iter().enumerate() {
+    for (position, operation) in order.iter().enumerate() {
         let interval = &history[*operation];
-        state = model.step(&state, &interval.operation).expect("it fits");
+        state = model.step(&state, &interval.operation).expect("the model must allow the operation");
         let before = |other: &usize| history[*other].returned.is_some_and(|end| end < interval.called);
-        assert!(!order[place + 1..].iter().any(before), "{operation} comes before what had returned");
+        assert!(
+            !order[position + 1..].iter().any(before),
+            "{operation} precedes an operation that returned before its call"
+        );
     }
 }
 

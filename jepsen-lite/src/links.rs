@@ -1,15 +1,14 @@
-//! Network links between nodes that can be cut, in user space and without privileges.
+//! Simulates partitions, latency and firewalls between nodes, in user space and without privileges.
 //!
-//! Job: a TCP relay in front of each node's peer port. The nodes are told the relay's address
-//! (`peer.advertise`), so every connection between two of them passes here. Which node dialled is found out
-//! like `ss -p` does: the other end of the accepted connection is a socket whose inode the kernel names, and
-//! the process that holds that socket has it under `/proc/PID/fd`. Needs Linux and one user, nothing else.
+//! Each node advertises the address of a TCP relay (`peer.advertise`), so all peer connections pass through
+//! the relays. A relay identifies the connecting node as `ss -p` does: it looks up the inode of the remote
+//! socket, and finds the process that has this inode under `/proc/PID/fd`. This requires Linux, and all
+//! processes must belong to one user. Connections from unidentified processes are closed and counted.
 //!
-//! Invariants: nothing is forwarded for a dialler who is not known: the connection is closed, and counted.
-//! While a way from one node to another is cut, no byte passes on it and nothing is closed, as if packets were
-//! lost; new connections on it are accepted by the kernel, and then silent. What the kernels' buffers and the
-//! relay hold at that time arrives after a [`Heal::Resume`] and is lost with a [`Heal::Reset`]. A slow way delays
-//! each chunk from the moment it was sent, so that several chunks are in flight at once, as on a real network.
+//! A cut [`Edge`] carries no bytes and closes no connections, as if its packets were dropped. The kernel
+//! still accepts new connections, but they receive no data. Buffered data arrives after [`HealMode::Resume`] and
+//! is lost after [`HealMode::Reset`]. A slow edge delays each chunk from the moment it was sent, so that several
+//! chunks are in flight at once, as on a real network.
 
 use std::{
     collections::BTreeMap,
@@ -34,17 +33,17 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// The maximum number of chunks in flight in one direction of a connection.
 const IN_FLIGHT_MAX: usize = 256;
 
-/// A way from one node to another.
-pub type Way = (usize, usize);
+/// One direction of the link between two nodes, as the node indexes `(from, to)`.
+pub type Edge = (usize, usize);
 
-/// The time that a chunk takes on a way: its transmission, then `base`, and up to `jitter` more.
+/// The delay of a chunk on a slow link: its transmission time, plus `base`, plus up to `jitter`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latency {
-    /// At least.
+    /// The fixed one-way delay.
     pub base: Duration,
-    /// At most so much more.
+    /// The maximum additional random delay.
     pub jitter: Duration,
-    /// The bandwidth that all connections on the way share, or `None` if it is unlimited.
+    /// The bandwidth that all connections in one direction of a link share, or `None` if it is unlimited.
     pub bits_per_second: Option<u32>,
 }
 
@@ -57,42 +56,42 @@ pub enum Firewall {
     Drop,
 }
 
-/// How the links come back.
+/// The treatment of existing connections when a partition heals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heal {
-    /// Connections go on where they stood: what was held arrives late.
+pub enum HealMode {
+    /// Connections continue, and buffered data arrives late.
     Resume,
-    /// Connections that were cut are closed: what was held is lost.
+    /// Connections are closed, and buffered data is lost.
     Reset,
 }
 
-/// The links of one cluster. They are closed when it is dropped.
+/// The relays between the nodes of one cluster. Dropping this value closes them.
 pub struct Links {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    gate: Mutex<Gate>,
+    state: Mutex<LinkState>,
     changed: Condvar,
     unattributed: AtomicU64,
 }
 
 #[derive(Default)]
-struct Gate {
-    /// node → its peer port.
-    backs: BTreeMap<usize, SocketAddr>,
-    /// node → where the others reach it.
-    fronts: BTreeMap<usize, SocketAddr>,
-    /// How many cuts there are on a way: several may overlap.
-    cut: BTreeMap<Way, usize>,
-    slow: BTreeMap<Way, Latency>,
-    /// The time at which each slow way has transmitted all chunks that were sent on it.
-    busy_until: BTreeMap<Way, Instant>,
+struct LinkState {
+    /// The real peer address of each node.
+    peer_addresses: BTreeMap<usize, SocketAddr>,
+    /// The relay address that each node advertises to its peers.
+    relay_addresses: BTreeMap<usize, SocketAddr>,
+    /// The number of active partitions on each edge, because partitions may overlap.
+    cut: BTreeMap<Edge, usize>,
+    slow: BTreeMap<Edge, Latency>,
+    /// The time at which each slow edge finishes transmitting its queued chunks.
+    busy_until: BTreeMap<Edge, Instant>,
     /// Firewalls by the node that connects and the node that it connects to.
-    firewalls: BTreeMap<Way, Firewall>,
-    /// The number of chunks and connections that found their way cut, slow or behind a firewall.
-    affected: BTreeMap<Way, u64>,
-    /// node → its process.
+    firewalls: BTreeMap<Edge, Firewall>,
+    /// The number of chunks and connections that were blocked or delayed on each edge.
+    affected: BTreeMap<Edge, u64>,
+    /// The process id of each node.
     pids: BTreeMap<usize, u32>,
     connections: Vec<Weak<Connection>>,
     stopped: bool,
@@ -106,133 +105,131 @@ struct Connection {
     reset: AtomicBool,
 }
 
-/// Why the gate's lock is never poisoned.
-const UNBROKEN: &str = "no thread panics while it holds the gate";
+const NOT_POISONED: &str = "no thread panics while it holds the link state's lock";
 
 // === impl Links ===
 
 impl Links {
-    /// A relay for each node: its peer port, and the listener that stands in front of it.
+    /// Starts a relay for each node, given the node's real peer address and the relay's listener.
     pub fn create(ports: Vec<(SocketAddr, TcpListener)>) -> io::Result<Self> {
         let shared =
-            Shared { gate: Mutex::default(), changed: Condvar::new(), unattributed: AtomicU64::new(0) };
+            Shared { state: Mutex::default(), changed: Condvar::new(), unattributed: AtomicU64::new(0) };
         let links = Self { shared: Arc::new(shared) };
-        for (node, (back, listener)) in ports.into_iter().enumerate() {
-            links.add(node, back, listener)?;
+        for (node, (peer, listener)) in ports.into_iter().enumerate() {
+            links.add(node, peer, listener)?;
         }
         Ok(links)
     }
 
-    /// Puts a relay in front of the peer port `back`. The node replaces any earlier node with the same index.
-    pub fn add(&self, node: usize, back: SocketAddr, listener: TcpListener) -> io::Result<()> {
-        self.shared.gate().backs.insert(node, back);
+    /// Puts a relay in front of the peer port `peer`. The node replaces any earlier node with the same index.
+    pub fn add(&self, node: usize, peer: SocketAddr, listener: TcpListener) -> io::Result<()> {
+        self.shared.state().peer_addresses.insert(node, peer);
         self.move_to(node, listener)
     }
 
-    /// Relays what comes there for as long as the node is reached there.
+    /// Starts a thread that relays connections to the node `to`, until that node moves or the links are
+    /// dropped.
     fn accept(&self, to: usize, listener: TcpListener) -> io::Result<()> {
-        let (shared, front) = (self.shared.clone(), listener.local_addr()?);
+        let (shared, relay) = (self.shared.clone(), listener.local_addr()?);
         thread::spawn(move || {
             while let Ok((dialler, _)) = listener.accept() {
-                let gate = shared.gate();
-                if gate.stopped || gate.fronts[&to] != front {
+                let state = shared.state();
+                if state.stopped || state.relay_addresses[&to] != relay {
                     return;
                 }
-                drop(gate);
+                drop(state);
                 let shared = shared.clone();
-                // A connection that breaks is the nodes' business.
+                // Ignore relay errors, because nodes must cope with broken connections.
                 thread::spawn(move || drop(shared.relay(dialler, to)));
             }
         });
         Ok(())
     }
 
-    /// From now on a node is reached there, and nobody where it was.
+    /// Moves a node's relay to `listener`. New connections to the old address are no longer relayed.
     pub fn move_to(&self, node: usize, listener: TcpListener) -> io::Result<()> {
-        self.shared.gate().fronts.insert(node, listener.local_addr()?);
+        self.shared.state().relay_addresses.insert(node, listener.local_addr()?);
         self.accept(node, listener)
     }
 
-    /// Tells which process is this node: connections from it are its own.
+    /// Registers a node's process id, so that relays can identify its outgoing connections.
     pub fn set_process(&self, node: usize, pid: u32) {
-        self.shared.gate().pids.insert(node, pid);
+        self.shared.state().pids.insert(node, pid);
         self.shared.changed.notify_all();
     }
 
-    /// Cuts a node off from all others, in both directions.
+    /// Partitions a node from all other nodes, in both directions.
     pub fn cut(&self, node: usize) {
-        self.cut_ways(&self.all_ways_of(node));
+        self.cut_edges(&self.all_edges_of(node));
     }
 
-    /// Lets it back.
-    pub fn heal(&self, node: usize, heal: Heal) {
-        self.heal_ways(&self.all_ways_of(node), heal);
+    /// Ends the partition that [`Self::cut`] started for this node.
+    pub fn heal(&self, node: usize, heal: HealMode) {
+        self.heal_edges(&self.all_edges_of(node), heal);
     }
 
-    /// Cuts these ways.
-    pub fn cut_ways(&self, ways: &[Way]) {
-        let mut gate = self.shared.gate();
-        for way in ways {
-            *gate.cut.entry(*way).or_default() += 1;
+    /// Blocks all traffic on these edges.
+    pub fn cut_edges(&self, edges: &[Edge]) {
+        let mut state = self.shared.state();
+        for edge in edges {
+            *state.cut.entry(*edge).or_default() += 1;
         }
     }
 
-    /// Opens them again.
-    pub fn heal_ways(&self, ways: &[Way], heal: Heal) {
-        let mut gate = self.shared.gate();
-        for way in ways {
-            if let Some(cuts) = gate.cut.get_mut(way) {
+    /// Undoes one cut of these edges. An edge reopens when all of its cuts are undone.
+    pub fn heal_edges(&self, edges: &[Edge], heal: HealMode) {
+        let mut state = self.shared.state();
+        for edge in edges {
+            if let Some(cuts) = state.cut.get_mut(edge) {
                 *cuts -= 1;
             }
         }
-        gate.cut.retain(|_, cuts| *cuts > 0);
-        if heal == Heal::Reset {
-            gate.reset(|Connection { from, to, .. }| {
-                ways.contains(&(*from, *to)) || ways.contains(&(*to, *from))
+        state.cut.retain(|_, cuts| *cuts > 0);
+        if heal == HealMode::Reset {
+            state.reset(|Connection { from, to, .. }| {
+                edges.contains(&(*from, *to)) || edges.contains(&(*to, *from))
             });
         }
         self.shared.changed.notify_all();
     }
 
-    /// Makes these ways slow.
-    pub fn slow_down(&self, ways: &[Way], latency: Latency) {
-        self.shared.gate().slow.extend(ways.iter().map(|way| (*way, latency)));
+    pub fn slow_down(&self, edges: &[Edge], latency: Latency) {
+        self.shared.state().slow.extend(edges.iter().map(|edge| (*edge, latency)));
     }
 
-    /// Makes them as fast as they were.
-    pub fn speed_up(&self, ways: &[Way]) {
-        self.shared.gate().slow.retain(|way, _| !ways.contains(way));
+    /// Removes the latency and bandwidth limit from these edges.
+    pub fn speed_up(&self, edges: &[Edge]) {
+        self.shared.state().slow.retain(|edge, _| !edges.contains(edge));
         self.shared.changed.notify_all();
     }
 
-    /// Blocks the connections that the first node of each way opens to the second. Connections that the second node
-    /// opens keep working in both directions.
-    pub fn add_firewall(&self, ways: &[Way], firewall: Firewall) {
-        let mut gate = self.shared.gate();
-        gate.firewalls.extend(ways.iter().map(|way| (*way, firewall)));
+    /// Blocks the connections that the first node of each edge opens to the second. Connections that the
+    /// second node opens keep working in both directions.
+    pub fn add_firewall(&self, edges: &[Edge], firewall: Firewall) {
+        let mut state = self.shared.state();
+        state.firewalls.extend(edges.iter().map(|edge| (*edge, firewall)));
         if firewall == Firewall::Reject {
-            gate.reset(|connection| ways.contains(&(connection.from, connection.to)));
+            state.reset(|connection| edges.contains(&(connection.from, connection.to)));
         }
     }
 
-    /// Removes the firewalls from these ways.
-    pub fn remove_firewall(&self, ways: &[Way]) {
-        self.shared.gate().firewalls.retain(|way, _| !ways.contains(way));
+    pub fn remove_firewall(&self, edges: &[Edge]) {
+        self.shared.state().firewalls.retain(|edge, _| !edges.contains(edge));
         self.shared.changed.notify_all();
     }
 
-    /// How often something was held up on these ways so far.
-    pub fn affected(&self, ways: &[Way]) -> u64 {
-        let gate = self.shared.gate();
-        ways.iter().filter_map(|way| gate.affected.get(way)).sum()
+    /// Returns how many chunks and connections have been blocked or delayed on these edges.
+    pub fn affected(&self, edges: &[Edge]) -> u64 {
+        let state = self.shared.state();
+        edges.iter().filter_map(|edge| state.affected.get(edge)).sum()
     }
 
-    fn all_ways_of(&self, node: usize) -> Vec<Way> {
-        let others = (0..self.shared.gate().backs.len()).filter(|other| *other != node);
+    fn all_edges_of(&self, node: usize) -> Vec<Edge> {
+        let others = (0..self.shared.state().peer_addresses.len()).filter(|other| *other != node);
         others.flat_map(|other| [(node, other), (other, node)]).collect()
     }
 
-    /// Connections that were closed because nobody could tell whose they were.
+    /// Returns how many connections were closed because the connecting node could not be identified.
     pub fn unattributed(&self) -> u64 {
         self.shared.unattributed.load(Ordering::Relaxed)
     }
@@ -240,31 +237,31 @@ impl Links {
 
 impl Drop for Links {
     fn drop(&mut self) {
-        let mut gate = self.shared.gate();
-        gate.stopped = true;
-        gate.reset(|_| true);
-        let fronts = gate.fronts.clone();
-        drop(gate);
+        let mut state = self.shared.state();
+        state.stopped = true;
+        state.reset(|_| true);
+        let relay_addresses = state.relay_addresses.clone();
+        drop(state);
         self.shared.changed.notify_all();
-        for front in fronts.into_values() {
-            // Wakes the relay from accept(); it sees that it is over.
-            drop(TcpStream::connect(front));
+        for relay in relay_addresses.into_values() {
+            // Wake the relay thread from `accept`, so that it sees `stopped` and exits.
+            drop(TcpStream::connect(relay));
         }
     }
 }
 
-// === impl Gate ===
+// === impl LinkState ===
 
-impl Gate {
-    fn blocks(&self, connection: &Connection, way: Way) -> bool {
-        self.cut.contains_key(&way) || self.firewalls.contains_key(&(connection.from, connection.to))
+impl LinkState {
+    fn blocks(&self, connection: &Connection, edge: Edge) -> bool {
+        self.cut.contains_key(&edge) || self.firewalls.contains_key(&(connection.from, connection.to))
     }
 
     fn reset(&mut self, which: impl Fn(&Connection) -> bool) {
         self.connections.retain(|connection| connection.strong_count() > 0);
         for connection in self.connections.iter().filter_map(Weak::upgrade).filter(|one| which(one)) {
             connection.reset.store(true, Ordering::Relaxed);
-            // It may be closed already.
+            // Ignore the error, because the socket may already be closed.
             let _ = connection.dialler.shutdown(Shutdown::Both);
         }
     }
@@ -273,115 +270,116 @@ impl Gate {
 // === impl Shared ===
 
 impl Shared {
-    fn gate(&self) -> MutexGuard<'_, Gate> {
-        self.gate.lock().expect(UNBROKEN)
+    fn state(&self) -> MutexGuard<'_, LinkState> {
+        self.state.lock().expect(NOT_POISONED)
     }
 
     fn relay(&self, dialler: TcpStream, to: usize) -> io::Result<()> {
-        let Some(from) = self.dialler_of(&dialler)? else {
+        let Some(from) = self.connecting_node(&dialler)? else {
             self.unattributed.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         };
         let connection = Arc::new(Connection { from, to, dialler, reset: AtomicBool::new(false) });
-        let back = {
-            let mut gate = self.gate();
-            if gate.firewalls.get(&(from, to)) == Some(&Firewall::Reject) {
-                *gate.affected.entry((from, to)).or_default() += 1;
+        let peer = {
+            let mut state = self.state();
+            if state.firewalls.get(&(from, to)) == Some(&Firewall::Reject) {
+                *state.affected.entry((from, to)).or_default() += 1;
                 return Ok(());
             }
-            gate.connections.push(Arc::downgrade(&connection));
-            gate.backs[&to]
+            state.connections.push(Arc::downgrade(&connection));
+            state.peer_addresses[&to]
         };
-        // To connect takes packets both ways.
-        let ways = [(from, to), (to, from)];
-        if !ways.into_iter().all(|way| self.deliver(&connection, way, self.transmit(way, 0))) {
+        // Simulate the TCP handshake, which needs packets in both directions.
+        let edges = [(from, to), (to, from)];
+        if !edges.into_iter().all(|edge| self.deliver(&connection, edge, self.transmit(edge, 0))) {
             return Ok(());
         }
-        let back = TcpStream::connect(back)?;
+        let peer = TcpStream::connect(peer)?;
         let dialler = &connection.dialler;
-        for stream in [dialler, &back] {
+        for stream in [dialler, &peer] {
             stream.set_nodelay(true)?;
         }
         thread::scope(|scope| {
-            scope.spawn(|| self.pump(&connection, (from, to), dialler, &back));
-            self.pump(&connection, (to, from), &back, dialler);
+            scope.spawn(|| self.forward(&connection, (from, to), dialler, &peer));
+            self.forward(&connection, (to, from), &peer, dialler);
         });
         Ok(())
     }
 
     /// Forwards bytes in one direction until either end is done. One thread receives and another one delivers, so that
     /// the delays of consecutive chunks overlap.
-    fn pump(&self, connection: &Connection, way: Way, mut from: &TcpStream, mut to: &TcpStream) {
+    fn forward(&self, connection: &Connection, edge: Edge, mut from: &TcpStream, mut to: &TcpStream) {
         let (sender, in_flight) = mpsc::sync_channel(IN_FLIGHT_MAX);
         thread::scope(|scope| {
             scope.spawn(move || {
                 let mut chunk = [0; CHUNK_BYTES];
                 while let Ok(received @ 1..) = from.read(&mut chunk) {
-                    if sender.send((self.transmit(way, received), chunk[..received].to_vec())).is_err() {
+                    if sender.send((self.transmit(edge, received), chunk[..received].to_vec())).is_err() {
                         break;
                     }
                 }
             });
             for (arrival, chunk) in in_flight {
-                if !self.deliver(connection, way, arrival) || to.write_all(&chunk).is_err() {
+                if !self.deliver(connection, edge, arrival) || to.write_all(&chunk).is_err() {
                     break;
                 }
             }
             // The end of a connection is delayed and blocked like its bytes.
-            self.deliver(connection, way, self.transmit(way, 0));
+            self.deliver(connection, edge, self.transmit(edge, 0));
             for stream in [from, to] {
                 let _ = stream.shutdown(Shutdown::Both);
             }
         });
     }
 
-    /// Waits until the way has transmitted `bytes` at its bandwidth, and returns the time at which they arrive.
-    fn transmit(&self, way: Way, bytes: usize) -> Instant {
-        let (mut gate, now) = (self.gate(), Instant::now());
-        let Some(latency) = gate.slow.get(&way).copied() else { return now };
+    /// Waits until `bytes` have been transmitted at the link's bandwidth, and returns their arrival time.
+    fn transmit(&self, edge: Edge, bytes: usize) -> Instant {
+        let (mut state, now) = (self.state(), Instant::now());
+        let Some(latency) = state.slow.get(&edge).copied() else { return now };
         let duration = latency
             .bits_per_second
             .map_or(Duration::ZERO, |bits| Duration::from_secs(8 * bytes as u64) / bits);
-        let sent = gate.busy_until.get(&way).map_or(now, |busy| now.max(*busy)) + duration;
-        gate.busy_until.insert(way, sent);
-        drop(gate);
+        let sent = state.busy_until.get(&edge).map_or(now, |busy| now.max(*busy)) + duration;
+        state.busy_until.insert(edge, sent);
+        drop(state);
         thread::sleep(sent - now);
         sent + latency.base + latency.jitter.mul_f64(rand::rng().random())
     }
 
-    /// Waits until `arrival`, and then until the way is open. Returns false if the connection was reset.
-    fn deliver(&self, connection: &Connection, way: Way, arrival: Instant) -> bool {
+    /// Waits until `arrival`, and then until the edge is not blocked. Returns false if the connection was
+    /// reset.
+    fn deliver(&self, connection: &Connection, edge: Edge, arrival: Instant) -> bool {
         let is_reset = || connection.reset.load(Ordering::Relaxed);
-        let mut gate = self.gate();
-        if gate.blocks(connection, way) || gate.slow.contains_key(&way) {
-            *gate.affected.entry(way).or_default() += 1;
+        let mut state = self.state();
+        if state.blocks(connection, edge) || state.slow.contains_key(&edge) {
+            *state.affected.entry(edge).or_default() += 1;
         }
         let left = arrival.saturating_duration_since(Instant::now());
-        let is_slow = |gate: &mut Gate| !is_reset() && gate.slow.contains_key(&way);
-        gate = self.changed.wait_timeout_while(gate, left, is_slow).expect(UNBROKEN).0;
-        let is_blocked = |gate: &mut Gate| !is_reset() && gate.blocks(connection, way);
-        drop(self.changed.wait_while(gate, is_blocked).expect(UNBROKEN));
+        let is_slow = |state: &mut LinkState| !is_reset() && state.slow.contains_key(&edge);
+        state = self.changed.wait_timeout_while(state, left, is_slow).expect(NOT_POISONED).0;
+        let is_blocked = |state: &mut LinkState| !is_reset() && state.blocks(connection, edge);
+        drop(self.changed.wait_while(state, is_blocked).expect(NOT_POISONED));
         !is_reset()
     }
 
-    /// The node whose process holds the other end.
-    fn dialler_of(&self, accepted: &TcpStream) -> io::Result<Option<usize>> {
+    /// Returns the node whose process owns the remote end of an accepted connection.
+    fn connecting_node(&self, accepted: &TcpStream) -> io::Result<Option<usize>> {
         let (theirs, ours) = (accepted.peer_addr()?, accepted.local_addr()?);
         let Some(inode) = inode_of(theirs, ours)? else { return Ok(None) };
         let socket = format!("socket:[{inode}]");
-        let pids = self.gate().pids.clone();
-        Ok(pids.into_iter().find(|(_, pid)| holds(*pid, &socket)).map(|(node, _)| node))
+        let pids = self.state().pids.clone();
+        Ok(pids.into_iter().find(|(_, pid)| owns_socket(*pid, &socket)).map(|(node, _)| node))
     }
 }
 
-/// Returns the ways from each of `ones` to each of `others`, and back.
-pub fn both_ways(ones: &[usize], others: &[usize]) -> Vec<Way> {
-    let ways = ones.iter().flat_map(|one| others.iter().flat_map(|other| [(*one, *other), (*other, *one)]));
-    ways.filter(|(from, to)| from != to).collect()
+/// Returns the edges in both directions between each node of `ones` and each node of `others`.
+pub fn edges_between(ones: &[usize], others: &[usize]) -> Vec<Edge> {
+    let edges = ones.iter().flat_map(|one| others.iter().flat_map(|other| [(*one, *other), (*other, *one)]));
+    edges.filter(|(from, to)| from != to).collect()
 }
 
-/// Whether a process has this open.
-fn holds(pid: u32, socket: &str) -> bool {
+/// Returns whether the process has an open descriptor for `socket`.
+fn owns_socket(pid: u32, socket: &str) -> bool {
     let Ok(entries) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
     entries
         .flatten()
@@ -389,8 +387,8 @@ fn holds(pid: u32, socket: &str) -> bool {
         .any(|link| link.as_os_str() == socket)
 }
 
-/// The inode of the socket at `local`, connected to `remote`, by sock_diag(7). To read `/proc/net/tcp` takes so long on a machine
-/// with many connections that nodes give up and dial again, which makes it take longer.
+/// Looks up the inode of the socket from `local` to `remote` with sock_diag(7). Reading `/proc/net/tcp` would
+/// be so slow with many connections that nodes would time out and reconnect, making it slower still.
 fn inode_of(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
     const NLM_F_REQUEST: [u8; 2] = 1_u16.to_ne_bytes();
@@ -409,7 +407,8 @@ fn inode_of(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
         Some(netlink::SOCK_DIAG),
     )?;
     rustix::io::write(&kernel, &request)?;
-    // A header and `inet_diag_msg`, which ends with the inode; or an error.
+    // The response is a netlink header followed by either an error or an `inet_diag_msg`, whose last field is
+    // the inode.
     let mut response = [0; 88];
     rustix::io::read(&kernel, &mut response)?;
     let inode = response.last_chunk().filter(|_| response[4..6] == SOCK_DIAG_BY_FAMILY);
@@ -420,18 +419,18 @@ fn inode_of(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
 mod tests {
     use super::*;
 
-    /// Two nodes; this process is the second, and dials the first.
+    /// Creates links for two nodes. The test process acts as node 1 and connects to node 0.
     fn links() -> (Links, TcpListener, SocketAddr) {
         let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (node, front) = (listen(), listen());
-        let (back, front_address) = (node.local_addr().unwrap(), front.local_addr().unwrap());
-        let links = Links::create(vec![(back, front), (back, listen())]).unwrap();
+        let (node, relay) = (listen(), listen());
+        let (peer, front_address) = (node.local_addr().unwrap(), relay.local_addr().unwrap());
+        let links = Links::create(vec![(peer, relay), (peer, listen())]).unwrap();
         links.set_process(1, std::process::id());
         (links, node, front_address)
     }
 
-    fn connect(node: &TcpListener, front: SocketAddr) -> (TcpStream, TcpStream) {
-        let dialler = TcpStream::connect(front).unwrap();
+    fn connect(node: &TcpListener, relay: SocketAddr) -> (TcpStream, TcpStream) {
+        let dialler = TcpStream::connect(relay).unwrap();
         let (accepted, _) = node.accept().unwrap();
         for stream in [&dialler, &accepted] {
             stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
@@ -451,9 +450,9 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_holds_bytes_back_in_both_directions_until_it_is_healed() {
-        let (links, node, front) = links();
-        let (mut dialler, mut accepted) = connect(&node, front);
+    fn partition_blocks_both_directions_until_it_is_healed() {
+        let (links, node, relay) = links();
+        let (mut dialler, mut accepted) = connect(&node, relay);
         let mut bytes = [0; 2];
         dialler.write_all(b"ab").unwrap();
         accepted.read_exact(&mut bytes).unwrap();
@@ -461,7 +460,7 @@ mod tests {
         dialler.write_all(b"cd").unwrap();
         accepted.write_all(b"ef").unwrap();
         assert!(is_silent(&accepted) && is_silent(&dialler));
-        links.heal(1, Heal::Resume);
+        links.heal(1, HealMode::Resume);
         accepted.read_exact(&mut bytes).unwrap();
         assert_eq!(&bytes, b"cd");
         dialler.read_exact(&mut bytes).unwrap();
@@ -469,56 +468,56 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_loses_what_was_held_back() {
-        let (links, node, front) = links();
-        let (mut dialler, mut accepted) = connect(&node, front);
+    fn healing_with_a_reset_discards_buffered_data() {
+        let (links, node, relay) = links();
+        let (mut dialler, mut accepted) = connect(&node, relay);
         links.cut(0);
         dialler.write_all(b"ab").unwrap();
         assert!(is_silent(&accepted));
-        links.heal(0, Heal::Reset);
+        links.heal(0, HealMode::Reset);
         assert!(!matches!(accepted.read(&mut [0; 2]), Ok(1..)));
-        // The next connection is whole.
-        let (mut dialler, mut accepted) = connect(&node, front);
+        // A new connection works after the reset.
+        let (mut dialler, mut accepted) = connect(&node, relay);
         dialler.write_all(b"c").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
     }
 
     #[test]
-    fn a_way_that_is_cut_leaves_the_way_back_open_and_counts_what_it_held() {
-        let (links, node, front) = links();
-        let (mut dialler, mut accepted) = connect(&node, front);
+    fn one_way_partition_leaves_the_reverse_direction_open_and_counts_blocked_chunks() {
+        let (links, node, relay) = links();
+        let (mut dialler, mut accepted) = connect(&node, relay);
         dialler.write_all(b"a").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
-        links.cut_ways(&[(1, 0)]);
+        links.cut_edges(&[(1, 0)]);
         assert_eq!(links.affected(&[(1, 0)]), 0);
         dialler.write_all(b"b").unwrap();
         accepted.write_all(b"c").unwrap();
         dialler.read_exact(&mut [0]).unwrap();
         assert!(is_silent(&accepted));
         assert_eq!((links.affected(&[(1, 0)]), links.affected(&[(0, 1)])), (1, 0));
-        links.heal_ways(&[(1, 0)], Heal::Resume);
+        links.heal_edges(&[(1, 0)], HealMode::Resume);
         accepted.read_exact(&mut [0]).unwrap();
     }
 
     #[test]
-    fn a_way_that_is_cut_twice_is_open_once_both_are_healed() {
-        let (links, node, front) = links();
-        let (mut dialler, mut accepted) = connect(&node, front);
+    fn link_reopens_only_after_all_overlapping_partitions_are_healed() {
+        let (links, node, relay) = links();
+        let (mut dialler, mut accepted) = connect(&node, relay);
         dialler.write_all(b"a").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
-        links.cut_ways(&[(1, 0)]);
+        links.cut_edges(&[(1, 0)]);
         links.cut(1);
-        links.heal_ways(&[(1, 0)], Heal::Resume);
+        links.heal_edges(&[(1, 0)], HealMode::Resume);
         dialler.write_all(b"b").unwrap();
         assert!(is_silent(&accepted));
-        links.heal(1, Heal::Resume);
+        links.heal(1, HealMode::Resume);
         accepted.read_exact(&mut [0]).unwrap();
     }
 
     #[test]
-    fn a_slow_way_takes_its_time() {
-        let (links, node, front) = links();
-        let (mut dialler, mut accepted) = connect(&node, front);
+    fn slow_link_delays_data_until_the_latency_is_removed() {
+        let (links, node, relay) = links();
+        let (mut dialler, mut accepted) = connect(&node, relay);
         let latency = Latency { jitter: Duration::from_millis(10), ..delay(Duration::from_millis(100)) };
         links.slow_down(&[(1, 0)], latency);
         let sent = Instant::now();
@@ -526,7 +525,7 @@ mod tests {
         accepted.read_exact(&mut [0]).unwrap();
         assert!(sent.elapsed() >= latency.base);
         assert_eq!(links.affected(&[(1, 0)]), 1);
-        // It is not waited for what is fast again.
+        // Removing the latency immediately releases chunks that are being delayed.
         let endless = Latency { base: Duration::from_secs(3600), ..latency };
         links.slow_down(&[(1, 0)], endless);
         dialler.write_all(b"b").unwrap();
@@ -536,9 +535,9 @@ mod tests {
     }
 
     #[test]
-    fn chunks_on_a_slow_way_do_not_wait_for_each_other() {
-        let (links, node, front) = links();
-        let (mut dialler, mut accepted) = connect(&node, front);
+    fn delays_of_consecutive_chunks_overlap() {
+        let (links, node, relay) = links();
+        let (mut dialler, mut accepted) = connect(&node, relay);
         let (base, chunks) = (Duration::from_millis(200), 40);
         links.slow_down(&[(1, 0)], delay(base));
         let (sent, mut bytes) = (Instant::now(), vec![0; chunks as usize * CHUNK_BYTES]);
@@ -548,9 +547,9 @@ mod tests {
     }
 
     #[test]
-    fn connections_share_the_bandwidth_of_a_way() {
-        let (links, node, front) = links();
-        let mut connections = [connect(&node, front), connect(&node, front)];
+    fn connections_share_the_bandwidth_of_a_link() {
+        let (links, node, relay) = links();
+        let mut connections = [connect(&node, relay), connect(&node, relay)];
         links.slow_down(&[(1, 0)], Latency { bits_per_second: Some(800_000), ..delay(Duration::ZERO) });
         let (sent, mut bytes) = (Instant::now(), [0; 10_000]);
         connections.iter_mut().for_each(|(dialler, _)| dialler.write_all(&bytes).unwrap());
@@ -560,9 +559,9 @@ mod tests {
 
     #[test]
     fn a_firewall_blocks_only_the_connections_that_one_node_opens() {
-        let (links, node, front) = links();
+        let (links, node, relay) = links();
         links.add_firewall(&[(0, 1)], Firewall::Reject);
-        let (mut dialler, mut accepted) = connect(&node, front);
+        let (mut dialler, mut accepted) = connect(&node, relay);
         accepted.write_all(b"a").unwrap();
         dialler.read_exact(&mut [0]).unwrap();
 
@@ -574,15 +573,15 @@ mod tests {
 
         links.add_firewall(&[(1, 0)], Firewall::Reject);
         assert_eq!(dialler.read(&mut [0]).unwrap(), 0);
-        assert_eq!(TcpStream::connect(front).unwrap().read(&mut [0]).unwrap(), 0);
+        assert_eq!(TcpStream::connect(relay).unwrap().read(&mut [0]).unwrap(), 0);
     }
 
     #[test]
-    fn a_connection_of_nobody_is_closed() {
-        let (links, _node, front) = links();
-        // No process holds this one's descriptors: pid 0 is nobody.
+    fn connection_from_an_unidentified_process_is_closed() {
+        let (links, _node, relay) = links();
+        // No process has pid 0, so the relay cannot identify the connecting node.
         links.set_process(1, 0);
-        let mut dialler = TcpStream::connect(front).unwrap();
+        let mut dialler = TcpStream::connect(relay).unwrap();
         dialler.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         assert!(!matches!(dialler.read(&mut [0]), Ok(1..)));
         assert_eq!(links.unattributed(), 1);

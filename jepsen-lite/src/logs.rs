@@ -1,9 +1,8 @@
-//! Operations from the logs of other programs: Jepsen's text logs, and EDN, one map a line.
+//! Parses operation logs of other programs: Jepsen's text logs, and EDN with one map per line.
 //!
-//! Job: put calls and returns together and hand each key's operations to a model. Invariants: a call without
-//! a return, or with `:info`, is unknown for ever; one that failed has not happened; a line that should speak
-//! of an operation and cannot be read is an error that names it. Neighbours: `edn` reads values, `model`
-//! says what an operation is, `check` judges.
+//! Calls are paired with their returns and grouped by key. A call that has no return or ends with `:info` has
+//! an unknown outcome, and a failed call has no effect. A malformed operation is an error that reports its
+//! line number.
 
 mod edn;
 
@@ -15,22 +14,22 @@ use std::{
 use self::edn::Edn;
 use crate::{
     linearizability::Interval,
-    model::{Model, Register, RegisterOperation, Text, Texts, TextsOperation},
+    model::{KvModel, KvOperation, Model, Register, RegisterOperation, TextHash},
 };
 
-/// How a log is written.
+/// The format of a log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// `INFO  jepsen.util - PROCESS :invoke|:ok|:fail|:info  :FUNCTION VALUE`; other lines are passed over
+    /// `INFO  jepsen.util - PROCESS :invoke|:ok|:fail|:info  :FUNCTION VALUE`; other lines are ignored
     Jepsen,
-    /// `{:process 0, :type :invoke, :f :append, :key "3", :value "x"}`
+    /// One EDN map per line, such as `{:process 0, :type :invoke, :f :append, :key "3", :value "x"}`
     Edn,
 }
 
 /// A model whose operations can be read from a log.
-pub trait Logged: Model + Default {
-    /// What a client did. `returned` is the value with which it ended, none if that is unknown. An operation
-    /// that nobody can have noticed is none; a wrong one is an error in words.
+pub trait LogModel: Model + Default {
+    /// Converts a logged call to a model operation. `returned` is the return value, or `None` if the outcome
+    /// is unknown. Returns `Ok(None)` for a read without a result, and an error message for an invalid call.
     fn operation(
         &mut self,
         function: &str,
@@ -39,35 +38,31 @@ pub trait Logged: Model + Default {
     ) -> Result<Option<Self::Operation>, String>;
 }
 
-/// The operations on one key, and each in words.
+/// The operations on one key, with their descriptions for the report.
 pub struct KeyLog<M: Model> {
-    /// The key, as in the log; none if the log knows no keys.
+    /// The key as written in the log, or `None` if the log has no keys.
     pub key: Option<String>,
-    /// What they are held against.
     pub model: M,
-    /// The operations.
     pub history: Vec<Interval<M::Operation>>,
-    /// Each as the log has it.
-    pub words: Vec<String>,
+    /// A human-readable description of each operation in `history`.
+    pub descriptions: Vec<String>,
 }
 
-/// Why a log cannot be judged.
+/// An error from reading or parsing a log.
 #[derive(Debug)]
 pub enum LogError {
-    /// It cannot be read.
     Io(io::Error),
-    /// A line is not as it should be.
+    /// A line is malformed.
     Line {
-        /// Counted from 1.
+        /// The line number, starting at 1.
         number: u64,
-        /// What is wrong with it.
         problem: String,
     },
-    /// It speaks of no operation.
+    /// The log contains no operations.
     Empty,
 }
 
-/// What one line says.
+/// One parsed log line.
 struct Line {
     process: String,
     kind: Kind,
@@ -84,24 +79,24 @@ enum Kind {
     Info,
 }
 
-/// A call that has not returned so far.
-struct Open {
+/// A call whose return has not been read yet.
+struct PendingCall {
     line: Line,
     number: u64,
 }
 
-/// Puts a log together, line by line.
-struct Reader<M: Logged> {
-    open: HashMap<String, Open>,
+/// Pairs the calls and returns of a log, line by line.
+struct Reader<M: LogModel> {
+    open: HashMap<String, PendingCall>,
     keys: BTreeMap<Option<String>, KeyLog<M>>,
     seen: bool,
 }
 
-/// So many letters of a value are shown.
-const VALUE_SHOWN: usize = 60;
+/// The length in characters above which a value is truncated in reports.
+const VALUE_CHARS_MAX: usize = 60;
 
-/// Reads a log, each key's operations apart.
-pub fn read<M: Logged>(format: Format, log: impl BufRead) -> Result<Vec<KeyLog<M>>, LogError> {
+/// Parses a log and returns its operations grouped by key.
+pub fn read<M: LogModel>(format: Format, log: impl BufRead) -> Result<Vec<KeyLog<M>>, LogError> {
     let mut reader = Reader::<M> { open: HashMap::new(), keys: BTreeMap::new(), seen: false };
     for (number, text) in (1..).zip(log.lines()) {
         let text = text.map_err(LogError::Io)?;
@@ -109,22 +104,20 @@ pub fn read<M: Logged>(format: Format, log: impl BufRead) -> Result<Vec<KeyLog<M
             Format::Jepsen => jepsen_line(&text),
             Format::Edn => edn_line(&text),
         };
-        line.and_then(|line| line.map_or(Ok(()), |line| reader.take(number, line)))
+        line.and_then(|line| line.map_or(Ok(()), |line| reader.add_line(number, line)))
             .map_err(|problem| LogError::Line { number, problem })?;
     }
     reader.finish()
 }
 
-// === Lines ===
-
-/// What stands before an operation in a line of Jepsen's; of the rest of such logs nothing is known.
-const JEPSEN_MARK: &str = "jepsen.util - ";
+/// The text that precedes an operation in a Jepsen log line. Lines without it are ignored.
+const JEPSEN_PREFIX: &str = "jepsen.util - ";
 
 /// Jepsen's process that injects faults. It sends no requests.
 const NEMESIS: &str = ":nemesis";
 
 fn jepsen_line(text: &str) -> Result<Option<Line>, String> {
-    let Some((_, text)) = text.split_once(JEPSEN_MARK) else { return Ok(None) };
+    let Some((_, text)) = text.split_once(JEPSEN_PREFIX) else { return Ok(None) };
     let (process, rest) = word(text);
     if process == NEMESIS {
         return Ok(None);
@@ -136,12 +129,12 @@ fn jepsen_line(text: &str) -> Result<Option<Line>, String> {
     let (function, rest) = word(rest);
     let function =
         function.strip_prefix(':').ok_or_else(|| format!("`{function}` is not a function like :read"))?;
-    let value = edn::read(rest).map_err(|problem| format!("its value: {problem}"))?;
+    let value = edn::read(rest).map_err(|problem| format!("invalid value: {problem}"))?;
     let (process, function) = (process.to_owned(), function.to_owned());
     Ok(Some(Line { process, kind: Kind::named(kind)?, function, key: None, value }))
 }
 
-/// The first word of a text, and what follows it.
+/// Splits `text` into its first word and the rest.
 fn word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     text.split_at(text.find(char::is_whitespace).unwrap_or(text.len()))
@@ -154,18 +147,18 @@ fn edn_line(text: &str) -> Result<Option<Line>, String> {
     }
     let mut map = match edn::read(text)? {
         Edn::Map(pairs) => pairs,
-        _ => return Err("it is not a map like {:process 0, :type :invoke, :f :get, …}".to_owned()),
+        _ => return Err("the line is not a map like {:process 0, :type :invoke, :f :get, …}".to_owned()),
     };
     let mut field = |name: &str| {
         let index = map.iter().position(|(key, _)| matches!(key, Edn::Word(word) if word == name))?;
         Some(map.swap_remove(index).1)
     };
-    let process = field(":process").ok_or("it has no :process")?.to_string();
+    let process = field(":process").ok_or("the line has no :process")?.to_string();
     if process == NEMESIS {
         return Ok(None);
     }
-    let kind = field(":type").ok_or("it has no :type")?.to_string();
-    let function = field(":f").ok_or("it has no :f")?.to_string();
+    let kind = field(":type").ok_or("the line has no :type")?.to_string();
+    let function = field(":f").ok_or("the line has no :f")?.to_string();
     let function = function
         .strip_prefix(':')
         .ok_or_else(|| format!("`{function}` is not a function like :get"))?
@@ -189,53 +182,55 @@ impl Kind {
 
 // === impl Reader ===
 
-impl<M: Logged> Reader<M> {
-    fn take(&mut self, number: u64, line: Line) -> Result<(), String> {
+impl<M: LogModel> Reader<M> {
+    fn add_line(&mut self, number: u64, line: Line) -> Result<(), String> {
         self.seen = true;
         if line.kind == Kind::Invoke {
-            // A function or value that the model does not know is told where it stands.
+            // Validate the call now, so that an error reports the line of the call.
             M::default().operation(&line.function, &line.value, None)?;
             let process = line.process.clone();
-            // A process that calls again has given up on what it called before.
-            return match self.open.insert(process, Open { line, number }) {
-                Some(before) => self.end(&before, None),
+            // If a process makes a new call before the previous one returned, the previous outcome is
+            // unknown.
+            return match self.open.insert(process, PendingCall { line, number }) {
+                Some(before) => self.complete_call(&before, None),
                 None => Ok(()),
             };
         }
         let Some(open) = self.open.remove(&line.process) else {
-            return Err(format!("process {} returns, and has called nothing", line.process));
+            return Err(format!("process {} returns without a pending call", line.process));
         };
         if open.line.function != line.function || (line.key.is_some() && open.line.key != line.key) {
             return Err(format!(
-                "process {} called :{} in line {}, and this is the return of something else",
+                "process {} called :{} in line {}, but this return has a different function or key",
                 line.process, open.line.function, open.number
             ));
         }
         match line.kind {
-            Kind::Ok => self.end(&open, Some((number, &line.value))),
-            Kind::Info => self.end(&open, None),
+            Kind::Ok => self.complete_call(&open, Some((number, &line.value))),
+            Kind::Info => self.complete_call(&open, None),
             Kind::Fail | Kind::Invoke => Ok(()),
         }
     }
 
-    /// The operation is known as well as it ever will be.
-    fn end(&mut self, open: &Open, returned: Option<(u64, &Edn)>) -> Result<(), String> {
-        let Open { line: Line { process, function, key, value, .. }, number } = open;
-        let of_key = self.keys.entry(key.clone()).or_insert_with(|| KeyLog {
+    /// Adds a call to its key's history. `returned` has the line and value of its return, or is `None` if the
+    /// outcome is unknown.
+    fn complete_call(&mut self, open: &PendingCall, returned: Option<(u64, &Edn)>) -> Result<(), String> {
+        let PendingCall { line: Line { process, function, key, value, .. }, number } = open;
+        let key_log = self.keys.entry(key.clone()).or_insert_with(|| KeyLog {
             key: key.clone(),
             model: M::default(),
             history: Vec::new(),
-            words: Vec::new(),
+            descriptions: Vec::new(),
         });
         let returns = returned.map(|(_, value)| value);
-        let Some(operation) = of_key.model.operation(function, value, returns)? else { return Ok(()) };
-        let shown = shortened(&returned.map_or(value, |(_, value)| value).to_string());
-        of_key.words.push(match returned {
+        let Some(operation) = key_log.model.operation(function, value, returns)? else { return Ok(()) };
+        let shown = truncate_start(&returned.map_or(value, |(_, value)| value).to_string());
+        key_log.descriptions.push(match returned {
             Some((end, _)) => format!("lines {number}-{end}: process {process} :{function} {shown}"),
             None => format!("line {number}: process {process} :{function} {shown}, outcome unknown"),
         });
         let returned = returned.map(|(number, _)| number);
-        of_key.history.push(Interval { operation, called: *number, returned });
+        key_log.history.push(Interval { operation, called: *number, returned });
         Ok(())
     }
 
@@ -245,15 +240,16 @@ impl<M: Logged> Reader<M> {
         }
         let open = std::mem::take(&mut self.open);
         for open in open.into_values() {
-            self.end(&open, None).map_err(|problem| LogError::Line { number: open.number, problem })?;
+            self.complete_call(&open, None)
+                .map_err(|problem| LogError::Line { number: open.number, problem })?;
         }
         Ok(self.keys.into_values().collect())
     }
 }
 
-/// The end of a long value tells more than its beginning: what was added last stands there.
-fn shortened(value: &str) -> String {
-    match value.char_indices().rev().nth(VALUE_SHOWN) {
+/// Truncates a long value. The end is kept, because it shows the most recent appends.
+fn truncate_start(value: &str) -> String {
+    match value.char_indices().rev().nth(VALUE_CHARS_MAX) {
         Some((cut, _)) => format!("…{}", &value[cut..]),
         None => value.to_owned(),
     }
@@ -264,21 +260,19 @@ impl std::fmt::Display for LogError {
         match self {
             Self::Io(error) => write!(f, " {error}"),
             Self::Line { number, problem } => write!(f, "{number}: {problem}"),
-            Self::Empty => write!(f, " no line of it speaks of an operation"),
+            Self::Empty => write!(f, " the log contains no operations"),
         }
     }
 }
 
-// === Models ===
-
-impl Logged for Register {
+impl LogModel for Register {
     fn operation(
         &mut self,
         function: &str,
         called: &Edn,
         returned: Option<&Edn>,
     ) -> Result<Option<RegisterOperation>, String> {
-        let value = |value| Ok::<_, String>(scalar(value)?.map(Text::from));
+        let value = |value| Ok::<_, String>(scalar(value)?.map(TextHash::from));
         match function {
             "read" => returned.map(|seen| Ok(RegisterOperation::Read(value(seen)?))).transpose(),
             "write" => Ok(Some(RegisterOperation::Write(value(called)?))),
@@ -288,29 +282,29 @@ impl Logged for Register {
                 }
                 _ => Err(format!("`{called}` is not a pair to compare and set, like [0 3]")),
             },
-            _ => Err(format!("a register knows :read, :write and :cas, not :{function}")),
+            _ => Err(format!("the register model supports :read, :write and :cas, not :{function}")),
         }
     }
 }
 
-impl Logged for Texts {
+impl LogModel for KvModel {
     fn operation(
         &mut self,
         function: &str,
         called: &Edn,
         returned: Option<&Edn>,
-    ) -> Result<Option<TextsOperation>, String> {
-        let put = || Ok::<_, String>(Text::from(scalar(called)?.unwrap_or_default()));
+    ) -> Result<Option<KvOperation>, String> {
+        let put = || Ok::<_, String>(TextHash::from(scalar(called)?.unwrap_or_default()));
         match function {
             "get" => returned.map(|seen| Ok(self.read(scalar(seen)?.unwrap_or_default()))).transpose(),
-            "put" => Ok(Some(TextsOperation::Put(put()?))),
-            "append" => Ok(Some(TextsOperation::Append(put()?))),
-            _ => Err(format!("texts know :get, :put and :append, not :{function}")),
+            "put" => Ok(Some(KvOperation::Put(put()?))),
+            "append" => Ok(Some(KvOperation::Append(put()?))),
+            _ => Err(format!("the kv model supports :get, :put and :append, not :{function}")),
         }
     }
 }
 
-/// A single value; nil is none.
+/// Returns the text of a scalar value, or `None` for nil. Fails for a list or map.
 fn scalar(value: &Edn) -> Result<Option<&str>, String> {
     match value {
         Edn::Nil => Ok(None),

@@ -1,9 +1,15 @@
-//! jepsen-lite: faults against real gogate processes, judged from the clients' records alone.
+//! jepsen-lite injects faults into a cluster of real gogate processes, and checks the recorded history for
+//! violated guarantees. It links none of gogate's crates, because a shared bug could pass its own check.
 //!
-//! It links no crate of gogate's: a shared bug would pass its own check. Reading order: `scenario` (what a run
-//! does), `workload` and `client` (what is asked), `nemesis`, `processes`, `disk` and `links` (what is done to the
-//! nodes), `history` (what is known), `checker` (what it means), `report` (what a person is told). Beside that,
-//! `check` judges logs of other programs: `logs`, `model`, `linearizability`.
+//! Read the modules in this order:
+//! 1. `scenario` drives a run from start to end.
+//! 2. `workload` generates requests, and `client` sends them.
+//! 3. `nemesis` injects faults, using `processes`, `disk` and `links`.
+//! 4. `history` records all operations and faults.
+//! 5. `checker` finds violations in the history, and `report` prints them.
+//!
+//! The subcommand `check` tests the logs of other programs for linearizability, using `logs`, `model` and
+//! `linearizability`.
 
 #![forbid(unsafe_code)]
 
@@ -30,8 +36,8 @@ use crate::{
     checker::Verdict,
     nemesis::{Impairment, Nemesis},
     report::Report,
-    scenario::{Faults, Run, Scenario, Settings},
-    workload::Work,
+    scenario::{FaultSettings, Run, Scenario, Settings},
+    workload::WorkloadKind,
 };
 
 /// Starts real gogate processes, injects faults, and checks the clients' records for lost or wrong data.
@@ -42,37 +48,42 @@ use crate::{
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The gogate program
+    /// Path of the gogate executable
     #[arg(long, default_value = "target/release/gogate")]
     bin: PathBuf,
-    /// upgrade: the older release of gogate
+    /// Path of the older gogate executable, for the upgrade scenario
     #[arg(long, required_if_eq("scenario", "upgrade"))]
     old_bin: Option<PathBuf>,
     /// Which test to run
     #[arg(long, value_enum, default_value_t = Scenario::Kill)]
     scenario: Scenario,
-    /// Number of faults [default: kill 200, returning-follower 100, failover 50, restarts 311, restores 50, clones 20, progress one per impairment, upgrade 1]; faults: see --seconds
+    /// Number of faults; the faults scenario uses --seconds instead [default: kill 200, returning-follower
+    /// 100, failover 50, restarts 311, restores 50, clones 20, progress one per impairment, upgrade 1]
     #[arg(long)]
     rounds: Option<usize>,
-    /// Clients that write to each cluster [default: kill 16, faults and restarts 8, returning-follower 2, others 3]
+    /// Number of clients that write to each cluster [default: kill 16, faults and restarts 8,
+    /// returning-follower and failover 2, others 3]
     #[arg(long)]
     clients: Option<usize>,
-    /// Clusters that share the rounds [default: 1; returning-follower 10]
+    /// Number of clusters that run in parallel and divide the rounds among them [default: 1;
+    /// returning-follower 10]
     #[arg(long)]
     parallel: Option<usize>,
-    /// faults: what the clients do
-    #[arg(long, value_enum, default_value_t = Work::Registry)]
-    workload: Work,
-    /// faults, restarts, restores: which faults to inject, one after another [default: faults: all before power; restarts: disk-put-back to majority-put-back; restores: all that put disks back]
+    /// The client workload of the faults scenario
+    #[arg(long, value_enum, default_value_t = WorkloadKind::Registry)]
+    workload: WorkloadKind,
+    /// Faults to inject in the scenarios faults, restarts and restores [default: faults: all listed before
+    /// power; restarts: disk-put-back to majority-put-back; restores: all that restore disks]
     #[arg(long, value_enum, value_delimiter = ',')]
     nemesis: Vec<Nemesis>,
-    /// progress: which impairments to inject, one after another [default: all that the number of nodes allows]
+    /// Link and disk faults to inject in the progress scenario [default: all that the number of nodes allows]
     #[arg(long, value_enum, value_delimiter = ',')]
     impairment: Vec<Impairment>,
-    /// faults: number of faults at the same time
+    /// Number of simultaneous faults in the faults scenario
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
     at_once: u8,
-    /// faults: duration of the test [default: 60]; progress: minimum duration of each impairment [default: 3]
+    /// Duration of the faults scenario [default: 60], or minimum duration of each impairment in the progress
+    /// scenario [default: 3]
     #[arg(
         long,
         default_value_t = 60,
@@ -95,7 +106,7 @@ struct Arguments {
     /// Keep data, logs and histories even if the run is valid
     #[arg(long)]
     keep: bool,
-    /// failover: fail if a fail-over takes more than 1 s
+    /// Fail the failover scenario if a failover takes more than 1 s
     #[arg(long)]
     strict: bool,
     /// Check the history of an earlier run again, without starting anything
@@ -109,8 +120,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    if let Some(error) = processes::become_child() {
-        eprintln!("jepsen-lite: cannot become a node: {error}");
+    if let Some(error) = processes::exec_node_if_child() {
+        eprintln!("jepsen-lite: cannot start the node process: {error}");
         return ExitCode::from(127);
     }
     let arguments = Arguments::parse();
@@ -132,11 +143,11 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> io::Result<Verdict> {
     let settings = settings(arguments)?;
     let runs = match &arguments.check {
-        Some(history) => vec![again(&settings, history)?],
+        Some(history) => vec![recheck_history(&settings, history)?],
         None => {
             fs::create_dir(&settings.dir)
                 .map_err(|error| io::Error::other(format!("{}: {error}", settings.dir.display())))?;
-            println!("seed {}, everything in {}", settings.seed, settings.dir.display());
+            println!("seed {}, data and logs in {}", settings.seed, settings.dir.display());
             scenario::run(&settings)?
         }
     };
@@ -153,7 +164,7 @@ fn run(arguments: &Arguments) -> io::Result<Verdict> {
 
 fn settings(arguments: &Arguments) -> io::Result<Settings> {
     let scenario = arguments.scenario;
-    if let Some(nemesis) = arguments.nemesis.iter().find(|nemesis| !scenario.can_have(**nemesis)) {
+    if let Some(nemesis) = arguments.nemesis.iter().find(|nemesis| !scenario.supports(**nemesis)) {
         let (scenario, nemesis) = (report::name(&scenario), report::name(nemesis));
         return Err(io::Error::other(format!(
             "the scenario `{scenario}` has no nemesis `{nemesis}`: see --help"
@@ -182,7 +193,7 @@ fn settings(arguments: &Arguments) -> io::Result<Settings> {
         }
         chosen => chosen.to_vec(),
     };
-    let faults = Faults {
+    let faults = FaultSettings {
         work: arguments.workload,
         nemeses,
         impairments,
@@ -211,8 +222,8 @@ fn settings(arguments: &Arguments) -> io::Result<Settings> {
     })
 }
 
-fn again(settings: &Settings, history: &std::path::Path) -> io::Result<Run> {
+fn recheck_history(settings: &Settings, history: &std::path::Path) -> io::Result<Run> {
     let events = history::read(history)?;
     let dir = history.parent().unwrap_or(history).to_owned();
-    Ok(scenario::judge(settings, settings.rounds, dir, events))
+    Ok(scenario::check_history(settings, settings.rounds, dir, events))
 }

@@ -1,42 +1,39 @@
-//! What a thing behind an API is allowed to do: one operation after another, each from state to state.
+//! Sequential models, against which histories are checked for linearizability.
 //!
-//! Job: the sequential models that `linearizability` holds histories against. Invariants: a model is pure and
-//! knows no time; states are cheap to copy and to hash, so that long texts cost no memory. Neighbours: `logs`
-//! reads operations from files, `checker` makes them from our own records.
+//! A model is a pure state machine without a clock. Its states must be cheap to copy and hash, because the
+//! search visits many of them.
 
 mod instance;
+mod kv;
 mod register;
-mod text;
-mod texts;
+mod text_hash;
 
 use std::hash::Hash;
 
 pub use instance::{InstanceModel, InstanceOperation};
+pub use kv::{KvModel, KvOperation};
 pub use register::{Register, RegisterOperation};
-pub use text::Text;
-pub use texts::{Texts, TextsOperation};
+pub use text_hash::TextHash;
 
-/// A thing that takes one operation at a time, as far as one history can tell. Operations on different keys
-/// are judged apart, each key with a model of its own.
+/// The sequential specification of one key. Each key of a history is checked with its own model value.
 pub trait Model {
-    /// What a client did and was told. What the client was not told is left open in it: such an operation
-    /// fits whatever the thing would have responded.
+    /// A call together with its response. An operation with an unknown response matches any result.
     type Operation: PartialEq;
-    /// Equal states hash alike, and have the same future. States that no response in the history can tell apart
-    /// should be equal: the fewer there are, the shorter is the search.
+    /// The state of the modelled object. Equal states must allow the same operations. States that no response
+    /// in the history can distinguish should be equal, because fewer states make the search faster.
     type State: Clone + Eq + Hash;
 
-    /// Before the first operation.
+    /// Returns the state before the first operation.
     fn initial(&self) -> Self::State;
 
-    /// The state after `operation`; none if it cannot have been answered like this in `state`.
+    /// Returns the state after `operation`, or `None` if its response is impossible in `state`.
     fn step(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 
-    /// Whether it changes no state whatever.
+    /// Returns whether the operation never changes the state.
     fn is_read(operation: &Self::Operation) -> bool;
 
-    /// Whether all that can follow `other` can follow `state` as well.
-    fn outdoes(_state: &Self::State, _other: &Self::State) -> bool {
+    /// Returns whether every sequence of operations that is valid after `other` is also valid after `state`.
+    fn subsumes(_state: &Self::State, _other: &Self::State) -> bool {
         false
     }
 }

@@ -1,16 +1,16 @@
-//! What is done to the cluster, and whether it took hold.
+//! Fault injection. As in Jepsen, the component that injects faults is called the nemesis.
 //!
-//! Job: the plan of kills, all of it from the seed, and carrying it out. Invariant: every fault is recorded
-//! with what became of it; one that did not take hold is never counted, and is no finding either. Neighbours:
-//! `processes` does it, `scenario` says when the next one is due.
+//! This module plans and executes kills, and its submodules implement the other faults. Each fault is
+//! recorded with whether it took effect. A fault without effect does not count towards a conclusive run, but
+//! is not a violation.
 
 mod clones;
+mod context;
 mod fault;
 mod impairment;
 mod power;
 mod restores;
 mod saved_states;
-mod victims;
 
 use std::{
     io, thread,
@@ -25,40 +25,40 @@ use crate::{
     processes::Processes,
 };
 
+pub use context::{FaultContext, start_with_links};
 pub use fault::Nemesis;
 pub use impairment::Impairment;
 pub use restores::{FIRST_NODE, grow_from_first, join_first};
 pub use saved_states::SavedStates;
-pub use victims::{Victims, start_and_tell};
 
-/// The longest that a node runs undisturbed before it is killed.
+/// Maximum time that a node runs before it is killed.
 const RUNNING_MS_MAX: u64 = 1000;
 
-/// The longest after its start that a node is killed while it is starting.
+/// Maximum delay from a node's start to a kill that is meant to interrupt its startup.
 const STARTING_MS_MAX: u64 = 300;
 
-/// In one of so many pairs of rounds all nodes are killed at once.
-const ALL_ONE_IN: u32 = 10;
+/// On average, one in this many pairs of rounds kills all nodes at once.
+const KILL_ALL_ONE_IN: u32 = 10;
 
-/// How long a node may take from its start until it serves; longer is a finding.
-pub const SERVES_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum time from a node's start until it serves requests. Taking longer is a violation.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A kill to be.
+/// One planned kill.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kill {
-    /// The moment: since the last round, or since the start of the node.
+    /// The delay from the end of the previous round to this kill.
     pub after: Duration,
-    /// Whether it is aimed at a node that has just been started, by the kill before.
+    /// Whether the kill interrupts the restart after the previous kill.
     pub starting: bool,
-    /// Which nodes.
     pub nodes: Vec<usize>,
 }
 
-/// A pair of kills for every two rounds: one while the node runs, one while it starts again.
+/// Plans kills in pairs. The first hits running nodes, and the second hits the same nodes during their
+/// restart.
 pub fn plan(rounds: usize, nodes: usize, rng: &mut StdRng) -> Vec<Kill> {
     let mut plan = Vec::with_capacity(rounds);
     while plan.len() < rounds {
-        let all = rng.random_ratio(1, ALL_ONE_IN);
+        let all = rng.random_ratio(1, KILL_ALL_ONE_IN);
         let targets = if all { (0..nodes).collect() } else { vec![rng.random_range(0..nodes)] };
         let mut kill = |starting, ms_max| Kill {
             after: Duration::from_millis(rng.random_range(0..=ms_max)),
@@ -71,16 +71,18 @@ pub fn plan(rounds: usize, nodes: usize, rng: &mut StdRng) -> Vec<Kill> {
     plan
 }
 
-/// Kills the nodes at once, then says which; a node that had ended by itself is a finding.
+/// Kills the nodes simultaneously and records the fault. Records a violation for any node that had already
+/// exited.
 pub fn kill(processes: &mut Processes, recorder: &Recorder, nodes: &[usize], note: &str) -> io::Result<()> {
     let mut failed = Vec::new();
     for &node in nodes {
-        if let Some(status) = processes.ended(node) {
+        if let Some(status) = processes.exit_status(node) {
             failed.push((node, status));
         }
     }
     processes.kill(nodes)?;
-    // Between the signal and the end of the process: what begins after this was not answered by the dead.
+    // Take the time after sending the signal, so that the killed nodes cannot have served any operation that
+    // starts later.
     let at_us = recorder.now_us();
     let installed = processes.reap(nodes)?;
     let status = match (installed, failed.is_empty()) {
@@ -91,16 +93,16 @@ pub fn kill(processes: &mut Processes, recorder: &Recorder, nodes: &[usize], not
     let names = nodes.iter().map(|node| processes.name(*node).to_owned()).collect();
     recorder.fault_at(at_us, Fault { kind: FaultKind::Kill, nodes: names, status, note: note.to_owned() });
     for (node, status) in failed {
-        recorder.finding(
+        recorder.record_violation(
             processes.name(node),
-            format!("the process ended by itself ({status}) before it was killed"),
+            format!("the process exited unexpectedly ({status}) before it was killed"),
             processes.log_tail(node),
         );
     }
     Ok(())
 }
 
-/// Starts the nodes.
+/// Starts the nodes, records the start, and returns their process ids.
 pub fn start(processes: &mut Processes, recorder: &Recorder, nodes: &[usize]) -> io::Result<Vec<u32>> {
     let pids = nodes.iter().map(|node| processes.start(*node)).collect::<io::Result<_>>()?;
     recorder.fault(Fault {
@@ -112,35 +114,38 @@ pub fn start(processes: &mut Processes, recorder: &Recorder, nodes: &[usize]) ->
     Ok(pids)
 }
 
-/// How often a node that is awaited is asked whether it serves.
-const ASK_EVERY: Duration = Duration::from_millis(20);
+/// The polling interval while waiting for a node.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits until the nodes serve a linearizable read. False, and a finding, if any node ends or one takes too long.
-pub fn serve_again(
+/// Waits until the nodes serve a linearizable read. Records a violation and returns false on a timeout or if
+/// any node exits.
+pub fn await_serving(
     processes: &mut Processes,
     recorder: &Recorder,
     probe: &mut Client,
     nodes: &[usize],
 ) -> bool {
-    let deadline = Instant::now() + SERVES_WITHIN;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     let mut waiting = nodes.to_vec();
     loop {
         waiting.retain(|node| !probe.probe(*node, "/v1/services?name=none"));
         let Some(node) = waiting.first().copied() else { return true };
-        // Without another one there may be no majority to serve with.
-        let ended = (0..processes.len()).find_map(|node| Some((node, processes.ended(node)?)));
+        // Check all nodes for an exit, because the awaited nodes may need the others for a quorum.
+        let ended = (0..processes.len()).find_map(|node| Some((node, processes.exit_status(node)?)));
         let (node, problem) = match ended {
             Some((node, status)) if waiting.contains(&node) => {
                 (node, format!("the store failed to open: the process ended ({status})"))
             }
-            Some((node, status)) => (node, format!("the process ended by itself ({status})")),
+            Some((node, status)) => (node, format!("the process exited unexpectedly ({status})")),
             None if Instant::now() < deadline => {
-                thread::sleep(ASK_EVERY);
+                thread::sleep(POLL_INTERVAL);
                 continue;
             }
-            None => (node, format!("it did not serve within {} s of its start", SERVES_WITHIN.as_secs())),
+            None => {
+                (node, format!("the node did not serve within {} s of its start", RECOVERY_TIMEOUT.as_secs()))
+            }
         };
-        recorder.finding(processes.name(node), problem, processes.log_tail(node));
+        recorder.record_violation(processes.name(node), problem, processes.log_tail(node));
         return false;
     }
 }
@@ -152,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_kills_hit_a_node_that_was_just_started_and_a_seed_repeats_them() {
+    fn kill_plan_is_deterministic_and_half_of_the_kills_interrupt_startup() {
         let of = |seed| plan(200, 3, &mut StdRng::seed_from_u64(seed));
         let kills = of(7);
         assert_eq!(kills.len(), 200);

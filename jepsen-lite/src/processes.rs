@@ -1,11 +1,11 @@
-//! Real gogate processes: made, started, killed, watched, and gone when this process is gone.
+//! Configures, starts, signals and inspects real gogate processes.
 //!
-//! Invariants: a child dies with the harness, however that ends: it is started through this program itself
-//! ([`become_child`]), which asks the kernel for SIGKILL on its parent's death before it becomes the node. The
-//! kernel means the *thread* that started the child, so the thread that owns a [`Processes`] starts all of
-//! its nodes and outlives them. Each run has loopback addresses of its own (127.x.y.z), so that neither
-//! another run nor an outgoing connection takes a port while a node is down. Neighbours: `nemesis` decides
-//! when, `links` may stand in front of the peers' ports.
+//! Nodes never outlive the harness. Each is started through this program ([`exec_node_if_child`]), which requests
+//! SIGKILL on its parent's death and then executes gogate. For the kernel, the parent is the *thread* that
+//! started the child, so the thread that owns a [`Processes`] must start all of its nodes and outlive them.
+//!
+//! Each run uses its own loopback addresses (127.x.y.z), so that neither another run nor an outgoing
+//! connection takes a node's port while the node is down.
 
 use std::{
     ffi::OsString,
@@ -35,55 +35,55 @@ use crate::{
     disk::{Disk, mount},
 };
 
-/// The hidden first argument with which this program becomes a node.
+/// The hidden first argument that makes this program execute a gogate node.
 const AS_CHILD: &str = "--as-child";
 
 const CLUSTER_NAME: &str = "jepsen-lite";
 
-/// How many lines of a node's log a finding shows.
+/// The number of lines from the end of a node's log that a violation report includes.
 const LOG_TAIL_LINES: usize = 20;
 
-/// The data plane's ports, counted from the admin API's: in clear text, and with TLS. The peers' is the one between.
-const WEB_PORT: u16 = 2;
-const SECURE_PORT: u16 = 3;
+/// The offsets of the proxy's plaintext and TLS ports from the admin port. The peer port has offset 1.
+const WEB_PORT_OFFSET: u16 = 2;
+const TLS_PORT_OFFSET: u16 = 3;
 
-/// How many places are tried for a cluster's addresses.
-const PLACES_MAX: usize = 100;
+/// Maximum number of attempts to find free addresses for a cluster.
+const BIND_ATTEMPTS_MAX: usize = 100;
 
-/// Where Debian's package `faketime` has its library.
+/// The paths at which Debian's package `faketime` installs its library.
 const FAKETIME: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
 ];
 
-/// How long the kernel may take to stop a process, or to let it go on.
-const PAUSES_WITHIN: Duration = Duration::from_secs(1);
+/// How long to wait for SIGSTOP or SIGCONT to take effect.
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The nodes of one cluster.
 pub struct Processes {
-    /// Those that form the cluster, and then some that may come to it later.
+    /// The initial members, followed by spare nodes that may join later.
     nodes: Vec<Node>,
-    founders: usize,
+    initial_members: usize,
     secret: PathBuf,
 }
 
-/// How a node comes to a cluster that runs.
+/// The way in which a new node joins a running cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Joins {
-    /// It waits until somebody adds it, and votes then.
+pub enum JoinMode {
+    /// The node waits until it is added as a voter through the admin API.
     AsVoter,
-    /// The same, but it follows only.
+    /// The node waits until it is added as a learner through the admin API.
     AsLearner,
-    /// It asks the members by itself, and takes the place of the dead one of its name.
-    ByItself,
+    /// The node contacts its peers to join, replacing any dead member with the same name.
+    Automatic,
 }
 
-/// What can run out for a process.
+/// A process resource that a fault can exhaust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Limited {
-    /// Bytes of a file: with none of them every write to the disk fails.
+pub enum LimitedResource {
+    /// The maximum file size. A limit of zero makes every disk write fail.
     FileSize,
-    /// Descriptors, beyond those that are open.
+    /// The number of file descriptors. Descriptors that are already open keep working.
     Descriptors,
 }
 
@@ -103,27 +103,34 @@ struct Node {
     dir: PathBuf,
     admin: SocketAddr,
     peer: SocketAddr,
-    /// Where the others are told to reach it: in front of `peer`, if there are links.
+    /// The address advertised to peers. It is the relay's address if links are simulated, and otherwise
+    /// `peer`.
     advertise: SocketAddr,
-    /// What listens there then.
+    /// The relay's listener on the advertised address, if links are simulated.
     link: Option<TcpListener>,
     child: Option<Child>,
-    /// A library that is loaded into it first, and the file that tells the library the time.
+    /// The paths of libfaketime and of the file from which it reads the clock offset.
     clock: Option<(PathBuf, PathBuf)>,
-    /// What it sees in place of its data folder.
+    /// The simulated disk that is mounted over the node's data directory, if any.
     disk: Option<Disk>,
 }
 
 // === impl Processes ===
 
 impl Processes {
-    /// Lays out `founders` nodes under `dir`, each with its node file, and places for `spares` more. With `links`,
-    /// the others reach a node through its address for links instead of its own.
-    pub fn create(program: &Path, dir: &Path, founders: u8, spares: u8, links: bool) -> io::Result<Self> {
+    /// Creates directories and configuration files under `dir` for the initial members, and reserves
+    /// addresses for `spares` more nodes. If `links` is true, nodes advertise relay addresses.
+    pub fn create(
+        program: &Path,
+        dir: &Path,
+        initial_members: u8,
+        spares: u8,
+        links: bool,
+    ) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let secret = dir.join("secret");
         fs::write(&secret, "jepsen-lite\n")?;
-        let mut nodes: Vec<Node> = free_place(founders + spares)?
+        let mut nodes: Vec<Node> = free_addresses(initial_members + spares)?
             .into_iter()
             .enumerate()
             .map(|(index, (admin, peer, link))| {
@@ -147,47 +154,48 @@ impl Processes {
         for node in &mut nodes {
             fs::create_dir_all(&node.dir)?;
         }
-        let processes = Self { nodes, founders: founders.into(), secret };
-        for node in &processes.nodes[..processes.founders] {
-            node.write_file(&processes.secret, &processes.founding())?;
+        let processes = Self { nodes, initial_members: initial_members.into(), secret };
+        for node in &processes.nodes[..processes.initial_members] {
+            node.write_config(&processes.secret, &processes.bootstrap_settings())?;
         }
         Ok(processes)
     }
 
-    /// How many there are, those that never ran included.
+    /// Returns the number of nodes, including spares that have never run.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Those that form the cluster.
-    pub fn founders(&self) -> Vec<usize> {
-        (0..self.founders).collect()
+    /// Returns the indexes of the nodes that bootstrap the cluster.
+    pub fn initial_members(&self) -> Vec<usize> {
+        (0..self.initial_members).collect()
     }
 
-    /// Those that were started and not killed.
+    /// Returns the indexes of the nodes that have been started and not killed.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some()).collect()
     }
 
-    /// Makes a node that does not run a new one, with an empty disk, that comes to the cluster like this.
-    pub fn renew(&mut self, node: usize, joins: Joins) -> io::Result<()> {
+    /// Wipes the disk of a stopped node, and configures it to join the cluster as a new member.
+    pub fn reset_node(&mut self, node: usize, joins: JoinMode) -> io::Result<()> {
         if let Some(disk) = &mut self.nodes[node].disk {
             *disk = Disk::default();
         }
         let node = &self.nodes[node];
-        remove_folder(&node.data())?;
+        remove_directory(&node.data())?;
         let cluster = match joins {
-            Joins::AsVoter => "join: true, role: voter".to_owned(),
-            Joins::AsLearner => "join: true, role: learner".to_owned(),
-            // It expects all of them, so it never forms a cluster with a few that wait.
-            Joins::ByItself => format!("peers: {:?}", peers(&self.nodes)),
+            JoinMode::AsVoter => "join: true, role: voter".to_owned(),
+            JoinMode::AsLearner => "join: true, role: learner".to_owned(),
+            // List all nodes as peers, so that this node cannot bootstrap a second cluster with a few waiting
+            // nodes.
+            JoinMode::Automatic => format!("peers: {:?}", peers(&self.nodes)),
         };
-        node.write_file(&self.secret, &cluster)
+        node.write_config(&self.secret, &cluster)
     }
 
     /// Configures a node that has never run to form a cluster of one, without knowing any peers.
     pub fn make_standalone(&self, node: usize) -> io::Result<()> {
-        self.nodes[node].write_file(&self.secret, "expect: 1")
+        self.nodes[node].write_config(&self.secret, "expect: 1")
     }
 
     /// Returns the build of gogate that a node runs.
@@ -245,63 +253,63 @@ impl Processes {
         fs::read_dir(self.nodes[node].data().join("snapshots")).is_ok_and(|mut files| files.next().is_some())
     }
 
-    /// A node's name.
     pub fn name(&self, node: usize) -> &str {
         &self.nodes[node].name
     }
 
-    /// The node of this name.
+    /// Returns the index of the node with this name.
     pub fn by_name(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.name == name)
     }
 
-    /// Where clients ask.
+    /// Returns the admin API address of each node.
     pub fn admin(&self) -> Nodes {
         self.nodes.iter().map(|node| (node.name.clone(), node.admin)).collect()
     }
 
-    /// Where requests to be routed go.
+    /// Returns the plaintext proxy address of each node.
     pub fn web(&self) -> Nodes {
-        self.nodes.iter().map(|node| (node.name.clone(), node.listener(WEB_PORT))).collect()
+        self.nodes.iter().map(|node| (node.name.clone(), node.listener(WEB_PORT_OFFSET))).collect()
     }
 
-    /// The same, for a listener `secure`.
+    /// Returns the TLS proxy address of each node, for a listener named `secure`.
     pub fn secure(&self) -> Nodes {
-        self.nodes.iter().map(|node| (node.name.clone(), node.listener(SECURE_PORT))).collect()
+        self.nodes.iter().map(|node| (node.name.clone(), node.listener(TLS_PORT_OFFSET))).collect()
     }
 
-    /// Where a node's peer port is, and where the others are told that it is.
+    /// Returns a node's real peer address and its advertised address.
     pub fn peer(&self, node: usize) -> (SocketAddr, SocketAddr) {
         (self.nodes[node].peer, self.nodes[node].advertise)
     }
 
-    /// What listens where the others are told that a node's peer port is.
+    /// Returns the relay listener that is bound to a node's advertised address.
     pub fn link(&self, node: usize) -> io::Result<TcpListener> {
         let link = self.nodes[node].link.as_ref();
         link.ok_or_else(|| io::Error::other("these nodes have no links"))?.try_clone()
     }
 
-    /// Keeps what the disk of a node has that does not run.
+    /// Saves a copy of the disk of a stopped or paused node.
     pub fn copy_disk(&self, node: usize, copy: DiskCopy) -> io::Result<()> {
         self.nodes[node].store_disk()?;
-        replace_folder(&self.nodes[node].data(), &self.nodes[node].copy(copy))
+        replace_directory(&self.nodes[node].data(), &self.nodes[node].copy(copy))
     }
 
-    /// Gives it that disk back.
-    pub fn put_disk_back(&mut self, node: usize, copy: DiskCopy) -> io::Result<()> {
+    /// Replaces a stopped node's disk with a copy that [`Self::copy_disk`] saved.
+    pub fn restore_disk(&mut self, node: usize, copy: DiskCopy) -> io::Result<()> {
         let node = &mut self.nodes[node];
         let copy = node.copy(copy);
         match &mut node.disk {
             Some(disk) => *disk = Disk::load(&copy)?,
-            None => replace_folder(&copy, &node.data())?,
+            None => replace_directory(&copy, &node.data())?,
         }
         Ok(())
     }
 
-    /// Lays out one more node, with the name of `original`, the copy of its disk, and addresses of its own.
+    /// Adds a node with the name and the recent disk copy of `original`, but with new addresses. Returns its
+    /// index.
     pub fn add_clone(&mut self, original: usize) -> io::Result<usize> {
         let original = &self.nodes[original];
-        let (admin, peer, link) = free_place(1)?.remove(0);
+        let (admin, peer, link) = free_addresses(1)?.remove(0);
         let (name, dir) = (original.name.clone(), original.dir.join("clone"));
         let clone = Node {
             name,
@@ -315,13 +323,13 @@ impl Processes {
             clock: None,
             disk: None,
         };
-        replace_folder(&original.copy(DiskCopy::Recent), &clone.data())?;
-        clone.write_file(&self.secret, &self.founding())?;
+        replace_directory(&original.copy(DiskCopy::Recent), &clone.data())?;
+        clone.write_config(&self.secret, &self.bootstrap_settings())?;
         self.nodes.push(clone);
         Ok(self.nodes.len() - 1)
     }
 
-    /// Ends the node that [`Self::add_clone`] added.
+    /// Kills and removes the node that [`Self::add_clone`] added.
     pub fn remove_clone(&mut self) -> io::Result<()> {
         let clone = [self.nodes.len() - 1];
         self.kill(&clone)?;
@@ -331,7 +339,7 @@ impl Processes {
     }
 
     /// Gives the nodes, before their first start, disks that can be slowed down or lose their power.
-    pub fn make_disks(&mut self) {
+    pub fn enable_simulated_disks(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.disk = Some(Disk::default()));
     }
 
@@ -339,21 +347,22 @@ impl Processes {
         self.nodes[node].disk.as_ref().ok_or_else(|| io::Error::other("this node has no simulated disk"))
     }
 
-    /// What a founder is told about the cluster.
-    fn founding(&self) -> String {
-        format!("expect: {}, peers: {:?}", self.founders, peers(&self.nodes[..self.founders]))
+    /// Returns the `cluster` settings of an initial member, as YAML.
+    fn bootstrap_settings(&self) -> String {
+        format!("expect: {}, peers: {:?}", self.initial_members, peers(&self.nodes[..self.initial_members]))
     }
 
-    /// From its next start on the others reach a node elsewhere, which they are not told; returns what listens there.
+    /// Gives a node a new advertised address from its next start on, without notifying its peers. Returns the
+    /// relay listener for that address.
     pub fn move_node(&mut self, node: usize) -> io::Result<TcpListener> {
         let link = TcpListener::bind((self.nodes[node].advertise.ip(), 0))?;
         self.nodes[node].advertise = link.local_addr()?;
         self.nodes[node].link = Some(link.try_clone()?);
-        self.nodes[node].write_file(&self.secret, &self.founding())?;
+        self.nodes[node].write_config(&self.secret, &self.bootstrap_settings())?;
         Ok(link)
     }
 
-    /// Starts a node and tells its process id. Its log goes on where it ended.
+    /// Starts a node, appending to its log file, and returns its process id.
     pub fn start(&mut self, node: usize) -> io::Result<u32> {
         let node = &mut self.nodes[node];
         let log = OpenOptions::new().create(true).append(true).open(node.log())?;
@@ -379,7 +388,8 @@ impl Processes {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Ctrl-C in a terminal goes to the whole group: the nodes are not to drain, but to die with us.
+            // Use a separate process group, so that Ctrl-C does not make the nodes drain. They are killed
+            // when the harness exits.
             .process_group(0);
         let child = node.spawn(command)?;
         let pid = child.id();
@@ -387,8 +397,9 @@ impl Processes {
         Ok(pid)
     }
 
-    /// From their next start on, the nodes' wall clocks can be set; false: libfaketime is not installed.
-    pub fn make_clocks(&mut self) -> io::Result<bool> {
+    /// Preloads libfaketime at every later start, so that clocks can be skewed. Returns false if the library
+    /// is not installed.
+    pub fn enable_fake_clocks(&mut self) -> io::Result<bool> {
         let Some(library) = FAKETIME.iter().map(Path::new).find(|path| path.exists()) else {
             return Ok(false);
         };
@@ -400,7 +411,7 @@ impl Processes {
         Ok(true)
     }
 
-    /// Sets a node's wall clock off by so many seconds. Its monotonic clock goes on as it does.
+    /// Skews a node's wall clock by `offset_s` seconds. Its monotonic clock is not affected.
     pub fn set_clock(&self, node: usize, offset_s: i64) -> io::Result<()> {
         match &self.nodes[node].clock {
             Some((_, file)) => fs::write(file, format!("{offset_s:+}s\n")),
@@ -408,9 +419,9 @@ impl Processes {
         }
     }
 
-    /// Whether a node that runs is told the time by [`Self::set_clock`]: the library reads the file whenever it is
-    /// asked. (What the node shows of its wall clock is no proof: a `Date` is cached, and then never goes back.)
-    pub fn asks_our_clock(&self, node: usize) -> io::Result<bool> {
+    /// Returns whether libfaketime is loaded in the node, so that [`Self::set_clock`] takes effect. The
+    /// node's `Date` header cannot show this, because it is cached and never moves backwards.
+    pub fn has_faketime_loaded(&self, node: usize) -> io::Result<bool> {
         let Node { clock: Some((library, _)), child: Some(child), .. } = &self.nodes[node] else {
             return Ok(false);
         };
@@ -418,25 +429,29 @@ impl Processes {
         Ok(maps.lines().any(|line| line.ends_with(&*library.to_string_lossy())))
     }
 
-    /// Gives a process this limit, or none of it at all; returns the one that it had.
-    pub fn limit(&self, node: usize, limited: Limited, limit: Option<Rlimit>) -> io::Result<Rlimit> {
-        let child = self.nodes[node].child.as_ref().ok_or_else(|| io::Error::other("it does not run"))?;
+    /// Sets a resource limit of a node, to zero if `limit` is `None`. Returns the previous limit.
+    pub fn limit(&self, node: usize, limited: LimitedResource, limit: Option<Rlimit>) -> io::Result<Rlimit> {
+        let child = self.nodes[node]
+            .child
+            .as_ref()
+            .ok_or_else(|| io::Error::other("cannot set a resource limit: the node is not running"))?;
         let resource = match limited {
-            Limited::FileSize => Resource::Fsize,
-            Limited::Descriptors => Resource::Nofile,
+            LimitedResource::FileSize => Resource::Fsize,
+            LimitedResource::Descriptors => Resource::Nofile,
         };
-        // It has the hard limit that this process has.
+        // The node inherited its hard limit from this process.
         let limit = limit.unwrap_or_else(|| Rlimit { current: Some(0), ..getrlimit(resource) });
         Ok(prlimit(Some(Pid::from_child(child)), resource, limit)?)
     }
 
-    /// Stops a node where it stands (SIGSTOP), or lets it go on. True: the kernel says that it does.
+    /// Sends SIGSTOP to a node, or SIGCONT if `stop` is false. Returns whether the process reached the
+    /// requested state.
     pub fn pause(&self, node: usize, stop: bool) -> io::Result<bool> {
         let Some(child) = &self.nodes[node].child else { return Ok(false) };
         let pid = Pid::from_child(child);
         kill_process(pid, if stop { Signal::STOP } else { Signal::CONT })?;
-        // The signal is delivered soon, not at once.
-        let deadline = Instant::now() + PAUSES_WITHIN;
+        // Poll the process state, because signals are delivered asynchronously.
+        let deadline = Instant::now() + SIGNAL_TIMEOUT;
         while is_stopped(child.id())? != stop {
             if Instant::now() > deadline {
                 return Ok(false);
@@ -451,16 +466,16 @@ impl Processes {
         let Some(child) = &self.nodes[node].child else { return Ok(false) };
         kill_process(Pid::from_child(child), Signal::TERM)?;
         let deadline = Instant::now() + timeout;
-        while self.ended(node).is_none() && Instant::now() < deadline {
+        while self.exit_status(node).is_none() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(5));
         }
-        let succeeded = self.ended(node).is_some_and(|status| status.success());
+        let succeeded = self.exit_status(node).is_some_and(|status| status.success());
         self.kill(&[node])?;
         self.reap(&[node])?;
         Ok(succeeded)
     }
 
-    /// Sends SIGKILL to all of them at once; [`Self::reap`] has to follow.
+    /// Sends SIGKILL to the nodes. The caller must then call [`Self::reap`].
     pub fn kill(&mut self, nodes: &[usize]) -> io::Result<()> {
         for &node in nodes {
             if let Some(child) = &mut self.nodes[node].child {
@@ -473,7 +488,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Waits until they are gone. True: SIGKILL ended all of them; false: one had ended by itself before.
+    /// Waits for the nodes to exit. Returns whether SIGKILL was the cause for all of them.
     pub fn reap(&mut self, nodes: &[usize]) -> io::Result<bool> {
         let mut killed = true;
         for &node in nodes {
@@ -485,17 +500,17 @@ impl Processes {
         Ok(killed)
     }
 
-    /// How a node ended, if it ended by itself.
-    pub fn ended(&mut self, node: usize) -> Option<ExitStatus> {
+    /// Returns the exit status if the node has exited and [`Self::reap`] has not been called for it.
+    pub fn exit_status(&mut self, node: usize) -> Option<ExitStatus> {
         self.nodes[node].child.as_mut()?.try_wait().ok().flatten()
     }
 
-    /// How often a node has logged this, through all of its starts.
+    /// Counts the occurrences of `text` in a node's log, across all restarts.
     pub fn times_logged(&self, node: usize, text: &str) -> usize {
         self.nodes[node].read_log().matches(text).count()
     }
 
-    /// The end of a node's log.
+    /// Returns the last lines of a node's log.
     pub fn log_tail(&self, node: usize) -> String {
         let log = self.nodes[node].read_log();
         let lines: Vec<&str> = log.lines().collect();
@@ -506,9 +521,9 @@ impl Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         let all: Vec<usize> = (0..self.nodes.len()).collect();
-        // Nothing is left to be done about one that cannot be killed.
+        // Ignore errors, because `drop` cannot report or recover from them.
         let _ = self.kill(&all).and_then(|()| self.reap(&all));
-        // For whoever looks into a run that failed.
+        // Write the simulated disks to real directories, so that a failed run can be inspected.
         let _ = self.nodes.iter().try_for_each(Node::store_disk);
     }
 }
@@ -524,7 +539,7 @@ impl Node {
         String::from_utf8_lossy(&fs::read(self.log()).unwrap_or_default()).into_owned()
     }
 
-    /// Starts its process, and serves its disk if it has one.
+    /// Spawns the node's process and attaches its simulated disk, if it has one.
     fn spawn(&mut self, mut command: Command) -> io::Result<Child> {
         let data = self.data();
         let Some(disk) = &mut self.disk else { return command.spawn() };
@@ -532,7 +547,7 @@ impl Node {
         let (ours, theirs) = UnixStream::pair()?;
         let child = command.stdin(OwnedFd::from(theirs)).spawn();
         let mut child = child.map_err(|error| mount::unavailable(&format!("unshare: {error}")))?;
-        // It holds the child's end of the socket, which has to close if the child ends.
+        // Drop the command's copy of the child's socket, so that `receive` sees EOF if the child exits.
         drop(command);
         let Some(device) = mount::receive(&ours)? else {
             child.wait()?;
@@ -542,10 +557,10 @@ impl Node {
         Ok(child)
     }
 
-    /// Makes its data folder show what its disk has.
+    /// Copies the contents of the simulated disk to the node's real data directory.
     fn store_disk(&self) -> io::Result<()> {
         let Some(disk) = &self.disk else { return Ok(()) };
-        remove_folder(&self.data())?;
+        remove_directory(&self.data())?;
         disk.store(&self.data())
     }
 
@@ -564,12 +579,13 @@ impl Node {
         })
     }
 
-    /// Its node file; `cluster` is what it is told about the cluster besides the name.
-    fn write_file(&self, secret: &Path, cluster: &str) -> io::Result<()> {
+    /// Writes `node.yaml`. `cluster` contains the keys of the `cluster` section other than `name`.
+    fn write_config(&self, secret: &Path, cluster: &str) -> io::Result<()> {
         let Self { name, dir, admin, peer, advertise, .. } = self;
         let (data, secret) = (self.data(), secret.display());
-        // A document has its listeners at one address for all nodes, unless they say otherwise.
-        let (web, secure) = (self.listener(WEB_PORT), self.listener(SECURE_PORT));
+        // Override the listener addresses with `bind`, because the gateway document has the same addresses
+        // for all nodes.
+        let (web, secure) = (self.listener(WEB_PORT_OFFSET), self.listener(TLS_PORT_OFFSET));
         let file = format!(
             "node: {{ name: {name}, data_dir: {data:?} }}\n\
              admin: {{ listen: \"{admin}\" }}\n\
@@ -582,7 +598,7 @@ impl Node {
     }
 }
 
-/// Where the others are told to reach these nodes.
+/// Returns the advertised peer addresses of the nodes.
 fn peers(nodes: &[Node]) -> Vec<String> {
     nodes.iter().map(|node| node.advertise.to_string()).collect()
 }
@@ -596,25 +612,25 @@ fn run(command: &mut Command) -> io::Result<()> {
     Err(io::Error::other(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
 
-fn remove_folder(path: &Path) -> io::Result<()> {
+fn remove_directory(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn replace_folder(from: &Path, to: &Path) -> io::Result<()> {
-    remove_folder(to)?;
-    copy_folder(from, to)
+fn replace_directory(from: &Path, to: &Path) -> io::Result<()> {
+    remove_directory(to)?;
+    copy_directory(from, to)
 }
 
-fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let to = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_folder(&entry.path(), &to)?;
+            copy_directory(&entry.path(), &to)?;
         } else {
             fs::copy(entry.path(), to)?;
         }
@@ -622,52 +638,54 @@ fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a process stands still by a signal: proc(5), `/proc/PID/stat`, the first field after the name.
+/// Returns whether a signal has stopped the process, according to the state field of `/proc/PID/stat`.
 fn is_stopped(pid: u32) -> io::Result<bool> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let state = stat.rsplit_once(") ").and_then(|(_, fields)| fields.chars().next());
     Ok(state == Some('T'))
 }
 
-/// Admin and peer address of each node on loopback, on ports that nobody has, and what listens at its link's. That one is kept
-/// open: a child that another thread starts holds every listener until it becomes its program, so what was closed may not be
-/// free yet.
-fn free_place(count: u8) -> io::Result<Vec<(SocketAddr, SocketAddr, TcpListener)>> {
-    // Not from the seed: two runs of one seed may go on at the same time.
+/// Finds a free admin address, peer address and relay listener on loopback for each of `count` nodes.
+///
+/// The relay listener is kept open, because binding it again could fail. A child that another thread forks
+/// holds copies of all sockets until it calls `exec`.
+fn free_addresses(count: u8) -> io::Result<Vec<(SocketAddr, SocketAddr, TcpListener)>> {
+    // Do not use the seed, because two runs with the same seed may be active at once.
     let mut rng = rand::rng();
-    for _ in 0..PLACES_MAX {
+    for _ in 0..BIND_ATTEMPTS_MAX {
         let (a, b) = (rng.random_range(64..=254), rng.random_range(0..=255));
-        // Below the ports that outgoing connections take.
+        // Stay below the ephemeral port range.
         let port = rng.random_range(10_000..30_000);
         let address = |last: u8, port: u16| SocketAddr::from((Ipv4Addr::new(127, a, b, last), port));
-        let place = (1..=count).map(|node| {
+        let addresses = (1..=count).map(|node| {
             let (admin, peer) = (address(node, port), address(node, port + 1));
             TcpListener::bind(admin).and(TcpListener::bind(peer))?;
             Ok((admin, peer, TcpListener::bind(address(100 + node, port + 1))?))
         });
-        if let Ok(place) = place.collect::<io::Result<_>>() {
-            return Ok(place);
+        if let Ok(addresses) = addresses.collect::<io::Result<_>>() {
+            return Ok(addresses);
         }
     }
     Err(io::Error::other("no free loopback addresses (127.x.y.z) were found"))
 }
 
-/// If this process was started as a child, becomes the node and never returns, but with an error.
-pub fn become_child() -> Option<io::Error> {
+/// Replaces this process with a gogate node if it was started with [`AS_CHILD`]. Returns `None` otherwise,
+/// and an error if the node cannot be executed.
+pub fn exec_node_if_child() -> Option<io::Error> {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next()? != AS_CHILD {
         return None;
     }
     let parent = arguments.next()?.into_string().ok()?.parse::<i32>().ok()?;
-    // Empty: it has no disk of the harness.
+    // The mount point of the simulated disk, or an empty string if there is none.
     let mounted = arguments.next()?;
     let program: OsString = arguments.next()?;
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return Some(error.into());
     }
-    // It may have ended before we asked.
+    // The parent may have exited before the parent-death signal was set.
     if getppid().is_none_or(|pid| pid.as_raw_nonzero().get() != parent) {
-        return Some(io::Error::other("the harness is gone"));
+        return Some(io::Error::other("the parent process has exited"));
     }
     if !mounted.is_empty()
         && let Err(error) = mount::mount_and_send(Path::new(&mounted))
@@ -677,7 +695,7 @@ pub fn become_child() -> Option<io::Error> {
     Some(Command::new(program).args(arguments).stdin(Stdio::null()).exec())
 }
 
-/// Whether `program` can be started at all; said before anything else is done.
+/// Checks that `program` exists and is readable, and returns its canonical path.
 pub fn check_program(flag: &str, program: &Path) -> io::Result<PathBuf> {
     let problem = |error: io::Error| io::Error::other(format!("{flag} {}: {error}", program.display()));
     let program = program.canonicalize().map_err(problem)?;
@@ -690,7 +708,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_file_names_everything_that_a_node_needs() {
+    fn generated_node_config_has_addresses_secret_and_cluster_settings() {
         let dir = tempfile::tempdir().unwrap();
         let mut processes = Processes::create(Path::new("/bin/true"), dir.path(), 3, 1, true).unwrap();
         let file = fs::read_to_string(dir.path().join("n2/node.yaml")).unwrap();
@@ -700,21 +718,21 @@ mod tests {
             assert!(file.contains(part), "{part} is not in {file}");
         }
         let (_, spare) = processes.peer(3);
-        assert!(!file.contains(&spare.to_string()), "a spare is no founder: {file}");
-        processes.renew(3, Joins::AsLearner).unwrap();
+        assert!(!file.contains(&spare.to_string()), "a spare must not be listed as an initial peer: {file}");
+        processes.reset_node(3, JoinMode::AsLearner).unwrap();
         let file = fs::read_to_string(dir.path().join("n4/node.yaml")).unwrap();
         assert!(file.contains("name: n4") && file.contains("join: true, role: learner"), "{file}");
     }
 
     #[test]
-    fn a_process_that_is_killed_is_told_from_one_that_ended() {
-        // The child is this very test program, which does not know the hidden argument and ends.
+    fn reap_returns_false_for_a_process_that_exited_before_the_kill() {
+        // The child is the test binary itself, which exits because it does not know `--as-child`.
         let dir = tempfile::tempdir().unwrap();
         let mut processes = Processes::create(Path::new("/bin/true"), dir.path(), 1, 0, false).unwrap();
         assert!(!processes.reap(&[0]).unwrap());
         processes.start(0).unwrap();
         let deadline = Instant::now() + Duration::from_secs(10);
-        while processes.ended(0).is_none() {
+        while processes.exit_status(0).is_none() {
             assert!(Instant::now() < deadline, "the child never ended");
             thread::yield_now();
         }

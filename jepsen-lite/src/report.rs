@@ -1,7 +1,7 @@
-//! What a person is told, and a machine.
+//! Formats the result of a run as text and as JSON.
 //!
-//! Invariant: a failure comes with its seed, what was done to the nodes and when, the operations that show it
-//! and the command that repeats it.
+//! A violation is reported with the operations that prove it, the faults around them, the seed, and the
+//! command that repeats the run.
 
 use std::{
     collections::BTreeMap,
@@ -13,55 +13,54 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::{
-    checker::{Failover, Judgement, Verdict, Violation, seconds},
+    checker::{CheckResult, Failover, Verdict, Violation, seconds},
     history::{Event, Operation, Outcome},
     scenario::{HISTORY_FILE, Run, Scenario, Settings},
 };
 
-/// So many violations of one rule are printed; all are in the JSON.
+/// Maximum number of violations printed per rule. The JSON report contains all of them.
 const SHOWN_PER_RULE: usize = 3;
 
-/// So much of the timeline before the first and after the last operation of a violation is printed.
-const TIMELINE_US: u64 = 5_000_000;
+/// Faults are printed if they occur within this time before or after a violation's operations.
+const TIMELINE_MARGIN_US: u64 = 5_000_000;
 
-/// What the slowest failover may take with `--strict`.
-const WORST_US_MAX: u64 = 1_000_000;
+/// Maximum failover time that `--strict` allows.
+const FAILOVER_US_MAX: u64 = 1_000_000;
 
-/// Everything about a run.
+/// The results of all clusters of a run.
 #[derive(Serialize)]
 pub struct Report<'a> {
-    /// What it comes to.
     pub verdict: Verdict,
     scenario: Scenario,
     seed: u64,
-    /// Repeats it.
+    /// The command line that repeats the run.
     command: String,
     dir: PathBuf,
-    clusters: Vec<Cluster<'a>>,
-    failover: Option<Times>,
-    /// Why the figures are not good enough, if they had to be.
+    clusters: Vec<ClusterReport<'a>>,
+    failover: Option<FailoverReport>,
+    /// The reason why the failover times fail `--strict`, if they do.
     too_slow: Option<String>,
 }
 
 #[derive(Serialize)]
-struct Cluster<'a> {
+struct ClusterReport<'a> {
     dir: PathBuf,
-    judgement: &'a Judgement,
+    judgement: &'a CheckResult,
     timeline: Vec<&'a Event>,
 }
 
-/// How long writes waited for a new leader.
+/// Statistics of the time from a leader's kill to the next acknowledged write.
 #[derive(Serialize)]
-struct Times {
+struct FailoverReport {
     kills: usize,
     median_us: Option<u64>,
     worst_us: Option<u64>,
-    by_survivor: BTreeMap<String, Figures>,
+    by_survivor: BTreeMap<String, FailoverStats>,
     samples: Vec<Failover>,
 }
 
 #[derive(Serialize)]
-struct Figures {
+struct FailoverStats {
     samples: usize,
     median_us: Option<u64>,
     worst_us: Option<u64>,
@@ -70,10 +69,10 @@ struct Figures {
 // === impl Report ===
 
 impl<'a> Report<'a> {
-    /// A report on `runs`. With `strict`, slow failovers are a violation.
+    /// Creates the report for `runs`. If `strict` is true, a slow failover is a violation.
     pub fn new(settings: &Settings, strict: bool, runs: &'a [Run]) -> Self {
-        let failover = (settings.scenario == Scenario::Failover).then(|| Times::new(runs));
-        let too_slow = failover.as_ref().filter(|_| strict).and_then(Times::too_slow);
+        let failover = (settings.scenario == Scenario::Failover).then(|| FailoverReport::new(runs));
+        let too_slow = failover.as_ref().filter(|_| strict).and_then(FailoverReport::too_slow);
         let verdicts = || runs.iter().map(|run| run.judgement.verdict());
         let verdict = if too_slow.is_some() || verdicts().any(|verdict| verdict == Verdict::Violated) {
             Verdict::Violated
@@ -84,7 +83,11 @@ impl<'a> Report<'a> {
         };
         let clusters = runs
             .iter()
-            .map(|run| Cluster { dir: run.dir.clone(), judgement: &run.judgement, timeline: timeline(run) })
+            .map(|run| ClusterReport {
+                dir: run.dir.clone(),
+                judgement: &run.judgement,
+                timeline: timeline(run),
+            })
             .collect();
         let (scenario, seed, dir) = (settings.scenario, settings.seed, settings.dir.clone());
         let mut command = command(settings);
@@ -94,9 +97,8 @@ impl<'a> Report<'a> {
         Self { verdict, scenario, seed, command, dir, clusters, failover, too_slow }
     }
 
-    /// The whole of it, for a machine.
     pub fn json(&self) -> String {
-        serde_json::to_string_pretty(self).expect("a report has nothing that JSON cannot say")
+        serde_json::to_string_pretty(self).expect("a report is always serializable as JSON")
     }
 }
 
@@ -107,7 +109,7 @@ impl Display for Report<'_> {
         }
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         let (mut acknowledged, mut faults) = (0, 0);
-        for Cluster { judgement, .. } in &self.clusters {
+        for ClusterReport { judgement, .. } in &self.clusters {
             acknowledged += judgement.acknowledged;
             faults += judgement.faults;
             for (what, times) in &judgement.counts {
@@ -118,7 +120,7 @@ impl Display for Report<'_> {
         for (what, times) in counts {
             writeln!(f, "  {times:>8}  {what}")?;
         }
-        writeln!(f, "  {acknowledged:>8}  acknowledged writes in all, {faults} faults that took hold")?;
+        writeln!(f, "  {acknowledged:>8}  acknowledged writes in all, {faults} faults that took effect")?;
         if let Some(times) = &self.failover {
             times.fmt(f)?;
         }
@@ -128,7 +130,7 @@ impl Display for Report<'_> {
         for figure in self.clusters.iter().flat_map(|cluster| &cluster.judgement.figures) {
             writeln!(f, "{figure}")?;
         }
-        for Cluster { dir, judgement, .. } in &self.clusters {
+        for ClusterReport { dir, judgement, .. } in &self.clusters {
             for doubt in &judgement.doubts {
                 writeln!(f, "doubt ({}): {doubt}", dir.display())?;
             }
@@ -138,29 +140,33 @@ impl Display for Report<'_> {
             Verdict::Valid => writeln!(f, "valid (seed {})", self.seed),
             Verdict::Violated => {
                 writeln!(f, "VIOLATED: {violations} violations (seed {})", self.seed)?;
-                self.fmt_where(f)
+                self.fmt_reproduction(f)
             }
             Verdict::Inconclusive => {
-                writeln!(f, "INCONCLUSIVE: nothing wrong was seen, but see the doubts (seed {})", self.seed)?;
-                self.fmt_where(f)
+                writeln!(
+                    f,
+                    "INCONCLUSIVE: no violation was found; the `doubt` lines above give the reasons (seed {})",
+                    self.seed
+                )?;
+                self.fmt_reproduction(f)
             }
         }
     }
 }
 
 impl Report<'_> {
-    fn fmt_where(&self, f: &mut Formatter<'_>) -> fmt::Result {
+    fn fmt_reproduction(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "repeat it: {}", self.command)?;
-        for Cluster { dir, .. } in &self.clusters {
+        for ClusterReport { dir, .. } in &self.clusters {
             writeln!(f, "data, logs and {HISTORY_FILE}: {}", dir.display())?;
         }
         Ok(())
     }
 }
 
-// === impl Cluster ===
+// === impl ClusterReport ===
 
-impl Cluster<'_> {
+impl ClusterReport<'_> {
     fn fmt_violations(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut by_rule: BTreeMap<&str, Vec<&Violation>> = BTreeMap::new();
         for violation in &self.judgement.violations {
@@ -176,17 +182,17 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// The operations, among what was done to the nodes around them.
+    /// Prints the operations in time order, interleaved with the faults around them.
     fn fmt_operations(&self, f: &mut Formatter<'_>, operations: &[Operation]) -> fmt::Result {
         let Some(from_us) = operations.iter().map(|operation| operation.invoked_us).min() else {
             return Ok(());
         };
         let to_us = operations.iter().filter_map(|operation| operation.ended_us).max().unwrap_or(from_us);
-        let near = from_us.saturating_sub(TIMELINE_US)..=to_us.saturating_add(TIMELINE_US);
+        let near = from_us.saturating_sub(TIMELINE_MARGIN_US)..=to_us.saturating_add(TIMELINE_MARGIN_US);
         let mut lines: Vec<(u64, String)> =
             operations.iter().map(|operation| (operation.invoked_us, operation.to_string())).collect();
         for event in &self.timeline {
-            let (at_us, line) = told(event);
+            let (at_us, line) = describe_event(event);
             if near.contains(&at_us) {
                 lines.push((at_us, line));
             }
@@ -203,8 +209,8 @@ fn timeline(run: &Run) -> Vec<&Event> {
     run.events.iter().filter(|event| matches!(event, Event::Fault { .. } | Event::Finding { .. })).collect()
 }
 
-/// An event of the timeline, in one line.
-fn told(event: &Event) -> (u64, String) {
+/// Returns the time and a one-line description of a fault or node failure.
+fn describe_event(event: &Event) -> (u64, String) {
     match event {
         Event::Fault { at_us, fault } => {
             let nodes = fault.nodes.join(", ");
@@ -221,7 +227,7 @@ impl Display for Operation {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Self { op, client, node, call, invoked_us, ended_us, outcome } = self;
         let call = serde_json::to_string(call).map_err(|_| fmt::Error)?;
-        write!(f, "op {op}: {client} asks {node} {call}: ")?;
+        write!(f, "op {op}: {client} calls {node} {call}: ")?;
         match outcome {
             Outcome::Ok { .. } => write!(f, "ok")?,
             Outcome::Fail { status: Some(status), reason } => write!(f, "failed, {status} {reason}")?,
@@ -235,9 +241,9 @@ impl Display for Operation {
     }
 }
 
-// === impl Times ===
+// === impl FailoverReport ===
 
-impl Times {
+impl FailoverReport {
     fn new(runs: &[Run]) -> Self {
         let samples: Vec<Failover> = runs.iter().flat_map(|run| run.failovers.iter().cloned()).collect();
         let mut by_survivor: BTreeMap<String, Vec<u64>> = BTreeMap::new();
@@ -247,12 +253,15 @@ impl Times {
         let all: Vec<u64> = samples.iter().filter_map(|sample| sample.took_us).collect();
         let mut kills: Vec<u64> = samples.iter().map(|sample| sample.killed_at_us).collect();
         kills.dedup();
-        let figures = Figures::new(all);
+        let figures = FailoverStats::new(all);
         Self {
             kills: kills.len(),
             median_us: figures.median_us,
             worst_us: figures.worst_us,
-            by_survivor: by_survivor.into_iter().map(|(node, took)| (node, Figures::new(took))).collect(),
+            by_survivor: by_survivor
+                .into_iter()
+                .map(|(node, took)| (node, FailoverStats::new(took)))
+                .collect(),
             samples,
         }
     }
@@ -262,17 +271,17 @@ impl Times {
         if never > 0 {
             return Some(format!("{never} times no write was acknowledged before the killed node came back"));
         }
-        let worst_us = self.worst_us.filter(|worst_us| *worst_us > WORST_US_MAX)?;
-        Some(format!("{:.3} s at worst, {:.3} s are allowed", seconds(worst_us), seconds(WORST_US_MAX)))
+        let worst_us = self.worst_us.filter(|worst_us| *worst_us > FAILOVER_US_MAX)?;
+        Some(format!("{:.3} s at worst, {:.3} s are allowed", seconds(worst_us), seconds(FAILOVER_US_MAX)))
     }
 }
 
-impl Display for Times {
+impl Display for FailoverReport {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let figure =
             |us: Option<u64>| us.map_or_else(|| "never".to_owned(), |us| format!("{:.3} s", seconds(us)));
         writeln!(f, "from the leader's kill to the first acknowledged write that began after it:")?;
-        for (node, Figures { samples, median_us, worst_us }) in &self.by_survivor {
+        for (node, FailoverStats { samples, median_us, worst_us }) in &self.by_survivor {
             writeln!(f, "  {node}: median {}, worst {} of {samples}", figure(*median_us), figure(*worst_us))?;
         }
         let Self { kills, median_us, worst_us, .. } = self;
@@ -280,9 +289,9 @@ impl Display for Times {
     }
 }
 
-// === impl Figures ===
+// === impl FailoverStats ===
 
-impl Figures {
+impl FailoverStats {
     fn new(mut took_us: Vec<u64>) -> Self {
         took_us.sort_unstable();
         Self {
@@ -293,7 +302,7 @@ impl Figures {
     }
 }
 
-/// The command that repeats a run.
+/// Returns the command line that repeats a run.
 fn command(settings: &Settings) -> String {
     let Settings { program, scenario, rounds, clients, parallel, nodes, faults, seed, .. } = settings;
     let scenario = name(scenario);
@@ -327,7 +336,7 @@ fn command(settings: &Settings) -> String {
     )
 }
 
-/// As the command line has it.
+/// Returns the command-line spelling of an enum value.
 pub fn name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }

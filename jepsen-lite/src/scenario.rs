@@ -1,8 +1,7 @@
-//! What a run does, from the first process to the last read.
+//! The list of scenarios and their common steps: forming a cluster, creating clients and reading the final
+//! state.
 //!
-//! Job: the list of scenarios, and what they share: a cluster that stands, its clients, its end. Invariants: a
-//! run ends with every node read, or with a finding; the verdict comes from the history alone. Neighbours:
-//! each scenario has a file below; `processes`, `links`, `nemesis`, `workload` do, `checker` judges.
+//! Every run ends by reading all running nodes. The verdict is computed from the recorded history alone.
 
 mod failover;
 mod faults;
@@ -22,44 +21,44 @@ use std::{
 };
 
 use crate::{
-    checker::{self, Demands, FINAL_CLIENT, Failover, Judgement},
-    client::{Client, Patience},
-    history::{Event, FaultKind, Outcome, Recorder, Seen},
+    checker::{self, CheckResult, FINAL_CLIENT, Failover, Requirements},
+    client::{Client, Timeouts},
+    history::{Event, FaultKind, Observation, Outcome, Recorder},
     links::Links,
     nemesis::{self, Impairment, Nemesis},
     processes::Processes,
-    workload::{self, Work},
+    workload::{self, WorkloadKind},
 };
 
-/// The most that a call may take once the faults are over.
-const FINAL_PATIENCE: Patience =
-    Patience { asked: Some(Duration::from_secs(20)), own: Duration::from_secs(30) };
+/// Timeouts for the final reads, after all faults have ended.
+const FINAL_TIMEOUTS: Timeouts =
+    Timeouts { server: Some(Duration::from_secs(20)), client: Duration::from_secs(30) };
 
-/// The most that a question by the harness itself may take.
-const PROBE_PATIENCE: Patience =
-    Patience { asked: Some(Duration::from_secs(1)), own: Duration::from_secs(2) };
+/// Timeouts for the calls with which the harness checks a node's status.
+const PROBE_TIMEOUTS: Timeouts =
+    Timeouts { server: Some(Duration::from_secs(1)), client: Duration::from_secs(2) };
 
-/// Of changes of the members, one in so many seconds has to be acknowledged at least.
-const CHANGE_PER_S: usize = 10;
+/// A conclusive membership run needs one acknowledged change per this many seconds.
+const SECONDS_PER_CHANGE: usize = 10;
 
-/// Old versions of the document that are read at the end.
+/// The number of most recent document versions that are read at the end of a run.
 const VERSIONS_READ: u64 = 32;
 
-/// Places for nodes that come to a cluster that runs, where its members change.
+/// The number of spare nodes that can join during the membership workload.
 const SPARES: u8 = 2;
 
-/// Kept in a run's folder.
+/// The name of the history file in each cluster's directory.
 pub const HISTORY_FILE: &str = "history.jsonl";
 
-/// What a run does.
+/// A kind of test, selected with `--scenario`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scenario {
     /// kill -9 at random moments while clients write; half of the kills hit a node that is starting
     Kill,
-    /// a follower is cut off for 5 s and returns: the leader has to stay
+    /// partition a follower for 5 s and reconnect it; the leader must not change
     ReturningFollower,
-    /// the leader is killed again and again: how long until writes are acknowledged
+    /// kill the leader repeatedly, and measure the time until writes are acknowledged again
     Failover,
     /// run a workload (see --workload) under faults of many kinds
     Faults,
@@ -69,66 +68,62 @@ pub enum Scenario {
     Progress,
     /// disks are restored to older states: a write survives, or is saved to a file if restored disks voted
     Restores,
-    /// a clone runs beside a partitioned minority: it must not give that side a quorum
+    /// run a copy of a node in a partitioned minority, which must not gain a quorum
     Clones,
     /// a rolling upgrade from --old-bin to --bin under load, with leaders of both versions
     Upgrade,
 }
 
-/// What a scenario is told.
+/// The options of a run, with defaults applied.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The gogate program.
+    /// The path of the gogate executable.
     pub program: PathBuf,
     /// The older release with which the scenario `upgrade` begins.
     pub old_program: Option<PathBuf>,
-    /// Which scenario.
     pub scenario: Scenario,
-    /// How many faults.
+    /// The total number of faults to inject.
     pub rounds: usize,
-    /// How many clients write.
+    /// The number of writing clients per cluster.
     pub clients: usize,
-    /// How many clusters share the rounds.
+    /// The number of parallel clusters, among which the rounds are divided.
     pub parallel: usize,
-    /// How many nodes a cluster has.
+    /// The number of nodes per cluster.
     pub nodes: u8,
-    /// What the scenario `faults` does.
-    pub faults: Faults,
-    /// Where everything random comes from.
+    pub faults: FaultSettings,
+    /// The seed for the random choice of faults and operations.
     pub seed: u64,
-    /// Where data, logs and histories lie.
+    /// The directory for data, logs and histories.
     pub dir: PathBuf,
 }
 
-/// What the scenario `faults` is told besides.
+/// The options that select the faults and the workload.
 #[derive(Debug, Clone)]
-pub struct Faults {
-    /// What the clients do.
-    pub work: Work,
-    /// Which faults are injected.
+pub struct FaultSettings {
+    pub work: WorkloadKind,
+    /// The kinds of faults to inject.
     pub nemeses: Vec<Nemesis>,
     /// The faults of the scenario `progress`.
     pub impairments: Vec<Impairment>,
     /// The duration of the scenario `faults`, or the minimum duration of each impairment.
     pub time: Duration,
-    /// So many at once.
+    /// The number of simultaneous faults.
     pub at_once: usize,
 }
 
-/// What one cluster's run came to.
+/// The result of running a scenario on one cluster.
 pub struct Run {
-    /// Its folder.
+    /// The directory with the cluster's data, logs and history.
     pub dir: PathBuf,
-    /// Everything that was recorded.
+    /// The recorded history.
     pub events: Vec<Event>,
-    /// The judgement on it.
-    pub judgement: Judgement,
-    /// What the failover scenario measured.
+    pub judgement: CheckResult,
+    /// The measured failover times. Empty in scenarios other than `failover`.
     pub failovers: Vec<Failover>,
 }
 
-/// One cluster that runs, and its record.
-struct Stage {
+/// A cluster under test, with the recorder of its history.
+struct Testbed {
     processes: Processes,
     recorder: Arc<Recorder>,
     dir: PathBuf,
@@ -138,16 +133,17 @@ struct Stage {
 // === impl Scenario ===
 
 impl Scenario {
-    pub fn can_have(self, nemesis: Nemesis) -> bool {
+    pub fn supports(self, nemesis: Nemesis) -> bool {
         match self {
-            // Its clients never pause, and its disks may be simulated, which cannot be copied from a running node.
+            // This scenario cannot pause its clients for a forked history, or copy a simulated disk from a
+            // running node for a clone.
             Self::Faults => !nemesis.forks_history() && nemesis != Nemesis::ClonePartitioned,
-            _ => self.shares().iter().any(|(one, _)| *one == nemesis),
+            _ => self.fault_weights().iter().any(|(one, _)| *one == nemesis),
         }
     }
 
-    /// Returns the faults of a scenario that runs them one right after the other.
-    fn shares(self) -> &'static [restarts::Share] {
+    /// Returns the scenario's faults with their default counts, or an empty list if it has no fixed mix.
+    fn fault_weights(self) -> &'static [restarts::FaultWeight] {
         match self {
             Self::Restarts => &restarts::RESTARTS,
             Self::Restores => &restarts::RESTORES,
@@ -156,41 +152,42 @@ impl Scenario {
         }
     }
 
-    /// `faults` runs on any machine, so it cuts no power; and a clone takes much of its time.
+    /// Returns whether the fault is used without `--nemesis`. The `faults` scenario leaves out power cuts,
+    /// which need FUSE, and clones, which take too long.
     pub fn has_by_default(self, nemesis: Nemesis) -> bool {
-        self.can_have(nemesis)
+        self.supports(nemesis)
             && (self != Self::Faults || !(nemesis.cuts_power() || nemesis == Nemesis::Clone))
     }
 
-    /// Rounds, unless told otherwise.
-    pub fn rounds(self, faults: &Faults) -> usize {
+    /// Returns the default number of rounds.
+    pub fn rounds(self, faults: &FaultSettings) -> usize {
         match self {
             Self::Kill => 200,
             Self::ReturningFollower => 100,
             Self::Failover => 50,
             Self::Restarts | Self::Restores | Self::Clones => {
-                self.shares().iter().map(|(_, share)| share).sum()
+                self.fault_weights().iter().map(|(_, weight)| weight).sum()
             }
             Self::Progress => faults.impairments.len(),
             Self::Upgrade => 1,
-            // It goes by time; a round has all that happens in that.
+            // This scenario runs for a fixed time, which counts as a single round.
             Self::Faults => 1,
         }
     }
 
-    /// Clients, unless told otherwise.
+    /// Returns the default number of clients.
     pub fn clients(self) -> usize {
         match self {
             Self::Kill => 16,
             Self::ReturningFollower => 2,
-            // One for each survivor.
+            // One client for each node that survives the leader's kill.
             Self::Failover => 2,
             Self::Faults | Self::Restarts => 8,
             Self::Progress | Self::Restores | Self::Clones | Self::Upgrade => 3,
         }
     }
 
-    /// Clusters, unless told otherwise.
+    /// Returns the default number of parallel clusters.
     pub fn parallel(self) -> usize {
         match self {
             Self::ReturningFollower => 10,
@@ -202,8 +199,9 @@ impl Scenario {
 // === impl Settings ===
 
 impl Settings {
-    /// The demands on a history with so many rounds. Each is well below what a run gives that works.
-    pub fn demands(&self, rounds: usize) -> Demands {
+    /// Returns the minimum activity for a conclusive run of `rounds` rounds. The thresholds are well below
+    /// those of a healthy run.
+    pub fn requirements(&self, rounds: usize) -> Requirements {
         let seconds = usize::try_from(self.faults.time.as_secs()).unwrap_or(usize::MAX);
         let (faults, faults_min, acknowledged_min) = match self.scenario {
             Scenario::Kill => (vec![FaultKind::Kill], rounds, 20 * rounds),
@@ -216,15 +214,24 @@ impl Settings {
             Scenario::Failover => (vec![FaultKind::Kill], rounds, 2 * rounds),
             Scenario::Faults => {
                 let acknowledged = self.faults.work.acknowledged_per_minute() * seconds / 60;
-                (faults::ENDS.to_vec(), 1 + seconds / 15, acknowledged)
+                (faults::COUNTED_FAULT_KINDS.to_vec(), 1 + seconds / 15, acknowledged)
             }
         };
-        let all_take_hold = self.scenario == Scenario::Faults;
+        let all_must_take_effect = self.scenario == Scenario::Faults;
         let changes_min = match self.scenario {
-            Scenario::Faults if self.faults.work == Work::Membership => 1 + seconds / CHANGE_PER_S,
+            Scenario::Faults if self.faults.work == WorkloadKind::Membership => {
+                1 + seconds / SECONDS_PER_CHANGE
+            }
             _ => 0,
         };
-        Demands { nodes: self.node_names(), changes_min, acknowledged_min, faults, faults_min, all_take_hold }
+        Requirements {
+            nodes: self.node_names(),
+            changes_min,
+            acknowledged_min,
+            faults,
+            faults_min,
+            all_must_take_effect,
+        }
     }
 
     fn node_names(&self) -> Vec<String> {
@@ -232,10 +239,10 @@ impl Settings {
     }
 }
 
-/// Clusters form one after another: what a machine can start at once is not what a scenario is about.
-static FORMING: Mutex<()> = Mutex::new(());
+/// Serializes cluster startup, so that parallel clusters do not overload the machine by starting at once.
+static STARTUP_LOCK: Mutex<()> = Mutex::new(());
 
-/// Runs the scenario on as many clusters as asked for, each on a thread of its own.
+/// Runs the scenario on the configured number of clusters, each on its own thread.
 pub fn run(settings: &Settings) -> io::Result<Vec<Run>> {
     let clusters = settings.parallel.clamp(1, settings.rounds.max(1));
     thread::scope(|scope| {
@@ -245,7 +252,7 @@ pub fn run(settings: &Settings) -> io::Result<Vec<Run>> {
                 scope.spawn(move || run_cluster(settings, cluster, clusters, rounds))
             })
             .collect();
-        threads.into_iter().map(|thread| thread.join().expect("a scenario returns its errors")).collect()
+        threads.into_iter().map(|thread| thread.join().expect("a scenario thread panicked")).collect()
     })
 }
 
@@ -254,53 +261,53 @@ fn run_cluster(settings: &Settings, cluster: usize, clusters: usize, rounds: usi
     let seed = settings.seed.wrapping_add(1000 * cluster as u64);
     let Settings { scenario, clients, faults, .. } = settings;
     let links = !matches!(scenario, Scenario::Kill | Scenario::Failover);
-    let stage = Stage::create(settings, &dir, format!("cluster {cluster}"), links)?;
+    let testbed = Testbed::create(settings, &dir, format!("cluster {cluster}"), links)?;
     let events = match scenario {
-        Scenario::Kill => kill::run(stage, *clients, seed, rounds),
-        Scenario::ReturningFollower => returning_follower::run(stage, *clients, seed, rounds),
-        Scenario::Failover => failover::run(stage, seed, rounds),
+        Scenario::Kill => kill::run(testbed, *clients, seed, rounds),
+        Scenario::ReturningFollower => returning_follower::run(testbed, *clients, seed, rounds),
+        Scenario::Failover => failover::run(testbed, seed, rounds),
         Scenario::Restarts | Scenario::Restores | Scenario::Clones => {
-            restarts::run(stage, scenario.shares(), &faults.nemeses, *clients, seed, rounds)
+            restarts::run(testbed, scenario.fault_weights(), &faults.nemeses, *clients, seed, rounds)
         }
-        Scenario::Faults => faults::run(stage, faults, *clients, seed),
+        Scenario::Faults => faults::run(testbed, faults, *clients, seed),
         Scenario::Progress => {
-            // The clusters take turns, so that together they run every impairment.
+            // Distribute the impairments round-robin, so that the clusters together cover all of them.
             let turns = faults.impairments.iter().copied().cycle().skip(cluster).step_by(clusters);
-            progress::run(stage, &Vec::from_iter(turns.take(rounds)), faults.time, *clients, seed)
+            progress::run(testbed, &Vec::from_iter(turns.take(rounds)), faults.time, *clients, seed)
         }
         Scenario::Upgrade => {
             let old = settings.old_program.as_ref().expect("the command line requires --old-bin");
-            upgrade::run(stage, old, *clients, seed, rounds)
+            upgrade::run(testbed, old, *clients, seed, rounds)
         }
     }?;
-    Ok(judge(settings, rounds, dir, events))
+    Ok(check_history(settings, rounds, dir, events))
 }
 
-/// Judges what was recorded, now or by an earlier run.
-pub fn judge(settings: &Settings, rounds: usize, dir: PathBuf, events: Vec<Event>) -> Run {
-    let demands = settings.demands(rounds);
+/// Checks the history of the current run or of an earlier run.
+pub fn check_history(settings: &Settings, rounds: usize, dir: PathBuf, events: Vec<Event>) -> Run {
+    let requirements = settings.requirements(rounds);
     let judgement = match settings.scenario {
-        Scenario::Faults => checker::check_work(settings.faults.work, &events, &demands),
-        Scenario::Upgrade => checker::check_upgrade(&events, &demands),
-        _ => checker::check(&events, &demands),
+        Scenario::Faults => checker::check_workload(settings.faults.work, &events, &requirements),
+        Scenario::Upgrade => checker::check_upgrade(&events, &requirements),
+        _ => checker::check(&events, &requirements),
     };
     let failovers = match settings.scenario {
         Scenario::Failover => {
-            checker::failovers(&events, &crate::history::operations(&events), &demands.nodes)
+            checker::failovers(&events, &crate::history::operations(&events), &requirements.nodes)
         }
         _ => Vec::new(),
     };
     Run { dir, events, judgement, failovers }
 }
 
-// === impl Stage ===
+// === impl Testbed ===
 
-impl Stage {
-    /// Lays out a cluster; nothing runs yet.
+impl Testbed {
+    /// Creates a cluster's directories and configuration, without starting any node.
     fn create(settings: &Settings, dir: &Path, label: String, links: bool) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let spares = match (settings.scenario, settings.faults.work) {
-            (Scenario::Faults, Work::Membership) => SPARES,
+            (Scenario::Faults, WorkloadKind::Membership) => SPARES,
             (Scenario::Upgrade, _) => 1,
             _ => 0,
         };
@@ -309,26 +316,28 @@ impl Stage {
         Ok(Self { processes, recorder, dir: dir.to_owned(), label })
     }
 
-    /// Starts all nodes and waits until they serve; a finding, and false, if they do not. `started` is told
-    /// each node's process as soon as it has one.
-    fn form(&mut self, started: impl FnOnce(Vec<u32>)) -> io::Result<bool> {
-        let turn = FORMING.lock().expect("no thread panics while its cluster forms");
-        let all = self.processes.founders();
+    /// Starts the initial members, passes their process ids to `started`, and waits until they serve. Records
+    /// a violation and returns false if they do not.
+    fn form_cluster(&mut self, started: impl FnOnce(Vec<u32>)) -> io::Result<bool> {
+        let guard = STARTUP_LOCK.lock().expect("no thread panics while its cluster forms");
+        let all = self.processes.initial_members();
         started(nemesis::start(&mut self.processes, &self.recorder, &all)?);
-        let serves = self.serve(&all);
-        drop(turn);
+        let serves = self.await_serving(&all);
+        drop(guard);
         if serves {
-            self.progress("the cluster serves");
+            self.print_progress("the cluster is ready");
         }
         Ok(serves)
     }
 
-    /// Forms the cluster like [`Self::form`], and registers the nodes' processes with their links.
-    fn form_behind(&mut self, links: &Links) -> io::Result<bool> {
-        self.form(|pids| pids.into_iter().enumerate().for_each(|(node, pid)| links.set_process(node, pid)))
+    /// Forms the cluster like [`Self::form_cluster`], and registers the nodes' processes with their links.
+    fn form_with_links(&mut self, links: &Links) -> io::Result<bool> {
+        self.form_cluster(|pids| {
+            pids.into_iter().enumerate().for_each(|(node, pid)| links.set_process(node, pid))
+        })
     }
 
-    /// Puts links in front of all nodes. They are to be told the nodes' processes.
+    /// Starts a relay for each node. The caller must register the nodes' process ids with the relays.
     fn links(&self) -> io::Result<Links> {
         let ports = (0..self.processes.len()).map(|node| {
             let (peer, _) = self.processes.peer(node);
@@ -337,37 +346,42 @@ impl Stage {
         Links::create(ports.collect::<io::Result<_>>()?)
     }
 
-    /// The nodes that run.
-    fn all(&self) -> Vec<usize> {
+    /// Returns the indexes of the running nodes.
+    fn running(&self) -> Vec<usize> {
         self.processes.running()
     }
 
-    fn client(&self, name: &str, patience: Patience) -> Client {
-        Client::new(name.to_owned(), self.processes.admin(), self.recorder.clone(), patience)
+    fn client(&self, name: &str, timeouts: Timeouts) -> Client {
+        Client::new(name.to_owned(), self.processes.admin(), self.recorder.clone(), timeouts)
     }
 
-    fn progress(&self, text: &str) {
-        let tally = self.recorder.tally();
+    fn print_progress(&self, text: &str) {
+        let outcome_counts = self.recorder.outcome_counts();
         let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-        let (ok, fail, unknown) = (count(&tally.ok), count(&tally.fail), count(&tally.unknown));
+        let (ok, fail, unknown) =
+            (count(&outcome_counts.ok), count(&outcome_counts.fail), count(&outcome_counts.unknown));
         let at = checker::seconds(self.recorder.now_us());
         println!("{at:7.1} s  {}: {text}; {ok} ok, {fail} failed or refused, {unknown} unknown", self.label);
     }
 
-    /// Waits until these nodes serve; a finding otherwise.
-    fn serve(&mut self, nodes: &[usize]) -> bool {
-        let mut probe = self.client("probe", PROBE_PATIENCE);
-        nemesis::serve_again(&mut self.processes, &self.recorder, &mut probe, nodes)
+    /// Waits until these nodes serve a linearizable read. Records a violation and returns false if they do
+    /// not.
+    fn await_serving(&mut self, nodes: &[usize]) -> bool {
+        let mut probe = self.client("probe", PROBE_TIMEOUTS);
+        nemesis::await_serving(&mut self.processes, &self.recorder, &mut probe, nodes)
     }
 
-    /// Who leads, once all nodes say the same; a finding if they do not in time.
+    /// Waits until all nodes report the same leader, and returns it. Records a violation and returns `None`
+    /// on a timeout.
     fn leader(&mut self) -> Option<usize> {
-        let mut client = self.client("observer", PROBE_PATIENCE);
-        let deadline = Instant::now() + nemesis::SERVES_WITHIN;
+        let mut client = self.client("observer", PROBE_TIMEOUTS);
+        let deadline = Instant::now() + nemesis::RECOVERY_TIMEOUT;
         while Instant::now() < deadline {
-            let said: Vec<_> = self.all().into_iter().map(|node| client.status(node)).collect();
-            let mut leaders = said.iter().map(|outcome| match outcome {
-                Outcome::Ok { seen: Seen::Leader { leader: Some(leader), term, .. } } => Some((leader, term)),
+            let statuses: Vec<_> = self.running().into_iter().map(|node| client.status(node)).collect();
+            let mut leaders = statuses.iter().map(|outcome| match outcome {
+                Outcome::Ok { seen: Observation::Leader { leader: Some(leader), term, .. } } => {
+                    Some((leader, term))
+                }
                 _ => None,
             });
             let first = leaders.next().flatten();
@@ -376,9 +390,9 @@ impl Stage {
             }
             thread::sleep(Duration::from_millis(50));
         }
-        for node in self.all() {
+        for node in self.running() {
             let log = self.processes.log_tail(node);
-            self.recorder.finding(
+            self.recorder.record_violation(
                 self.processes.name(node),
                 "the nodes do not agree on a leader".to_owned(),
                 log,
@@ -387,18 +401,18 @@ impl Stage {
         None
     }
 
-    /// Reads everything from every node that runs, and ends the record.
+    /// Reads the final state from every running node, and returns the complete history.
     fn finish(mut self) -> io::Result<Vec<Event>> {
-        // What is unknown may still be on its way: no node is asked before it has to have given up.
-        thread::sleep(workload::PATIENCE.own);
-        // A node that is down is a finding by itself, and what it would have said is not waited for.
-        let down = self.all().into_iter().any(|node| self.processes.ended(node).is_some());
-        let mut client = self.client(FINAL_CLIENT, if down { PROBE_PATIENCE } else { FINAL_PATIENCE });
-        let newest = self.all().into_iter().map(|node| index_of(&client.list(node, false))).max();
-        for node in self.all() {
+        // Wait for one client timeout, because writes with an unknown outcome may still be in flight.
+        thread::sleep(workload::TIMEOUTS.client);
+        // Use short timeouts if a node has exited, because the run has already failed.
+        let down = self.running().into_iter().any(|node| self.processes.exit_status(node).is_some());
+        let mut client = self.client(FINAL_CLIENT, if down { PROBE_TIMEOUTS } else { FINAL_TIMEOUTS });
+        let newest = self.running().into_iter().map(|node| index_of(&client.list(node, false))).max();
+        for node in self.running() {
             read_stale(&mut client, node, newest.unwrap_or_default());
             let version = match client.get_config(node, false, None) {
-                Outcome::Ok { seen: Seen::Document { version, .. } } => version,
+                Outcome::Ok { seen: Observation::Document { version, .. } } => version,
                 _ => 0,
             };
             client.get_config(node, true, None);
@@ -406,13 +420,17 @@ impl Stage {
                 client.get_config(node, false, Some(version));
             }
         }
-        for node in self.all() {
-            if let Some(status) = self.processes.ended(node) {
-                let problem = format!("the process ended by itself ({status})");
-                self.recorder.finding(self.processes.name(node), problem, self.processes.log_tail(node));
+        for node in self.running() {
+            if let Some(status) = self.processes.exit_status(node) {
+                let problem = format!("the process exited unexpectedly ({status})");
+                self.recorder.record_violation(
+                    self.processes.name(node),
+                    problem,
+                    self.processes.log_tail(node),
+                );
             }
         }
-        self.progress("over; judging");
+        self.print_progress("finished; checking the history");
         let Self { recorder, dir, .. } = self;
         recorder
             .finish()
@@ -420,7 +438,7 @@ impl Stage {
     }
 }
 
-/// What a node last knew may be a little old: it is given time to hear of the newest change.
+/// Repeats a stale read until the node has reached the index `newest`, for up to 10 s.
 fn read_stale(client: &mut Client, node: usize, newest: u64) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while index_of(&client.list(node, true)) < newest && Instant::now() < deadline {
@@ -430,7 +448,7 @@ fn read_stale(client: &mut Client, node: usize, newest: u64) {
 
 fn index_of(outcome: &Outcome) -> u64 {
     match outcome {
-        Outcome::Ok { seen: Seen::Instances { index, .. } } => *index,
+        Outcome::Ok { seen: Observation::Instances { index, .. } } => *index,
         _ => 0,
     }
 }

@@ -1,9 +1,9 @@
-//! Clients that write through all nodes at once.
+//! Runs the client threads that put load on a cluster.
 //!
-//! Job: a stream of registrations, removals, heartbeats, reads, documents and requests that must be refused,
-//! from the seed; and, below, other streams of other things. Invariants: here, an id is written by one client only, and never again after an operation on it
-//! became unknown, so that what may be there stays easy to say; no content is sent twice. Neighbours:
-//! `client` asks and records; a scenario starts and stops it.
+//! The default workload is a seeded random mix of registrations, removals, heartbeats, reads, documents and
+//! invalid requests. To keep checking simple, each id has one writer, which abandons it after a write with an
+//! unknown outcome, and no content is sent twice. The submodules contain the workloads of the `faults`
+//! scenario.
 
 pub mod budgets;
 pub mod certificates;
@@ -28,84 +28,85 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
 use crate::{
-    client::{BAD_DOCUMENT, Client, Instance, MARKER, Nodes, Patience, marker_route},
-    history::{Outcome, Recorder, Seen},
+    client::{BAD_DOCUMENT, Client, Instance, MARKER, Nodes, Timeouts, marker_route},
+    history::{Observation, Outcome, Recorder},
 };
 
-/// How long a client waits: longer than the node is asked to, so that a node can say that it does not know.
-pub const PATIENCE: Patience = Patience { asked: Some(Duration::from_secs(2)), own: Duration::from_secs(4) };
+/// The default timeouts. The client waits longer than the node, so that it receives the node's own timeout
+/// response.
+pub const TIMEOUTS: Timeouts =
+    Timeouts { server: Some(Duration::from_secs(2)), client: Duration::from_secs(4) };
 
-/// Who leads now is not worth a long wait.
-const OBSERVER_PATIENCE: Patience =
-    Patience { asked: Some(Duration::from_millis(400)), own: Duration::from_millis(600) };
+/// Short timeouts for leader polling, so that an unresponsive node does not delay the next poll.
+const OBSERVER_TIMEOUTS: Timeouts =
+    Timeouts { server: Some(Duration::from_millis(400)), client: Duration::from_millis(600) };
 
-/// Between two documents that differ in nothing that matters.
+/// The pause between two background updates of the gateway document.
 const DOCUMENT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Between two questions who leads.
-const OBSERVE: Duration = Duration::from_millis(100);
+/// The interval between two polls of the current leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The longest pause of a writer during an upgrade.
 const UPGRADE_PAUSE_MS_MAX: u64 = 40;
 
-/// Instances that one client keeps; beyond, it removes more than it adds.
+/// The number of instances per client above which it removes more than it adds.
 const OWNED_MAX: usize = 400;
 
-/// What is sent along with an instance: mostly little, sometimes enough to fill a log entry.
+/// The payload sizes of instances. Most are small, and a few are large enough to fill a log entry.
 const PAYLOAD_BYTES: [usize; 3] = [16, 2 << 10, 12 << 10];
 
-/// What clients do while faults are injected.
+/// The client workload of the `faults` scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Work {
-    /// few instances that everybody writes and reads
+pub enum WorkloadKind {
+    /// all clients write and read the same few instances
     Registry,
-    /// instances that live by heartbeats, and some that fall silent
+    /// instances with a TTL, of which some receive heartbeats and some are left to expire
     Leases,
-    /// documents that several replace, and what each proxy serves
+    /// clients replace the gateway document concurrently and check which version each proxy serves
     Documents,
-    /// requests through every proxy
+    /// clients send requests through every proxy
     Traffic,
-    /// more requests than a budget of the cluster has, at one node after another
+    /// clients exceed a cluster-wide rate limit, shifting their load between nodes
     Budgets,
-    /// watchers at one node after another, while instances come and go
+    /// watchers move between nodes while instances are registered and removed
     Watches,
-    /// as `registry`, while nodes are added, promoted, removed and replaced, and the leadership goes round
+    /// the `registry` workload, while nodes are added, promoted, removed and replaced, and leadership is
+    /// transferred
     Membership,
-    /// processes that are replaced: the new one registers, then the old one sends a heartbeat and deregisters
+    /// a new process registers an id, then the old process tries to send a heartbeat and deregister
     StartFirst,
-    /// certificates that are renewed, and what each proxy shows
+    /// clients renew certificates and check which one each proxy presents
     Certificates,
 }
 
-/// Where clients work, and as who.
-pub struct Site {
-    /// The nodes' admin API.
+/// The addresses and settings from which a workload creates its clients.
+pub struct WorkloadEnv {
+    /// The admin API address of each node.
     pub admin: Nodes,
-    /// Their proxies.
+    /// The plaintext proxy address of each node.
     pub web: Nodes,
-    /// Where these have the listener `secure`, if the document has one.
+    /// The TLS proxy address of each node, used if the document has a listener named `secure`.
     pub secure: Nodes,
-    /// Where all of it is recorded.
     pub recorder: Arc<Recorder>,
-    /// Where everything random comes from.
     pub seed: u64,
-    /// How many clients there are.
+    /// The number of clients.
     pub clients: usize,
 }
 
-/// What a client does next; it tells how long it pauses then.
+/// One iteration of a client's loop. It returns the pause before the next iteration.
 type Step = Box<dyn FnMut() -> Duration + Send>;
 
-/// The running clients. They stop when it is dropped.
+/// The running client threads. Dropping this value stops them.
 pub struct Workload {
     stop: Arc<AtomicBool>,
-    /// Each client reads it while it takes a step.
+    /// Each client holds a read lock during a step, so that taking the write lock pauses all clients.
     steps: Arc<RwLock<()>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// One client and what it knows to be there.
+/// A client of the default workload, with the instances that it has registered.
 struct Writer {
     client: Client,
     rng: StdRng,
@@ -115,10 +116,11 @@ struct Writer {
     writes_documents: bool,
 }
 
-// === impl Work ===
+// === impl WorkloadKind ===
 
-impl Work {
-    /// So many acknowledged writes are to be had even from a cluster that is disturbed most of the time.
+impl WorkloadKind {
+    /// Returns the minimum rate of acknowledged writes, which a cluster should reach even under almost
+    /// continuous faults.
     pub fn acknowledged_per_minute(self) -> usize {
         match self {
             Self::Registry | Self::Watches | Self::Membership => 300,
@@ -128,10 +130,10 @@ impl Work {
         }
     }
 
-    /// The quiet periods at the beginning and before the end.
-    pub fn calm(self) -> Duration {
+    /// Returns the duration of the fault-free periods at the start and the end of a run.
+    pub fn quiet_period(self) -> Duration {
         match self {
-            // Only in quiet periods can it be said whether a budget is used.
+            // The utilization of a rate limit can be measured only while there are no faults.
             Self::Budgets => Duration::from_secs(12),
             _ => Duration::from_secs(3),
         }
@@ -141,8 +143,8 @@ impl Work {
 // === impl Workload ===
 
 impl Workload {
-    /// Starts `clients` clients that write what is theirs alone, each of which pauses up to `pause_ms_max`
-    /// after every operation.
+    /// Starts `clients` writers with disjoint instance ids. Each pauses for up to `pause_ms_max` after every
+    /// operation.
     pub fn start(
         clients: usize,
         pause_ms_max: u64,
@@ -154,31 +156,31 @@ impl Workload {
         Self::spawn(writers.map(|writer| writer.into_step(pause_ms_max)))
     }
 
-    /// Starts the clients of the work `traffic`, and as many that write instances of their own.
-    pub fn of_upgrade(site: &Site) -> io::Result<Self> {
-        let writers = (0..site.clients).map(|index| {
-            let writer = Writer::new(index, &site.admin, &site.recorder, site.seed);
+    /// Starts the clients of the `traffic` workload, and as many writers with disjoint instance ids.
+    pub fn start_for_upgrade(env: &WorkloadEnv) -> io::Result<Self> {
+        let writers = (0..env.clients).map(|index| {
+            let writer = Writer::new(index, &env.admin, &env.recorder, env.seed);
             Writer { writes_documents: false, ..writer }.into_step(UPGRADE_PAUSE_MS_MAX)
         });
-        Ok(Self::spawn(traffic::clients(site)?.chain(writers).chain([observer(site)])))
+        Ok(Self::spawn(traffic::clients(env)?.chain(writers).chain([observer(env)])))
     }
 
-    /// Starts the clients of this work, and one that asks who leads.
-    pub fn of(work: Work, site: &Site) -> io::Result<Self> {
+    /// Starts the clients of a workload, and one client that polls the current leader.
+    pub fn start_kind(work: WorkloadKind, env: &WorkloadEnv) -> io::Result<Self> {
         let clients: Box<dyn Iterator<Item = Step>> = match work {
-            Work::Registry | Work::Membership => Box::new(contended::clients(site)),
-            Work::Leases => Box::new(leases::clients(site)),
-            Work::Documents => Box::new(documents::clients(site)),
-            Work::Traffic => Box::new(traffic::clients(site)?),
-            Work::Budgets => Box::new(budgets::clients(site)?),
-            Work::Certificates => Box::new(certificates::clients(site)?),
-            Work::StartFirst => Box::new(start_first::clients(site)),
-            Work::Watches => Box::new(watches::clients(site)),
+            WorkloadKind::Registry | WorkloadKind::Membership => Box::new(contended::clients(env)),
+            WorkloadKind::Leases => Box::new(leases::clients(env)),
+            WorkloadKind::Documents => Box::new(documents::clients(env)),
+            WorkloadKind::Traffic => Box::new(traffic::clients(env)?),
+            WorkloadKind::Budgets => Box::new(budgets::clients(env)?),
+            WorkloadKind::Certificates => Box::new(certificates::clients(env)?),
+            WorkloadKind::StartFirst => Box::new(start_first::clients(env)),
+            WorkloadKind::Watches => Box::new(watches::clients(env)),
         };
-        Ok(Self::spawn(clients.chain(std::iter::once(observer(site)))))
+        Ok(Self::spawn(clients.chain(std::iter::once(observer(env)))))
     }
 
-    /// Starts a thread for each of `clients`, which takes its steps again and again.
+    /// Starts one thread per client, which repeats the client's step until the workload stops.
     fn spawn(clients: impl Iterator<Item = Step>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let steps = Arc::new(RwLock::new(()));
@@ -198,12 +200,12 @@ impl Workload {
         Self { stop, steps, threads }
     }
 
-    /// Waits for what the clients have begun; they go on when the guard is dropped.
+    /// Waits for in-flight operations, and pauses all clients until the guard is dropped.
     pub fn pause(&self) -> RwLockWriteGuard<'_, ()> {
         self.steps.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stops the clients and waits for what they have begun. False: one of them failed.
+    /// Stops the clients and waits for their in-flight operations. Returns false if a client panicked.
     pub fn stop(mut self) -> bool {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.drain(..).all(|thread| thread.join().is_ok())
@@ -216,32 +218,36 @@ impl Drop for Workload {
     }
 }
 
-// === impl Site ===
+// === impl WorkloadEnv ===
 
-impl Site {
-    fn client(&self, name: &str, patience: Patience) -> Client {
-        Client::new(name.to_owned(), self.admin.clone(), self.recorder.clone(), patience)
+impl WorkloadEnv {
+    fn client(&self, name: &str, timeouts: Timeouts) -> Client {
+        Client::new(name.to_owned(), self.admin.clone(), self.recorder.clone(), timeouts)
     }
 
-    fn web_client(&self, name: &str, patience: Patience) -> Client {
-        Client::new(name.to_owned(), self.web.clone(), self.recorder.clone(), patience)
+    fn web_client(&self, name: &str, timeouts: Timeouts) -> Client {
+        Client::new(name.to_owned(), self.web.clone(), self.recorder.clone(), timeouts)
     }
 
-    /// Puts this document, waits until every proxy serves `path` by it, and makes a client that replaces it from then
-    /// on by others that differ in nothing but their marker.
-    fn replacer(&self, document: Value, path: &str) -> io::Result<Step> {
-        let mut client = self.client("c0", PATIENCE);
-        let mut web = self.web_client("probe", PATIENCE);
+    /// Applies `document` and waits until every proxy serves `path`. Returns a client that keeps applying the
+    /// same document with a new marker.
+    fn document_updater(&self, document: Value, path: &str) -> io::Result<Step> {
+        let mut client = self.client("c0", TIMEOUTS);
+        let mut web = self.web_client("probe", TIMEOUTS);
         let mut number = 0;
         let mut replace = move |node| {
-            let Outcome::Ok { seen: Seen::Document { version, .. } } = client.get_config(node, false, None)
+            let Outcome::Ok { seen: Observation::Document { version, .. } } =
+                client.get_config(node, false, None)
             else {
                 return false;
             };
             let marker = format!("{MARKER}{}-{number}", client.name());
             number += 1;
             let mut document = document.clone();
-            document["routes"].as_array_mut().expect("it has routes").push(marker_route(&marker));
+            document["routes"]
+                .as_array_mut()
+                .expect("the document has a `routes` array")
+                .push(marker_route(&marker));
             matches!(client.put_document(node, &document, &marker, version, None), Outcome::Ok { .. })
         };
         let mut is_first_served = || {
@@ -249,7 +255,9 @@ impl Site {
             replace(0) && (0..self.web.len()).all(|node| web.probe(node, path))
         };
         if !(0..100).any(|_| is_first_served()) {
-            return Err(io::Error::other("the first document was not taken, or not run by every node"));
+            return Err(io::Error::other(
+                "the first document was not accepted, or did not become active on every node",
+            ));
         }
         let (mut rng, nodes) = (StdRng::seed_from_u64(self.seed), self.admin.len());
         Ok(Box::new(move || {
@@ -259,14 +267,15 @@ impl Site {
     }
 }
 
-/// One term has one leader (Raft's election safety), and elections give an expiry more time: somebody has to look.
-fn observer(site: &Site) -> Step {
-    let mut client = site.client("observer", OBSERVER_PATIENCE);
+/// Returns a client that polls leader and term, which the checker needs for election safety and for expiry
+/// deadlines.
+fn observer(env: &WorkloadEnv) -> Step {
+    let mut client = env.client("observer", OBSERVER_TIMEOUTS);
     let mut turn = 0;
     Box::new(move || {
         turn += 1;
         client.status(turn % client.nodes());
-        OBSERVE
+        LEADER_POLL_INTERVAL
     })
 }
 
@@ -274,7 +283,7 @@ fn observer(site: &Site) -> Step {
 
 impl Writer {
     fn new(index: usize, nodes: &Nodes, recorder: &Arc<Recorder>, seed: u64) -> Self {
-        let client = Client::new(format!("c{index}"), nodes.clone(), recorder.clone(), PATIENCE);
+        let client = Client::new(format!("c{index}"), nodes.clone(), recorder.clone(), TIMEOUTS);
         let rng = StdRng::seed_from_u64(seed.wrapping_add(index as u64));
         Self { client, rng, owned: Vec::new(), next: 0, writes_documents: true }
     }
@@ -292,7 +301,7 @@ impl Writer {
         match self.rng.random_range(0..100) {
             choice if choice < registers => self.register(node),
             50..53 => self.register_invalid(node),
-            53..54 if self.writes_documents => self.put_config_stale(node),
+            53..54 if self.writes_documents => self.put_invalid_config(node),
             54..56 if self.writes_documents => self.put_config(node),
             56..60 => self.replace(node),
             60..68 => self.heartbeat(node),
@@ -321,26 +330,26 @@ impl Writer {
         }
     }
 
-    fn fresh_id(&mut self) -> String {
+    fn next_id(&mut self) -> String {
         self.next += 1;
         format!("{}-{}", self.client.name(), self.next)
     }
 
     fn register(&mut self, node: usize) {
-        let id = self.fresh_id();
+        let id = self.next_id();
         let instance = self.instance(id);
         if let Outcome::Ok { .. } = self.client.register(node, &instance) {
             self.owned.push(instance);
         }
     }
 
-    /// A new content under an id that is there.
+    /// Registers new content under an existing id.
     fn replace(&mut self, node: usize) {
-        let Some(was) = self.take_owned() else { return };
-        let instance = self.instance(was.id.clone());
+        let Some(previous) = self.take_owned() else { return };
+        let instance = self.instance(previous.id.clone());
         match self.client.register(node, &instance) {
             Outcome::Ok { .. } => self.owned.push(instance),
-            Outcome::Fail { .. } => self.owned.push(was),
+            Outcome::Fail { .. } => self.owned.push(previous),
             Outcome::Unknown { .. } => {}
         }
     }
@@ -355,19 +364,19 @@ impl Writer {
     }
 
     fn heartbeat(&mut self, node: usize) {
-        if let Some(index) = self.any_owned() {
+        if let Some(index) = self.random_owned_index() {
             self.client.heartbeat(node, &self.owned[index].id);
         }
     }
 
     fn get(&mut self, node: usize) {
-        if let Some(index) = self.any_owned() {
+        if let Some(index) = self.random_owned_index() {
             self.client.get(node, &self.owned[index].id);
         }
     }
 
     fn register_invalid(&mut self, node: usize) {
-        let id = self.fresh_id();
+        let id = self.next_id();
         let instance = self.instance(id);
         let mut body = instance.body();
         let flaw = match self.rng.random_range(0..5) {
@@ -385,12 +394,12 @@ impl Writer {
             }
             3 => {
                 body["ttl"] = json!("soon");
-                "its ttl is no duration"
+                "its ttl is not a duration"
             }
             _ => {
                 let whole = body.to_string();
                 let cut = &whole[..whole.len() - 2];
-                self.client.register_invalid(node, &instance, "its JSON is cut off", cut);
+                self.client.register_invalid(node, &instance, "its JSON is truncated", cut);
                 return;
             }
         };
@@ -400,15 +409,20 @@ impl Writer {
     /// Reads the document and replaces it, as an operator would.
     fn put_config(&mut self, node: usize) {
         let Some(version) = self.version(node) else { return };
-        let marker = format!("{MARKER}{}", self.fresh_id());
+        let marker = format!("{MARKER}{}", self.next_id());
         self.client.put_config(node, &marker, version, None);
     }
 
-    fn put_config_stale(&mut self, node: usize) {
+    fn put_invalid_config(&mut self, node: usize) {
         let Some(version) = self.version(node) else { return };
-        let marker = format!("{MARKER}{}", self.fresh_id());
+        let marker = format!("{MARKER}{}", self.next_id());
         if self.rng.random() {
-            self.client.put_config(node, &marker, version + 1_000_000, Some("its If-Match is no version"));
+            self.client.put_config(
+                node,
+                &marker,
+                version + 1_000_000,
+                Some("its If-Match names a version that does not exist"),
+            );
         } else {
             self.client.put_config(node, &marker, version, Some(BAD_DOCUMENT));
         }
@@ -416,16 +430,16 @@ impl Writer {
 
     fn version(&mut self, node: usize) -> Option<u64> {
         match self.client.get_config(node, false, None) {
-            Outcome::Ok { seen: Seen::Document { version, .. } } => Some(version),
+            Outcome::Ok { seen: Observation::Document { version, .. } } => Some(version),
             _ => None,
         }
     }
 
-    fn any_owned(&mut self) -> Option<usize> {
+    fn random_owned_index(&mut self) -> Option<usize> {
         (!self.owned.is_empty()).then(|| self.rng.random_range(0..self.owned.len()))
     }
 
     fn take_owned(&mut self) -> Option<Instance> {
-        self.any_owned().map(|index| self.owned.swap_remove(index))
+        self.random_owned_index().map(|index| self.owned.swap_remove(index))
     }
 }

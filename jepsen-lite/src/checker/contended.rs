@@ -1,76 +1,77 @@
-//! Instances that several write at once: each is linearizable, and its epochs go up.
+//! Checks that concurrently written instances are linearizable and that their epochs increase.
 //!
-//! Per instance, an order is searched in which every response fits (`linearizability`). A list is a read of each
-//! instance. Beside that, an epoch is one registration's: it has one content, which nobody sends again and so has no
-//! other epoch; a later registration has a higher one, and no response goes back to a lower one.
+//! Each instance is checked separately, and a list counts as a read of every instance. Clients never send the
+//! same content twice, so epochs and contents must correspond one to one. A later registration must have a
+//! higher epoch, and no response may revert to a lower epoch.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{FINAL_CLIENT, Judgement};
+use super::{CheckResult, FINAL_CLIENT};
 use crate::{
-    history::{Call, Operation, Outcome, Seen},
-    linearizability::{self, Finding, Interval, Limits, Partial},
+    history::{Call, Observation, Operation, Outcome},
+    linearizability::{self, Interval, Limits, PartialLinearization, SearchResult},
     model::{InstanceModel, InstanceOperation},
 };
 
-/// What the search may take for one instance.
-const SEARCH_TIME: Duration = Duration::from_secs(60);
+/// Time limit of the linearizability search for one instance.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// So many operations of an order are shown: its end.
-const ORDER_SHOWN: usize = 12;
+/// The number of operations reported from the end of a partial linearization.
+const PRINTED_OPERATIONS_MAX: usize = 12;
 
-/// What was done to one instance.
+/// All operations on one instance.
 #[derive(Default)]
-struct Life<'a> {
+struct InstanceHistory<'a> {
     model: InstanceModel,
     history: Vec<Interval<InstanceOperation>>,
     operations: Vec<&'a Operation>,
 }
 
-pub(super) fn check(operations: &[Operation], judgement: &mut Judgement) {
-    for (id, life) in &lives(operations) {
-        life.check(id, judgement);
-        epochs(id, &life.operations, judgement);
+pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
+    for (id, entry) in &group_by_instance(operations) {
+        entry.check(id, judgement);
+        check_epochs(id, &entry.operations, judgement);
     }
-    agreement(operations, judgement);
+    check_final_agreement(operations, judgement);
 }
 
-fn lives(operations: &[Operation]) -> BTreeMap<&str, Life<'_>> {
-    let mut lives: BTreeMap<&str, Life<'_>> = BTreeMap::new();
+fn group_by_instance(operations: &[Operation]) -> BTreeMap<&str, InstanceHistory<'_>> {
+    let mut histories: BTreeMap<&str, InstanceHistory<'_>> = BTreeMap::new();
     for operation in operations {
         if let Some(id) = operation.call.instance() {
-            lives.entry(id).or_default();
+            histories.entry(id).or_default();
         }
     }
     for operation in operations {
         match (&operation.call, &operation.outcome) {
-            (Call::List { stale: false }, Outcome::Ok { seen: Seen::Instances { instances, .. } }) => {
-                for (id, life) in &mut lives {
-                    life.take(InstanceOperation::Get(instances.get(*id).cloned()), operation);
+            (Call::List { stale: false }, Outcome::Ok { seen: Observation::Instances { instances, .. } }) => {
+                for (id, entry) in &mut histories {
+                    entry.record(InstanceOperation::Get(instances.get(*id).cloned()), operation);
                 }
             }
             (call, outcome) => {
-                let done = call.instance().zip(meaning(call, outcome));
+                let done = call.instance().zip(to_model_operation(call, outcome));
                 if let Some((id, done)) = done
-                    && let Some(life) = lives.get_mut(id)
+                    && let Some(entry) = histories.get_mut(id)
                 {
-                    life.take(done, operation);
+                    entry.record(done, operation);
                 }
             }
         }
     }
-    lives
+    histories
 }
 
-/// What an operation on one instance says of it; none if it says nothing.
-fn meaning(call: &Call, outcome: &Outcome) -> Option<InstanceOperation> {
+/// Converts a call and its outcome to a model operation. Returns `None` if the call neither changed nor
+/// observed the instance.
+fn to_model_operation(call: &Call, outcome: &Outcome) -> Option<InstanceOperation> {
     let not_there = matches!(outcome, Outcome::Fail { status: Some(404), .. });
     let refused = matches!(outcome, Outcome::Fail { .. }) && !not_there;
     match (call, outcome) {
         _ if refused => None,
         (Call::Register { content, .. }, outcome) => {
             let created = match outcome {
-                Outcome::Ok { seen: Seen::Registered { created, .. } } => Some(*created),
+                Outcome::Ok { seen: Observation::Registered { created, .. } } => Some(*created),
                 _ => None,
             };
             Some(InstanceOperation::Register { content: content.clone(), created })
@@ -79,7 +80,7 @@ fn meaning(call: &Call, outcome: &Outcome) -> Option<InstanceOperation> {
             let found = if matches!(outcome, Outcome::Ok { .. }) { Some(true) } else { None };
             Some(InstanceOperation::Deregister { found: found.or(not_there.then_some(false)) })
         }
-        (Call::Get { .. }, Outcome::Ok { seen: Seen::Instance { content, .. } }) => {
+        (Call::Get { .. }, Outcome::Ok { seen: Observation::Instance { content, .. } }) => {
             Some(InstanceOperation::Get(Some(content.clone())))
         }
         (Call::Get { .. }, Outcome::Fail { .. }) => Some(InstanceOperation::Get(None)),
@@ -87,8 +88,8 @@ fn meaning(call: &Call, outcome: &Outcome) -> Option<InstanceOperation> {
     }
 }
 
-impl<'a> Life<'a> {
-    fn take(&mut self, done: InstanceOperation, operation: &'a Operation) {
+impl<'a> InstanceHistory<'a> {
+    fn record(&mut self, done: InstanceOperation, operation: &'a Operation) {
         if let InstanceOperation::Get(Some(content)) = &done {
             self.model.read(content);
         }
@@ -98,19 +99,19 @@ impl<'a> Life<'a> {
         self.operations.push(operation);
     }
 
-    fn check(&self, id: &str, judgement: &mut Judgement) {
-        match linearizability::search(&self.model, &self.history, Limits::within(SEARCH_TIME)) {
-            Finding::Valid => {}
-            Finding::Inconclusive(why) => {
-                judgement.doubts.push(format!("whether `{id}` is linearizable is not known: {why}"));
+    fn check(&self, id: &str, judgement: &mut CheckResult) {
+        match linearizability::search(&self.model, &self.history, Limits::within(SEARCH_TIMEOUT)) {
+            SearchResult::Valid => {}
+            SearchResult::Inconclusive(why) => {
+                judgement.doubts.push(format!("the linearizability check of `{id}` is inconclusive: {why}"));
             }
-            Finding::Violated(Partial { order, next }) => {
+            SearchResult::Violated(PartialLinearization { order, next }) => {
                 let text = format!(
-                    "of {} operations on `{id}`, an order that fits has {} at most; its last ones, and those of which none can come next:",
+                    "of {} operations on `{id}`, at most {} can be linearized; the last of these, then those that cannot follow:",
                     self.history.len(),
                     order.len(),
                 );
-                let last = order.iter().skip(order.len().saturating_sub(ORDER_SHOWN));
+                let last = order.iter().skip(order.len().saturating_sub(PRINTED_OPERATIONS_MAX));
                 let shown = last.chain(&next).map(|operation| self.operations[*operation]).collect();
                 judgement.violation("not linearizable", text, shown);
             }
@@ -118,28 +119,28 @@ impl<'a> Life<'a> {
     }
 }
 
-/// The epoch that an operation was told, and the content under it.
-fn told(operation: &Operation) -> Option<(u64, &str)> {
+/// Returns the epoch and content hash from a successful registration or read.
+fn observed_epoch(operation: &Operation) -> Option<(u64, &str)> {
     match (&operation.call, &operation.outcome) {
-        (Call::Register { content, .. }, Outcome::Ok { seen: Seen::Registered { epoch, .. } })
-        | (Call::Get { .. }, Outcome::Ok { seen: Seen::Instance { content, epoch } }) => {
+        (Call::Register { content, .. }, Outcome::Ok { seen: Observation::Registered { epoch, .. } })
+        | (Call::Get { .. }, Outcome::Ok { seen: Observation::Instance { content, epoch } }) => {
             Some((*epoch, content))
         }
         _ => None,
     }
 }
 
-fn epochs(id: &str, operations: &[&Operation], judgement: &mut Judgement) {
+fn check_epochs(id: &str, operations: &[&Operation], judgement: &mut CheckResult) {
     let mut contents: BTreeMap<u64, (&str, &Operation)> = BTreeMap::new();
     let mut registered: BTreeMap<&str, (u64, &Operation)> = BTreeMap::new();
     let mut by_end: Vec<(&Operation, u64)> = Vec::new();
     for operation in operations {
-        let Some((epoch, content)) = told(operation) else { continue };
+        let Some((epoch, content)) = observed_epoch(operation) else { continue };
         let (once, by) = *registered.entry(content).or_insert((epoch, operation));
         if once != epoch {
             let text =
                 format!("`{content}` of `{id}` was registered once, and has the epochs {once} and {epoch}");
-            judgement.violation("a registration happens twice", text, vec![by, operation]);
+            judgement.violation("a registration is applied twice", text, vec![by, operation]);
         }
         let (first, by) = *contents.entry(epoch).or_insert((content, operation));
         if first != content {
@@ -152,7 +153,7 @@ fn epochs(id: &str, operations: &[&Operation], judgement: &mut Judgement) {
     let mut ended = by_end.iter().peekable();
     let mut highest: Option<(&Operation, u64)> = None;
     for operation in operations {
-        let Some((epoch, _)) = told(operation) else { continue };
+        let Some((epoch, _)) = observed_epoch(operation) else { continue };
         let before = |end: Option<u64>| end.is_some_and(|end| end < operation.invoked_us);
         while let Some((other, other_epoch)) = ended.next_if(|(other, _)| before(other.ended_us)) {
             if highest.is_none_or(|(_, highest)| highest < *other_epoch) {
@@ -163,17 +164,19 @@ fn epochs(id: &str, operations: &[&Operation], judgement: &mut Judgement) {
         let is_new = matches!(operation.call, Call::Register { .. });
         if epoch < known || (is_new && epoch == known) {
             let text = format!("`{id}` had epoch {known}, and then {epoch}");
-            judgement.violation("epochs go back", text, vec![by, operation]);
+            judgement.violation("epochs do not increase", text, vec![by, operation]);
         }
     }
 }
 
-/// What the nodes last knew, once they had heard of everything, is alike.
-fn agreement(operations: &[Operation], judgement: &mut Judgement) {
+/// Checks that final stale reads at the same index return the same instances on all nodes.
+fn check_final_agreement(operations: &[Operation], judgement: &mut CheckResult) {
     let mut last: BTreeMap<&str, (&BTreeMap<String, String>, u64, &Operation)> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.client == FINAL_CLIENT) {
-        if let (Call::List { stale: true }, Outcome::Ok { seen: Seen::Instances { instances, index } }) =
-            (&operation.call, &operation.outcome)
+        if let (
+            Call::List { stale: true },
+            Outcome::Ok { seen: Observation::Instances { instances, index } },
+        ) = (&operation.call, &operation.outcome)
         {
             last.insert(&operation.node, (instances, *index, operation));
         }

@@ -1,42 +1,50 @@
-//! The gateway document's rules: a number once, numbers that go up, a content for a number.
+//! Checks that versions of the gateway document are unique, increase, and each have exactly one content.
 
 use std::collections::BTreeMap;
 
-use super::{FINAL_CLIENT, Judgement};
-use crate::history::{Call, Operation, Outcome, Seen};
+use super::{CheckResult, FINAL_CLIENT};
+use crate::history::{Call, Observation, Operation, Outcome};
 
-pub(super) fn check(operations: &[Operation], judgement: &mut Judgement) {
-    let acknowledged = acknowledged(operations, judgement);
-    order(operations, &acknowledged, judgement);
-    updates(operations, &acknowledged, judgement);
-    contents(operations, &acknowledged, judgement);
-    at_the_end(operations, &acknowledged, judgement);
+pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
+    let acknowledged = acknowledged_writes(operations, judgement);
+    check_version_order(operations, &acknowledged, judgement);
+    check_lost_updates(operations, &acknowledged, judgement);
+    check_contents(operations, &acknowledged, judgement);
+    check_final_state(operations, &acknowledged, judgement);
 }
 
-/// Number → the write that was given it.
-fn acknowledged<'a>(operations: &'a [Operation], judgement: &mut Judgement) -> BTreeMap<u64, &'a Operation> {
+/// Returns the acknowledged writes by version, and reports invalid or duplicate acknowledgements.
+fn acknowledged_writes<'a>(
+    operations: &'a [Operation],
+    judgement: &mut CheckResult,
+) -> BTreeMap<u64, &'a Operation> {
     let mut acknowledged: BTreeMap<u64, &Operation> = BTreeMap::new();
     for operation in operations {
         let Call::PutConfig { if_match, flaw, .. } = &operation.call else { continue };
-        let Outcome::Ok { seen: Seen::Version { version } } = operation.outcome else { continue };
+        let Outcome::Ok { seen: Observation::Version { version } } = operation.outcome else { continue };
         if let Some(flaw) = flaw {
             let text = format!("version {version} was acknowledged although {flaw}");
-            judgement.violation("acknowledged what must be refused", text, vec![operation]);
+            judgement.violation("an invalid write is acknowledged", text, vec![operation]);
         }
         if version <= *if_match {
             let text = format!("version {version} follows version {if_match}");
-            judgement.violation("document versions go back", text, vec![operation]);
+            judgement.violation("document versions do not increase", text, vec![operation]);
         }
         if let Some(other) = acknowledged.insert(version, operation) {
-            let text = format!("version {version} was given twice");
+            let text = format!("version {version} was assigned twice");
             judgement.violation("a document version is not unique", text, vec![other, operation]);
         }
     }
     acknowledged
 }
 
-/// What began after an acknowledgement sees at least that version, and makes a higher one.
-fn order(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, judgement: &mut Judgement) {
+/// Checks that after a version is acknowledged, reads return at least that version and writes create a higher
+/// one.
+fn check_version_order(
+    operations: &[Operation],
+    acknowledged: &BTreeMap<u64, &Operation>,
+    judgement: &mut CheckResult,
+) {
     let mut by_end: Vec<_> = acknowledged.iter().collect();
     by_end.sort_by_key(|(_, operation)| operation.ended_us);
     let mut by_end = by_end.into_iter().peekable();
@@ -51,29 +59,36 @@ fn order(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, jud
         }
         let Some((newest, by)) = newest else { continue };
         let (seen, floor) = match (&operation.call, &operation.outcome) {
-            (Call::PutConfig { .. }, Outcome::Ok { seen: Seen::Version { version } }) => {
+            (Call::PutConfig { .. }, Outcome::Ok { seen: Observation::Version { version } }) => {
                 (*version, newest + 1)
             }
             (
                 Call::GetConfig { stale: false, version: None },
-                Outcome::Ok { seen: Seen::Document { version, .. } },
+                Outcome::Ok { seen: Observation::Document { version, .. } },
             ) => (*version, newest),
             _ => continue,
         };
         if seen < floor {
             let text =
                 format!("{} answered version {seen} after version {newest} was acknowledged", operation.node);
-            judgement.violation("document versions go back", text, vec![by, operation]);
+            judgement.violation("document versions do not increase", text, vec![by, operation]);
         }
     }
 }
 
-/// What replaces version V comes right after V: nothing that was current in between is overwritten unseen.
-fn updates(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, judgement: &mut Judgement) {
+/// Checks for lost updates. No other version may have been current between a write's `If-Match` version and
+/// the version that it created.
+fn check_lost_updates(
+    operations: &[Operation],
+    acknowledged: &BTreeMap<u64, &Operation>,
+    judgement: &mut CheckResult,
+) {
     let mut current = acknowledged.clone();
     for operation in operations {
-        if let (Call::GetConfig { version: None, .. }, Outcome::Ok { seen: Seen::Document { version, .. } }) =
-            (&operation.call, &operation.outcome)
+        if let (
+            Call::GetConfig { version: None, .. },
+            Outcome::Ok { seen: Observation::Document { version, .. } },
+        ) = (&operation.call, &operation.outcome)
         {
             current.entry(*version).or_insert(operation);
         }
@@ -92,8 +107,12 @@ fn updates(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, j
     }
 }
 
-/// A version has one content, and only that of a write that may have happened.
-fn contents(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, judgement: &mut Judgement) {
+/// Checks that each version has one content, which comes from a write that was not rejected.
+fn check_contents(
+    operations: &[Operation],
+    acknowledged: &BTreeMap<u64, &Operation>,
+    judgement: &mut CheckResult,
+) {
     let mut writes = BTreeMap::new();
     for operation in operations {
         if let Call::PutConfig { marker, flaw, .. } = &operation.call {
@@ -101,24 +120,26 @@ fn contents(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, 
             writes.insert(marker.as_str(), (operation, possible));
         }
     }
-    let mut known: BTreeMap<u64, (&str, &Operation)> = BTreeMap::new();
+    let mut markers: BTreeMap<u64, (&str, &Operation)> = BTreeMap::new();
     for (version, operation) in acknowledged {
         if let Call::PutConfig { marker, .. } = &operation.call {
-            known.insert(*version, (marker, operation));
+            markers.insert(*version, (marker, operation));
         }
     }
     for operation in operations {
-        let Outcome::Ok { seen: Seen::Document { version, marker } } = &operation.outcome else { continue };
+        let Outcome::Ok { seen: Observation::Document { version, marker } } = &operation.outcome else {
+            continue;
+        };
         if *version == 0 {
             continue;
         }
         let node = &operation.node;
         let Some(marker) = marker.as_deref() else {
-            let text = format!("{node} has a version {version} that nobody wrote");
-            judgement.violation("appears from nowhere", text, vec![operation]);
+            let text = format!("{node} has a version {version} that no client wrote");
+            judgement.violation("data appears that no client wrote", text, vec![operation]);
             continue;
         };
-        let (first, by) = *known.entry(*version).or_insert((marker, operation));
+        let (first, by) = *markers.entry(*version).or_insert((marker, operation));
         if first != marker {
             let text = format!("version {version} is `{first}`, and `{marker}` on {node}");
             judgement.violation("a document version has two contents", text, vec![by, operation]);
@@ -131,20 +152,24 @@ fn contents(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, 
                 judgement.violation("a refused write appears", text, vec![write, operation]);
             }
             None => {
-                let text = format!("{node} has `{marker}` as version {version}, which nobody wrote");
-                judgement.violation("appears from nowhere", text, vec![operation]);
+                let text = format!("{node} has `{marker}` as version {version}, which no client wrote");
+                judgement.violation("data appears that no client wrote", text, vec![operation]);
             }
         }
     }
 }
 
-/// The last responses of all nodes are alike, and not older than what was acknowledged.
-fn at_the_end(operations: &[Operation], acknowledged: &BTreeMap<u64, &Operation>, judgement: &mut Judgement) {
+/// Checks that all nodes end at the same version, which is at least the newest acknowledged version.
+fn check_final_state(
+    operations: &[Operation],
+    acknowledged: &BTreeMap<u64, &Operation>,
+    judgement: &mut CheckResult,
+) {
     let mut last: BTreeMap<(&str, bool), (u64, &Operation)> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.client == FINAL_CLIENT) {
         if let (
             Call::GetConfig { stale, version: None },
-            Outcome::Ok { seen: Seen::Document { version, .. } },
+            Outcome::Ok { seen: Observation::Document { version, .. } },
         ) = (&operation.call, &operation.outcome)
         {
             last.insert((&operation.node, *stale), (*version, operation));

@@ -1,72 +1,77 @@
-//! Leadership: a term has one leader; a follower that was cut off and returns changes nothing, nor does a clock that
-//! jumps; how long writes wait for a new leader.
+//! Checks that each term has at most one leader, and that neither a rejoining follower nor a clock jump
+//! causes an election. Also measures failover times.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::Judgement;
-use crate::history::{Call, Event, Fault, FaultKind, FaultStatus, Operation, Outcome, Seen};
+use super::CheckResult;
+use crate::history::{Call, Event, Fault, FaultKind, FaultStatus, Observation, Operation, Outcome};
 
-/// From the kill of the leader to the first write on one survivor that began after it.
+/// The time from killing the leader until one surviving node acknowledges a write that started after the
+/// kill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Failover {
     /// When the leader was killed.
     pub killed_at_us: u64,
-    /// Which node.
+    /// The name of the killed leader.
     pub killed: String,
-    /// Which survivor was asked.
+    /// The name of the surviving node that received the writes.
     pub asked: String,
-    /// How long it took; none: it never came, up to the next start of the killed node.
+    /// The failover time, or `None` if no write was acknowledged before the killed node restarted.
     pub took_us: Option<u64>,
 }
 
-/// From a cut to the end of the watch after its heal.
-struct Window<'a> {
+/// The period from partitioning a follower until the observation after its return ends.
+struct PartitionWindow<'a> {
     cut: &'a str,
     from_us: u64,
     to_us: u64,
 }
 
-/// The leader and the term are the same throughout every window, by everyone's account but the one's who was
-/// cut off; and by his, once he is back.
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut Judgement) {
-    let statuses: Vec<_> = operations.iter().filter_map(|op| Some((op, leader_seen(op)?))).collect();
-    for window in windows(events) {
+/// Checks that leader and term stay unchanged while a follower is partitioned and rejoins. The partitioned
+/// follower must agree only after it has rejoined.
+pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+    let statuses: Vec<_> = operations.iter().filter_map(|op| Some((op, reported_leader(op)?))).collect();
+    for window in partition_windows(events) {
         let before = statuses.iter().rfind(|(op, (leader, _))| {
-            ended(op) < window.from_us && op.node != window.cut && leader.is_some()
+            end_time_us(op) < window.from_us && op.node != window.cut && leader.is_some()
         });
         let Some((first, (leader, term))) = before else {
-            judgement.doubts.push(format!("nobody said who led before {} was cut off", window.cut));
+            judgement.doubts.push(format!("no node reported a leader before {} was partitioned", window.cut));
             continue;
         };
-        let inside = |op: &Operation| op.invoked_us >= window.from_us && ended(op) <= window.to_us;
-        let kept = |seen: &(Option<&str>, u64)| seen.1 == *term && (seen.0.is_none() || seen.0 == *leader);
-        let deposed = statuses.iter().find(|(op, seen)| inside(op) && op.node != window.cut && !kept(seen));
-        // The one who returns has to follow: his last word counts.
+        let inside = |op: &Operation| op.invoked_us >= window.from_us && end_time_us(op) <= window.to_us;
+        let is_unchanged =
+            |seen: &(Option<&str>, u64)| seen.1 == *term && (seen.0.is_none() || seen.0 == *leader);
+        let deposed =
+            statuses.iter().find(|(op, seen)| inside(op) && op.node != window.cut && !is_unchanged(seen));
+        // The rejoined follower must report the original leader in its last status response.
         let returned = statuses.iter().rfind(|(op, _)| inside(op) && op.node == window.cut);
         let deposed = deposed.or_else(|| returned.filter(|(_, seen)| seen.1 != *term || seen.0 != *leader));
         if let Some((op, (now, now_term))) = deposed {
             let text = format!(
-                "{} led in term {term} before {} was cut off; {} then said: {}, term {now_term}",
-                leader.unwrap_or("nobody"),
+                "{} led in term {term} before {} was partitioned; {} then reported leader {}, term {now_term}",
+                leader.unwrap_or("none"),
                 window.cut,
                 op.node,
-                now.unwrap_or("nobody"),
+                now.unwrap_or("none"),
             );
             judgement.violation("a returning follower deposed the leader", text, vec![first, op]);
         }
         if !statuses.iter().any(|(op, _)| inside(op) && op.node != window.cut) || returned.is_none() {
-            judgement.doubts.push(format!("nobody was asked who led while {} was cut off", window.cut));
+            judgement
+                .doubts
+                .push(format!("status responses are missing for the partition of {}", window.cut));
         }
     }
 }
 
-/// Whoever is said to lead in a term is the one who leads in it (Raft's election safety).
-pub(super) fn one_of_a_term(operations: &[Operation], judgement: &mut Judgement) {
+/// Checks Raft's election safety: all nodes report the same leader for a given term.
+pub(super) fn check_one_leader_per_term(operations: &[Operation], judgement: &mut CheckResult) {
     let mut leaders: BTreeMap<u64, (u64, &Operation)> = BTreeMap::new();
     for operation in operations {
-        let Outcome::Ok { seen: Seen::Leader { id: Some(id), term, .. } } = operation.outcome else {
+        let Outcome::Ok { seen: Observation::Leader { id: Some(id), term, .. } } = operation.outcome else {
             continue;
         };
         let (first, by) = *leaders.entry(term).or_insert((id, operation));
@@ -77,9 +82,9 @@ pub(super) fn one_of_a_term(operations: &[Operation], judgement: &mut Judgement)
     }
 }
 
-/// Where nothing but clocks was set off and nobody changed the members or the leader, the term is the same from before
-/// the first of them to the end.
-pub(super) fn check_clocks(events: &[Event], operations: &[Operation], judgement: &mut Judgement) {
+/// Checks that clock jumps do not change the term. Skipped if the run has other faults, membership changes or
+/// leadership transfers.
+pub(super) fn check_clocks(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let mut first_us = None;
     for (at_us, fault) in faults(events) {
         match fault.kind {
@@ -92,24 +97,22 @@ pub(super) fn check_clocks(events: &[Event], operations: &[Operation], judgement
     if operations.iter().any(|op| matches!(op.call, Call::Change(_))) {
         return;
     }
-    let statuses: Vec<_> = operations.iter().filter_map(|op| Some((op, leader_seen(op)?))).collect();
-    let before = statuses.iter().rfind(|(op, (leader, _))| ended(op) < first_us && leader.is_some());
+    let statuses: Vec<_> = operations.iter().filter_map(|op| Some((op, reported_leader(op)?))).collect();
+    let before = statuses.iter().rfind(|(op, (leader, _))| end_time_us(op) < first_us && leader.is_some());
     let Some((first, (_, term))) = before else {
-        judgement.doubts.push("nobody said who led before a clock was set off".to_owned());
+        judgement.doubts.push("no node reported a leader before the first clock jump".to_owned());
         return;
     };
     if let Some((op, (_, now_term))) =
         statuses.iter().find(|(op, seen)| op.invoked_us >= first_us && seen.1 != *term)
     {
-        let text = format!(
-            "it was term {term} before the first clock was set off, {} then said {now_term}",
-            op.node
-        );
-        judgement.violation("a clock that jumped cost the lead", text, vec![first, op]);
+        let text =
+            format!("the term was {term} before the first clock jump, then {} reported {now_term}", op.node);
+        judgement.violation("a clock jump caused an election", text, vec![first, op]);
     }
 }
 
-/// What the retrying clients had to wait, kill by kill and survivor by survivor.
+/// Returns the failover time for each kill and each surviving node.
 pub fn failovers(events: &[Event], operations: &[Operation], nodes: &[String]) -> Vec<Failover> {
     let mut failovers = Vec::new();
     for (at_us, fault) in faults(events) {
@@ -127,8 +130,8 @@ pub fn failovers(events: &[Event], operations: &[Operation], nodes: &[String]) -
                 .filter(|op| {
                     op.node == *node && op.call.is_write() && matches!(op.outcome, Outcome::Ok { .. })
                 })
-                .filter(|op| op.invoked_us >= at_us && ended(op) <= until_us)
-                .map(ended)
+                .filter(|op| op.invoked_us >= at_us && end_time_us(op) <= until_us)
+                .map(end_time_us)
                 .min();
             failovers.push(Failover {
                 killed_at_us: at_us,
@@ -141,21 +144,25 @@ pub fn failovers(events: &[Event], operations: &[Operation], nodes: &[String]) -
     failovers
 }
 
-fn windows(events: &[Event]) -> Vec<Window<'_>> {
-    let mut windows = Vec::new();
+fn partition_windows(events: &[Event]) -> Vec<PartitionWindow<'_>> {
+    let mut partition_windows = Vec::new();
     let mut open: Option<(&str, u64)> = None;
     for (at_us, fault) in faults(events) {
         match (fault.kind, fault.nodes.first()) {
             (FaultKind::Cut, Some(cut)) => open = Some((cut, at_us)),
             (FaultKind::Settled, _) => {
-                windows.extend(open.take().map(|(cut, from_us)| Window { cut, from_us, to_us: at_us }));
+                partition_windows.extend(open.take().map(|(cut, from_us)| PartitionWindow {
+                    cut,
+                    from_us,
+                    to_us: at_us,
+                }));
             }
             _ => {}
         }
     }
-    // One that was never settled lasts to the end.
-    windows.extend(open.map(|(cut, from_us)| Window { cut, from_us, to_us: u64::MAX }));
-    windows
+    // A partition without a `Settled` record lasts until the end of the run.
+    partition_windows.extend(open.map(|(cut, from_us)| PartitionWindow { cut, from_us, to_us: u64::MAX }));
+    partition_windows
 }
 
 fn faults(events: &[Event]) -> impl Iterator<Item = (u64, &Fault)> {
@@ -165,15 +172,15 @@ fn faults(events: &[Event]) -> impl Iterator<Item = (u64, &Fault)> {
     })
 }
 
-fn leader_seen(operation: &Operation) -> Option<(Option<&str>, u64)> {
+fn reported_leader(operation: &Operation) -> Option<(Option<&str>, u64)> {
     match (&operation.call, &operation.outcome) {
-        (Call::Status, Outcome::Ok { seen: Seen::Leader { leader, term, .. } }) => {
+        (Call::Status, Outcome::Ok { seen: Observation::Leader { leader, term, .. } }) => {
             Some((leader.as_deref(), *term))
         }
         _ => None,
     }
 }
 
-fn ended(operation: &Operation) -> u64 {
+fn end_time_us(operation: &Operation) -> u64 {
     operation.ended_us.unwrap_or(u64::MAX)
 }

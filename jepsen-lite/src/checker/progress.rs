@@ -1,8 +1,9 @@
-//! A majority whose nodes reach each other acknowledges writes while an impairment lasts (P10).
+//! Checks that a connected majority keeps acknowledging writes while links or disks are impaired (guarantee
+//! P10).
 
 use std::time::Duration;
 
-use super::{Judgement, seconds};
+use super::{CheckResult, seconds};
 use crate::history::{Call, Event, Fault, FaultKind, Operation};
 
 /// The client whose writes show progress. It has one registration in flight at each node.
@@ -13,9 +14,9 @@ pub const PROGRESS_CLIENT: &str = "progress";
 pub const WRITES_IN_A_ROW: usize = 3;
 
 /// The maximum time without progress. It is generous, because it has to hold on a slow and busy machine.
-pub const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut Judgement) {
+pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let mut from_us = 0;
     for event in events {
         let Event::Fault { at_us, fault } = event else { continue };
@@ -35,7 +36,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
     }
 }
 
-fn check_impairment(fault: &Fault, from_us: u64, writes: &[&Operation], judgement: &mut Judgement) {
+fn check_impairment(fault: &Fault, from_us: u64, writes: &[&Operation], judgement: &mut CheckResult) {
     let name = &fault.note;
     let (documents, registrations): (Vec<&Operation>, Vec<_>) =
         writes.iter().partition(|write| matches!(write.call, Call::PutConfig { .. }));
@@ -43,7 +44,7 @@ fn check_impairment(fault: &Fault, from_us: u64, writes: &[&Operation], judgemen
     for node in &fault.nodes {
         let own: Vec<_> = registrations.iter().copied().filter(|write| write.node == *node).collect();
         match longest_stall_us(from_us, &own) {
-            Some(stall_us) if Duration::from_micros(stall_us) <= PROGRESS_WITHIN => {
+            Some(stall_us) if Duration::from_micros(stall_us) <= PROGRESS_TIMEOUT => {
                 worst_us = worst_us.max(stall_us);
             }
             _ => {
@@ -61,7 +62,7 @@ fn check_impairment(fault: &Fault, from_us: u64, writes: &[&Operation], judgemen
             .figures
             .push(format!("{name}: {WRITES_IN_A_ROW} writes in a row after at most {worst:.1} s"));
     } else {
-        judgement.figures.push(format!("{name}: no progress within {} s", PROGRESS_WITHIN.as_secs()));
+        judgement.figures.push(format!("{name}: no progress within {} s", PROGRESS_TIMEOUT.as_secs()));
         let text = format!("{name}: {}", stalled.join(", "));
         let failed = writes.iter().copied().rfind(|write| !write.outcome.is_ok());
         judgement.violation("a healthy majority makes no progress", text, Vec::from_iter(failed));

@@ -1,131 +1,141 @@
-//! What proxies serve: a version of the document that was accepted, and never an older one than before.
+//! Checks that proxies serve only accepted versions of the gateway document, and never revert to an older
+//! version.
 
 use std::collections::BTreeMap;
 
 use super::{
-    FINAL_CLIENT, Judgement,
-    timeline::{self, RECOVERED_US},
+    CheckResult, FINAL_CLIENT,
+    timeline::{self, RECOVERY_TIME_US},
 };
-use crate::history::{Call, Event, Operation, Outcome, Seen};
+use crate::history::{Call, Event, Observation, Operation, Outcome};
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut Judgement) {
+pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let versions = versions(operations);
-    let looks: Vec<(&Operation, &str)> =
-        operations.iter().filter_map(|look| Some((look, served(look)?))).collect();
-    if looks.is_empty() {
+    let probes: Vec<(&Operation, &str)> =
+        operations.iter().filter_map(|probe| Some((probe, served_marker(probe)?))).collect();
+    if probes.is_empty() {
         return;
     }
-    origins(operations, &looks, judgement);
-    order(&versions, &looks, judgement);
-    everywhere(events, operations, &versions, &looks, judgement);
-    at_the_end(&versions, &looks, judgement);
+    check_origins(operations, &probes, judgement);
+    check_version_order(&versions, &probes, judgement);
+    check_served_after_acknowledgement(events, operations, &versions, &probes, judgement);
+    check_final_state(&versions, &probes, judgement);
 }
 
-fn served(operation: &Operation) -> Option<&str> {
+fn served_marker(operation: &Operation) -> Option<&str> {
     match &operation.outcome {
-        Outcome::Ok { seen: Seen::Served { marker } } => Some(marker),
+        Outcome::Ok { seen: Observation::Served { marker } } => Some(marker),
         _ => None,
     }
 }
 
-/// Marker → version, as far as anybody was told.
+/// Maps each document marker to its version, where a response revealed the version.
 fn versions(operations: &[Operation]) -> BTreeMap<&str, u64> {
-    let told = operations.iter().filter_map(|operation| match (&operation.call, &operation.outcome) {
-        (Call::PutConfig { marker, .. }, Outcome::Ok { seen: Seen::Version { version } }) => {
+    let pairs = operations.iter().filter_map(|operation| match (&operation.call, &operation.outcome) {
+        (Call::PutConfig { marker, .. }, Outcome::Ok { seen: Observation::Version { version } }) => {
             Some((marker.as_str(), *version))
         }
-        (_, Outcome::Ok { seen: Seen::Document { version, marker: Some(marker) } }) => {
+        (_, Outcome::Ok { seen: Observation::Document { version, marker: Some(marker) } }) => {
             Some((marker.as_str(), *version))
         }
         _ => None,
     });
-    told.collect()
+    pairs.collect()
 }
 
-/// Only what somebody wrote, and what was not refused, is served.
-fn origins(operations: &[Operation], looks: &[(&Operation, &str)], judgement: &mut Judgement) {
+/// Checks that every served document was written by a client and not rejected.
+fn check_origins(operations: &[Operation], probes: &[(&Operation, &str)], judgement: &mut CheckResult) {
     let mut writes: BTreeMap<&str, &Operation> = BTreeMap::new();
     for operation in operations {
         if let Call::PutConfig { marker, .. } = &operation.call {
             writes.insert(marker, operation);
         }
     }
-    for (look, marker) in looks {
+    for (probe, marker) in probes {
         match writes.get(marker) {
             None => {
-                let text = format!("{} serves `{marker}`, which nobody wrote", look.node);
-                judgement.violation("appears from nowhere", text, vec![look]);
+                let text = format!("{} serves `{marker}`, which no client wrote", probe.node);
+                judgement.violation("data appears that no client wrote", text, vec![probe]);
             }
             Some(write) if matches!(write.outcome, Outcome::Fail { .. }) => {
-                let text = format!("{} serves `{marker}`", look.node);
-                judgement.violation("a refused document is served", text, vec![write, look]);
+                let text = format!("{} serves `{marker}`", probe.node);
+                judgement.violation("a refused document is served", text, vec![write, probe]);
             }
             Some(_) => {}
         }
     }
 }
 
-fn order(versions: &BTreeMap<&str, u64>, looks: &[(&Operation, &str)], judgement: &mut Judgement) {
+fn check_version_order(
+    versions: &BTreeMap<&str, u64>,
+    probes: &[(&Operation, &str)],
+    judgement: &mut CheckResult,
+) {
     let mut newest: BTreeMap<&str, (u64, &Operation)> = BTreeMap::new();
-    for (look, marker) in looks {
+    for (probe, marker) in probes {
         let Some(version) = versions.get(marker) else { continue };
-        let Some((known, before)) = newest.get(&*look.node).copied() else {
-            newest.insert(&look.node, (*version, look));
+        let Some((known, before)) = newest.get(&*probe.node).copied() else {
+            newest.insert(&probe.node, (*version, probe));
             continue;
         };
-        if *version < known && before.ended_us.is_some_and(|end| end < look.invoked_us) {
-            let text = format!("{} served version {known}, and then {version}", look.node);
-            judgement.violation("a proxy goes back", text, vec![before, look]);
+        if *version < known && before.ended_us.is_some_and(|end| end < probe.invoked_us) {
+            let text = format!("{} served version {known}, and then {version}", probe.node);
+            judgement.violation("a proxy reverts to an older document", text, vec![before, probe]);
         }
         if *version > known {
-            newest.insert(&look.node, (*version, look));
+            newest.insert(&probe.node, (*version, probe));
         }
     }
 }
 
-/// When a document is acknowledged every live node runs it; in quiet periods all of them are live.
-fn everywhere(
+/// Checks that every node serves a document once it is acknowledged. This applies only to fault-free periods,
+/// in which all nodes are reachable.
+fn check_served_after_acknowledgement(
     events: &[Event],
     operations: &[Operation],
     versions: &BTreeMap<&str, u64>,
-    looks: &[(&Operation, &str)],
-    judgement: &mut Judgement,
+    probes: &[(&Operation, &str)],
+    judgement: &mut CheckResult,
 ) {
-    let disturbances = timeline::disturbances(events);
+    let fault_periods = timeline::fault_periods(events);
     for write in operations {
-        let (Call::PutConfig { .. }, Outcome::Ok { seen: Seen::Version { version } }) =
+        let (Call::PutConfig { .. }, Outcome::Ok { seen: Observation::Version { version } }) =
             (&write.call, &write.outcome)
         else {
             continue;
         };
         let Some(written_us) = write.ended_us else { continue };
-        let calm_since_us = write.invoked_us.saturating_sub(RECOVERED_US);
-        let after = looks.partition_point(|(look, _)| look.invoked_us <= written_us);
-        for (look, marker) in
-            looks[after..].iter().take_while(|(look, _)| look.invoked_us < written_us + RECOVERED_US)
+        let calm_since_us = write.invoked_us.saturating_sub(RECOVERY_TIME_US);
+        let after = probes.partition_point(|(probe, _)| probe.invoked_us <= written_us);
+        for (probe, marker) in
+            probes[after..].iter().take_while(|(probe, _)| probe.invoked_us < written_us + RECOVERY_TIME_US)
         {
-            let ended_us = look.ended_us.unwrap_or(u64::MAX);
-            let calm = timeline::disturbed_us(&disturbances, calm_since_us, ended_us) == 0;
+            let ended_us = probe.ended_us.unwrap_or(u64::MAX);
+            let calm = timeline::time_under_fault_us(&fault_periods, calm_since_us, ended_us) == 0;
             if calm && versions.get(marker).is_some_and(|served| served < version) {
                 let text =
-                    format!("{} serves `{marker}` after version {version} was acknowledged", look.node);
-                judgement.violation("an acknowledged document is not served", text, vec![write, look]);
+                    format!("{} serves `{marker}` after version {version} was acknowledged", probe.node);
+                judgement.violation("an acknowledged document is not served", text, vec![write, probe]);
             }
         }
     }
 }
 
-/// Once all is over, every proxy runs what is current.
-fn at_the_end(versions: &BTreeMap<&str, u64>, looks: &[(&Operation, &str)], judgement: &mut Judgement) {
+/// Checks that all proxies serve the same version at the end of the run.
+fn check_final_state(
+    versions: &BTreeMap<&str, u64>,
+    probes: &[(&Operation, &str)],
+    judgement: &mut CheckResult,
+) {
     let mut last: BTreeMap<&str, (&Operation, &str)> = BTreeMap::new();
-    for (look, marker) in looks.iter().filter(|(look, _)| look.client == FINAL_CLIENT) {
-        last.insert(&look.node, (look, marker));
+    for (probe, marker) in probes.iter().filter(|(probe, _)| probe.client == FINAL_CLIENT) {
+        last.insert(&probe.node, (probe, marker));
     }
     let newest = last.values().filter_map(|(_, marker)| versions.get(marker)).max();
-    for (look, marker) in last.values() {
+    for (probe, marker) in last.values() {
         if versions.get(marker) < newest {
-            let text = format!("{} ends with `{marker}`, which is older than what others serve", look.node);
-            judgement.violation("nodes disagree at the end", text, vec![look]);
+            let text = format!("{} ends with `{marker}`, which is older than what others serve", probe.node);
+            judgement.violation("nodes disagree at the end", text, vec![probe]);
         }
     }
 }

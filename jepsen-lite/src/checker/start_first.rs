@@ -1,19 +1,19 @@
-//! A process that was replaced can neither remove the registration of its successor nor keep it alive.
+//! Checks that a replaced process can neither remove nor renew the registration of its successor.
 //!
-//! Each id has one client, one operation after another, so the last acknowledged registration is the one in force.
+//! Each id has a single, sequential client, so the last acknowledged registration is the current one.
 
 use std::collections::BTreeMap;
 
-use super::Judgement;
-use crate::history::{Call, Operation, Outcome, Seen};
+use super::CheckResult;
+use crate::history::{Call, Observation, Operation, Outcome};
 
-pub(super) fn check(operations: &[Operation], judgement: &mut Judgement) {
+pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
     let mut registrations: BTreeMap<&str, (u64, &Operation)> = BTreeMap::new();
     let mut refused = 0;
     for operation in operations {
         let Some(id) = operation.call.instance() else { continue };
         let before = match operation.outcome {
-            Outcome::Ok { seen: Seen::Registered { epoch, .. } } => {
+            Outcome::Ok { seen: Observation::Registered { epoch, .. } } => {
                 registrations.insert(id, (epoch, operation))
             }
             _ => registrations.get(id).copied(),
@@ -27,10 +27,10 @@ pub(super) fn check(operations: &[Operation], judgement: &mut Judgement) {
                 refused += 1;
                 continue;
             }
-            Outcome::Ok { seen: Seen::Registered { epoch, .. } } if epoch <= current => {
+            Outcome::Ok { seen: Observation::Registered { epoch, .. } } if epoch <= current => {
                 "an epoch does not increase"
             }
-            Outcome::Ok { seen: Seen::Instance { epoch, .. } } if epoch != current => {
+            Outcome::Ok { seen: Observation::Instance { epoch, .. } } if epoch != current => {
                 "the new registration is gone"
             }
             Outcome::Fail { status: Some(404 | 409), .. } => "the new registration is gone",

@@ -1,7 +1,7 @@
-//! Histories made by hand: what must be found, and what must not.
+//! Tests the checker with synthetic histories, both valid and invalid.
 
 use super::*;
-use crate::history::Seen;
+use crate::history::Observation;
 
 mod certificates;
 mod membership;
@@ -10,7 +10,7 @@ mod start_first;
 mod watches;
 mod work;
 
-/// A history in the making. Every call takes a millisecond unless it is left open.
+/// Builds a synthetic history. Each event advances the clock by one millisecond.
 #[derive(Default)]
 struct History {
     events: Vec<Event>,
@@ -50,50 +50,50 @@ impl History {
 
     fn status(&mut self, node: &str, leader: Option<&str>, term: u64) {
         let id = leader.and_then(|name| name.strip_prefix('n')?.parse().ok());
-        let seen = Seen::Leader { leader: leader.map(str::to_owned), id, term, applied: 1 };
-        self.call("observer", node, Call::Status, ok_seeing(seen));
+        let seen = Observation::Leader { leader: leader.map(str::to_owned), id, term, applied: 1 };
+        self.call("observer", node, Call::Status, ok_with(seen));
     }
 
-    /// Both nodes say this at the end.
-    fn ends_with(mut self, instances: &[(&str, &str)]) -> Judgement {
+    /// Adds final reads in which both nodes return `instances`, and checks the history.
+    fn ends_with(mut self, instances: &[(&str, &str)]) -> CheckResult {
         self.final_read("n1", instances);
         self.final_read("n2", instances);
-        self.judge()
+        self.run_checker()
     }
 
     fn final_read(&mut self, node: &str, instances: &[(&str, &str)]) {
         for stale in [false, true] {
-            self.call(FINAL_CLIENT, node, Call::List { stale }, ok_seeing(list(instances)));
+            self.call(FINAL_CLIENT, node, Call::List { stale }, ok_with(list(instances)));
         }
     }
 
     fn final_document(&mut self, node: &str, version: u64, marker: Option<&str>) {
-        let seen = Seen::Document { version, marker: marker.map(str::to_owned) };
-        self.call(FINAL_CLIENT, node, Call::GetConfig { stale: false, version: None }, ok_seeing(seen));
+        let seen = Observation::Document { version, marker: marker.map(str::to_owned) };
+        self.call(FINAL_CLIENT, node, Call::GetConfig { stale: false, version: None }, ok_with(seen));
     }
 
-    fn judge(self) -> Judgement {
-        check(&self.events, &demands())
+    fn run_checker(self) -> CheckResult {
+        check(&self.events, &requirements())
     }
 }
 
-fn demands() -> Demands {
+fn requirements() -> Requirements {
     let nodes = vec!["n1".to_owned(), "n2".to_owned()];
-    Demands {
+    Requirements {
         nodes,
         changes_min: 0,
         acknowledged_min: 0,
         faults: vec![FaultKind::Kill],
-        all_take_hold: false,
+        all_must_take_effect: false,
         faults_min: 0,
     }
 }
 
 fn ok() -> Outcome {
-    ok_seeing(Seen::Nothing)
+    ok_with(Observation::Nothing)
 }
 
-fn ok_seeing(seen: Seen) -> Outcome {
+fn ok_with(seen: Observation) -> Outcome {
     Outcome::Ok { seen }
 }
 
@@ -109,7 +109,7 @@ fn register(id: &str, content: &str) -> Call {
     Call::Register { id: id.to_owned(), content: content.to_owned(), ttl_ms: 0, flaw: None }
 }
 
-fn flawed(id: &str, content: &str) -> Call {
+fn invalid_registration(id: &str, content: &str) -> Call {
     let flaw = Some("it is flawed".to_owned());
     Call::Register { id: id.to_owned(), content: content.to_owned(), ttl_ms: 0, flaw }
 }
@@ -123,289 +123,285 @@ fn put_config(marker: &str, if_match: u64) -> Call {
 }
 
 fn version(version: u64) -> Outcome {
-    ok_seeing(Seen::Version { version })
+    ok_with(Observation::Version { version })
 }
 
-fn list(instances: &[(&str, &str)]) -> Seen {
+fn list(instances: &[(&str, &str)]) -> Observation {
     let instances = instances.iter().map(|(id, content)| ((*id).to_owned(), (*content).to_owned())).collect();
-    Seen::Instances { index: 1, instances }
+    Observation::Instances { index: 1, instances }
 }
 
 #[track_caller]
-fn is_valid(judgement: &Judgement) {
+fn assert_valid(judgement: &CheckResult) {
     assert_eq!(judgement.verdict(), Verdict::Valid, "{:?} {:?}", judgement.violations, judgement.doubts);
 }
 
 #[track_caller]
-fn breaks(judgement: &Judgement, rule: &str) {
+fn assert_violates(judgement: &CheckResult, rule: &str) {
     let rules: Vec<_> = judgement.violations.iter().map(|violation| violation.rule).collect();
     assert_eq!(rules, [rule], "{:?}", judgement.violations);
     assert_eq!(judgement.verdict(), Verdict::Violated);
 }
 
-// === The registry ===
-
 #[test]
-fn what_was_acknowledged_and_is_there_is_valid() {
+fn history_is_valid_when_exactly_the_acknowledged_writes_remain() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.write(register("b", "1"), ok());
     history.write(deregister("b"), ok());
     history.write(register("c", "1"), fail(503));
-    history.write(flawed("d", "1"), fail(422));
+    history.write(invalid_registration("d", "1"), fail(422));
     history.write(register("e", "1"), ok());
     history.write(register("e", "2"), ok());
-    is_valid(&history.ends_with(&[("a", "1"), ("e", "2")]));
+    assert_valid(&history.ends_with(&[("a", "1"), ("e", "2")]));
 }
 
 #[test]
-fn a_missing_registration_is_found() {
+fn missing_registration_is_a_violation() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
-    breaks(&history.ends_with(&[]), "an acknowledged registration is missing");
+    assert_violates(&history.ends_with(&[]), "an acknowledged registration is missing");
 }
 
 #[test]
-fn a_registration_that_is_missing_on_one_node_only_is_found() {
+fn registration_missing_on_one_node_is_a_violation() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.final_read("n1", &[("a", "1")]);
     history.final_read("n2", &[]);
-    breaks(&history.judge(), "an acknowledged registration is missing");
+    assert_violates(&history.run_checker(), "an acknowledged registration is missing");
 }
 
 #[test]
-fn a_registration_that_only_the_stale_read_lacks_is_found() {
+fn registration_missing_from_an_up_to_date_stale_read_is_a_violation() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.final_read("n1", &[("a", "1")]);
-    history.call(FINAL_CLIENT, "n2", Call::List { stale: false }, ok_seeing(list(&[("a", "1")])));
-    history.call(FINAL_CLIENT, "n2", Call::List { stale: true }, ok_seeing(list(&[])));
-    breaks(&history.judge(), "an acknowledged registration is missing");
+    history.call(FINAL_CLIENT, "n2", Call::List { stale: false }, ok_with(list(&[("a", "1")])));
+    history.call(FINAL_CLIENT, "n2", Call::List { stale: true }, ok_with(list(&[])));
+    assert_violates(&history.run_checker(), "an acknowledged registration is missing");
 }
 
 #[test]
-fn a_stale_read_that_is_old_is_a_node_that_is_behind_and_no_loss() {
+fn outdated_stale_read_is_reported_as_lag_and_not_as_data_loss() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.final_read("n1", &[("a", "1")]);
     history.final_read("n2", &[("a", "1")]);
-    let old = Seen::Instances { index: 0, instances: BTreeMap::new() };
-    history.call(FINAL_CLIENT, "n2", Call::List { stale: true }, ok_seeing(old));
-    breaks(&history.judge(), "a node is behind at the end");
+    let old = Observation::Instances { index: 0, instances: BTreeMap::new() };
+    history.call(FINAL_CLIENT, "n2", Call::List { stale: true }, ok_with(old));
+    assert_violates(&history.run_checker(), "a node is behind at the end");
 }
 
 #[test]
-fn stale_reads_alone_prove_nothing() {
+fn history_with_only_stale_final_reads_is_inconclusive() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     for node in ["n1", "n2"] {
-        history.call(FINAL_CLIENT, node, Call::List { stale: true }, ok_seeing(list(&[])));
+        history.call(FINAL_CLIENT, node, Call::List { stale: true }, ok_with(list(&[])));
     }
-    assert_eq!(history.judge().verdict(), Verdict::Inconclusive);
+    assert_eq!(history.run_checker().verdict(), Verdict::Inconclusive);
 }
 
 #[test]
-fn a_removal_that_is_undone_is_found() {
+fn reappearing_deregistered_instance_is_a_violation() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.write(deregister("a"), ok());
-    breaks(&history.ends_with(&[("a", "1")]), "an acknowledged removal is undone");
+    assert_violates(&history.ends_with(&[("a", "1")]), "an acknowledged removal is undone");
 }
 
 #[test]
-fn an_old_content_is_found() {
+fn overwritten_content_in_the_final_read_is_a_violation() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.write(register("a", "2"), ok());
-    breaks(&history.ends_with(&[("a", "1")]), "an acknowledged registration is undone");
+    assert_violates(&history.ends_with(&[("a", "1")]), "an acknowledged registration is undone");
 }
 
 #[test]
-fn a_failed_write_that_shows_is_found() {
+fn visible_rejected_write_is_a_violation() {
     let mut history = History::default();
     history.write(register("a", "1"), fail(503));
-    breaks(&history.ends_with(&[("a", "1")]), "a refused write appears");
+    assert_violates(&history.ends_with(&[("a", "1")]), "a refused write appears");
 }
 
 #[test]
-fn a_flawed_write_that_shows_is_found_even_if_its_outcome_is_unknown() {
+fn visible_invalid_write_is_a_violation_even_with_an_unknown_outcome() {
     let mut history = History::default();
-    history.write(flawed("a", "1"), unknown());
-    breaks(&history.ends_with(&[("a", "1")]), "a refused write appears");
+    history.write(invalid_registration("a", "1"), unknown());
+    assert_violates(&history.ends_with(&[("a", "1")]), "a refused write appears");
 }
 
 #[test]
-fn a_flawed_write_that_is_acknowledged_is_found() {
+fn acknowledged_invalid_write_is_a_violation() {
     let mut history = History::default();
-    history.write(flawed("a", "1"), ok());
-    breaks(&history.ends_with(&[]), "acknowledged what must be refused");
+    history.write(invalid_registration("a", "1"), ok());
+    assert_violates(&history.ends_with(&[]), "an invalid write is acknowledged");
 }
 
 #[test]
-fn what_nobody_wrote_is_found() {
+fn data_that_no_client_wrote_is_a_violation() {
     let history = History::default();
     let judgement = history.ends_with(&[("a", "1")]);
-    assert!(judgement.violations.iter().all(|violation| violation.rule == "appears from nowhere"));
+    assert!(
+        judgement.violations.iter().all(|violation| violation.rule == "data appears that no client wrote")
+    );
     assert_eq!(judgement.verdict(), Verdict::Violated);
 
     let mut history = History::default();
     history.write(register("a", "1"), ok());
-    breaks(&history.ends_with(&[("a", "x")]), "appears from nowhere");
+    assert_violates(&history.ends_with(&[("a", "x")]), "data appears that no client wrote");
 }
 
 #[test]
-fn an_unknown_write_may_have_happened_or_not() {
+fn write_with_an_unknown_outcome_may_or_may_not_take_effect() {
     for end in [&[("a", "1"), ("b", "2")][..], &[("b", "1")], &[("a", "1")], &[]] {
         let mut history = History::default();
         history.write(register("a", "1"), unknown());
         history.write(register("b", "1"), ok());
         history.write(register("b", "2"), unknown());
         history.write(deregister("b"), unknown());
-        is_valid(&history.ends_with(end));
+        assert_valid(&history.ends_with(end));
     }
 }
 
 #[test]
-fn an_unknown_write_may_happen_after_a_later_acknowledged_one() {
+fn write_with_an_unknown_outcome_may_take_effect_after_a_later_write() {
     for end in [&[("a", "1")][..], &[]] {
         let mut history = History::default();
         history.write(register("a", "1"), unknown());
         history.write(deregister("a"), ok());
-        is_valid(&history.ends_with(end));
+        assert_valid(&history.ends_with(end));
     }
 }
 
 #[test]
-fn a_write_that_never_ended_is_unknown() {
+fn unfinished_write_has_an_unknown_outcome() {
     for end in [&[("a", "1")][..], &[]] {
         let mut history = History::default();
         history.begin("c1", "n1", register("a", "1"));
-        is_valid(&history.ends_with(end));
+        assert_valid(&history.ends_with(end));
     }
 }
 
 #[test]
-fn nodes_have_to_agree_on_what_is_unknown() {
+fn nodes_must_agree_on_a_write_with_an_unknown_outcome() {
     let mut history = History::default();
     history.write(register("a", "1"), unknown());
     history.final_read("n1", &[("a", "1")]);
     history.final_read("n2", &[]);
-    breaks(&history.judge(), "nodes disagree at the end");
+    assert_violates(&history.run_checker(), "nodes disagree at the end");
 }
 
 #[test]
-fn a_response_that_knows_nothing_of_an_acknowledged_registration_is_found() {
+fn status_404_for_an_acknowledged_registration_is_a_violation() {
     let id = || "a".to_owned();
     for call in [Call::Heartbeat { id: id() }, Call::Get { id: id() }, Call::Deregister { id: id() }] {
         let mut history = History::default();
         history.write(register("a", "1"), ok());
         history.write(call, fail(404));
-        breaks(&history.ends_with(&[("a", "1")]), "a response contradicts an acknowledgement");
+        assert_violates(&history.ends_with(&[("a", "1")]), "a response contradicts an acknowledgement");
     }
 }
 
 #[test]
-fn a_read_of_an_old_content_is_found() {
+fn reading_overwritten_content_is_a_violation() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.write(register("a", "2"), ok());
     history.write(
         Call::Get { id: "a".to_owned() },
-        ok_seeing(Seen::Instance { content: "1".to_owned(), epoch: 1 }),
+        ok_with(Observation::Instance { content: "1".to_owned(), epoch: 1 }),
     );
-    breaks(&history.ends_with(&[("a", "2")]), "a response contradicts an acknowledgement");
+    assert_violates(&history.ends_with(&[("a", "2")]), "a response contradicts an acknowledgement");
 }
 
-// === Documents ===
-
 #[test]
-fn documents_that_count_up_are_valid() {
+fn increasing_document_versions_are_valid() {
     let mut history = History::default();
     history.write(put_config("m1", 0), version(1));
     history.write(put_config("m2", 0), fail(412));
     history.write(put_config("m3", 1), unknown());
     history.write(put_config("m4", 2), version(3));
     for node in ["n1", "n2"] {
-        let seen = Seen::Document { version: 2, marker: Some("m3".to_owned()) };
+        let seen = Observation::Document { version: 2, marker: Some("m3".to_owned()) };
         let old = Call::GetConfig { stale: false, version: Some(2) };
-        history.call(FINAL_CLIENT, node, old, ok_seeing(seen));
+        history.call(FINAL_CLIENT, node, old, ok_with(seen));
         history.final_document(node, 3, Some("m4"));
     }
-    is_valid(&history.ends_with(&[]));
+    assert_valid(&history.ends_with(&[]));
 }
 
 #[test]
-fn a_version_that_is_given_twice_is_found() {
+fn duplicate_document_version_is_a_violation() {
     let mut history = History::default();
     let first = history.begin("c1", "n1", put_config("m1", 0));
     let second = history.begin("c2", "n2", put_config("m2", 0));
     history.end(first, version(1));
     history.end(second, version(1));
-    breaks(&history.ends_with(&[]), "a document version is not unique");
+    assert_violates(&history.ends_with(&[]), "a document version is not unique");
 }
 
 #[test]
-fn a_version_that_goes_back_is_found() {
+fn decreasing_document_version_is_a_violation() {
     let mut history = History::default();
     history.write(put_config("m1", 0), version(2));
     history.write(put_config("m2", 0), version(1));
-    breaks(&history.ends_with(&[]), "document versions go back");
+    assert_violates(&history.ends_with(&[]), "document versions do not increase");
 }
 
 #[test]
-fn a_read_that_goes_back_is_found() {
+fn reading_an_outdated_document_version_is_a_violation() {
     let mut history = History::default();
     history.write(put_config("m1", 0), version(1));
     history.write(put_config("m2", 1), version(2));
-    let seen = Seen::Document { version: 1, marker: Some("m1".to_owned()) };
-    history.call("c2", "n2", Call::GetConfig { stale: false, version: None }, ok_seeing(seen));
-    breaks(&history.ends_with(&[]), "document versions go back");
+    let seen = Observation::Document { version: 1, marker: Some("m1".to_owned()) };
+    history.call("c2", "n2", Call::GetConfig { stale: false, version: None }, ok_with(seen));
+    assert_violates(&history.ends_with(&[]), "document versions do not increase");
 }
 
 #[test]
-fn writes_at_the_same_time_may_be_acknowledged_in_any_order() {
+fn concurrent_writes_may_be_acknowledged_in_any_order() {
     let mut history = History::default();
     let first = history.begin("c1", "n1", put_config("m1", 0));
     let second = history.begin("c2", "n2", put_config("m2", 1));
     history.end(second, version(2));
     history.end(first, version(1));
-    is_valid(&history.ends_with(&[]));
+    assert_valid(&history.ends_with(&[]));
 }
 
 #[test]
-fn a_refused_document_that_shows_is_found() {
+fn visible_rejected_document_is_a_violation() {
     let mut history = History::default();
     history.write(put_config("m1", 0), fail(412));
     history.final_document("n1", 1, Some("m1"));
-    breaks(&history.ends_with(&[]), "a refused write appears");
+    assert_violates(&history.ends_with(&[]), "a refused write appears");
 }
 
 #[test]
-fn a_missing_document_is_found() {
+fn missing_acknowledged_document_is_a_violation() {
     let mut history = History::default();
     history.write(put_config("m1", 0), version(1));
     history.call(
         FINAL_CLIENT,
         "n1",
         Call::GetConfig { stale: true, version: None },
-        ok_seeing(Seen::Document { version: 0, marker: None }),
+        ok_with(Observation::Document { version: 0, marker: None }),
     );
-    breaks(&history.ends_with(&[]), "an acknowledged document is missing");
+    assert_violates(&history.ends_with(&[]), "an acknowledged document is missing");
 }
 
 #[test]
-fn a_version_with_another_content_is_found() {
+fn document_version_with_two_contents_is_a_violation() {
     let mut history = History::default();
     history.write(put_config("m1", 0), version(1));
     history.write(put_config("m2", 1), unknown());
     history.final_document("n1", 1, Some("m2"));
-    breaks(&history.ends_with(&[]), "a document version has two contents");
+    assert_violates(&history.ends_with(&[]), "a document version has two contents");
 }
 
-// === Leadership ===
-
-fn cut_and_return(during: Option<(&str, u64)>, returned: (&str, u64)) -> Judgement {
+fn check_partition_and_rejoin(during: Option<(&str, u64)>, returned: (&str, u64)) -> CheckResult {
     let mut history = History::default();
     history.status("n1", Some("n1"), 4);
     history.fault(FaultKind::Cut, "n2");
@@ -418,21 +414,21 @@ fn cut_and_return(during: Option<(&str, u64)>, returned: (&str, u64)) -> Judgeme
 }
 
 #[test]
-fn a_leader_that_stays_is_valid() {
-    is_valid(&cut_and_return(Some(("n1", 4)), ("n1", 4)));
-    is_valid(&cut_and_return(None, ("n1", 4)));
+fn unchanged_leader_after_a_follower_rejoins_is_valid() {
+    assert_valid(&check_partition_and_rejoin(Some(("n1", 4)), ("n1", 4)));
+    assert_valid(&check_partition_and_rejoin(None, ("n1", 4)));
 }
 
 #[test]
-fn a_leader_that_is_deposed_is_found() {
+fn new_term_after_a_follower_rejoins_is_a_violation() {
     let rule = "a returning follower deposed the leader";
-    breaks(&cut_and_return(Some(("n3", 5)), ("n3", 5)), rule);
-    breaks(&cut_and_return(Some(("n1", 5)), ("n1", 5)), rule);
-    breaks(&cut_and_return(Some(("n1", 4)), ("n2", 5)), rule);
+    assert_violates(&check_partition_and_rejoin(Some(("n3", 5)), ("n3", 5)), rule);
+    assert_violates(&check_partition_and_rejoin(Some(("n1", 5)), ("n1", 5)), rule);
+    assert_violates(&check_partition_and_rejoin(Some(("n1", 4)), ("n2", 5)), rule);
 }
 
 #[test]
-fn a_clock_that_costs_the_lead_is_found_unless_something_else_may_have() {
+fn election_after_a_clock_jump_is_a_violation_unless_there_are_other_faults() {
     let jumps = |term, other: Option<FaultKind>| {
         let mut history = History::default();
         history.status("n1", Some("n1"), 4);
@@ -442,13 +438,13 @@ fn a_clock_that_costs_the_lead_is_found_unless_something_else_may_have() {
         history.fault(FaultKind::ClockRight, "n1");
         history.ends_with(&[])
     };
-    is_valid(&jumps(4, None));
-    breaks(&jumps(5, None), "a clock that jumped cost the lead");
-    is_valid(&jumps(5, Some(FaultKind::Delay)));
+    assert_valid(&jumps(4, None));
+    assert_violates(&jumps(5, None), "a clock jump caused an election");
+    assert_valid(&jumps(5, Some(FaultKind::Delay)));
 }
 
 #[test]
-fn failover_is_the_first_write_that_began_after_the_kill() {
+fn failover_time_ends_with_the_first_successful_write_started_after_the_kill() {
     let mut history = History::default();
     let open = history.begin("w1", "n2", register("a", "1"));
     history.fault(FaultKind::Kill, "n1");
@@ -465,36 +461,41 @@ fn failover_is_the_first_write_that_began_after_the_kill() {
     assert_eq!(took, [("n2", Some(acknowledged_us - killed_us)), ("n3", None)]);
 }
 
-// === Doubts ===
-
 #[test]
-fn too_little_of_anything_is_inconclusive() {
+fn run_with_too_few_reads_writes_or_faults_is_inconclusive() {
     let mut history = History::default();
     history.write(register("a", "1"), ok());
     history.final_read("n1", &[("a", "1")]);
-    let judge = |history: &History, demands: Demands| check(&history.events, &demands).verdict();
-    assert_eq!(judge(&history, demands()), Verdict::Inconclusive, "n2 was not read");
+    let run_checker =
+        |history: &History, requirements: Requirements| check(&history.events, &requirements).verdict();
+    assert_eq!(run_checker(&history, requirements()), Verdict::Inconclusive, "n2 was not read");
     history.final_read("n2", &[("a", "1")]);
-    assert_eq!(judge(&history, demands()), Verdict::Valid);
-    assert_eq!(judge(&history, Demands { acknowledged_min: 2, ..demands() }), Verdict::Inconclusive);
-    assert_eq!(judge(&history, Demands { faults_min: 1, ..demands() }), Verdict::Inconclusive);
+    assert_eq!(run_checker(&history, requirements()), Verdict::Valid);
+    assert_eq!(
+        run_checker(&history, Requirements { acknowledged_min: 2, ..requirements() }),
+        Verdict::Inconclusive
+    );
+    assert_eq!(
+        run_checker(&history, Requirements { faults_min: 1, ..requirements() }),
+        Verdict::Inconclusive
+    );
     history.fault(FaultKind::Kill, "n1");
-    assert_eq!(judge(&history, Demands { faults_min: 1, ..demands() }), Verdict::Valid);
+    assert_eq!(run_checker(&history, Requirements { faults_min: 1, ..requirements() }), Verdict::Valid);
 }
 
 #[test]
-fn a_fault_that_did_not_take_hold_does_not_count() {
+fn fault_without_effect_is_not_counted() {
     let mut history = History::default();
     for status in [FaultStatus::Skipped, FaultStatus::Indeterminate] {
         let fault = Fault { kind: FaultKind::Kill, nodes: vec![], status, note: String::new() };
         history.events.push(Event::Fault { at_us: 0, fault });
     }
-    let judgement = check(&history.events, &Demands { faults_min: 1, nodes: vec![], ..demands() });
+    let judgement = check(&history.events, &Requirements { faults_min: 1, nodes: vec![], ..requirements() });
     assert_eq!((judgement.faults, judgement.verdict()), (0, Verdict::Inconclusive));
 }
 
 #[test]
-fn a_response_that_the_contract_does_not_give_is_a_doubt() {
+fn unexpected_status_makes_the_run_inconclusive() {
     for outcome in [fail(422), Outcome::Unknown { status: Some(500), reason: String::new() }] {
         let mut history = History::default();
         history.write(register("a", "1"), outcome);
@@ -503,15 +504,15 @@ fn a_response_that_the_contract_does_not_give_is_a_doubt() {
 }
 
 #[test]
-fn a_process_that_ends_by_itself_is_found() {
+fn unexpected_process_exit_is_a_violation() {
     let mut history = History::default();
     let (node, problem, log) = ("n1".to_owned(), "it ended".to_owned(), "log".to_owned());
     history.events.push(Event::Finding { at_us: 1, node, problem, log });
-    breaks(&history.ends_with(&[]), "a process failed");
+    assert_violates(&history.ends_with(&[]), "a process failed");
 }
 
 #[test]
-fn an_id_that_two_clients_write_at_once_is_the_harness_at_fault() {
+fn concurrent_writes_to_a_single_writer_id_make_the_run_inconclusive() {
     let mut history = History::default();
     let first = history.begin("c1", "n1", register("a", "1"));
     let second = history.begin("c2", "n1", register("a", "2"));

@@ -1,28 +1,29 @@
-//! When which nodes were disturbed, from the record of the faults. A wall clock that is wrong disturbs nothing.
+//! Derives from the history the periods in which faults were active. Clock skew is left out, because it must
+//! not affect a node.
 
 use crate::history::{Event, Fault, FaultKind};
 
-/// From a fault to its end.
-pub(super) struct Disturbance<'a> {
+/// The period during which one fault was active.
+pub(super) struct FaultPeriod<'a> {
     pub(super) kind: FaultKind,
     pub(super) nodes: &'a [String],
     pub(super) from_us: u64,
     pub(super) to_us: u64,
 }
 
-/// So long after the last disturbance, all nodes are live again for sure.
-pub(super) const RECOVERED_US: u64 = 5_000_000;
+/// The time after the end of a fault within which all nodes must have recovered.
+pub(super) const RECOVERY_TIME_US: u64 = 5_000_000;
 
-/// A kill is written down right after it was done, and the rest right before.
-const WRITTEN_LATE_US: u64 = 100_000;
+/// How far the start of each fault is moved back, because a kill is recorded just after it happens.
+const RECORDING_DELAY_US: u64 = 100_000;
 
-/// All of them, in the order of their beginnings. One that nobody ended lasts for ever.
-pub(super) fn disturbances(events: &[Event]) -> Vec<Disturbance<'_>> {
-    let mut disturbances: Vec<Disturbance<'_>> = Vec::new();
+/// Returns all fault periods, sorted by start time. A fault without an end record lasts forever.
+pub(super) fn fault_periods(events: &[Event]) -> Vec<FaultPeriod<'_>> {
+    let mut fault_periods: Vec<FaultPeriod<'_>> = Vec::new();
     for event in events {
         let Event::Fault { at_us, fault: Fault { kind, nodes, .. } } = event else { continue };
-        let is_open = |one: &&mut Disturbance<'_>, kind: FaultKind| {
-            one.kind == kind && one.nodes == nodes && one.to_us == u64::MAX
+        let is_open = |period: &&mut FaultPeriod<'_>, kind: FaultKind| {
+            period.kind == kind && period.nodes == nodes && period.to_us == u64::MAX
         };
         // A node is down after a planned stop just as it is after a kill.
         let kind = if *kind == FaultKind::Stop { &FaultKind::Kill } else { kind };
@@ -34,18 +35,18 @@ pub(super) fn disturbances(events: &[Event]) -> Vec<Disturbance<'_>> {
             | FaultKind::Partition
             | FaultKind::Delay
             | FaultKind::Exhaust => {
-                // A node that is killed while it starts has been disturbed all the time.
-                if !disturbances.iter_mut().any(|one| is_open(&one, *kind)) {
-                    let from_us = at_us.saturating_sub(WRITTEN_LATE_US);
-                    disturbances.push(Disturbance { kind: *kind, nodes, from_us, to_us: u64::MAX });
+                // If a node is killed again during startup, its current fault period continues.
+                if !fault_periods.iter_mut().any(|period| is_open(&period, *kind)) {
+                    let from_us = at_us.saturating_sub(RECORDING_DELAY_US);
+                    fault_periods.push(FaultPeriod { kind: *kind, nodes, from_us, to_us: u64::MAX });
                 }
                 continue;
             }
             FaultKind::Serves => FaultKind::Kill,
             FaultKind::Continue => FaultKind::Pause,
             FaultKind::Rejoin => FaultKind::Partition,
-            FaultKind::Hasten => FaultKind::Delay,
-            FaultKind::Relieve => FaultKind::Exhaust,
+            FaultKind::DelayEnd => FaultKind::Delay,
+            FaultKind::ExhaustEnd => FaultKind::Exhaust,
             FaultKind::Repair => FaultKind::Impair,
             FaultKind::ClockOff
             | FaultKind::ClockRight
@@ -55,18 +56,18 @@ pub(super) fn disturbances(events: &[Event]) -> Vec<Disturbance<'_>> {
             | FaultKind::Heal
             | FaultKind::Settled => continue,
         };
-        if let Some(one) = disturbances.iter_mut().find(|one| is_open(one, ends)) {
-            one.to_us = *at_us;
+        if let Some(period) = fault_periods.iter_mut().find(|period| is_open(period, ends)) {
+            period.to_us = *at_us;
         }
     }
-    disturbances
+    fault_periods
 }
 
-/// How much of `from_us..to_us` was disturbed, by one thing or several.
-pub(super) fn disturbed_us(disturbances: &[Disturbance<'_>], from_us: u64, to_us: u64) -> u64 {
+/// Returns how many microseconds of `from_us..to_us` had at least one active fault.
+pub(super) fn time_under_fault_us(fault_periods: &[FaultPeriod<'_>], from_us: u64, to_us: u64) -> u64 {
     let (mut sum_us, mut counted_to_us) = (0, from_us);
-    for one in disturbances {
-        let (begin, end) = (one.from_us.max(counted_to_us), one.to_us.min(to_us));
+    for period in fault_periods {
+        let (begin, end) = (period.from_us.max(counted_to_us), period.to_us.min(to_us));
         if begin < end {
             sum_us += end - begin;
             counted_to_us = end;
@@ -81,7 +82,7 @@ mod tests {
     use crate::history::FaultStatus;
 
     #[test]
-    fn what_overlaps_is_counted_once() {
+    fn overlapping_fault_periods_are_counted_once() {
         let fault = |at_us, kind, node: &str| {
             let (nodes, note) = (vec![node.to_owned()], String::new());
             Event::Fault { at_us, fault: Fault { kind, nodes, status: FaultStatus::Installed, note } }
@@ -94,10 +95,10 @@ mod tests {
             fault(4_000_000, FaultKind::Serves, "n2"),
             fault(6_100_000, FaultKind::Delay, "n1"),
         ];
-        let disturbances = disturbances(&events);
-        assert_eq!(disturbances.len(), 3);
-        assert_eq!(disturbed_us(&disturbances, 0, 5_000_000), 3_000_000);
-        assert_eq!(disturbed_us(&disturbances, 3_500_000, 8_000_000), 2_500_000);
-        assert_eq!(disturbed_us(&disturbances, 4_000_000, 6_000_000), 0);
+        let fault_periods = fault_periods(&events);
+        assert_eq!(fault_periods.len(), 3);
+        assert_eq!(time_under_fault_us(&fault_periods, 0, 5_000_000), 3_000_000);
+        assert_eq!(time_under_fault_us(&fault_periods, 3_500_000, 8_000_000), 2_500_000);
+        assert_eq!(time_under_fault_us(&fault_periods, 4_000_000, 6_000_000), 0);
     }
 }

@@ -1,34 +1,37 @@
-//! A node that is up responds, whatever happens to the others (P1, P8, P10).
+//! Checks that a running node serves every proxied request, whatever happens to other nodes (guarantees P1,
+//! P8, P10).
 
 use super::{
-    Judgement,
-    timeline::{self, Disturbance},
+    CheckResult,
+    timeline::{self, FaultPeriod},
 };
 use crate::history::{Call, Event, FaultKind, Operation, Outcome};
 
-/// Fewer responses mean nothing.
-const ANSWERED_MIN: usize = 1000;
+/// Minimum number of successful requests for a conclusive run.
+const SUCCESSFUL_REQUESTS_MIN: usize = 1000;
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut Judgement) {
-    let disturbances = timeline::disturbances(events);
+pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+    let fault_periods = timeline::fault_periods(events);
     let mut answered = 0;
     for request in operations.iter().filter(|operation| operation.call == Call::Request) {
         if matches!(request.outcome, Outcome::Ok { .. }) {
             answered += 1;
-        } else if !disturbances.iter().any(|one| explains(one, request)) {
+        } else if !fault_periods.iter().any(|one| explains_failure(one, request)) {
             let text = format!("{} was up, and a request through it failed", request.node);
             judgement.violation("a request is lost", text, vec![request]);
         }
     }
-    if answered < ANSWERED_MIN {
-        judgement.doubts.push(format!("only {answered} requests were answered; {ANSWERED_MIN} are needed"));
+    if answered < SUCCESSFUL_REQUESTS_MIN {
+        judgement
+            .doubts
+            .push(format!("only {answered} requests were answered; {SUCCESSFUL_REQUESTS_MIN} are needed"));
     }
 }
 
-/// Whether its node was down or stood still at some time while it was on its way.
-fn explains(disturbance: &Disturbance<'_>, request: &Operation) -> bool {
-    matches!(disturbance.kind, FaultKind::Kill | FaultKind::Pause)
-        && disturbance.nodes.contains(&request.node)
-        && disturbance.from_us <= request.ended_us.unwrap_or(u64::MAX)
-        && request.invoked_us <= disturbance.to_us
+/// Returns whether this fault had the request's node down or paused while the request was in flight.
+fn explains_failure(period: &FaultPeriod<'_>, request: &Operation) -> bool {
+    matches!(period.kind, FaultKind::Kill | FaultKind::Pause)
+        && period.nodes.contains(&request.node)
+        && period.from_us <= request.ended_us.unwrap_or(u64::MAX)
+        && request.invoked_us <= period.to_us
 }

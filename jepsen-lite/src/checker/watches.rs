@@ -1,102 +1,113 @@
-//! Watches: every watcher is told the same changes, in order, each once, none left out.
+//! Checks that every watcher receives every change exactly once and in order.
 //!
-//! What is known to have happened is what any watcher was told, and what was acknowledged with its index. A watcher
-//! covers all indices from a snapshot to the last one that it was told of; there, it must have been told all of
-//! that. No content is sent twice, so none comes twice. And a snapshot has what the changes before it make of the first one. A call that waits never goes back, does not
-//! overlook what was acknowledged before it began, and returns what is there at the index that it tells.
+//! The known changes are those that any watcher received, and those acknowledged with an index. A watcher
+//! must receive all known changes between its snapshot and its last event. Clients never send the same
+//! content twice, so no content may appear twice. Each snapshot must equal the first snapshot with the
+//! changes in between applied.
+//!
+//! A long poll must not return a lower index than it requested, must reflect all writes acknowledged before
+//! it started, and must return the state at the index that it reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Judgement;
-use crate::history::{Call, Event, Operation, Outcome, Seen, WatchEvent};
+use super::CheckResult;
+use crate::history::{Call, Event, Observation, Operation, Outcome, WatchEvent};
 
-/// A change is known by its index and the instance.
-type Key<'a> = (u64, &'a str);
+/// Identifies a change by its cluster index and instance id.
+type ChangeKey<'a> = (u64, &'a str);
 
-/// What became of the instance: there, with this content; or gone.
+/// The content hash of an instance after a change, or `None` if the instance was removed.
 type Change<'a> = Option<&'a str>;
 
-/// What one watcher was told between two snapshots.
-struct Stretch<'a> {
+/// A snapshot and the changes that one watcher received until its next snapshot.
+struct WatchSegment<'a> {
     watcher: &'a str,
     snapshot: (u64, &'a BTreeMap<String, String>),
-    changes: Vec<(Key<'a>, Change<'a>, &'a str)>,
+    changes: Vec<(ChangeKey<'a>, Change<'a>, &'a str)>,
 }
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut Judgement) {
-    let stretches = stretches(events, judgement);
-    let mut known = acknowledged(operations);
-    for stretch in &stretches {
-        let mut before = (stretch.snapshot.0, BTreeSet::new());
-        for ((index, id), change, node) in &stretch.changes {
-            let Stretch { watcher, .. } = stretch;
+pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+    let segments = segments(events, judgement);
+    let mut known = acknowledged_changes(operations);
+    for segment in &segments {
+        let mut before = (segment.snapshot.0, BTreeSet::new());
+        for ((index, id), change, node) in &segment.changes {
+            let WatchSegment { watcher, .. } = segment;
             if *index > before.0 {
                 before = (*index, BTreeSet::new());
             }
-            if *index < before.0 || !before.1.insert(*id) || *index <= stretch.snapshot.0 {
-                let text = format!("{watcher} was told of `{id}` at {index} by {node}, after {}", before.0);
-                judgement.violation("a change is told twice, or out of order", text, vec![]);
+            if *index < before.0 || !before.1.insert(*id) || *index <= segment.snapshot.0 {
+                let text = format!(
+                    "{watcher} received a change of `{id}` at index {index} from {node}, after {}",
+                    before.0
+                );
+                judgement.violation("a change is delivered twice or out of order", text, vec![]);
             }
             let first = *known.entry((*index, id)).or_insert(*change);
             if first != *change {
                 let text = format!(
-                    "{watcher} was told by {node} that `{id}` is {change:?} at {index}; it is {first:?}"
+                    "{watcher} received `{id}` as {change:?} at index {index} from {node}; expected {first:?}"
                 );
-                judgement.violation("a change is told in two ways", text, vec![]);
+                judgement.violation("a change is delivered with different contents", text, vec![]);
             }
         }
     }
-    twice(&known, operations, judgement);
-    completeness(&stretches, &known, judgement);
-    snapshots(&stretches, &known, judgement);
-    waits(&stretches, operations, judgement);
+    check_applied_once(&known, operations, judgement);
+    check_completeness(&segments, &known, judgement);
+    check_snapshots(&segments, &known, judgement);
+    check_long_polls(&segments, operations, judgement);
 }
 
-/// A watcher's record, cut at its snapshots.
-fn stretches<'a>(events: &'a [Event], judgement: &mut Judgement) -> Vec<Stretch<'a>> {
-    let mut open: BTreeMap<&str, Stretch<'_>> = BTreeMap::new();
-    let mut stretches = Vec::new();
+/// Splits each watcher's events into segments that start with a snapshot.
+fn segments<'a>(events: &'a [Event], judgement: &mut CheckResult) -> Vec<WatchSegment<'a>> {
+    let mut open: BTreeMap<&str, WatchSegment<'_>> = BTreeMap::new();
+    let mut segments = Vec::new();
     for event in events {
         let Event::Watched { watcher, node, index, told, .. } = event else { continue };
         let watcher = watcher.as_str();
         match told {
             WatchEvent::Snapshot { instances } => {
-                let stretch = Stretch { watcher, snapshot: (*index, instances), changes: Vec::new() };
-                stretches.extend(open.insert(watcher, stretch));
+                let segment = WatchSegment { watcher, snapshot: (*index, instances), changes: Vec::new() };
+                segments.extend(open.insert(watcher, segment));
             }
             WatchEvent::Change { id, content } => match open.get_mut(watcher) {
-                Some(stretch) => stretch.changes.push(((*index, id), content.as_deref(), node)),
+                Some(segment) => segment.changes.push(((*index, id), content.as_deref(), node)),
                 None => {
-                    let text =
-                        format!("{watcher} was told of `{id}` at {index} by {node}, before any snapshot");
-                    judgement.violation("a change is told twice, or out of order", text, vec![]);
+                    let text = format!(
+                        "{watcher} received a change of `{id}` at index {index} from {node}, before any snapshot"
+                    );
+                    judgement.violation("a change is delivered twice or out of order", text, vec![]);
                 }
             },
         }
     }
-    stretches.extend(open.into_values());
-    stretches
+    segments.extend(open.into_values());
+    segments
 }
 
-/// What was acknowledged together with its index.
-fn acknowledged(operations: &[Operation]) -> BTreeMap<Key<'_>, Change<'_>> {
-    operations.iter().filter_map(changed).collect()
+/// Returns the changes whose acknowledgement included their cluster index.
+fn acknowledged_changes(operations: &[Operation]) -> BTreeMap<ChangeKey<'_>, Change<'_>> {
+    operations.iter().filter_map(acknowledged_change).collect()
 }
 
-fn changed(operation: &Operation) -> Option<(Key<'_>, Change<'_>)> {
+fn acknowledged_change(operation: &Operation) -> Option<(ChangeKey<'_>, Change<'_>)> {
     match (&operation.call, &operation.outcome) {
-        (Call::Register { id, content, .. }, Outcome::Ok { seen: Seen::Registered { epoch, .. } }) => {
+        (Call::Register { id, content, .. }, Outcome::Ok { seen: Observation::Registered { epoch, .. } }) => {
             Some(((*epoch, id.as_str()), Some(content.as_str())))
         }
-        (Call::Deregister { id }, Outcome::Ok { seen: Seen::Removed { index } }) => {
+        (Call::Deregister { id }, Outcome::Ok { seen: Observation::Removed { index } }) => {
             Some(((*index, id.as_str()), None))
         }
         _ => None,
     }
 }
 
-/// A registration that was asked for once happens once.
-fn twice(known: &BTreeMap<Key<'_>, Change<'_>>, operations: &[Operation], judgement: &mut Judgement) {
+/// Checks that no registration was applied twice.
+fn check_applied_once(
+    known: &BTreeMap<ChangeKey<'_>, Change<'_>>,
+    operations: &[Operation],
+    judgement: &mut CheckResult,
+) {
     let mut registered: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for ((index, id), change) in known {
         let Some(content) = change else { continue };
@@ -107,63 +118,73 @@ fn twice(known: &BTreeMap<Key<'_>, Change<'_>>, operations: &[Operation], judgem
             };
             let text = format!("`{id}` became `{content}` at {before}, and again at {index}");
             let asked = operations.iter().filter(asked).collect();
-            judgement.violation("a registration happens twice", text, asked);
+            judgement.violation("a registration is applied twice", text, asked);
         }
     }
 }
 
-fn completeness(stretches: &[Stretch<'_>], known: &BTreeMap<Key<'_>, Change<'_>>, judgement: &mut Judgement) {
-    let mut told_of: BTreeMap<&str, usize> = BTreeMap::new();
-    for Stretch { watcher, snapshot, changes } in stretches {
-        *told_of.entry(watcher).or_default() += changes.len();
-        let told: BTreeSet<Key<'_>> = changes.iter().map(|(key, ..)| *key).collect();
-        // Of the last index there may be more to come.
+fn check_completeness(
+    segments: &[WatchSegment<'_>],
+    known: &BTreeMap<ChangeKey<'_>, Change<'_>>,
+    judgement: &mut CheckResult,
+) {
+    let mut received_counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for WatchSegment { watcher, snapshot, changes } in segments {
+        *received_counts.entry(watcher).or_default() += changes.len();
+        let told: BTreeSet<ChangeKey<'_>> = changes.iter().map(|(key, ..)| *key).collect();
+        // Exclude the last index, because the watcher may not have received all of its changes yet.
         let Some(end) = told.last().map(|(index, _)| *index) else { continue };
         let covered = known.range((snapshot.0 + 1, "")..(end.max(snapshot.0 + 1), ""));
         for ((index, id), change) in covered.filter(|(key, _)| !told.contains(key)) {
             let text = format!(
-                "{watcher} was not told that `{id}` became {change:?} at {index}, only of what came later"
+                "{watcher} missed the change of `{id}` to {change:?} at index {index}, but received later changes"
             );
-            judgement.violation("a change is left out", text, vec![]);
+            judgement.violation("a watcher misses a change", text, vec![]);
         }
     }
-    for (watcher, told) in told_of {
+    for (watcher, told) in received_counts {
         if 2 * told < known.len() {
-            judgement.doubts.push(format!("{watcher} was told of {told} of {} changes only", known.len()));
+            judgement.doubts.push(format!("{watcher} received only {told} of {} changes", known.len()));
         }
     }
 }
 
-/// From the first snapshot on, it is known what is there at any index.
-fn snapshots(stretches: &[Stretch<'_>], known: &BTreeMap<Key<'_>, Change<'_>>, judgement: &mut Judgement) {
-    let mut snapshots: Vec<&Stretch<'_>> = stretches.iter().collect();
-    snapshots.sort_by_key(|stretch| stretch.snapshot.0);
+/// Checks that each snapshot equals the earliest snapshot with the known changes applied.
+fn check_snapshots(
+    segments: &[WatchSegment<'_>],
+    known: &BTreeMap<ChangeKey<'_>, Change<'_>>,
+    judgement: &mut CheckResult,
+) {
+    let mut snapshots: Vec<&WatchSegment<'_>> = segments.iter().collect();
+    snapshots.sort_by_key(|segment| segment.snapshot.0);
     let Some((first, rest)) = snapshots.split_first() else {
-        return judgement.doubts.push("nobody watched".to_owned());
+        return judgement.doubts.push("no watcher received a snapshot".to_owned());
     };
-    let mut there: BTreeMap<&str, &str> =
+    let mut state: BTreeMap<&str, &str> =
         first.snapshot.1.iter().map(|(id, content)| (id.as_str(), content.as_str())).collect();
     let mut changes = known.range((first.snapshot.0 + 1, "")..).peekable();
-    for Stretch { watcher, snapshot: (index, instances), .. } in rest {
-        while let Some(((_, id), change)) = changes.next_if(|((changed, _), _)| changed <= index) {
+    for WatchSegment { watcher, snapshot: (index, instances), .. } in rest {
+        while let Some(((_, id), change)) =
+            changes.next_if(|((acknowledged_change, _), _)| acknowledged_change <= index)
+        {
             match change {
-                Some(content) => there.insert(id, content),
-                None => there.remove(id),
+                Some(content) => state.insert(id, content),
+                None => state.remove(id),
             };
         }
-        let same = instances.len() == there.len()
-            && instances.iter().all(|(id, content)| there.get(id.as_str()) == Some(&content.as_str()));
+        let same = instances.len() == state.len()
+            && instances.iter().all(|(id, content)| state.get(id.as_str()) == Some(&content.as_str()));
         if !same {
             let text = format!(
-                "{watcher}'s snapshot at {index} is {instances:?}, and the changes make {there:?} of it"
+                "{watcher}'s snapshot at {index} is {instances:?}, but the changes result in {state:?}"
             );
-            judgement.violation("a snapshot is not what the changes make of it", text, vec![]);
+            judgement.violation("a snapshot contradicts earlier changes", text, vec![]);
         }
     }
 }
 
-/// A response to a call that waited.
-struct Waited<'a> {
+/// A successful response to a long poll.
+struct LongPoll<'a> {
     operation: &'a Operation,
     service: Option<&'a str>,
     since: Option<u64>,
@@ -171,68 +192,66 @@ struct Waited<'a> {
     instances: &'a BTreeMap<String, String>,
 }
 
-fn waited(operation: &Operation) -> Option<Waited<'_>> {
+fn as_long_poll(operation: &Operation) -> Option<LongPoll<'_>> {
     match (&operation.call, &operation.outcome) {
-        (Call::Wait { service, since }, Outcome::Ok { seen: Seen::Instances { index, instances } }) => {
+        (
+            Call::Wait { service, since },
+            Outcome::Ok { seen: Observation::Instances { index, instances } },
+        ) => {
             let (service, since, index) = (service.as_deref(), *since, *index);
-            Some(Waited { operation, service, since, index, instances })
+            Some(LongPoll { operation, service, since, index, instances })
         }
         _ => None,
     }
 }
 
-fn waits(stretches: &[Stretch<'_>], operations: &[Operation], judgement: &mut Judgement) {
-    let mut waited: Vec<Waited<'_>> = operations.iter().filter_map(waited).collect();
-    if waited.is_empty() {
-        return judgement.doubts.push("no call that waits was answered".to_owned());
+fn check_long_polls(segments: &[WatchSegment<'_>], operations: &[Operation], judgement: &mut CheckResult) {
+    let mut polled: Vec<LongPoll<'_>> = operations.iter().filter_map(as_long_poll).collect();
+    if polled.is_empty() {
+        return judgement.doubts.push("no long poll succeeded".to_owned());
     }
-    overlooked(&waited, operations, judgement);
-    for Waited { operation, since, index, .. } in &waited {
+    check_missed_changes(&polled, operations, judgement);
+    for LongPoll { operation, since, index, .. } in &polled {
         if since.is_some_and(|since| *index < since) {
-            let text = format!("it knew of {since:?}, and was told of {index}");
-            judgement.violation("a call that waits goes back", text, vec![operation]);
+            let text = format!("a long poll from index {since:?} returned index {index}");
+            judgement.violation("a long poll returns an older index", text, vec![operation]);
         }
     }
-    // One that responds in vain tells the old index, and perhaps what came in the moment of its response.
-    waited.retain(|waited| waited.since != Some(waited.index));
-    waited.sort_by_key(|waited| waited.index);
-    let mut compared = vec![false; waited.len()];
-    for Stretch { snapshot, changes, .. } in stretches {
+    // Skip long polls that timed out, because they report the old index but may include a concurrent change.
+    polled.retain(|polled| polled.since != Some(polled.index));
+    polled.sort_by_key(|polled| polled.index);
+    let mut compared = vec![false; polled.len()];
+    for WatchSegment { snapshot, changes, .. } in segments {
         let Some(((end, _), ..)) = changes.last() else { continue };
-        let mut there: BTreeMap<&str, &str> =
+        let mut state: BTreeMap<&str, &str> =
             snapshot.1.iter().map(|(id, content)| (id.as_str(), content.as_str())).collect();
         let mut changes = changes.iter().peekable();
-        for (waited, compared) in waited.iter().zip(&mut compared) {
-            // Of the last index there may be more to come.
-            if *compared || waited.index < snapshot.0 || waited.index >= *end {
+        for (polled, compared) in polled.iter().zip(&mut compared) {
+            // Exclude the segment's last index, because the watcher may not have received all of its changes
+            // yet.
+            if *compared || polled.index < snapshot.0 || polled.index >= *end {
                 continue;
             }
-            while let Some(((_, id), change, _)) = changes.next_if(|((index, _), ..)| *index <= waited.index)
+            while let Some(((_, id), change, _)) = changes.next_if(|((index, _), ..)| *index <= polled.index)
             {
                 match change {
-                    Some(content) => there.insert(id, content),
-                    None => there.remove(id),
+                    Some(content) => state.insert(id, content),
+                    None => state.remove(id),
                 };
             }
             *compared = true;
-            let wanted = there.iter().filter(|(id, _)| is_of(waited.service, id));
-            if !wanted.map(|(id, content)| (*id, *content)).eq(pairs(waited.instances)) {
+            let wanted = state.iter().filter(|(id, _)| matches_service(polled.service, id));
+            if !wanted.map(|(id, content)| (*id, *content)).eq(pairs(polled.instances)) {
                 let text = format!(
-                    "it was told {:?} at {}, and the changes make {there:?} of what was before",
-                    waited.instances, waited.index
+                    "a long poll returned {:?} at index {}, but the changes result in {state:?}",
+                    polled.instances, polled.index
                 );
-                judgement.violation(
-                    "a call that waits is told what is not there",
-                    text,
-                    vec![waited.operation],
-                );
+                judgement.violation("a long poll returns a wrong state", text, vec![polled.operation]);
             }
         }
     }
     if !compared.contains(&true) {
-        judgement.doubts.push(
-            "no response to a call that waits could be compared with what watchers were told".to_owned(),
-        );
+        judgement.doubts.push("no long poll could be compared with the watch events".to_owned());
     }
 }
 
@@ -240,38 +259,41 @@ fn pairs(instances: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &s
     instances.iter().map(|(id, content)| (id.as_str(), content.as_str()))
 }
 
-/// Where anybody asks for one service, its instances' ids begin with its name.
-fn is_of(service: Option<&str>, id: &str) -> bool {
+/// Returns whether an instance matches the service filter. The workload prefixes ids with the name of the
+/// filtered service.
+fn matches_service(service: Option<&str>, id: &str) -> bool {
     service.is_none_or(|service| id.starts_with(service))
 }
 
-/// None may find nothing newer if something newer was acknowledged before it began.
-fn overlooked(waited: &[Waited<'_>], operations: &[Operation], judgement: &mut Judgement) {
-    let mut by_end: Vec<(u64, Key<'_>, &Operation)> = operations
+/// Checks that each long poll reflects all changes acknowledged before it started.
+fn check_missed_changes(polled: &[LongPoll<'_>], operations: &[Operation], judgement: &mut CheckResult) {
+    let mut by_end: Vec<(u64, ChangeKey<'_>, &Operation)> = operations
         .iter()
-        .filter_map(|operation| Some((operation.ended_us?, changed(operation)?.0, operation)))
+        .filter_map(|operation| Some((operation.ended_us?, acknowledged_change(operation)?.0, operation)))
         .collect();
     by_end.sort_by_key(|(ended_us, ..)| *ended_us);
-    let services: BTreeSet<Option<&str>> = waited.iter().map(|waited| waited.service).collect();
+    let services: BTreeSet<Option<&str>> = polled.iter().map(|polled| polled.service).collect();
     for wanted in services {
-        let mut ended = by_end.iter().filter(|(_, (_, id), _)| is_of(wanted, id)).peekable();
+        let mut ended = by_end.iter().filter(|(_, (_, id), _)| matches_service(wanted, id)).peekable();
         let mut newest: Option<(u64, &Operation)> = None;
-        for Waited { operation, service, since, index, .. } in waited {
+        for LongPoll { operation, service, since, index, .. } in polled {
             if *service != wanted {
                 continue;
             }
-            while let Some((_, (changed, _), by)) =
+            while let Some((_, (acknowledged_change, _), by)) =
                 ended.next_if(|(end_us, ..)| *end_us < operation.invoked_us)
             {
-                newest = newest.filter(|(newest, _)| newest >= changed).or(Some((*changed, by)));
+                newest = newest
+                    .filter(|(newest, _)| newest >= acknowledged_change)
+                    .or(Some((*acknowledged_change, by)));
             }
             if let Some((newest, by)) = newest
                 && *index < newest
             {
                 let text = format!(
-                    "it knew of {since:?}, was told of {index}, and {newest} was acknowledged before"
+                    "a long poll from index {since:?} returned index {index}, but {newest} was acknowledged before"
                 );
-                judgement.violation("a call that waits overlooks a change", text, vec![by, operation]);
+                judgement.violation("a long poll misses a change", text, vec![by, operation]);
             }
         }
     }

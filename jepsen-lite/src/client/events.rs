@@ -1,43 +1,41 @@
-//! A stream of server-sent events: `GET /v1/watch`, read one event after another.
+//! Reads the server-sent events of `GET /v1/watch`.
 //!
-//! Invariant: an event is told whole or not at all: one that was cut off is another's to tell, after a resumption.
+//! A truncated event is discarded, because the watcher receives it again when it resumes.
 
 use std::{net::SocketAddr, time::Instant};
 
 use super::http::{Connection, HttpError};
 
-/// An event.
+/// One server-sent event.
 #[derive(Debug, Default)]
 pub struct ServerEvent {
-    /// Its id, if it has one.
+    /// The cluster index from the event's `id` line, if there is one.
     pub id: Option<u64>,
-    /// Its name.
     pub name: String,
-    /// Its data, a line.
     pub data: String,
 }
 
-/// A stream that goes on.
-pub struct Events {
+/// An open stream of server-sent events.
+pub struct EventStream {
     connection: Connection,
     deadline: Instant,
-    /// Received and not yet told.
+    /// Received bytes that have not been parsed yet.
     body: Vec<u8>,
 }
 
-impl Events {
-    /// Asks for the stream at `path`; everything on it has to come before the deadline. A response that is no
-    /// stream is an error.
+impl EventStream {
+    /// Opens the event stream at `path`. `deadline` also applies to all later reads. Fails unless the status
+    /// is 200.
     pub fn open(address: SocketAddr, path: &str, deadline: Instant) -> Result<Self, HttpError> {
         let mut connection = Connection::open(address, deadline)?;
-        let status = connection.ask_for_stream(path, deadline)?;
+        let status = connection.request_event_stream(path, deadline)?;
         if status != 200 {
-            return Err(HttpError::NotSent(format!("no stream: {status}")));
+            return Err(HttpError::NotSent(format!("cannot open the event stream: status {status}")));
         }
         Ok(Self { connection, deadline, body: Vec::new() })
     }
 
-    /// The next event; none: the stream is over, or the time is.
+    /// Returns the next event, or `None` at the end of the stream or at the deadline.
     pub fn next(&mut self) -> Option<ServerEvent> {
         let mut event = ServerEvent::default();
         loop {
@@ -46,7 +44,7 @@ impl Events {
                 Some(("id", id)) => event.id = id.parse().ok(),
                 Some(("event", name)) => name.clone_into(&mut event.name),
                 Some(("data", data)) => event.data.push_str(data),
-                // A comment ends with an empty line, too.
+                // Require an event name, because a keep-alive comment also ends with a blank line.
                 None if line.is_empty() && !event.name.is_empty() => return Some(event),
                 _ => {}
             }

@@ -1,7 +1,7 @@
-//! A stream of events over gRPC: `gogate.v1.Registry/Watch` of `proto/gogate/v1/control.proto`, at the admin port.
+//! A gRPC client for `gogate.v1.Registry/Watch` on the admin port.
 //!
-//! Just as much of protobuf as one call takes that returns a stream, written down here once more, as in `http2`.
-//! Invariant: an event is told whole or not at all.
+//! The necessary subset of protobuf is implemented here, so that the test shares no codec with gogate. A
+//! truncated event is discarded.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Instant};
 
@@ -11,31 +11,31 @@ use super::{
 };
 use crate::history::{WatchEvent, content_hash};
 
-/// More than any event needs.
+/// Maximum size of a buffered gRPC message, far above the size of any event.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// What an event says; none for documents and signs of life.
+/// One event of a gRPC watch stream.
 pub struct GrpcEvent {
-    /// Its index.
     pub index: u64,
-    /// What it says of instances.
-    pub told: Option<WatchEvent>,
+    /// The snapshot or instance change, or `None` for configuration and keep-alive events.
+    pub event: Option<WatchEvent>,
 }
 
-/// A stream that goes on.
-pub struct GrpcEvents {
+/// An open gRPC watch stream.
+pub struct GrpcEventStream {
     connection: Http2,
     deadline: Instant,
-    /// Received and not yet told.
+    /// Received bytes that have not been parsed yet.
     body: Vec<u8>,
-    /// What came of a snapshot of several messages.
+    /// The instances received so far of a snapshot that spans several messages.
     snapshot: BTreeMap<String, String>,
 }
 
-// === impl GrpcEvents ===
+// === impl GrpcEventStream ===
 
-impl GrpcEvents {
-    /// Asks for all changes behind `since`, or from a snapshot on; everything has to come before the deadline.
+impl GrpcEventStream {
+    /// Subscribes to changes after the index `since`, or starting with a snapshot. `deadline` also applies to
+    /// all later reads.
     pub fn open(address: SocketAddr, since: Option<u64>, deadline: Instant) -> Result<Self, HttpError> {
         let mut connection = Http2::open(Connection::open(address, deadline)?, deadline)?;
         let head = [
@@ -44,12 +44,12 @@ impl GrpcEvents {
             ("content-type", "application/grpc"),
             ("te", "trailers"),
         ];
-        let sent = connection.send(&head, &request(since), deadline);
+        let sent = connection.send(&head, &encode_watch_request(since), deadline);
         sent.map_err(|error| HttpError::Lost(error.to_string()))?;
         Ok(Self { connection, deadline, body: Vec::new(), snapshot: BTreeMap::new() })
     }
 
-    /// The next event; none: the stream is over, or the time is.
+    /// Returns the next event, or `None` at the end of the stream or at the deadline.
     pub fn next(&mut self) -> Option<GrpcEvent> {
         loop {
             let message = self.message()?;
@@ -59,37 +59,39 @@ impl GrpcEvents {
         }
     }
 
-    /// None: it cannot be read. Nothing in it: a snapshot that goes on.
+    /// Decodes a `WatchEvent` message. Returns `None` if it is malformed, and `Some(None)` if a snapshot
+    /// continues in the next message.
     fn event(&mut self, message: &[u8]) -> Option<Option<GrpcEvent>> {
-        let (mut index, mut told) = (0, None);
+        let (mut index, mut event) = (0, None);
         for (number, field) in fields(message)? {
             match (number, field) {
                 (1, Field::Number(number)) => index = number,
                 (2, Field::Bytes(bytes)) => {
-                    if self.take_snapshot(bytes)? {
+                    if self.extend_snapshot(bytes)? {
                         return Some(None);
                     }
-                    told = Some(WatchEvent::Snapshot { instances: std::mem::take(&mut self.snapshot) });
+                    event = Some(WatchEvent::Snapshot { instances: std::mem::take(&mut self.snapshot) });
                 }
                 (3 | 4, Field::Bytes(bytes)) => {
-                    let (id, content) = instance(bytes)?;
-                    told = Some(WatchEvent::Change { id, content: Some(content) });
+                    let (id, content) = decode_instance(bytes)?;
+                    event = Some(WatchEvent::Change { id, content: Some(content) });
                 }
                 (5 | 6, Field::Bytes(bytes)) => {
-                    told = Some(WatchEvent::Change { id: instance(bytes)?.0, content: None });
+                    event = Some(WatchEvent::Change { id: decode_instance(bytes)?.0, content: None });
                 }
                 _ => {}
             }
         }
-        Some(Some(GrpcEvent { index, told }))
+        Some(Some(GrpcEvent { index, event }))
     }
 
-    /// Whether there is more to come.
-    fn take_snapshot(&mut self, bytes: &[u8]) -> Option<bool> {
+    /// Collects the instances of a `Snapshot` message, and returns whether the snapshot continues in another
+    /// message.
+    fn extend_snapshot(&mut self, bytes: &[u8]) -> Option<bool> {
         let mut more = false;
         for (number, field) in fields(bytes)? {
             match (number, field) {
-                (1, Field::Bytes(bytes)) => self.snapshot.extend([instance(bytes)?]),
+                (1, Field::Bytes(bytes)) => self.snapshot.extend([decode_instance(bytes)?]),
                 (3, Field::Number(number)) => more = number != 0,
                 _ => {}
             }
@@ -97,7 +99,7 @@ impl GrpcEvents {
         Some(more)
     }
 
-    /// One message, without the five bytes before it: whether it is compressed, and its length.
+    /// Reads the next gRPC message and strips its five-byte prefix (compression flag and length).
     fn message(&mut self) -> Option<Vec<u8>> {
         loop {
             if let Some((&[0, a, b, c, d], rest)) = self.body.split_first_chunk::<5>() {
@@ -110,12 +112,12 @@ impl GrpcEvents {
             } else if self.body.len() >= 5 {
                 return None;
             }
-            let piece = self.connection.piece(self.deadline).ok()?;
-            if !piece.is_head {
-                self.body.extend(piece.bytes);
+            let received = self.connection.next_frame(self.deadline).ok()?;
+            if !received.is_headers {
+                self.body.extend(received.bytes);
             }
-            // Trailers, or a refusal.
-            if piece.is_last {
+            // The stream ended with trailers or an error response.
+            if received.is_last {
                 return None;
             }
             if self.body.len() > MESSAGE_BYTES_MAX {
@@ -125,11 +127,11 @@ impl GrpcEvents {
     }
 }
 
-/// A `WatchRequest`, framed as gRPC's messages are.
-fn request(since: Option<u64>) -> Vec<u8> {
+/// Encodes a `WatchRequest` with the gRPC length prefix.
+fn encode_watch_request(since: Option<u64>) -> Vec<u8> {
     let mut message = Vec::new();
     if let Some(mut since) = since {
-        // Field 2, a varint.
+        // Encode `since` as field 2, with the varint wire type.
         message.push(2 << 3);
         while since >= 0x80 {
             message.push((since & 0x7f) as u8 | 0x80);
@@ -137,21 +139,21 @@ fn request(since: Option<u64>) -> Vec<u8> {
         }
         message.push((since & 0x7f) as u8);
     }
-    let length = u32::try_from(message.len()).expect("it is short");
+    let length = u32::try_from(message.len()).expect("the message length fits in a u32");
     let mut framed = vec![0];
     framed.extend(length.to_be_bytes());
     framed.extend(message);
     framed
 }
 
-/// A field of a message.
+/// The value of a protobuf field.
 #[derive(Debug, PartialEq, Eq)]
 enum Field<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// A message's fields in their order, each with its number; none: it cannot be read.
+/// Decodes a protobuf message into field numbers and values. Returns `None` if it is malformed.
 fn fields(mut bytes: &[u8]) -> Option<Vec<(u64, Field<'_>)>> {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
@@ -184,8 +186,8 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// An instance's id and hash.
-fn instance(bytes: &[u8]) -> Option<(String, String)> {
+/// Decodes an `Instance` message into its id and content hash.
+fn decode_instance(bytes: &[u8]) -> Option<(String, String)> {
     let (mut id, mut name, mut address) = (String::new(), String::new(), String::new());
     let mut metadata = BTreeMap::new();
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
@@ -218,18 +220,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_read_as_it_is_written() {
-        assert_eq!(request(None), [0, 0, 0, 0, 0]);
+    fn varints_round_trip_and_truncated_messages_are_rejected() {
+        assert_eq!(encode_watch_request(None), [0, 0, 0, 0, 0]);
         for number in [0, 1, 127, 128, 300, u64::MAX] {
-            let framed = request(Some(number));
+            let framed = encode_watch_request(Some(number));
             assert_eq!(fields(&framed[5..]), Some(vec![(2, Field::Number(number))]));
         }
-        assert_eq!(fields(&[0x10, 0x80]), None, "it is cut off");
-        assert_eq!(fields(&[0x0a, 5, 1]), None, "it is cut off");
+        assert_eq!(fields(&[0x10, 0x80]), None, "a truncated message must be rejected");
+        assert_eq!(fields(&[0x0a, 5, 1]), None, "a truncated message must be rejected");
     }
 
     #[test]
-    fn an_instance_hashes_like_what_is_written() {
+    fn decoded_instance_has_the_content_hash_of_its_registration() {
         let entry = |key: &str, value: &str| {
             let mut entry = vec![0x0a, key.len() as u8];
             entry.extend(key.bytes());
@@ -243,6 +245,6 @@ mod tests {
         message.extend(entry("001", "second"));
         message.extend(entry("000", "first "));
         let content = content_hash(["a", "s", "x", "first second"]);
-        assert_eq!(instance(&message), Some(("a".to_owned(), content)));
+        assert_eq!(decode_instance(&message), Some(("a".to_owned(), content)));
     }
 }

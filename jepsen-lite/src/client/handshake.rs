@@ -1,4 +1,5 @@
-//! A full TLS handshake, to see which certificate a proxy shows and whether it has the key for it.
+//! Performs a full TLS handshake to learn which certificate a proxy presents, and whether it has the private
+//! key.
 
 use std::{
     io,
@@ -18,73 +19,78 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-use crate::history::{Outcome, Seen, content_hash};
+use crate::history::{Observation, Outcome, content_hash};
 
-/// In the name of the cluster's own CA, and so in what it has issued.
+/// Part of the name of the cluster's internal CA, which appears in every certificate that this CA issues.
 const ISSUER: &[u8] = b"gogate internal CA";
 
-/// Verifies the name and the key, and neither issuer nor time: a node's clock may be wrong.
+/// Verifies the host name and the handshake signature. It ignores the issuer, and also the validity period
+/// because a node's clock may be wrong.
 #[derive(Debug)]
-struct AnyIssuer(WebPkiSupportedAlgorithms);
+struct AnyIssuerVerifier(WebPkiSupportedAlgorithms);
 
-pub(super) fn shake_hands(address: SocketAddr, host: &str, patience: Duration) -> Outcome {
-    let error = match shown(address, host, patience) {
+pub(super) fn tls_handshake(address: SocketAddr, host: &str, timeout: Duration) -> Outcome {
+    let error = match fetch_certificate(address, host, timeout) {
         Ok(seen) => return Outcome::Ok { seen },
         Err(error) => error,
     };
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(refusal) => Outcome::Ok { seen: Seen::BadHandshake { reason: refusal.to_string() } },
+        Some(refusal) => Outcome::Ok { seen: Observation::BadHandshake { reason: refusal.to_string() } },
         None => Outcome::Fail { status: None, reason: error.to_string() },
     }
 }
 
-fn shown(address: SocketAddr, host: &str, patience: Duration) -> io::Result<Seen> {
-    let verifier = AnyIssuer(aws_lc_rs::default_provider().signature_verification_algorithms);
-    // New settings have no session to resume.
+fn fetch_certificate(address: SocketAddr, host: &str, timeout: Duration) -> io::Result<Observation> {
+    let verifier = AnyIssuerVerifier(aws_lc_rs::default_provider().signature_verification_algorithms);
+    // Use a new configuration for each handshake, so that no session is resumed.
     let config = ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-    let name = ServerName::try_from(host.to_owned()).expect("it is a name");
-    let mut tls =
-        ClientConnection::new(Arc::new(config.with_no_client_auth()), name).expect("the defaults fit");
-    let mut stream = TcpStream::connect_timeout(&address, patience)?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+    let name = ServerName::try_from(host.to_owned()).expect("the host is a valid DNS name");
+    let mut tls = ClientConnection::new(Arc::new(config.with_no_client_auth()), name)
+        .expect("the default TLS settings are valid");
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     while tls.is_handshaking() {
         tls.complete_io(&mut stream)?;
     }
-    let own = tls.peer_certificates().and_then(<[_]>::first).expect("it was verified");
-    let hex: String = own.iter().map(|byte| format!("{byte:02x}")).collect();
-    let is_issued = own.windows(ISSUER.len()).any(|bytes| bytes == ISSUER);
-    Ok(Seen::Certificate { fingerprint: content_hash([&*hex]), is_issued })
+    let leaf = tls
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .expect("a completed handshake has a server certificate");
+    let hex: String = leaf.iter().map(|byte| format!("{byte:02x}")).collect();
+    let is_issued = leaf.windows(ISSUER.len()).any(|bytes| bytes == ISSUER);
+    Ok(Observation::Certificate { fingerprint: content_hash([&*hex]), is_issued })
 }
 
-impl ServerCertVerifier for AnyIssuer {
+impl ServerCertVerifier for AnyIssuerVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        verify_server_name(&ParsedCertificate::try_from(own)?, name).map(|()| ServerCertVerified::assertion())
+        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)
+            .map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, own, signature, &self.0)
+        verify_tls12_signature(message, leaf, signature, &self.0)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, own, signature, &self.0)
+        verify_tls13_signature(message, leaf, signature, &self.0)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -105,24 +111,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_or_a_name_that_does_not_match_is_seen() {
+    fn handshake_detects_a_mismatched_key_or_host_name() {
         let make = || rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
-        let (own, other) = (make(), make());
+        let (leaf, other) = (make(), make());
         for (key, host, is_good) in
-            [(&own, "a.test", true), (&other, "a.test", false), (&own, "b.test", false)]
+            [(&leaf, "a.test", true), (&other, "a.test", false), (&leaf, "b.test", false)]
         {
             let key = PrivatePkcs8KeyDer::from(key.signing_key.serialize_der()).into();
             let key = aws_lc_rs::sign::any_supported_type(&key).unwrap();
-            let shown = SingleCertAndKey::from(CertifiedKey::new(vec![own.cert.der().clone()], key));
+            let shown = SingleCertAndKey::from(CertifiedKey::new(vec![leaf.cert.der().clone()], key));
             let config = ServerConfig::builder().with_no_client_auth().with_cert_resolver(Arc::new(shown));
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             thread::spawn(move || {
                 ServerConnection::new(Arc::new(config)).unwrap().complete_io(&mut listener.accept()?.0)
             });
-            match shake_hands(address, host, Duration::from_secs(60)) {
-                Outcome::Ok { seen: Seen::Certificate { is_issued: false, .. } } if is_good => {}
-                Outcome::Ok { seen: Seen::BadHandshake { .. } } if !is_good => {}
+            match tls_handshake(address, host, Duration::from_secs(60)) {
+                Outcome::Ok { seen: Observation::Certificate { is_issued: false, .. } } if is_good => {}
+                Outcome::Ok { seen: Observation::BadHandshake { .. } } if !is_good => {}
                 other => panic!("{host}, {is_good}: {other:?}"),
             }
         }

@@ -1,6 +1,6 @@
-//! The little HTTP/1.1 that a client needs, over blocking sockets, and TLS on them.
+//! A minimal blocking HTTP/1.1 client with optional TLS.
 //!
-//! Invariants: everything ends by its deadline; an error says whether the request may have reached the node.
+//! Every operation has a deadline, and each error shows whether the request may have reached the node.
 
 use std::{
     io::{self, Read, Write},
@@ -12,52 +12,50 @@ use std::{
 use rustls::{ClientConfig, ClientConnection, pki_types::ServerName};
 use serde_json::Value;
 
-/// More than any response needs; a longer one counts as lost.
+/// Maximum size of a response body. A longer response is treated as lost.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// Why there is no response.
+/// The reason why a request received no response.
 #[derive(Debug)]
 pub enum HttpError {
-    /// No byte of the request was sent: it cannot have happened.
+    /// No byte of the request was sent, so it cannot have taken effect.
     NotSent(String),
-    /// Some of it may have arrived.
+    /// The request may have reached the node.
     Lost(String),
 }
 
-/// A response, read to its end.
+/// A fully buffered HTTP response.
 #[derive(Debug)]
 pub struct Response {
-    /// The status.
     pub status: u16,
-    /// Names in lower case.
+    /// The response headers, with lowercase names.
     pub headers: Vec<(String, String)>,
-    /// The body, without its framing.
+    /// The response body, with any chunked encoding removed.
     pub body: Vec<u8>,
-    /// Whether the connection ends here.
+    /// Whether the response has `Connection: close`.
     pub closes: bool,
 }
 
-/// One connection to one node.
 pub struct Connection {
     stream: TcpStream,
     tls: Option<ClientConnection>,
-    /// Received and not yet used.
+    /// Received bytes that have not been parsed yet.
     buffer: Vec<u8>,
 }
 
 // === impl Connection ===
 
 impl Connection {
-    /// Connects.
     pub fn open(address: SocketAddr, deadline: Instant) -> Result<Self, HttpError> {
         let not_sent = |error: io::Error| HttpError::NotSent(format!("cannot connect: {error}"));
-        let stream =
-            still(deadline).and_then(|left| TcpStream::connect_timeout(&address, left)).map_err(not_sent)?;
+        let stream = time_left(deadline)
+            .and_then(|left| TcpStream::connect_timeout(&address, left))
+            .map_err(not_sent)?;
         stream.set_nodelay(true).map_err(not_sent)?;
         Ok(Self { stream, tls: None, buffer: Vec::new() })
     }
 
-    /// Connects and shakes hands. The node has to agree to the first of the protocols in `config`.
+    /// Connects and performs a TLS handshake. The node must select the first ALPN protocol in `config`.
     pub fn open_tls(
         address: SocketAddr,
         config: &Arc<ClientConfig>,
@@ -65,30 +63,30 @@ impl Connection {
     ) -> Result<Self, HttpError> {
         let mut connection = Self::open(address, deadline)?;
         connection
-            .shake_hands(config, deadline)
-            .map_err(|error| HttpError::NotSent(format!("no TLS: {error}")))?;
+            .tls_handshake(config, deadline)
+            .map_err(|error| HttpError::NotSent(format!("TLS handshake failed: {error}")))?;
         Ok(connection)
     }
 
-    fn shake_hands(&mut self, config: &Arc<ClientConfig>, deadline: Instant) -> io::Result<()> {
-        let name = ServerName::try_from("localhost").expect("it is a name");
+    fn tls_handshake(&mut self, config: &Arc<ClientConfig>, deadline: Instant) -> io::Result<()> {
+        let name = ServerName::try_from("localhost").expect("localhost is a valid DNS name");
         let mut tls = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
-        self.stream.set_read_timeout(Some(still(deadline)?))?;
-        self.stream.set_write_timeout(Some(still(deadline)?))?;
+        self.stream.set_read_timeout(Some(time_left(deadline)?))?;
+        self.stream.set_write_timeout(Some(time_left(deadline)?))?;
         tls.complete_io(&mut self.stream)?;
         if tls.alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
-            return Err(io::Error::other("the node speaks another protocol"));
+            return Err(io::Error::other("the node negotiated an unexpected ALPN protocol"));
         }
         self.tls = Some(tls);
         Ok(())
     }
 
-    /// As it is in a URL.
     pub fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// Whether the node has not closed it meanwhile: then a request on it would look lost without need.
+    /// Returns whether the idle connection is still open. A request on a closed connection would needlessly
+    /// get an unknown outcome.
     pub fn is_usable(&self) -> bool {
         let mut byte = [0];
         let quiet = self.stream.set_nonblocking(true).is_ok()
@@ -116,20 +114,21 @@ impl Connection {
             .map_err(|error| HttpError::Lost(error.to_string()))
     }
 
-    /// Sends a request whose response goes on; [`Self::chunk`] reads it if the status, which is told, is 200.
-    pub fn ask_for_stream(&mut self, path: &str, deadline: Instant) -> Result<u16, HttpError> {
+    /// Requests an event stream and returns the response status. If it is 200, read the body with
+    /// [`Self::chunk`].
+    pub fn request_event_stream(&mut self, path: &str, deadline: Instant) -> Result<u16, HttpError> {
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n");
         self.send(request.as_bytes(), deadline)
-            .and_then(|()| self.line_block(deadline))
+            .and_then(|()| self.read_head_lines(deadline))
             .and_then(|head| parse_head(&head))
             .map(|(status, _)| status)
             .map_err(|error| HttpError::Lost(error.to_string()))
     }
 
-    /// Sends these bytes, whatever they are.
+    /// Writes raw bytes to the connection.
     pub fn send(&mut self, mut bytes: &[u8], deadline: Instant) -> io::Result<()> {
         while !bytes.is_empty() {
-            self.stream.set_write_timeout(Some(still(deadline)?))?;
+            self.stream.set_write_timeout(Some(time_left(deadline)?))?;
             let sent = match &mut self.tls {
                 Some(tls) => rustls::Stream::new(tls, &mut self.stream).write(bytes)?,
                 None => self.stream.write(bytes)?,
@@ -140,7 +139,7 @@ impl Connection {
     }
 
     fn response(&mut self, deadline: Instant) -> io::Result<Response> {
-        let head = self.line_block(deadline)?;
+        let head = self.read_head_lines(deadline)?;
         let (status, headers) = parse_head(&head)?;
         let mut response = Response { status, headers, body: Vec::new(), closes: false };
         response.closes =
@@ -154,7 +153,7 @@ impl Connection {
             let length = length.parse().map_err(io::Error::other)?;
             response.body = self.take(length, deadline)?;
         } else {
-            return Err(io::Error::other("the response says neither how long it is nor that it is chunked"));
+            return Err(io::Error::other("the response has neither Content-Length nor chunked encoding"));
         }
         Ok(response)
     }
@@ -173,7 +172,7 @@ impl Connection {
         }
     }
 
-    /// The next piece of a body that comes in pieces; an empty one is its end.
+    /// Reads the next chunk of a chunked body. An empty chunk marks the end.
     pub fn chunk(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
         let line = self.line(deadline)?;
         let length = usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
@@ -182,8 +181,8 @@ impl Connection {
         Ok(chunk)
     }
 
-    /// Lines up to an empty one.
-    fn line_block(&mut self, deadline: Instant) -> io::Result<Vec<String>> {
+    /// Reads the status line and the header lines, up to the blank line.
+    fn read_head_lines(&mut self, deadline: Instant) -> io::Result<Vec<String>> {
         let mut lines = Vec::new();
         loop {
             let line = self.line(deadline)?;
@@ -205,7 +204,7 @@ impl Connection {
         }
     }
 
-    /// The next so many bytes, whatever they are.
+    /// Reads exactly `length` bytes.
     pub fn take(&mut self, length: usize, deadline: Instant) -> io::Result<Vec<u8>> {
         if length > RESPONSE_BYTES_MAX {
             return Err(io::Error::other("the response is too long"));
@@ -218,16 +217,16 @@ impl Connection {
     }
 
     fn receive(&mut self, deadline: Instant) -> io::Result<()> {
-        let mut piece = [0; 16 << 10];
-        self.stream.set_read_timeout(Some(still(deadline)?))?;
+        let mut bytes = [0; 16 << 10];
+        self.stream.set_read_timeout(Some(time_left(deadline)?))?;
         let received = match &mut self.tls {
-            Some(tls) => rustls::Stream::new(tls, &mut self.stream).read(&mut piece)?,
-            None => self.stream.read(&mut piece)?,
+            Some(tls) => rustls::Stream::new(tls, &mut self.stream).read(&mut bytes)?,
+            None => self.stream.read(&mut bytes)?,
         };
         if received == 0 {
             return Err(io::Error::other("the node closed the connection"));
         }
-        self.buffer.extend_from_slice(&piece[..received]);
+        self.buffer.extend_from_slice(&bytes[..received]);
         Ok(())
     }
 }
@@ -235,22 +234,20 @@ impl Connection {
 // === impl Response ===
 
 impl Response {
-    /// The first header of this name, which is in lower case.
+    /// Returns the value of the first header called `name`, which must be lowercase.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// The body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON.
     pub fn json(&self) -> Option<Value> {
         serde_json::from_slice(&self.body).ok()
     }
 
-    /// What a record says of it.
+    /// Returns the first 200 characters of the body, for the history.
     pub fn excerpt(&self) -> String {
         self.text().chars().take(200).collect()
     }
@@ -269,10 +266,11 @@ fn parse_head(lines: &[String]) -> io::Result<(u16, Vec<(String, String)>)> {
     Ok((status, headers))
 }
 
-/// What is left; never zero, which a socket would take for "for ever".
-fn still(deadline: Instant) -> io::Result<Duration> {
+/// Returns the time left until `deadline`, or an error if none is left, because a socket timeout cannot be
+/// zero.
+fn time_left(deadline: Instant) -> io::Result<Duration> {
     match deadline.saturating_duration_since(Instant::now()) {
-        Duration::ZERO => Err(io::Error::new(io::ErrorKind::TimedOut, "no response in time")),
+        Duration::ZERO => Err(io::Error::new(io::ErrorKind::TimedOut, "the request timed out")),
         left => Ok(left),
     }
 }
@@ -283,8 +281,8 @@ mod tests {
 
     use super::*;
 
-    /// Sends each of `responses` to one request, on one connection.
-    fn node(responses: Vec<&'static str>) -> SocketAddr {
+    /// Starts a mock server that sends `responses` in order on a single connection, one per request.
+    fn start_mock_server(responses: Vec<&'static str>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -298,19 +296,19 @@ mod tests {
         address
     }
 
-    fn soon() -> Instant {
+    fn test_deadline() -> Instant {
         Instant::now() + Duration::from_secs(5)
     }
 
     #[test]
-    fn reads_responses_with_a_length_in_chunks_and_without_a_body() {
-        let address = node(vec![
+    fn client_reads_fixed_length_chunked_and_empty_bodies() {
+        let address = start_mock_server(vec![
             "HTTP/1.1 200 OK\r\nX-Gogate-Index: 7\r\nContent-Length: 2\r\n\r\n{}",
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\n\r\n",
             "HTTP/1.1 204 No Content\r\n\r\n",
         ]);
-        let mut connection = Connection::open(address, soon()).unwrap();
-        let mut get = || connection.exchange("GET", "/", None, None, soon()).unwrap();
+        let mut connection = Connection::open(address, test_deadline()).unwrap();
+        let mut get = || connection.exchange("GET", "/", None, None, test_deadline()).unwrap();
         let first = get();
         assert_eq!(
             (first.status, first.header("x-gogate-index"), first.text()),
@@ -321,15 +319,15 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_connection_was_never_sent_and_a_closed_one_is_lost() {
+    fn refused_connection_reports_not_sent_and_truncated_response_reports_lost() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         drop(listener);
-        assert!(matches!(Connection::open(address, soon()), Err(HttpError::NotSent(_))));
+        assert!(matches!(Connection::open(address, test_deadline()), Err(HttpError::NotSent(_))));
 
-        let address = node(vec!["HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{}"]);
-        let mut connection = Connection::open(address, soon()).unwrap();
-        let cut = connection.exchange("GET", "/", None, None, soon());
+        let address = start_mock_server(vec!["HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{}"]);
+        let mut connection = Connection::open(address, test_deadline()).unwrap();
+        let cut = connection.exchange("GET", "/", None, None, test_deadline());
         assert!(matches!(cut, Err(HttpError::Lost(_))));
     }
 }

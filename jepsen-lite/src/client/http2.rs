@@ -1,7 +1,6 @@
-//! Just as much of HTTP/2 (RFC 9113) and HPACK (RFC 7541) as a client takes that has one request at a time.
+//! A minimal HTTP/2 (RFC 9113) and HPACK (RFC 7541) client with one request in flight at a time.
 //!
-//! It is written down here once more: a library that gogate uses as well would share its bugs. Neighbours: `http` moves
-//! the bytes, `grpc` makes a call of a request.
+//! It uses no HTTP/2 library, because a library shared with gogate would have the same bugs on both sides.
 
 use std::{io, time::Instant};
 
@@ -9,7 +8,7 @@ use super::http::{Connection, HttpError, Response};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Types of frames.
+/// HTTP/2 frame types.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
@@ -18,42 +17,42 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 
-/// Flags of frames. An acknowledgement and the end of a stream have the same.
+/// HTTP/2 frame flags. `ACK` and `END_STREAM` use the same bit in different frame types.
 const ACK: u8 = 0x1;
 const END_STREAM: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 
-/// `SETTINGS_INITIAL_WINDOW_SIZE`, and the largest there is: nobody ever waits for a window.
+/// The identifier of `SETTINGS_INITIAL_WINDOW_SIZE`. The client sets the maximum window, so that flow control
+/// never blocks the node.
 const INITIAL_WINDOW_SIZE: u16 = 4;
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 
-/// What a connection's window has without being asked.
+/// The initial flow-control window of a connection.
 const WINDOW_DEFAULT: u32 = 65_535;
 
-/// How a head begins whose status is 200 (RFC 7541, appendix A).
+/// The HPACK encoding of `:status: 200` (RFC 7541, appendix A).
 const STATUS_200: u8 = 0x80 | 8;
 
-/// A connection that speaks HTTP/2.
 pub struct Http2 {
     connection: Connection,
-    /// The next request's; clients have the odd numbers.
+    /// The stream id of the next request. Client streams have odd ids.
     stream: u32,
 }
 
-/// A piece of a response.
-pub struct Piece {
-    /// The head or the trailers, as they were sent; else some of the body.
-    pub is_head: bool,
+/// The payload of a HEADERS or DATA frame of a response.
+pub struct ResponseFrame {
+    /// True for a HEADERS frame (headers or trailers), and false for a DATA frame.
+    pub is_headers: bool,
     pub bytes: Vec<u8>,
-    /// Whether nothing more comes.
+    /// Whether the frame has `END_STREAM` set.
     pub is_last: bool,
 }
 
 // === impl Http2 ===
 
 impl Http2 {
-    /// Says hello on a new connection.
+    /// Sends the HTTP/2 preface and settings on a new connection.
     pub fn open(mut connection: Connection, deadline: Instant) -> Result<Self, HttpError> {
         let mut bytes = PREFACE.to_vec();
         let mut settings = INITIAL_WINDOW_SIZE.to_be_bytes().to_vec();
@@ -64,24 +63,25 @@ impl Http2 {
         Ok(Self { connection, stream: 1 })
     }
 
-    /// As [`Connection::is_usable`].
+    /// Returns whether the idle connection is still open.
     pub fn is_usable(&self) -> bool {
         self.connection.is_usable()
     }
 
-    /// Sends one request without a body and reads its response. A status other than 200 is an error that has the body.
+    /// Sends a GET request and reads its response. Any status other than 200 becomes an error that quotes the
+    /// body.
     pub fn get(&mut self, path: &str, deadline: Instant) -> Result<Response, HttpError> {
         let lost = |error: io::Error| HttpError::Lost(error.to_string());
         self.send(&[(":method", "GET"), (":path", path)], &[], deadline).map_err(lost)?;
         let (mut is_200, mut body) = (false, Vec::new());
         loop {
-            let piece = self.piece(deadline).map_err(lost)?;
-            if piece.is_head {
-                is_200 |= piece.bytes.first() == Some(&STATUS_200);
+            let received = self.next_frame(deadline).map_err(lost)?;
+            if received.is_headers {
+                is_200 |= received.bytes.first() == Some(&STATUS_200);
             } else {
-                body.extend(piece.bytes);
+                body.extend(received.bytes);
             }
-            if piece.is_last {
+            if received.is_last {
                 break;
             }
         }
@@ -89,11 +89,13 @@ impl Http2 {
         if is_200 { Ok(response) } else { Err(HttpError::Lost(format!("not 200: {}", response.excerpt()))) }
     }
 
-    /// Begins a request, whose response is read by [`Self::piece`]. Fields whose names begin with a colon come first.
+    /// Sends a request, whose response is read with [`Self::next_frame`]. Pseudo-headers must come first in
+    /// `fields`.
     pub fn send(&mut self, fields: &[(&str, &str)], body: &[u8], deadline: Instant) -> io::Result<()> {
         let end = if body.is_empty() { END_STREAM } else { 0 };
-        let head =
-            head([(":scheme", self.connection.scheme()), (":authority", "localhost")].iter().chain(fields));
+        let head = encode_headers(
+            [(":scheme", self.connection.scheme()), (":authority", "localhost")].iter().chain(fields),
+        );
         let mut bytes = frame(HEADERS, END_HEADERS | end, self.stream, &head);
         if !body.is_empty() {
             bytes.extend(frame(DATA, END_STREAM, self.stream, body));
@@ -102,8 +104,8 @@ impl Http2 {
         self.connection.send(&bytes, deadline)
     }
 
-    /// The next piece of the response.
-    pub fn piece(&mut self, deadline: Instant) -> io::Result<Piece> {
+    /// Reads the next HEADERS or DATA frame, acknowledging SETTINGS and PING frames on the way.
+    pub fn next_frame(&mut self, deadline: Instant) -> io::Result<ResponseFrame> {
         loop {
             let head = self.connection.take(9, deadline)?;
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
@@ -112,13 +114,19 @@ impl Http2 {
             let bytes = self.connection.take(length, deadline)?;
             match kind {
                 DATA | HEADERS if flags & PADDED != 0 => {
-                    return Err(io::Error::other("padding, which nobody needs here"));
+                    return Err(io::Error::other("padded frames are not supported"));
                 }
                 DATA | HEADERS => {
-                    return Ok(Piece { is_head: kind == HEADERS, bytes, is_last: flags & END_STREAM != 0 });
+                    return Ok(ResponseFrame {
+                        is_headers: kind == HEADERS,
+                        bytes,
+                        is_last: flags & END_STREAM != 0,
+                    });
                 }
                 RST_STREAM | GOAWAY => {
-                    return Err(io::Error::other(format!("a frame of type {kind} ends it: {bytes:?}")));
+                    return Err(io::Error::other(format!(
+                        "a frame of type {kind} aborted the request: {bytes:?}"
+                    )));
                 }
                 SETTINGS | PING if flags & ACK == 0 => {
                     let bytes = if kind == PING { &*bytes } else { &[] };
@@ -131,20 +139,21 @@ impl Http2 {
 }
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("what is sent here is short").to_be_bytes();
+    let length = u32::try_from(payload.len()).expect("the frame length fits in a u32").to_be_bytes();
     let mut frame = vec![length[1], length[2], length[3], kind, flags];
     frame.extend(stream.to_be_bytes());
     frame.extend(payload);
     frame
 }
 
-/// A request's head: each field literal, with a new name, never indexed (RFC 7541, 6.2.2), and shorter than 127.
-fn head<'a>(fields: impl Iterator<Item = &'a (&'a str, &'a str)>) -> Vec<u8> {
+/// Encodes headers as HPACK literals without indexing (RFC 7541, 6.2.2). Each name and value must be shorter
+/// than 127 bytes.
+fn encode_headers<'a>(fields: impl Iterator<Item = &'a (&'a str, &'a str)>) -> Vec<u8> {
     let mut head = Vec::new();
     for (name, value) in fields {
         head.push(0);
         for text in [name, value] {
-            head.push(u8::try_from(text.len()).expect("it is short"));
+            head.push(u8::try_from(text.len()).expect("header names and values are shorter than 127 bytes"));
             head.extend(text.as_bytes());
         }
     }

@@ -1,8 +1,9 @@
-//! Files and folders as a process reads them, and as a power cut leaves them.
+//! An in-memory file system that models which changes survive a power cut.
 //!
-//! A sync of a file keeps its content and its length, and not its name; a sync of a folder keeps the names in it. Of the rest, a
-//! file keeps nothing, the first sectors that were written, or any of them; a sector is whole. A folder keeps its first changes,
-//! as a journal does; a rename is whole. Each file and each folder fares by itself.
+//! Syncing a file makes its content and length durable, but not its name. Syncing a directory makes its
+//! entries durable. Of its unsynced writes, a file keeps none, a prefix or a random subset, in whole sectors.
+//! A directory keeps a prefix of its changes, like a journal, and renames are atomic. Each file and directory
+//! is affected independently.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,32 +17,32 @@ use rustix::io::Errno;
 
 pub(super) type Inode = u64;
 
-type Names = BTreeMap<OsString, Inode>;
+type DirectoryEntries = BTreeMap<OsString, Inode>;
 
-/// As FUSE numbers it.
+/// The inode number of the root directory in FUSE.
 const ROOT: Inode = 1;
 
 const SECTOR_BYTES: usize = 512;
 
 pub(super) struct Files {
     files: BTreeMap<Inode, File>,
-    folders: BTreeMap<Inode, Folder>,
+    directories: BTreeMap<Inode, Directory>,
     last: Inode,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
     File,
-    Folder,
+    Directory,
 }
 
-/// The changes that a power cut took.
+/// The number of changes lost in a power cut.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Loss {
-    /// Sectors and lengths.
-    pub of_files: usize,
-    /// Creations, renames and removals.
-    pub of_folders: usize,
+pub struct LostChanges {
+    /// The number of lost sector writes and length changes.
+    pub file_changes: usize,
+    /// The number of lost creations, renames and removals.
+    pub directory_changes: usize,
 }
 
 #[derive(Default)]
@@ -52,7 +53,7 @@ struct File {
 }
 
 enum Change {
-    /// All that a sector held after a write.
+    /// The complete content of a sector after a write.
     Sector {
         offset: usize,
         bytes: Vec<u8>,
@@ -61,36 +62,37 @@ enum Change {
 }
 
 #[derive(Default)]
-struct Folder {
-    current: Names,
-    /// The names before each change since the last sync.
-    earlier: Vec<Names>,
+struct Directory {
+    current: DirectoryEntries,
+    /// The directory's entries before each change since the last sync.
+    earlier: Vec<DirectoryEntries>,
 }
 
 // === impl Files ===
 
 impl Default for Files {
     fn default() -> Self {
-        Self { files: BTreeMap::new(), folders: [(ROOT, Folder::default())].into(), last: ROOT }
+        Self { files: BTreeMap::new(), directories: [(ROOT, Directory::default())].into(), last: ROOT }
     }
 }
 
 impl Files {
     pub(super) fn load(path: &Path) -> io::Result<Self> {
         let mut files = Self::default();
-        let mut folders = vec![(ROOT, path.to_owned())];
-        while let Some((folder, path)) = folders.pop() {
+        let mut directories = vec![(ROOT, path.to_owned())];
+        while let Some((directory, path)) = directories.pop() {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
                 if entry.file_type()?.is_dir() {
-                    folders.push((files.create(folder, &entry.file_name(), Kind::Folder)?, entry.path()));
+                    directories
+                        .push((files.create(directory, &entry.file_name(), Kind::Directory)?, entry.path()));
                 } else {
-                    let inode = files.create(folder, &entry.file_name(), Kind::File)?;
+                    let inode = files.create(directory, &entry.file_name(), Kind::File)?;
                     let current = fs::read(entry.path())?;
                     *files.file(inode)? = File { synced: current.clone(), current, unsynced: Vec::new() };
                 }
             }
-            files.sync(folder)?;
+            files.sync(directory)?;
         }
         Ok(files)
     }
@@ -113,38 +115,38 @@ impl Files {
         named.map(|(_, inode)| self.read(*inode, 0, usize::MAX).map(<[u8]>::to_vec)).collect()
     }
 
-    pub(super) fn names(&self, folder: Inode) -> Result<&Names, Errno> {
-        Ok(&self.folders.get(&folder).ok_or(Errno::NOTDIR)?.current)
+    pub(super) fn names(&self, directory: Inode) -> Result<&DirectoryEntries, Errno> {
+        Ok(&self.directories.get(&directory).ok_or(Errno::NOTDIR)?.current)
     }
 
-    pub(super) fn find(&self, folder: Inode, name: &OsStr) -> Result<Inode, Errno> {
-        self.names(folder)?.get(name).copied().ok_or(Errno::NOENT)
+    pub(super) fn find(&self, directory: Inode, name: &OsStr) -> Result<Inode, Errno> {
+        self.names(directory)?.get(name).copied().ok_or(Errno::NOENT)
     }
 
-    /// The kernel has checked that the name is free.
-    pub(super) fn create(&mut self, folder: Inode, name: &OsStr, kind: Kind) -> Result<Inode, Errno> {
+    /// Creates a file or directory. The kernel has already checked that the name does not exist.
+    pub(super) fn create(&mut self, directory: Inode, name: &OsStr, kind: Kind) -> Result<Inode, Errno> {
         self.last += 1;
         let inode = self.last;
-        self.change_names(folder)?.insert(name.to_owned(), inode);
+        self.change_names(directory)?.insert(name.to_owned(), inode);
         match kind {
             Kind::File => drop(self.files.insert(inode, File::default())),
-            Kind::Folder => drop(self.folders.insert(inode, Folder::default())),
+            Kind::Directory => drop(self.directories.insert(inode, Directory::default())),
         }
         Ok(inode)
     }
 
-    pub(super) fn remove(&mut self, folder: Inode, name: &OsStr) -> Result<(), Errno> {
-        self.check_empty(self.find(folder, name)?)?;
-        self.change_names(folder)?.remove(name);
+    pub(super) fn remove(&mut self, directory: Inode, name: &OsStr) -> Result<(), Errno> {
+        self.check_empty(self.find(directory, name)?)?;
+        self.change_names(directory)?.remove(name);
         Ok(())
     }
 
-    pub(super) fn rename(&mut self, folder: Inode, from: &OsStr, to: &OsStr) -> Result<(), Errno> {
-        let inode = self.find(folder, from)?;
-        if let Ok(replaced) = self.find(folder, to) {
+    pub(super) fn rename(&mut self, directory: Inode, from: &OsStr, to: &OsStr) -> Result<(), Errno> {
+        let inode = self.find(directory, from)?;
+        if let Ok(replaced) = self.find(directory, to) {
             self.check_empty(replaced)?;
         }
-        let names = self.change_names(folder)?;
+        let names = self.change_names(directory)?;
         names.remove(from);
         names.insert(to.to_owned(), inode);
         Ok(())
@@ -182,47 +184,47 @@ impl Files {
     }
 
     pub(super) fn sync(&mut self, inode: Inode) -> Result<(), Errno> {
-        match self.folders.get_mut(&inode) {
-            Some(folder) => folder.earlier.clear(),
+        match self.directories.get_mut(&inode) {
+            Some(directory) => directory.earlier.clear(),
             None => self.file(inode)?.sync(),
         }
         Ok(())
     }
 
-    /// How many changes of files a power cut could take now.
+    /// Returns the number of unsynced changes in all files.
     pub(super) fn unsynced(&self) -> usize {
         self.files.values().map(|file| file.unsynced.len()).sum()
     }
 
-    pub(super) fn cut_power(&mut self, rng: &mut StdRng) -> Loss {
-        Loss {
-            of_files: self.files.values_mut().map(|file| file.cut_power(rng)).sum(),
-            of_folders: self.folders.values_mut().map(|folder| folder.cut_power(rng)).sum(),
+    pub(super) fn cut_power(&mut self, rng: &mut StdRng) -> LostChanges {
+        LostChanges {
+            file_changes: self.files.values_mut().map(|file| file.cut_power(rng)).sum(),
+            directory_changes: self.directories.values_mut().map(|directory| directory.cut_power(rng)).sum(),
         }
     }
 
-    /// Frees what has no name, and gets none back by a power cut. Nobody may have a file open.
-    pub(super) fn forget_removed(&mut self) {
+    /// Frees unlinked inodes that a power cut cannot bring back. No file may be open.
+    pub(super) fn free_unlinked(&mut self) {
         let (mut named, mut left) = (BTreeSet::new(), vec![ROOT]);
         while let Some(inode) = left.pop() {
             if named.insert(inode)
-                && let Some(Folder { current, earlier }) = self.folders.get(&inode)
+                && let Some(Directory { current, earlier }) = self.directories.get(&inode)
             {
-                left.extend(earlier.iter().chain([current]).flat_map(Names::values));
+                left.extend(earlier.iter().chain([current]).flat_map(DirectoryEntries::values));
             }
         }
         self.files.retain(|inode, _| named.contains(inode));
-        self.folders.retain(|inode, _| named.contains(inode));
+        self.directories.retain(|inode, _| named.contains(inode));
     }
 
     fn file(&mut self, inode: Inode) -> Result<&mut File, Errno> {
         self.files.get_mut(&inode).ok_or(Errno::ISDIR)
     }
 
-    fn change_names(&mut self, folder: Inode) -> Result<&mut Names, Errno> {
-        let folder = self.folders.get_mut(&folder).ok_or(Errno::NOTDIR)?;
-        folder.earlier.push(folder.current.clone());
-        Ok(&mut folder.current)
+    fn change_names(&mut self, directory: Inode) -> Result<&mut DirectoryEntries, Errno> {
+        let directory = self.directories.get_mut(&directory).ok_or(Errno::NOTDIR)?;
+        directory.earlier.push(directory.current.clone());
+        Ok(&mut directory.current)
     }
 
     fn check_empty(&self, inode: Inode) -> Result<(), Errno> {
@@ -246,7 +248,7 @@ impl File {
         }
     }
 
-    /// Returns how many changes are lost.
+    /// Discards random unsynced changes of the file, and returns how many were lost.
     fn cut_power(&mut self, rng: &mut StdRng) -> usize {
         let written = self.unsynced.len();
         match rng.random_range(0..3) {
@@ -261,10 +263,10 @@ impl File {
     }
 }
 
-// === impl Folder ===
+// === impl Directory ===
 
-impl Folder {
-    /// Returns how many changes are lost.
+impl Directory {
+    /// Reverts a random number of the directory's latest unsynced changes, and returns that number.
     fn cut_power(&mut self, rng: &mut StdRng) -> usize {
         let changes = self.earlier.len();
         let kept = rng.random_range(0..=changes);
@@ -281,14 +283,15 @@ mod tests {
 
     use super::*;
 
-    /// Checks all that power cuts may leave of the synced file `a`, which holds `oo`, after `act`. A letter stands for a sector.
+    /// Runs `act` on a synced file `a` with the content `oo`, and asserts the set of contents that a power
+    /// cut can leave. Each letter represents one sector.
     fn check(act: impl Fn(&mut Files, Inode), expected: &[&str]) {
         let outcome = |seed| {
             let mut files = Files::default();
             let file = create(&mut files, "a", "oo");
             files.sync(file).and_then(|()| files.sync(ROOT)).unwrap();
             act(&mut files, file);
-            files.forget_removed();
+            files.free_unlinked();
             files.cut_power(&mut StdRng::seed_from_u64(seed));
             let content = files.read(files.find(ROOT, "a".as_ref()).ok()?, 0, usize::MAX).unwrap();
             Some(content.chunks(SECTOR_BYTES).map(|sector| char::from(sector[0])).collect::<String>())
@@ -317,15 +320,15 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_for_sure_only_by_a_sync_of_the_new_one_and_of_its_folder() {
-        let replace = |syncs_file: bool, syncs_folder: bool| {
+    fn replacing_a_file_is_durable_only_after_syncing_the_file_and_its_directory() {
+        let replace = |syncs_file: bool, syncs_directory: bool| {
             move |files: &mut Files, _| {
                 let new = create(files, "b", "n");
                 if syncs_file {
                     files.sync(new).unwrap();
                 }
                 files.rename(ROOT, "b".as_ref(), "a".as_ref()).unwrap();
-                if syncs_folder {
+                if syncs_directory {
                     files.sync(ROOT).unwrap();
                 }
             }
@@ -336,17 +339,17 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_and_a_creation_may_be_undone() {
-        let anew = |files: &mut Files, _| {
+    fn power_cut_may_undo_an_unsynced_removal_and_creation() {
+        let recreate = |files: &mut Files, _| {
             files.remove(ROOT, "a".as_ref()).unwrap();
             let new = create(files, "a", "n");
             files.sync(new).unwrap();
         };
-        check(anew, &["oo", "missing", "n"]);
+        check(recreate, &["oo", "missing", "n"]);
     }
 
     #[test]
-    fn a_folder_that_was_loaded_loses_nothing() {
+    fn loaded_directory_survives_a_power_cut() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::create_dir(from.path().join("log")).unwrap();
         fs::write(from.path().join("log/db"), "content").unwrap();

@@ -1,7 +1,8 @@
-//! As much of the FUSE protocol, version 7.31, as a data folder needs. Layouts and numbers are those of `linux/fuse.h`.
+//! The subset of the FUSE protocol 7.31 that a data directory needs. Layouts and constants follow
+//! `linux/fuse.h`. A FUSE library would take longer to compile than all of jepsen-lite.
 //!
-//! A library for it would take longer to compile than all of jepsen-lite. Invariant: the kernel is granted no write-back cache,
-//! so it passes every write on at once. It keeps locks by itself, and `sync_file_range`, which promises nothing, does nothing.
+//! The write-back cache is not enabled, so the kernel forwards every write immediately. The kernel handles
+//! file locks itself. `sync_file_range` has no effect, as it guarantees no durability.
 
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
 
@@ -11,11 +12,12 @@ use super::files::{Files, Inode, Kind};
 
 const WRITE_BYTES_MAX: u32 = 128 << 10;
 
-/// The largest write and its headers.
+/// Maximum size of a FUSE request: the largest write plus its headers.
 pub(super) const REQUEST_BYTES_MAX: usize = WRITE_BYTES_MAX as usize + 4096;
 
-/// How long the kernel may cache names and sizes: while it is mounted, nobody else changes them.
-const VALID_S: u64 = 3600;
+/// How many seconds the kernel may cache names and attributes. Caching is safe, because all changes go
+/// through the mount.
+const CACHE_TTL_S: u64 = 3600;
 
 const LOOKUP: u32 = 1;
 const FORGET: u32 = 2;
@@ -45,9 +47,9 @@ const FATTR_SIZE: u32 = 1 << 3;
 const FUSE_FSYNC_FDATASYNC: u32 = 1;
 
 /// `fuse_open_out` without a handle or flags.
-const OPENED: [u8; 16] = [0; 16];
+const OPEN_REPLY: [u8; 16] = [0; 16];
 
-/// One request of the kernel's.
+/// A FUSE request from the kernel.
 pub(super) struct Request<'a> {
     opcode: u32,
     unique: u64,
@@ -80,50 +82,52 @@ impl<'a> Request<'a> {
         self.is_sync() && u32_at(self.body, 8) & FUSE_FSYNC_FDATASYNC != 0
     }
 
-    /// Returns the body of the response.
+    /// Executes the request on `files` and returns the body of the response.
     pub(super) fn execute(&self, files: &mut Files) -> Result<Vec<u8>, Errno> {
         let Self { inode, body, .. } = *self;
-        // `fuse_read_in` and `fuse_write_in` begin alike.
+        // Offset and size have the same positions in `fuse_read_in` and `fuse_write_in`.
         let offset = || u64_at(body, 8);
         let size = || u32_at(body, 16);
         let empty = |()| Vec::new();
         match self.opcode {
-            INIT => Ok(fields(&[], &[7, 31, WRITE_BYTES_MAX, FUSE_BIG_WRITES, 0, WRITE_BYTES_MAX])),
+            INIT => Ok(encode_struct(&[], &[7, 31, WRITE_BYTES_MAX, FUSE_BIG_WRITES, 0, WRITE_BYTES_MAX])),
             LOOKUP => entry(files, files.find(inode, name_at(body, 0))?),
             GETATTR | SETATTR => {
                 if self.opcode == SETATTR && u32_at(body, 0) & FATTR_SIZE != 0 {
                     files.resize(inode, u64_at(body, 16) as usize)?;
                 }
-                Ok([fields(&[VALID_S], &[0, 0]), attributes(files, inode)?].concat())
+                Ok([encode_struct(&[CACHE_TTL_S], &[0, 0]), attributes(files, inode)?].concat())
             }
             MKDIR => {
-                let folder = files.create(inode, name_at(body, 8), Kind::Folder)?;
-                entry(files, folder)
+                let directory = files.create(inode, name_at(body, 8), Kind::Directory)?;
+                entry(files, directory)
             }
             CREATE => {
                 let file = files.create(inode, name_at(body, 16), Kind::File)?;
-                Ok([&entry(files, file)?[..], &OPENED].concat())
+                Ok([&entry(files, file)?[..], &OPEN_REPLY].concat())
             }
             UNLINK | RMDIR => files.remove(inode, name_at(body, 0)).map(empty),
-            // No node moves anything to another folder.
+            // Renames across directories are unsupported, because gogate does not use them.
             RENAME if u64_at(body, 0) != inode => Err(Errno::XDEV),
             RENAME => {
                 let from = name_at(body, 8);
                 files.rename(inode, from, name_at(body, 8 + from.len() + 1)).map(empty)
             }
-            OPEN | OPENDIR => Ok(OPENED.to_vec()),
+            OPEN | OPENDIR => Ok(OPEN_REPLY.to_vec()),
             RELEASE | RELEASEDIR => Ok(Vec::new()),
             READ => files.read(inode, offset() as usize, size() as usize).map(<[u8]>::to_vec),
-            WRITE => files.write(inode, offset() as usize, &body[40..]).map(|()| fields(&[], &[size(), 0])),
+            WRITE => {
+                files.write(inode, offset() as usize, &body[40..]).map(|()| encode_struct(&[], &[size(), 0]))
+            }
             READDIR => listing(files, inode, offset(), size() as usize),
             FSYNC | FSYNCDIR => files.sync(inode).map(empty),
-            // `fuse_kstatfs` of a disk that is never full.
-            STATFS => Ok(fields(&[1 << 30; 5], &[4096, 255, 4096, 0, 0, 0, 0, 0, 0, 0])),
+            // Return a `fuse_kstatfs` for a disk that is never full.
+            STATFS => Ok(encode_struct(&[1 << 30; 5], &[4096, 255, 4096, 0, 0, 0, 0, 0, 0, 0])),
             _ => Err(Errno::NOSYS),
         }
     }
 
-    /// Puts `fuse_out_header` before the body.
+    /// Encodes a response as a `fuse_out_header` followed by the body.
     pub(super) fn response(&self, result: Result<Vec<u8>, Errno>) -> Vec<u8> {
         let error = result.as_ref().err().map_or(0, |error| -error.raw_os_error());
         let body = result.unwrap_or_default();
@@ -132,27 +136,28 @@ impl<'a> Request<'a> {
     }
 }
 
-/// `fuse_entry_out`
+/// Encodes the `fuse_entry_out` of an inode.
 fn entry(files: &Files, inode: Inode) -> Result<Vec<u8>, Errno> {
-    Ok([fields(&[inode, 0, VALID_S, VALID_S], &[0, 0]), attributes(files, inode)?].concat())
+    Ok([encode_struct(&[inode, 0, CACHE_TTL_S, CACHE_TTL_S], &[0, 0]), attributes(files, inode)?].concat())
 }
 
-/// `fuse_attr`: root owns everything, and there are no times.
+/// Encodes the `fuse_attr` of an inode, with root as the owner and all timestamps zero.
 fn attributes(files: &Files, inode: Inode) -> Result<Vec<u8>, Errno> {
     let (mode, size) = match files.size(inode) {
         Err(Errno::ISDIR) => (0o040_700, 0),
         size => (0o100_600, size? as u64),
     };
-    Ok(fields(&[inode, size, size.div_ceil(512), 0, 0, 0], &[0, 0, 0, mode, 1, 0, 0, 0, 4096, 0]))
+    Ok(encode_struct(&[inode, size, size.div_ceil(512), 0, 0, 0], &[0, 0, 0, mode, 1, 0, 0, 0, 4096, 0]))
 }
 
-/// A `fuse_dirent` for each name behind `after`. Its position is its inode, which stays when other names are removed meanwhile.
-fn listing(files: &Files, folder: Inode, after: u64, bytes_max: usize) -> Result<Vec<u8>, Errno> {
-    let mut names: Vec<_> = files.names(folder)?.iter().filter(|(_, inode)| **inode > after).collect();
+/// Encodes a `fuse_dirent` for each entry after the offset `after`. Inode numbers serve as offsets, because
+/// they stay valid when other entries are removed.
+fn listing(files: &Files, directory: Inode, after: u64, bytes_max: usize) -> Result<Vec<u8>, Errno> {
+    let mut names: Vec<_> = files.names(directory)?.iter().filter(|(_, inode)| **inode > after).collect();
     names.sort_by_key(|(_, inode)| **inode);
     let mut listing = Vec::new();
     for (name, inode) in names {
-        let mut entry = fields(&[*inode, *inode], &[name.len() as u32, 0]);
+        let mut entry = encode_struct(&[*inode, *inode], &[name.len() as u32, 0]);
         entry.extend(name.as_bytes());
         entry.resize(entry.len().next_multiple_of(8), 0);
         if listing.len() + entry.len() > bytes_max {
@@ -163,8 +168,8 @@ fn listing(files: &Files, folder: Inode, after: u64, bytes_max: usize) -> Result
     Ok(listing)
 }
 
-/// All of these structures have their wide fields first.
-fn fields(wide: &[u64], narrow: &[u32]) -> Vec<u8> {
+/// Encodes a FUSE structure as its 64-bit fields followed by its 32-bit fields.
+fn encode_struct(wide: &[u64], narrow: &[u32]) -> Vec<u8> {
     let wide = wide.iter().flat_map(|field| field.to_ne_bytes());
     wide.chain(narrow.iter().flat_map(|field| field.to_ne_bytes())).collect()
 }

@@ -1,7 +1,8 @@
-//! Mounts FUSE for one child process alone.
+//! Mounts a FUSE file system that only one child process can see.
 //!
-//! The child starts in namespaces of its own, mounts, and passes `/dev/fuse` to its parent over its standard input: the kernel
-//! takes the device only from the user namespace that mounts. util-linux makes the system calls, as `unshare` has no safe
+//! The child starts in its own namespaces, mounts, and passes the `/dev/fuse` descriptor to its parent over
+//! its standard input. The child must open the device, because the kernel accepts it only from the mounting
+//! user namespace. The util-linux programs make the system calls, because `unshare` has no safe Rust
 //! interface.
 
 use std::{
@@ -21,7 +22,7 @@ use rustix::{
     process::{getegid, geteuid},
 };
 
-/// A command that runs `program` as root of a mount namespace of its own, under the same process id.
+/// Returns a command that runs `program` as root in a new mount namespace, without forking.
 pub fn in_namespace(program: &Path) -> Command {
     let mut command = Command::new("unshare");
     if !geteuid().is_root() {
@@ -31,15 +32,16 @@ pub fn in_namespace(program: &Path) -> Command {
     command
 }
 
-/// In the child: mounts over `folder`, and leaves the serving to the parent.
-pub fn mount_and_send(folder: &Path) -> io::Result<()> {
+/// Mounts FUSE over `directory` and sends the device to the parent, which serves the requests. Runs in the
+/// child.
+pub fn mount_and_send(directory: &Path) -> io::Result<()> {
     let device = File::options().read(true).write(true).open("/dev/fuse");
     let device = device.map_err(|error| io::Error::other(format!("/dev/fuse: {error}")))?;
     let status = Command::new("mount")
         .args(["--internal-only", "--no-mtab", "--no-canonicalize", "--types", "fuse", "--options"])
         .arg(format!("fd=0,rootmode=40000,user_id=0,group_id={}", getegid().as_raw()))
         .arg("jepsen-lite")
-        .arg(folder)
+        .arg(directory)
         .stdin(device.try_clone()?)
         .status()
         .map_err(|error| io::Error::other(format!("mount: {error}")))?;
@@ -54,7 +56,7 @@ pub fn mount_and_send(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// In the parent: the device of the child's mount; none: the child ended without one.
+/// Receives the FUSE device from the child. Returns `None` if the child exited without sending it.
 pub fn receive(socket: &UnixStream) -> io::Result<Option<File>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);

@@ -1,13 +1,12 @@
-//! Where a search has been, so that it goes nowhere twice.
+//! The cache of visited search states, which keeps the search from exploring a state twice.
 //!
-//! A situation is the set of operations that have taken effect and the state that they left. Of operations
-//! that returned, all that matters is which ones took effect; with those that never returned there is more to
-//! say: who has used fewer of them to come to the same place can do whatever the other one can. So a
-//! situation is not worth another visit if it was reached before with a part of the same unknown operations.
-//! Without that, each of k unknown writes doubles the places to go; with it, a few remain of each kind.
+//! A search state consists of the linearized operations that returned, and the model state. Operations with
+//! an unknown outcome are optional, so a path that used fewer of them can continue in every way that a path
+//! with more can. A state is therefore skipped if it was reached before with a subset of the same unknown
+//! operations. Without this rule, each unknown write would double the search space.
 //!
-//! Invariants: a place is known by 128 bits, not by its set and state: among 10^8 places, two are taken for
-//! one with a chance of 10^-22. Forty bytes a place, and more only where unknown operations were used.
+//! States are stored as 128-bit hashes. Among 10^8 states, the probability of a collision is 10^-22. An entry
+//! takes about 40 bytes, plus its sets of unknown operations.
 
 use std::collections::{
     HashMap,
@@ -15,34 +14,33 @@ use std::collections::{
 };
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 
-/// Which of the operations that never returned have taken effect: of each kind, so many.
+/// The multiset of linearized operations with an unknown outcome, as a count per group of equal operations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Used {
-    of_kind: Box<[u32]>,
-    all: u32,
+pub(super) struct UnknownOperationSet {
+    in_group: Box<[u32]>,
+    total: u32,
 }
 
-/// The places that were visited.
 #[derive(Default)]
-pub(super) struct Visited {
-    /// Each with the sets of unknown operations with which it was reached, none of them a part of another.
-    /// No sets: it was reached without any, which beats all others.
-    places: HashMap<u128, Vec<Used>, BuildHasherDefault<Folded>>,
-    /// What the sets take.
+pub(super) struct VisitedStates {
+    /// For each state hash, the minimal sets of unknown operations with which the state was reached. An empty
+    /// list means that it was reached without any, so no later visit is useful.
+    states: HashMap<u128, Vec<UnknownOperationSet>, BuildHasherDefault<FoldingHasher>>,
+    /// The estimated memory use of all sets in `states`, in bytes.
     set_bytes: usize,
 }
 
-/// What a place takes in a table that may be half empty.
-const PLACE_BYTES: usize = 80;
+/// The estimated size of one cache entry, in a hash table that may be half empty.
+const ENTRY_BYTES: usize = 80;
 
-/// What a set takes besides its numbers: itself, its place in a list, and what the allocator adds.
+/// The estimated overhead of one stored set in addition to its counters, including allocator overhead.
 const SET_BYTES: usize = 64;
 
-/// A place is a hash already: its halves are folded into what the table needs.
+/// A hasher for keys that are already 128-bit hashes. It XORs their two halves.
 #[derive(Default)]
-pub(super) struct Folded(u64);
+pub(super) struct FoldingHasher(u64);
 
-/// 128 bits of a value.
+/// Returns a 128-bit hash of `value`.
 pub(super) fn fingerprint(value: &impl Hash) -> u128 {
     let half = |salt: u64| {
         let mut hasher = DefaultHasher::new();
@@ -53,78 +51,78 @@ pub(super) fn fingerprint(value: &impl Hash) -> u128 {
     half(0) << 64 | half(1)
 }
 
-// === impl Used ===
+// === impl UnknownOperationSet ===
 
-impl Used {
-    /// None of so many kinds.
-    pub(super) fn none_of(kinds: usize) -> Self {
-        Self { of_kind: vec![0; kinds].into(), all: 0 }
+impl UnknownOperationSet {
+    /// Creates an empty multiset for the given number of operation groups.
+    pub(super) fn empty(groups: usize) -> Self {
+        Self { in_group: vec![0; groups].into(), total: 0 }
     }
 
-    /// How many of this kind have taken effect.
-    pub(super) fn of_kind(&self, kind: usize) -> u32 {
-        self.of_kind[kind]
+    /// Returns how many operations of this group have been linearized.
+    pub(super) fn in_group(&self, group: usize) -> u32 {
+        self.in_group[group]
     }
 
-    /// One more of this kind does.
-    pub(super) fn add(&mut self, kind: usize) {
-        self.of_kind[kind] += 1;
-        self.all += 1;
+    pub(super) fn add(&mut self, group: usize) {
+        self.in_group[group] += 1;
+        self.total += 1;
     }
 
-    /// That is taken back.
-    pub(super) fn remove(&mut self, kind: usize) {
-        self.of_kind[kind] -= 1;
-        self.all -= 1;
+    pub(super) fn remove(&mut self, group: usize) {
+        self.in_group[group] -= 1;
+        self.total -= 1;
     }
 
     fn bytes(&self) -> usize {
-        SET_BYTES + size_of_val(&*self.of_kind)
+        SET_BYTES + size_of_val(&*self.in_group)
     }
 
-    fn is_part_of(&self, other: &Self) -> bool {
-        self.all <= other.all && self.of_kind.iter().zip(&other.of_kind).all(|(mine, theirs)| mine <= theirs)
+    fn is_subset_of(&self, other: &Self) -> bool {
+        self.total <= other.total
+            && self.in_group.iter().zip(&other.in_group).total(|(mine, theirs)| mine <= theirs)
     }
 }
 
-// === impl Visited ===
+// === impl VisitedStates ===
 
-impl Visited {
-    /// True if this is a new place, or it was reached with less than ever before.
-    pub(super) fn insert(&mut self, place: u128, used: &Used) -> bool {
-        match self.places.entry(place) {
+impl VisitedStates {
+    /// Records a visit. Returns false if the state was already reached with a subset of `used`, so that the
+    /// search can skip it.
+    pub(super) fn insert(&mut self, state_hash: u128, used: &UnknownOperationSet) -> bool {
+        match self.states.entry(state_hash) {
             Entry::Vacant(vacant) => {
-                let sets = if used.all == 0 { Vec::new() } else { vec![used.clone()] };
+                let sets = if used.total == 0 { Vec::new() } else { vec![used.clone()] };
                 self.set_bytes += sets.len() * used.bytes();
                 vacant.insert(sets);
                 true
             }
             Entry::Occupied(mut occupied) => {
                 let sets = occupied.get_mut();
-                if sets.is_empty() || sets.iter().any(|set| set.is_part_of(used)) {
+                if sets.is_empty() || sets.iter().any(|set| set.is_subset_of(used)) {
                     return false;
                 }
                 let before = sets.len();
-                sets.retain(|set| !used.is_part_of(set));
-                if used.all > 0 {
+                sets.retain(|set| !used.is_subset_of(set));
+                if used.total > 0 {
                     sets.push(used.clone());
                 }
-                // All sets are of one size.
+                // All sets occupy the same number of bytes.
                 self.set_bytes = self.set_bytes + sets.len() * used.bytes() - before * used.bytes();
                 true
             }
         }
     }
 
-    /// How much memory that takes, about.
+    /// Returns the approximate memory use of the cache.
     pub(super) fn bytes(&self) -> usize {
-        self.places.len() * PLACE_BYTES + self.set_bytes
+        self.states.len() * ENTRY_BYTES + self.set_bytes
     }
 }
 
-// === impl Folded ===
+// === impl FoldingHasher ===
 
-impl Hasher for Folded {
+impl Hasher for FoldingHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -135,7 +133,7 @@ impl Hasher for Folded {
         }
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "one half after the other")]
+    #[expect(clippy::cast_possible_truncation, reason = "both 64-bit halves are used")]
     fn write_u128(&mut self, number: u128) {
         self.0 ^= number as u64 ^ (number >> 64) as u64;
     }
@@ -145,17 +143,17 @@ impl Hasher for Folded {
 mod tests {
     use super::*;
 
-    fn used(kinds: &[usize]) -> Used {
-        let mut used = Used::none_of(100);
-        for kind in kinds {
-            used.add(*kind);
+    fn used(groups: &[usize]) -> UnknownOperationSet {
+        let mut used = UnknownOperationSet::empty(100);
+        for group in groups {
+            used.add(*group);
         }
         used
     }
 
     #[test]
-    fn a_place_is_worth_another_visit_only_with_less() {
-        let mut visited = Visited::default();
+    fn state_is_skipped_if_already_reached_with_a_subset_of_the_operations() {
+        let mut visited = VisitedStates::default();
         assert!(visited.insert(1, &used(&[3, 70])));
         assert!(!visited.insert(1, &used(&[3, 70])));
         assert!(!visited.insert(1, &used(&[3, 4, 70])));
@@ -163,16 +161,16 @@ mod tests {
         assert!(visited.insert(1, &used(&[4])));
         assert!(visited.insert(1, &used(&[70])));
         assert!(!visited.insert(1, &used(&[3, 70])));
-        assert_eq!(visited.bytes(), PLACE_BYTES + 2 * used(&[]).bytes(), "the place, and two sets");
+        assert_eq!(visited.bytes(), ENTRY_BYTES + 2 * used(&[]).bytes(), "expected one entry with two sets");
         assert!(visited.insert(1, &used(&[])));
         assert!(!visited.insert(1, &used(&[])));
         assert!(!visited.insert(1, &used(&[4])));
-        assert_eq!(visited.bytes(), PLACE_BYTES);
+        assert_eq!(visited.bytes(), ENTRY_BYTES);
         assert!(visited.insert(2, &used(&[4])));
     }
 
     #[test]
-    fn fingerprints_tell_values_apart() {
+    fn different_values_have_different_fingerprints() {
         assert_eq!(fingerprint(&1), fingerprint(&1));
         assert_ne!(fingerprint(&1), fingerprint(&2));
         assert_ne!(fingerprint(&1) >> 64, fingerprint(&1) & u128::from(u64::MAX));

@@ -1,111 +1,112 @@
-//! The search for an order: depth first, with a memory.
+//! A depth-first search for a linearization, with memoization.
 //!
-//! The algorithm is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with the memory
-//! of Lowe ("Testing for Linearizability", 2017). Calls and returns lie in a linked list in the order of
-//! time. What may take effect next is any call before the first return; it is tried, and its call and return
-//! are lifted out of the list; if a return comes first and nothing fits, the last choice is taken back.
+//! The algorithm is from Wing and Gong ("Testing and Verifying Concurrent Objects", 1993), with the cache
+//! from Lowe ("Testing for Linearizability", 2017). Calls and returns form a linked list in time order. Any
+//! call before the first return may be linearized next, which unlinks its call and return. If the model
+//! allows no candidate, the search backtracks.
 //!
-//! Three things keep it short. A read that fits takes effect at once, and nothing else is tried in its place:
-//! wherever it stands in an order, it can as well stand here. Operations that never returned are not in the
-//! list; they are tried last, before a return that nothing else leads to: what nobody saw is best left out.
-//! And of two of those that are alike, the one that was called first comes first.
+//! Three rules prune the search:
+//! - A read that matches the state is linearized immediately and without alternatives, because it can be
+//!   moved to this position in any valid order.
+//! - Operations that never returned are kept out of the list and tried last, because they are needed only if
+//!   some response observed them.
+//! - Equal operations that never returned are linearized in call order.
 
 use std::time::Instant;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{
-    Finding, Interval, Limits, Partial,
-    cache::{Used, Visited, fingerprint},
+    Interval, Limits, PartialLinearization, SearchResult,
+    cache::{UnknownOperationSet, VisitedStates, fingerprint},
 };
 use crate::model::Model;
 
-/// The clock is looked at every so many steps.
-const STEPS_PER_LOOK: u32 = 4096;
+/// The number of search steps between two checks of the deadline.
+const STEPS_PER_DEADLINE_CHECK: u32 = 4096;
 
-/// Searches for an order of `history`.
-pub fn search<M: Model>(model: &M, history: &[Interval<M::Operation>], limits: Limits) -> Finding {
+/// Searches for a linearization of `history`.
+pub fn search<M: Model>(model: &M, history: &[Interval<M::Operation>], limits: Limits) -> SearchResult {
     let mut search = Search::new(model, history);
     let mut steps: u32 = 0;
-    while search.missing > 0 {
+    while search.remaining > 0 {
         steps = steps.wrapping_add(1);
-        if steps.is_multiple_of(STEPS_PER_LOOK) && Instant::now() > limits.deadline {
-            return Finding::Inconclusive("it ran out of time");
+        if steps.is_multiple_of(STEPS_PER_DEADLINE_CHECK) && Instant::now() > limits.deadline {
+            return SearchResult::Inconclusive("the search timed out");
         }
         if search.visited.bytes() > limits.memory_max {
-            return Finding::Inconclusive("it has more to remember than it may");
+            return SearchResult::Inconclusive("the search exceeded its memory limit");
         }
         match search.candidate() {
-            Some(candidate) => search.attempt(candidate),
-            None if search.take_back() => {}
-            None => return Finding::Violated(search.longest.partial),
+            Some(candidate) => search.try_candidate(candidate),
+            None if search.backtrack() => {}
+            None => return SearchResult::Violated(search.longest.partial),
         }
     }
-    Finding::Valid
+    SearchResult::Valid
 }
 
 struct Search<'a, M: Model> {
     model: &'a M,
     history: &'a [Interval<M::Operation>],
     timeline: Timeline,
-    /// The operations that never returned, those that are alike together.
-    unknown: Vec<Kind>,
-    /// A random number for each operation; those that took effect, added up, stand for their set.
-    numbers: Vec<u128>,
+    /// The operations that never returned, in groups of equal operations.
+    unknown: Vec<OperationGroup>,
+    /// A random key for each operation. The XOR of the keys of the linearized operations identifies their set
+    /// (Zobrist hashing).
+    zobrist_keys: Vec<u128>,
 
-    // Where the search is.
     state: M::State,
-    effective: u128,
-    used: Used,
-    /// Operations that returned and have not taken effect yet.
-    missing: usize,
-    /// How it came here.
+    linearized_hash: u128,
+    used: UnknownOperationSet,
+    /// The number of returned operations that have not been linearized yet.
+    remaining: usize,
+    /// The stack of choices that led to the current state, for backtracking.
     choices: Vec<Choice<M::State>>,
-    /// What it tries next.
+    /// The position of the next candidate to try.
     cursor: Cursor,
 
-    // Where it has been.
-    visited: Visited,
-    longest: Longest,
+    visited: VisitedStates,
+    longest: LongestOrder,
 }
 
-/// Operations that are alike and never returned, in the order of their calls, in which they take effect.
-struct Kind {
-    /// Each with the number of the timeline's entry before which it was called.
+/// A group of equal operations that never returned. They are stored and linearized in call order.
+struct OperationGroup {
+    /// Each operation's index in the history, and the index of the first timeline entry at or after its call.
     members: Vec<(usize, usize)>,
 }
 
 struct Choice<S> {
-    /// What was chosen.
     candidate: Candidate,
     operation: usize,
-    /// The place and the state from which it was.
+    /// The cursor before this choice, which backtracking restores together with `state`.
     cursor: Cursor,
     state: S,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Candidate {
-    /// The call in the timeline.
+    /// An operation that returned, identified by the timeline entry of its call.
     Returned { entry: usize },
-    /// The next one of a kind of unknown operations.
-    Unknown { kind: usize },
+    /// The next unused operation in a group of operations with an unknown outcome.
+    Unknown { group: usize },
 }
 
-/// The calls up to the first return are tried: the reads, then, from the start again, the rest; then, standing
-/// at that return, each kind of unknown operations.
+/// A position among the candidates. The search tries the reads called before the first return, then the
+/// writes called before it, and finally each group of operations with an unknown outcome.
 #[derive(Debug, Clone, Copy)]
 struct Cursor {
     reads: bool,
     entry: usize,
-    kind: usize,
+    group: usize,
 }
 
-/// The longest order so far. To copy it again and again would take longer than the search.
+/// The longest valid order found so far. It is updated incrementally, because copying it each time would take
+/// longer than the search.
 #[derive(Default)]
-struct Longest {
-    partial: Partial,
-    /// So much of it is also the beginning of the present one.
+struct LongestOrder {
+    partial: PartialLinearization,
+    /// The length of the prefix that the longest order shares with the current order.
     common: usize,
 }
 
@@ -118,35 +119,35 @@ impl<'a, M: Model> Search<'a, M> {
             (0..history.len()).filter(|operation| history[*operation].returned.is_none()).collect();
         open.sort_by_key(|operation| history[*operation].called);
         let returned = history.len() - open.len();
-        let mut unknown: Vec<Kind> = Vec::new();
+        let mut unknown: Vec<OperationGroup> = Vec::new();
         for operation in open {
             let Interval { operation: done, called, .. } = &history[operation];
             let member = (operation, timeline.position(*called));
-            match unknown.iter_mut().find(|kind| history[kind.members[0].0].operation == *done) {
-                Some(kind) => kind.members.push(member),
-                None => unknown.push(Kind { members: vec![member] }),
+            match unknown.iter_mut().find(|group| history[group.members[0].0].operation == *done) {
+                Some(group) => group.members.push(member),
+                None => unknown.push(OperationGroup { members: vec![member] }),
             }
         }
-        // Any numbers will do; the same ones every time make a search the same every time.
+        // A fixed seed makes the search deterministic.
         let mut rng = StdRng::seed_from_u64(0);
         Self {
             model,
             history,
-            numbers: history.iter().map(|_| rng.random()).collect(),
+            zobrist_keys: history.iter().map(|_| rng.random()).collect(),
             state: model.initial(),
-            effective: 0,
-            used: Used::none_of(unknown.len()),
-            missing: returned,
+            linearized_hash: 0,
+            used: UnknownOperationSet::empty(unknown.len()),
+            remaining: returned,
             choices: Vec::new(),
             cursor: Cursor::at(timeline.first()),
-            visited: Visited::default(),
-            longest: Longest::default(),
+            visited: VisitedStates::default(),
+            longest: LongestOrder::default(),
             timeline,
             unknown,
         }
     }
 
-    /// What may take effect next, from the cursor on; the cursor then stands at it.
+    /// Advances the cursor to the next operation that may be linearized, and returns it.
     fn candidate(&mut self) -> Option<Candidate> {
         loop {
             let entry = self.cursor.entry;
@@ -162,67 +163,71 @@ impl<'a, M: Model> Search<'a, M> {
                 break;
             }
         }
-        while self.cursor.kind < self.unknown.len() {
-            let kind = self.cursor.kind;
-            if self.next_of(kind).is_some_and(|(_, before)| before <= self.cursor.entry) {
-                return Some(Candidate::Unknown { kind });
+        while self.cursor.group < self.unknown.len() {
+            let group = self.cursor.group;
+            if self.next_in_group(group).is_some_and(|(_, before)| before <= self.cursor.entry) {
+                return Some(Candidate::Unknown { group });
             }
-            self.cursor.kind += 1;
+            self.cursor.group += 1;
         }
         None
     }
 
-    /// The first of a kind that has not taken effect, and before which entry it was called.
-    fn next_of(&self, kind: usize) -> Option<(usize, usize)> {
-        self.unknown[kind].members.get(self.used.of_kind(kind) as usize).copied()
+    /// Returns the history index and timeline position of the first unused operation in a group.
+    fn next_in_group(&self, group: usize) -> Option<(usize, usize)> {
+        self.unknown[group].members.get(self.used.in_group(group) as usize).copied()
     }
 
-    /// Goes there if the model allows it and it is worth the way; else past it.
-    fn attempt(&mut self, candidate: Candidate) {
+    /// Linearizes the candidate if the model allows it and the resulting state is not pruned. Otherwise skips
+    /// the candidate.
+    fn try_candidate(&mut self, candidate: Candidate) {
         let operation = match candidate {
             Candidate::Returned { entry } => self.timeline.entries[entry].operation,
-            Candidate::Unknown { kind } => self.next_of(kind).expect("it was found to have one").0,
+            Candidate::Unknown { group } => {
+                self.next_in_group(group).expect("a candidate group has an unused operation").0
+            }
         };
         let Some(state) = self.model.step(&self.state, &self.history[operation].operation) else {
             return self.advance();
         };
-        if matches!(candidate, Candidate::Unknown { .. }) && self.is_idle(operation, &state) {
+        if matches!(candidate, Candidate::Unknown { .. }) && self.is_redundant(operation, &state) {
             return self.advance();
         }
-        self.set(candidate, true);
-        let place = self.effective.wrapping_add(fingerprint(&state));
-        if !self.visited.insert(place, &self.used) {
-            self.set(candidate, false);
+        self.set_linearized(candidate, true);
+        let state_hash = self.linearized_hash.wrapping_add(fingerprint(&state));
+        if !self.visited.insert(state_hash, &self.used) {
+            self.set_linearized(candidate, false);
             return self.advance();
         }
         let state = std::mem::replace(&mut self.state, state);
         self.choices.push(Choice { candidate, operation, cursor: self.cursor, state });
         if let Candidate::Returned { entry } = candidate {
-            self.timeline.lift(entry);
-            self.missing -= 1;
+            self.timeline.unlink(entry);
+            self.remaining -= 1;
         }
         self.cursor = Cursor::at(self.timeline.first());
     }
 
-    /// Whether an unknown operation leads nowhere with `state`: it did not have to happen, so it is of no use
-    /// if nothing more is possible after it, nor if it makes the unknown one just before it pointless.
-    fn is_idle(&self, operation: usize, state: &M::State) -> bool {
+    /// Returns whether an operation with an unknown outcome can be skipped. That is the case if the resulting
+    /// `state` allows no new continuation, or is also reached without the preceding unknown operation.
+    fn is_redundant(&self, operation: usize, state: &M::State) -> bool {
         let alone = |last: &Choice<M::State>| {
             matches!(last.candidate, Candidate::Unknown { .. })
                 && self.model.step(&last.state, &self.history[operation].operation).as_ref() == Some(state)
         };
-        M::outdoes(&self.state, state) || self.choices.last().is_some_and(alone)
+        M::subsumes(&self.state, state) || self.choices.last().is_some_and(alone)
     }
 
-    /// Takes choices back, up to one that had others beside it, and goes past that; false: there is none.
-    fn take_back(&mut self) -> bool {
-        self.note_longest();
+    /// Undoes choices up to the latest one that has alternatives, and moves to its next alternative. Returns
+    /// false if the search is exhausted.
+    fn backtrack(&mut self) -> bool {
+        self.update_longest();
         while let Some(Choice { candidate, cursor, state, .. }) = self.choices.pop() {
             self.longest.common = self.longest.common.min(self.choices.len());
-            self.set(candidate, false);
+            self.set_linearized(candidate, false);
             if let Candidate::Returned { entry } = candidate {
-                self.timeline.put_back(entry);
-                self.missing += 1;
+                self.timeline.relink(entry);
+                self.remaining += 1;
             }
             self.state = state;
             self.cursor = cursor;
@@ -239,23 +244,23 @@ impl<'a, M: Model> Search<'a, M> {
         if self.timeline.entries[entry].is_call {
             self.cursor.entry = self.timeline.next[entry];
         } else {
-            self.cursor.kind += 1;
+            self.cursor.group += 1;
         }
     }
 
-    /// Notes that an operation takes effect, or that it does not, in the set of those that do.
-    fn set(&mut self, candidate: Candidate, takes_effect: bool) {
+    /// Adds the candidate to the set of linearized operations, or removes it.
+    fn set_linearized(&mut self, candidate: Candidate, takes_effect: bool) {
         match (candidate, takes_effect) {
             (Candidate::Returned { entry }, _) => {
-                self.effective ^= self.numbers[self.timeline.entries[entry].operation];
+                self.linearized_hash ^= self.zobrist_keys[self.timeline.entries[entry].operation];
             }
-            (Candidate::Unknown { kind }, true) => self.used.add(kind),
-            (Candidate::Unknown { kind }, false) => self.used.remove(kind),
+            (Candidate::Unknown { group }, true) => self.used.add(group),
+            (Candidate::Unknown { group }, false) => self.used.remove(group),
         }
     }
 
-    /// The search stands at a return that nothing leads to: is that farther than ever?
-    fn note_longest(&mut self) {
+    /// At a dead end, saves the current order if it is the longest so far.
+    fn update_longest(&mut self) {
         let known = self.longest.partial.order.len();
         if known > 0 && self.choices.len() <= known {
             return;
@@ -273,11 +278,12 @@ impl<'a, M: Model> Search<'a, M> {
 
 impl Cursor {
     fn at(entry: usize) -> Self {
-        Self { reads: true, entry, kind: 0 }
+        Self { reads: true, entry, group: 0 }
     }
 }
 
-/// Calls and returns in the order of time, as a linked list. The last entry is the list's head.
+/// Calls and returns in time order, as a circular doubly linked list. The index `entries.len()` is the
+/// sentinel.
 struct Timeline {
     entries: Vec<Entry>,
     next: Vec<usize>,
@@ -288,7 +294,7 @@ struct Entry {
     operation: usize,
     at: u64,
     is_call: bool,
-    /// The return of a call.
+    /// The index of the operation's return entry.
     returns: usize,
 }
 
@@ -304,7 +310,7 @@ impl Timeline {
                 }
             }
         }
-        // At one moment calls come first: what cannot be told apart is taken as at the same time.
+        // Sort calls before returns with the same timestamp, so that these operations count as concurrent.
         entries.sort_by_key(|entry| (entry.at, !entry.is_call));
         let mut returns = vec![0; history.len()];
         for (index, entry) in entries.iter().enumerate() {
@@ -319,7 +325,7 @@ impl Timeline {
         Self { entries, next, previous }
     }
 
-    /// Before which entry something lies that was called then.
+    /// Returns the index of the first entry at or after the time `called`.
     fn position(&self, called: u64) -> usize {
         self.entries.partition_point(|entry| entry.at < called)
     }
@@ -328,8 +334,8 @@ impl Timeline {
         self.next[self.entries.len()]
     }
 
-    /// Takes a call and its return out of the list. They keep their links, by which they find back.
-    fn lift(&mut self, call: usize) {
+    /// Unlinks a call and its return. Both keep their own links, so that [`Self::relink`] can restore them.
+    fn unlink(&mut self, call: usize) {
         for entry in [call, self.entries[call].returns] {
             let (previous, next) = (self.previous[entry], self.next[entry]);
             self.next[previous] = next;
@@ -337,8 +343,8 @@ impl Timeline {
         }
     }
 
-    /// Puts back what was lifted last.
-    fn put_back(&mut self, call: usize) {
+    /// Restores the most recently unlinked call and its return.
+    fn relink(&mut self, call: usize) {
         for entry in [self.entries[call].returns, call] {
             let (previous, next) = (self.previous[entry], self.next[entry]);
             self.next[previous] = entry;
@@ -346,7 +352,7 @@ impl Timeline {
         }
     }
 
-    /// The operations that are called before the first return in the list.
+    /// Returns the operations that are called before the first return in the list.
     fn open_calls(&self) -> Vec<usize> {
         let mut calls = Vec::new();
         let mut entry = self.first();

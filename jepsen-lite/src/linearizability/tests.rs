@@ -1,20 +1,20 @@
-//! Small histories against brute force, and the bounds of a search.
+//! Compares the search with brute force on small histories, and tests its time and memory limits.
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::model::{Register, RegisterOperation, Text};
+use crate::model::{Register, RegisterOperation, TextHash};
 
-fn number(number: u64) -> Option<Text> {
-    Some(Text::from(&*number.to_string()))
+fn number(number: u64) -> Option<TextHash> {
+    Some(TextHash::from(&*number.to_string()))
 }
 
-fn judge(history: &[Interval<RegisterOperation>]) -> Finding {
+fn check_register(history: &[Interval<RegisterOperation>]) -> SearchResult {
     search(&Register, history, Limits::within(Duration::from_secs(60)))
 }
 
 #[test]
-fn small_histories_are_judged_as_by_trying_every_order() {
+fn search_agrees_with_brute_force_on_small_histories() {
     let mut rng = StdRng::seed_from_u64(5);
     let mut valid = 0;
     for round in 0..4000 {
@@ -35,20 +35,24 @@ fn small_histories_are_judged_as_by_trying_every_order() {
             .collect();
         let expected = has_order(&history, &mut Vec::new(), None);
         valid += usize::from(expected);
-        match judge(&history) {
-            Finding::Valid => assert!(expected, "round {round}: {history:?}"),
-            Finding::Violated(partial) => {
+        match check_register(&history) {
+            SearchResult::Valid => assert!(expected, "round {round}: {history:?}"),
+            SearchResult::Violated(partial) => {
                 assert!(!expected, "round {round}: {history:?}");
-                assert_is_order(&Register, &history, &partial.order);
+                assert_valid_order(&Register, &history, &partial.order);
             }
-            Finding::Inconclusive(why) => panic!("{why}"),
+            SearchResult::Inconclusive(why) => panic!("{why}"),
         }
     }
-    assert!((500..3500).contains(&valid), "{valid} of them are valid: most say nothing");
+    assert!((500..3500).contains(&valid), "{valid} of 4000 histories are valid; the sample is too one-sided");
 }
 
-/// Tries everything. Done are those in `order`.
-fn has_order(history: &[Interval<RegisterOperation>], order: &mut Vec<usize>, state: Option<Text>) -> bool {
+/// Checks by brute force whether the prefix `order` can be extended to a linearization.
+fn has_order(
+    history: &[Interval<RegisterOperation>],
+    order: &mut Vec<usize>,
+    state: Option<TextHash>,
+) -> bool {
     let left: Vec<usize> = (0..history.len()).filter(|operation| !order.contains(operation)).collect();
     let first_return = left.iter().filter_map(|operation| history[*operation].returned).min();
     let Some(first_return) = first_return else { return true };
@@ -70,31 +74,32 @@ fn read(value: u64, called: u64) -> Interval<RegisterOperation> {
 }
 
 #[test]
-fn many_unknown_writes_do_not_double_the_work_each() {
-    // 60 writes that may or may not happen, and a hundred reads of which every third sees another of them.
+fn writes_with_unknown_outcomes_do_not_cause_an_exponential_search() {
+    // Use 60 writes with an unknown outcome, and 100 reads of which every third observes a new value.
     let mut history: Vec<_> = (0..60).map(|value| write(value, value)).collect();
-    history.extend((0..100).map(|place| read(place / 3, 100 + 2 * place)));
-    assert_eq!(judge(&history), Finding::Valid);
-    // Each of them is written once: a value does not come back.
+    history.extend((0..100).map(|index| read(index / 3, 100 + 2 * index)));
+    assert_eq!(check_register(&history), SearchResult::Valid);
+    // Each value is written only once, so reading an overwritten value is a violation.
     history.push(read(5, 300));
-    assert!(matches!(judge(&history), Finding::Violated(_)));
+    assert!(matches!(check_register(&history), SearchResult::Violated(_)));
 }
 
 #[test]
-fn what_runs_out_of_time_or_memory_is_inconclusive() {
-    // All of twenty at once, and none explains the read that comes after: every set of them is a place to go.
+fn search_is_inconclusive_when_it_runs_out_of_time_or_memory() {
+    // None of the 20 concurrent writes explains the later read, so the search must visit every subset of
+    // them.
     let at_once = |value| Interval { returned: Some(100), ..write(value, value) };
     let mut history: Vec<_> = (0..20).map(at_once).collect();
     history.push(read(99, 200));
     let late = Limits { deadline: Instant::now(), ..Limits::within(Duration::ZERO) };
-    assert!(matches!(search(&Register, &history, late), Finding::Inconclusive(_)));
+    assert!(matches!(search(&Register, &history, late), SearchResult::Inconclusive(_)));
     let small = Limits { memory_max: 1000, ..Limits::within(Duration::from_secs(60)) };
-    assert!(matches!(search(&Register, &history, small), Finding::Inconclusive(_)));
+    assert!(matches!(search(&Register, &history, small), SearchResult::Inconclusive(_)));
 }
 
 #[test]
-fn nothing_at_all_and_nothing_known_are_valid() {
-    assert_eq!(judge(&[]), Finding::Valid);
+fn history_without_completed_operations_is_valid() {
+    assert_eq!(check_register(&[]), SearchResult::Valid);
     let unknown = write(1, 1);
-    assert_eq!(judge(&[unknown]), Finding::Valid);
+    assert_eq!(check_register(&[unknown]), SearchResult::Valid);
 }

@@ -1,4 +1,4 @@
-//! As much of EDN (github.com/edn-format/edn) as logs of operations are written in.
+//! A parser for the subset of [EDN](https://github.com/edn-format/edn) that operation logs use.
 
 use std::{
     fmt::{self, Display, Formatter},
@@ -6,27 +6,25 @@ use std::{
     str::CharIndices,
 };
 
-/// No log has values within values within values.
+/// Maximum nesting depth, which bounds the parser's recursion.
 const DEPTH_MAX: usize = 16;
 
-/// A value.
+/// An EDN value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edn {
-    /// `nil`
     Nil,
-    /// `"text"`
+    /// A string, without its quotes and with escapes resolved.
     Text(String),
-    /// A number, a keyword with its colon, a symbol, a boolean: as it is written.
+    /// The source text of a number, keyword (including its colon), symbol or boolean.
     Word(String),
-    /// `[…]`, `(…)` or `#{…}`
+    /// A vector `[…]`, list `(…)` or set `#{…}`.
     List(Vec<Edn>),
-    /// `{…}`
     Map(Vec<(Edn, Edn)>),
 }
 
-/// Reads a text that is one value.
+/// Parses a string that contains exactly one EDN value.
 pub fn read(text: &str) -> Result<Edn, String> {
-    let mut reader = Reader { text, letters: text.char_indices().peekable() };
+    let mut reader = Reader { text, chars: text.char_indices().peekable() };
     let value = reader.value(0)?;
     match reader.next_token() {
         None => Ok(value),
@@ -36,21 +34,21 @@ pub fn read(text: &str) -> Result<Edn, String> {
 
 struct Reader<'a> {
     text: &'a str,
-    letters: Peekable<CharIndices<'a>>,
+    chars: Peekable<CharIndices<'a>>,
 }
 
 // === impl Reader ===
 
 impl Reader<'_> {
-    /// The next letter that is not space; commas are space.
+    /// Skips whitespace and commas, and peeks at the next character.
     fn next_token(&mut self) -> Option<(usize, char)> {
-        while self.letters.next_if(|(_, letter)| letter.is_whitespace() || *letter == ',').is_some() {}
-        self.letters.peek().copied()
+        while self.chars.next_if(|(_, character)| character.is_whitespace() || *character == ',').is_some() {}
+        self.chars.peek().copied()
     }
 
     fn value(&mut self, depth: usize) -> Result<Edn, String> {
         if depth > DEPTH_MAX {
-            return Err("it is nested too deeply".to_owned());
+            return Err("the value is nested too deeply".to_owned());
         }
         let (start, first) = self.next_token().ok_or("a value is missing")?;
         match first {
@@ -59,18 +57,18 @@ impl Reader<'_> {
             '(' => self.list(')', depth),
             '{' => self.map(depth),
             '#' if self.text[start..].starts_with("#{") => {
-                self.letters.next();
+                self.chars.next();
                 self.list('}', depth)
             }
-            ']' | ')' | '}' => Err(format!("`{first}` closes nothing")),
+            ']' | ')' | '}' => Err(format!("unmatched `{first}`")),
             _ => Ok(self.word(start)),
         }
     }
 
     fn word(&mut self, start: usize) -> Edn {
-        let ends = |letter: char| letter.is_whitespace() || ",\"[](){}".contains(letter);
-        while self.letters.next_if(|(_, letter)| !ends(*letter)).is_some() {}
-        let end = self.letters.peek().map_or(self.text.len(), |(at, _)| *at);
+        let ends = |character: char| character.is_whitespace() || ",\"[](){}".contains(character);
+        while self.chars.next_if(|(_, character)| !ends(*character)).is_some() {}
+        let end = self.chars.peek().map_or(self.text.len(), |(at, _)| *at);
         match &self.text[start..end] {
             "nil" => Edn::Nil,
             word => Edn::Word(word.to_owned()),
@@ -78,32 +76,32 @@ impl Reader<'_> {
     }
 
     fn string(&mut self) -> Result<Edn, String> {
-        self.letters.next();
+        self.chars.next();
         let mut string = String::new();
         loop {
-            match self.letters.next() {
+            match self.chars.next() {
                 None => return Err("a string is not closed".to_owned()),
                 Some((_, '"')) => return Ok(Edn::Text(string)),
-                Some((_, '\\')) => string.push(match self.letters.next() {
-                    Some((_, letter @ ('"' | '\\'))) => letter,
+                Some((_, '\\')) => string.push(match self.chars.next() {
+                    Some((_, character @ ('"' | '\\'))) => character,
                     Some((_, 'n')) => '\n',
                     Some((_, 't')) => '\t',
                     Some((_, 'r')) => '\r',
                     _ => return Err("a string has an unknown escape".to_owned()),
                 }),
-                Some((_, letter)) => string.push(letter),
+                Some((_, character)) => string.push(character),
             }
         }
     }
 
     fn list(&mut self, close: char, depth: usize) -> Result<Edn, String> {
-        self.letters.next();
+        self.chars.next();
         let mut list = Vec::new();
         loop {
             match self.next_token() {
                 None => return Err(format!("`{close}` is missing")),
-                Some((_, letter)) if letter == close => {
-                    self.letters.next();
+                Some((_, character)) if character == close => {
+                    self.chars.next();
                     return Ok(Edn::List(list));
                 }
                 Some(_) => list.push(self.value(depth + 1)?),
@@ -112,7 +110,7 @@ impl Reader<'_> {
     }
 
     fn map(&mut self, depth: usize) -> Result<Edn, String> {
-        let Edn::List(list) = self.list('}', depth)? else { unreachable!("a list was asked for") };
+        let Edn::List(list) = self.list('}', depth)? else { unreachable!("`list` always returns a list") };
         let mut list = list.into_iter();
         let mut map = Vec::new();
         while let Some(key) = list.next() {
@@ -125,7 +123,7 @@ impl Reader<'_> {
 
 // === impl Edn ===
 
-/// For people: a text without its quotes.
+/// Formats the value for messages, leaving out the quotes of strings.
 impl Display for Edn {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
@@ -152,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read() {
+    fn scalars_and_collections_are_parsed() {
         assert_eq!(read(" nil ").unwrap(), Edn::Nil);
         assert_eq!(read("\t-3").unwrap(), word("-3"));
         assert_eq!(read(":timed-out").unwrap(), word(":timed-out"));
@@ -165,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_value_is_refused_in_words() {
+    fn malformed_edn_is_rejected() {
         let nested = "[".repeat(1000);
         for text in ["", "]", "[1", "\"x", "\"\\q\"", "{:a}", "1 2", "{:a 1} x", &*nested] {
             assert!(read(text).is_err(), "{text}");

@@ -1,48 +1,44 @@
-//! One instance of the registry: registered, replaced, removed, read. It is not there at first.
+//! The model of one registry instance, which is initially absent and can be registered, replaced, removed and
+//! read.
 //!
-//! Which content it had between two others that were read is nobody's business: all that are never read are
-//! one state.
+//! All contents that no client ever reads are merged into one state, to shorten the search.
 
 use std::collections::HashSet;
 
 use super::Model;
 
-/// The model of one id.
+/// The sequential model of one instance id.
 #[derive(Debug, Default)]
 pub struct InstanceModel {
     read: HashSet<String>,
 }
 
-/// What was done to an instance, and what was said about it.
+/// An operation on an instance, together with its response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceOperation {
-    /// It was registered; whether it was new, if that was said.
     Register {
-        /// The hash of its content.
+        /// The hash of the instance's content.
         content: String,
-        /// Whether it was not there before.
+        /// Whether the id was new, or `None` if the outcome is unknown.
         created: Option<bool>,
     },
-    /// It was removed; whether it was there, if that was said.
     Deregister {
-        /// Whether it was there.
+        /// Whether the instance existed, or `None` if the outcome is unknown.
         found: Option<bool>,
     },
-    /// It was read; none: it was not there.
+    /// A read that returned this content hash, or `None` if the instance did not exist.
     Get(Option<String>),
 }
 
-/// What is there.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum InstanceState {
-    /// Nothing.
     Absent,
-    /// An instance; with its content, if anybody ever reads that.
+    /// The instance exists. The content hash is `None` if no client ever reads that content.
     Present(Option<String>),
 }
 
 impl InstanceModel {
-    /// Somebody reads this content in the history.
+    /// Records that some operation in the history reads this content.
     pub fn read(&mut self, content: &str) {
         self.read.insert(content.to_owned());
     }

@@ -1,79 +1,76 @@
-//! A text under each key, which is read, replaced and added to. It is empty at first.
+//! The model of a key-value store with get, put and append. Each value is initially the empty string.
 //!
-//! In which order five clients added something tells only who reads it. A text that is not the beginning of
-//! any that was ever read will not be read however it goes on: all of those are one state, and the orders that
-//! lead to them are not told apart.
+//! The order of concurrent appends matters only if a read observes it. A value that is not a prefix of any
+//! read result cannot become one by further appends. All such values are merged into one state, so that the
+//! search does not explore their orders separately.
 
 use std::collections::HashSet;
 
-use super::{Model, Text};
+use super::{Model, TextHash};
 
-/// The model of one key.
+/// The sequential model of one key's string value.
 #[derive(Debug, Default)]
-pub struct Texts {
-    /// All that a text may be that somebody reads later, or reads the continuation of.
-    beginnings: HashSet<Text>,
-    /// What was read last, and all its beginnings: the next is mostly the same, and some more.
-    last: (String, Vec<Text>),
+pub struct KvModel {
+    /// The hashes of all prefixes of all read results in the history.
+    prefixes: HashSet<TextHash>,
+    /// The latest read result and the hashes of its prefixes. They are cached because the next result usually
+    /// extends it.
+    last: (String, Vec<TextHash>),
 }
 
-/// What was done to a text.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TextsOperation {
-    /// It was read.
-    Get(Text),
-    /// It was replaced.
-    Put(Text),
-    /// This was added to its end.
-    Append(Text),
+pub enum KvOperation {
+    Get(TextHash),
+    Put(TextHash),
+    Append(TextHash),
 }
 
-/// A text; none: one that nobody reads.
-type State = Option<Text>;
+/// The hash of the current value, or `None` if the value is not a prefix of any read result.
+type State = Option<TextHash>;
 
-impl Texts {
-    /// Somebody reads this in the history.
-    pub fn read(&mut self, text: &str) -> TextsOperation {
-        let (last, beginnings) = &mut self.last;
+impl KvModel {
+    /// Records that a read in the history returned `text`, and returns that read as an operation.
+    pub fn read(&mut self, text: &str) -> KvOperation {
+        let (last, prefixes) = &mut self.last;
         let common = last.bytes().zip(text.bytes()).take_while(|(one, other)| one == other).count();
-        beginnings.truncate(common);
-        let mut whole = beginnings.last().copied().unwrap_or(Text::EMPTY);
+        prefixes.truncate(common);
+        let mut whole = prefixes.last().copied().unwrap_or(TextHash::EMPTY);
         for byte in &text.as_bytes()[common..] {
-            whole = whole.then(Text::from(&[*byte][..]));
-            beginnings.push(whole);
-            self.beginnings.insert(whole);
+            whole = whole.concat(TextHash::from(&[*byte][..]));
+            prefixes.push(whole);
+            self.prefixes.insert(whole);
         }
         text.clone_into(last);
-        TextsOperation::Get(whole)
+        KvOperation::Get(whole)
     }
 
-    fn if_read(&self, text: Text) -> State {
-        (text == Text::EMPTY || self.beginnings.contains(&text)).then_some(text)
+    fn state_for(&self, text: TextHash) -> State {
+        (text == TextHash::EMPTY || self.prefixes.contains(&text)).then_some(text)
     }
 }
 
-impl Model for Texts {
-    type Operation = TextsOperation;
+impl Model for KvModel {
+    type Operation = KvOperation;
     type State = State;
 
     fn initial(&self) -> State {
-        Some(Text::EMPTY)
+        Some(TextHash::EMPTY)
     }
 
-    fn step(&self, state: &State, operation: &TextsOperation) -> Option<State> {
+    fn step(&self, state: &State, operation: &KvOperation) -> Option<State> {
         match operation {
-            TextsOperation::Get(seen) => (*state == Some(*seen)).then_some(*state),
-            TextsOperation::Put(text) => Some(self.if_read(*text)),
-            TextsOperation::Append(text) => Some(state.and_then(|state| self.if_read(state.then(*text)))),
+            KvOperation::Get(seen) => (*state == Some(*seen)).then_some(*state),
+            KvOperation::Put(text) => Some(self.state_for(*text)),
+            KvOperation::Append(text) => Some(state.and_then(|state| self.state_for(state.concat(*text)))),
         }
     }
 
-    fn is_read(operation: &TextsOperation) -> bool {
-        matches!(operation, TextsOperation::Get(_))
+    fn is_read(operation: &KvOperation) -> bool {
+        matches!(operation, KvOperation::Get(_))
     }
 
-    /// After a text that nobody reads comes nothing but writes, and those can follow any text.
-    fn outdoes(_state: &State, other: &State) -> bool {
+    /// Only writes can follow a value that is never read, and writes are valid in every state.
+    fn subsumes(_state: &State, other: &State) -> bool {
         other.is_none()
     }
 }
@@ -83,22 +80,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_that_nobody_reads_on_is_like_any_other() {
-        let mut texts = Texts::default();
-        let get = texts.read("abc");
-        assert_eq!(get, TextsOperation::Get(Text::from("abc")));
-        assert_eq!(texts.read("abx"), TextsOperation::Get(Text::from("abx")));
+    fn values_that_are_never_read_share_one_state() {
+        let mut kv = KvModel::default();
+        let get = kv.read("abc");
+        assert_eq!(get, KvOperation::Get(TextHash::from("abc")));
+        assert_eq!(kv.read("abx"), KvOperation::Get(TextHash::from("abx")));
         let after = |appends: &[&str]| {
-            appends.iter().try_fold(texts.initial(), |state, append| {
-                texts.step(&state, &TextsOperation::Append(Text::from(*append)))
+            appends.iter().try_fold(kv.initial(), |state, append| {
+                kv.step(&state, &KvOperation::Append(TextHash::from(*append)))
             })
         };
-        assert_eq!(after(&["a", "bc"]), Some(Some(Text::from("abc"))));
-        assert_eq!(after(&["ab", "x"]), Some(Some(Text::from("abx"))));
+        assert_eq!(after(&["a", "bc"]), Some(Some(TextHash::from("abc"))));
+        assert_eq!(after(&["ab", "x"]), Some(Some(TextHash::from("abx"))));
         assert_eq!(after(&["b", "a"]), Some(None));
         assert_eq!(after(&["abc", "d"]), after(&["d"]));
-        assert!(Texts::outdoes(&after(&["a"]).expect("it is possible"), &None));
-        assert_eq!(texts.step(&None, &get), None);
-        assert_eq!(texts.step(&None, &TextsOperation::Put(Text::from("a"))), Some(Some(Text::from("a"))));
+        assert!(KvModel::subsumes(&after(&["a"]).expect("an append is always valid"), &None));
+        assert_eq!(kv.step(&None, &get), None);
+        assert_eq!(kv.step(&None, &KvOperation::Put(TextHash::from("a"))), Some(Some(TextHash::from("a"))));
     }
 }

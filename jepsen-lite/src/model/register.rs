@@ -1,25 +1,23 @@
-//! A register that is read, written, and compared and set. It starts with nothing in it.
+//! The model of a register with read, write and compare-and-set. It is initially nil.
 
-use super::{Model, Text};
+use super::{Model, TextHash};
 
-/// The model.
 #[derive(Debug, Default)]
 pub struct Register;
 
-/// What was done to a register.
+/// An operation on a register. A value of `None` represents nil.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RegisterOperation {
-    /// It was read; none: it was empty.
-    Read(Option<Text>),
-    /// It was set.
-    Write(Option<Text>),
-    /// It was set to the second, because it was the first. A comparison that failed has not happened.
-    CompareAndSet(Option<Text>, Option<Text>),
+    Read(Option<TextHash>),
+    Write(Option<TextHash>),
+    /// A successful compare-and-set, with the expected and the new value. Failed attempts are left out of the
+    /// history.
+    CompareAndSet(Option<TextHash>, Option<TextHash>),
 }
 
 impl Model for Register {
     type Operation = RegisterOperation;
-    type State = Option<Text>;
+    type State = Option<TextHash>;
 
     fn initial(&self) -> Self::State {
         None

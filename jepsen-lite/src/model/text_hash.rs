@@ -1,49 +1,51 @@
-//! Texts that cost 32 bytes, however long they are: two can be compared and put together, none can be read.
+//! A 32-byte string hash that supports comparison and concatenation.
 //!
-//! Each is known by two polynomials of its bytes, modulo the prime 2^61 - 1, at two points. Two different
-//! texts of n bytes are taken for one with a chance of (n / 2^61)^2: for a megabyte, one in 10^24.
+//! The bytes of a string are the coefficients of a polynomial, which is evaluated at two points modulo the
+//! prime 2^61 - 1. Two different strings of n bytes collide with a probability of (n / 2^61)^2, about 10^-24
+//! for a megabyte.
 
-/// The prime: a Mersenne one, by which division is a shift and an addition.
+/// The modulus. It is a Mersenne prime, so reduction needs only a shift and an addition.
 const PRIME: u64 = (1 << 61) - 1;
 
-/// Where the two polynomials are taken: any two numbers below the prime that nobody has reason to guess.
+/// The two points at which the polynomial is evaluated, chosen arbitrarily below the modulus.
 const POINTS: [u64; 2] = [0x0c35_8a1f_97e2_b46d, 0x13f0_6d5b_284c_e917];
 
-/// A text, as far as it can be told from others.
+/// The polynomial hash of a string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Text([Polynomial; 2]);
+pub struct TextHash([Polynomial; 2]);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Polynomial {
     value: u64,
-    /// The point to the power of the length: by so much a text moves up when this one is put behind it.
+    /// The evaluation point raised to the string's length. Appending this string multiplies the hash of the
+    /// prefix by this factor.
     power: u64,
 }
 
-// === impl Text ===
+// === impl TextHash ===
 
-impl Text {
-    /// The text without letters.
+impl TextHash {
+    /// The hash of the empty string.
     pub const EMPTY: Self = Self([Polynomial { value: 0, power: 1 }; 2]);
 
-    /// This text with `other` behind it.
-    pub fn then(self, other: Self) -> Self {
-        Self([self.0[0].then(other.0[0]), self.0[1].then(other.0[1])])
+    /// Returns the hash of this string followed by `other`.
+    pub fn concat(self, other: Self) -> Self {
+        Self([self.0[0].concat(other.0[0]), self.0[1].concat(other.0[1])])
     }
 }
 
-impl From<&[u8]> for Text {
+impl From<&[u8]> for TextHash {
     fn from(bytes: &[u8]) -> Self {
         Self(POINTS.map(|point| {
             bytes.iter().fold(Self::EMPTY.0[0], |polynomial, byte| {
-                // One more than the byte: a text is not the same with a NUL before it.
-                polynomial.then(Polynomial { value: u64::from(*byte) + 1, power: point })
+                // Add 1 to each byte, so that leading NUL bytes change the hash.
+                polynomial.concat(Polynomial { value: u64::from(*byte) + 1, power: point })
             })
         }))
     }
 }
 
-impl From<&str> for Text {
+impl From<&str> for TextHash {
     fn from(text: &str) -> Self {
         Self::from(text.as_bytes())
     }
@@ -52,13 +54,13 @@ impl From<&str> for Text {
 // === impl Polynomial ===
 
 impl Polynomial {
-    fn then(self, other: Self) -> Self {
+    fn concat(self, other: Self) -> Self {
         let moved = multiply(self.value, other.power);
         Self { value: reduce(moved + other.value), power: multiply(self.power, other.power) }
     }
 }
 
-/// Of two numbers below the prime.
+/// Multiplies two numbers below [`PRIME`], modulo that prime.
 fn multiply(left: u64, right: u64) -> u64 {
     let product = u128::from(left) * u128::from(right);
     let low = u64::try_from(product & u128::from(PRIME)).expect("61 bits fit");
@@ -66,7 +68,7 @@ fn multiply(left: u64, right: u64) -> u64 {
     reduce(low + high)
 }
 
-/// Of a number below twice the prime.
+/// Reduces a number below twice [`PRIME`], modulo that prime.
 fn reduce(number: u64) -> u64 {
     if number >= PRIME { number - PRIME } else { number }
 }
@@ -76,21 +78,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_the_same_however_it_was_put_together() {
-        let whole = Text::from("abc");
-        assert_eq!(Text::from("a").then(Text::from("bc")), whole);
-        assert_eq!(Text::from("ab").then(Text::from("c")), whole);
-        assert_eq!(Text::EMPTY.then(whole), whole);
-        assert_eq!(whole.then(Text::EMPTY), whole);
-        assert_eq!(Text::from(""), Text::EMPTY);
+    fn concatenated_hashes_equal_the_hash_of_the_whole_string() {
+        let whole = TextHash::from("abc");
+        assert_eq!(TextHash::from("a").concat(TextHash::from("bc")), whole);
+        assert_eq!(TextHash::from("ab").concat(TextHash::from("c")), whole);
+        assert_eq!(TextHash::EMPTY.concat(whole), whole);
+        assert_eq!(whole.concat(TextHash::EMPTY), whole);
+        assert_eq!(TextHash::from(""), TextHash::EMPTY);
     }
 
     #[test]
-    fn texts_are_told_apart() {
-        let texts = ["", "\0", "\0\0", "a", "b", "ab", "ba", "abc", &"a".repeat(1000), &"a".repeat(1001)];
-        for (index, text) in texts.iter().enumerate() {
-            for other in &texts[index + 1..] {
-                assert_ne!(Text::from(*text), Text::from(*other), "{text:?} {other:?}");
+    fn different_strings_have_different_hashes() {
+        let kv = ["", "\0", "\0\0", "a", "b", "ab", "ba", "abc", &"a".repeat(1000), &"a".repeat(1001)];
+        for (index, text) in kv.iter().enumerate() {
+            for other in &kv[index + 1..] {
+                assert_ne!(TextHash::from(*text), TextHash::from(*other), "{text:?} {other:?}");
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Copies of a node's disk that run at another address while the original is alive. A clone must never vote (P2).
+//! Runs a clone of a node, made from a copy of its disk, at another address while the original is running. A
+//! clone must never vote (guarantee P2).
 
 use std::{
     io, thread,
@@ -6,36 +7,37 @@ use std::{
 };
 
 use super::{
-    ASK_EVERY,
-    victims::{Victims, kill_each, start_and_tell},
+    POLL_INTERVAL,
+    context::{FaultContext, kill_each, start_with_links},
 };
 use crate::{
     client::{Client, Instance},
     history::FaultKind,
-    links::{Heal, both_ways},
+    links::{HealMode, edges_between},
     processes::DiskCopy,
 };
 
 /// How long a clone is watched in each situation. It is long enough for several elections.
-const WATCHED: Duration = Duration::from_millis(1500);
+const OBSERVATION_TIME: Duration = Duration::from_millis(1500);
 
-/// How often a clone is started beside a minority. A clone is most likely to vote just after its start, before it has
-/// loaded the members' addresses.
-const STARTS: usize = 2;
+/// How often the clone is started in the minority partition. A clone is most likely to vote just after its
+/// start, before it has loaded the members' addresses.
+const CLONE_STARTS: usize = 2;
 
-/// Runs a copy of the disk of `original` beside it, while the other nodes are restarted, which takes an election unless the
-/// original leads.
-pub(super) fn run_beside_original(victims: &mut Victims<'_>, original: usize) -> io::Result<Vec<usize>> {
-    let all = victims.nodes.clone();
-    kill_each(victims, &[original], "its disk is cloned")?;
-    victims.processes.copy_disk(original, DiskCopy::Recent)?;
-    start_and_tell(victims, &[original])?;
-    // A copy whose original does not run is a node that moved.
-    if victims.serve(&all) {
-        let clone = add_clone(victims, original)?;
-        victims.links.set_process(clone, victims.processes.start(clone)?);
-        watch_beside_original(victims, original, clone)?;
-        victims.processes.remove_clone()?;
+/// Runs a clone concurrently with `original` while the other nodes restart. The restart forces an election
+/// unless the original is the leader.
+pub(super) fn run_beside_original(context: &mut FaultContext<'_>, original: usize) -> io::Result<Vec<usize>> {
+    let all = context.nodes.clone();
+    kill_each(context, &[original], "the node's disk is cloned")?;
+    context.processes.copy_disk(original, DiskCopy::Recent)?;
+    start_with_links(context, &[original])?;
+    // Wait for the original to run, because the clone would otherwise count as the same node at a new
+    // address.
+    if context.await_serving(&all) {
+        let clone = add_clone(context, original)?;
+        context.links.set_process(clone, context.processes.start(clone)?);
+        watch_beside_original(context, original, clone)?;
+        context.processes.remove_clone()?;
     }
     Ok(all)
 }
@@ -43,86 +45,87 @@ pub(super) fn run_beside_original(victims: &mut Victims<'_>, original: usize) ->
 /// Partitions the cluster, and runs a clone of a node of the majority on the side of the minority. If the clone voted, both
 /// sides would have a quorum. The first of the `shuffled` nodes form the minority.
 pub(super) fn run_beside_minority(
-    victims: &mut Victims<'_>,
+    context: &mut FaultContext<'_>,
     shuffled: &[usize],
-    heal: Heal,
+    heal: HealMode,
 ) -> io::Result<Vec<usize>> {
     let (minority, majority) = shuffled.split_at((shuffled.len() - 1) / 2);
-    let (original, clone) = (majority[0], victims.processes.len());
+    let (original, clone) = (majority[0], context.processes.len());
     let side = [minority, &[clone]].concat();
-    let ways = both_ways(&side, majority);
-    let affected_before = victims.links.affected(&ways);
-    let note = format!("with a clone of {}", victims.processes.name(original));
-    victims.record(FaultKind::Partition, minority, true, note.clone());
-    victims.links.cut_ways(&ways);
-    for start in 0..STARTS {
+    let edges = edges_between(&side, majority);
+    let affected_before = context.links.affected(&edges);
+    let note = format!("with a clone of {}", context.processes.name(original));
+    context.record(FaultKind::Partition, minority, true, note.clone());
+    context.links.cut_edges(&edges);
+    for start in 0..CLONE_STARTS {
         if start > 0 {
-            victims.processes.remove_clone()?;
+            context.processes.remove_clone()?;
         }
         // The write makes the clone's log longer than the minority's, so that the clone could win an election.
-        victims.write(original);
-        victims.processes.pause(original, true)?;
-        victims.processes.copy_disk(original, DiskCopy::Recent)?;
-        victims.processes.pause(original, false)?;
-        add_clone(victims, original)?;
-        victims.links.set_process(clone, victims.processes.start(clone)?);
-        watch_beside_minority(victims, &side, clone);
+        context.write(original);
+        context.processes.pause(original, true)?;
+        context.processes.copy_disk(original, DiskCopy::Recent)?;
+        context.processes.pause(original, false)?;
+        add_clone(context, original)?;
+        context.links.set_process(clone, context.processes.start(clone)?);
+        watch_beside_minority(context, &side, clone);
     }
-    victims.write(original);
-    let took_hold = victims.links.affected(&ways) > affected_before;
-    victims.links.heal_ways(&ways, heal);
-    victims.record(FaultKind::Rejoin, minority, took_hold, note);
-    thread::sleep(WATCHED);
-    if victims.serve(shuffled) && is_displaced(victims, original) {
-        victims.finding(clone, "it lost its place to its clone");
+    context.write(original);
+    let took_effect = context.links.affected(&edges) > affected_before;
+    context.links.heal_edges(&edges, heal);
+    context.record(FaultKind::Rejoin, minority, took_effect, note);
+    thread::sleep(OBSERVATION_TIME);
+    if context.await_serving(shuffled) && is_displaced(context, original) {
+        context.record_violation(clone, "the clone displaced the original member");
     }
-    victims.processes.remove_clone()?;
+    context.processes.remove_clone()?;
     Ok(shuffled.to_vec())
 }
 
 /// Adds a clone that has the recent copy of the disk of `original`, and links of its own.
-fn add_clone(victims: &mut Victims<'_>, original: usize) -> io::Result<usize> {
-    let clone = victims.processes.add_clone(original)?;
-    victims.links.add(clone, victims.processes.peer(clone).0, victims.processes.link(clone)?)?;
+fn add_clone(context: &mut FaultContext<'_>, original: usize) -> io::Result<usize> {
+    let clone = context.processes.add_clone(original)?;
+    context.links.add(clone, context.processes.peer(clone).0, context.processes.link(clone)?)?;
     Ok(clone)
 }
 
 /// Checks that the clone serves its own state, and that no node on its `side` of the partition acknowledges a write.
-fn watch_beside_minority(victims: &Victims<'_>, side: &[usize], clone: usize) {
-    let mut probe = victims.probe();
-    victims.expect(clone, "its clone serves no stale reads", || {
+fn watch_beside_minority(context: &FaultContext<'_>, side: &[usize], clone: usize) {
+    let mut probe = context.probe();
+    context.wait_for(clone, "the clone serves no stale reads", || {
         probe.probe(clone, "/v1/services?stale&name=none")
     });
-    let ends = Instant::now() + WATCHED;
+    let ends = Instant::now() + OBSERVATION_TIME;
     let acknowledges = |mut probe: Client, node| {
         while Instant::now() < ends {
             if probe.register(node, &Instance::unique("minority")).is_ok() {
                 return true;
             }
-            thread::sleep(ASK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         false
     };
     thread::scope(|scope| {
         for &node in side {
-            let probe = victims.probe();
+            let probe = context.probe();
             scope.spawn(move || {
                 if acknowledges(probe, node) {
-                    victims.finding(node, "a minority and a clone acknowledged a write");
+                    context.record_violation(node, "a minority and a clone acknowledged a write");
                 }
             });
         }
     });
 }
 
-fn watch_beside_original(victims: &mut Victims<'_>, original: usize, clone: usize) -> io::Result<()> {
-    let mut probe = victims.probe();
-    let address = victims.processes.peer(original).1.to_string();
-    let is_told = victims.expect(clone, "its clone does not say where the original runs", || {
-        let response = probe.unrecorded(clone, "GET", "/readyz?verbose&timeout=50ms", None);
-        matches!(response, Some((503, text)) if text.contains(&address))
-    });
-    if !is_told {
+fn watch_beside_original(context: &mut FaultContext<'_>, original: usize, clone: usize) -> io::Result<()> {
+    let mut probe = context.probe();
+    let address = context.processes.peer(original).1.to_string();
+    let reports_original =
+        context.wait_for(clone, "the clone does not report the original's address", || {
+            let response = probe.send_unrecorded(clone, "GET", "/readyz?verbose&timeout=50ms", None);
+            matches!(response, Some((503, text)) if text.contains(&address))
+        });
+    if !reports_original {
         return Ok(());
     }
     // A node that votes or campaigns enters a new term.
@@ -131,36 +134,36 @@ fn watch_beside_original(victims: &mut Victims<'_>, original: usize, clone: usiz
         status["term"].as_u64().zip(status["applied"].as_u64())
     };
     let mut first = None;
-    victims.expect(clone, "its clone does not respond", || {
+    context.wait_for(clone, "the clone does not respond", || {
         first = position(&mut probe);
         first.is_some()
     });
-    let mut watch = |victims: &Victims<'_>| {
-        let ends = Instant::now() + WATCHED;
+    let mut watch = |context: &FaultContext<'_>| {
+        let ends = Instant::now() + OBSERVATION_TIME;
         while Instant::now() < ends {
             if probe.probe(clone, "/readyz") {
-                return Some("its clone is ready");
+                return Some("the clone is ready");
             }
-            thread::sleep(ASK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         if position(&mut probe).is_some_and(|now| Some(now) != first) {
-            return Some("its clone voted or followed a leader");
+            return Some("the clone voted or followed a leader");
         }
-        is_displaced(victims, original).then_some("it lost its place to its clone")
+        is_displaced(context, original).then_some("the clone displaced the original member")
     };
-    let others = victims.others(original);
-    kill_each(victims, &others, "a clone and its original are alone")?;
-    let alone = watch(victims);
-    start_and_tell(victims, &others)?;
-    if let Some(problem) = alone.or_else(|| watch(victims)) {
-        victims.finding(clone, problem);
+    let others = context.others(original);
+    kill_each(context, &others, "to leave only the clone and its original running")?;
+    let alone = watch(context);
+    start_with_links(context, &others)?;
+    if let Some(problem) = alone.or_else(|| watch(context)) {
+        context.record_violation(clone, problem);
     }
     Ok(())
 }
 
 /// Returns whether the cluster lists `original` with another address than its own, or without a vote.
-fn is_displaced(victims: &Victims<'_>, original: usize) -> bool {
-    let address = victims.processes.peer(original).1.to_string();
-    let member = victims.probe().member(original, victims.processes.name(original));
+fn is_displaced(context: &FaultContext<'_>, original: usize) -> bool {
+    let address = context.processes.peer(original).1.to_string();
+    let member = context.probe().member(original, context.processes.name(original));
     member.is_object() && (member["peer"] != *address || member["role"] != "voter")
 }

@@ -1,4 +1,4 @@
-//! The cluster as faults see it.
+//! Gives faults access to a cluster's processes, links and history.
 
 use std::{
     io,
@@ -7,42 +7,40 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{ASK_EVERY, SERVES_WITHIN, kill, serve_again, start};
+use super::{POLL_INTERVAL, RECOVERY_TIMEOUT, await_serving, kill, start};
 use crate::{
-    client::{Client, Instance, Patience},
+    client::{Client, Instance, Timeouts},
     history::{Fault, FaultKind, FaultStatus, Recorder},
     links::Links,
     processes::Processes,
 };
 
 /// The timeout of the calls with which a fault inspects the cluster.
-const PROBE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What faults need.
-pub struct Victims<'a> {
-    /// The nodes.
+/// The cluster into which a fault is injected.
+pub struct FaultContext<'a> {
     pub processes: &'a mut Processes,
-    /// Those of them that may be affected; at least three.
+    /// The indexes of the nodes that the fault may affect. There are at least three.
     pub nodes: Vec<usize>,
-    /// The ways between them.
     pub links: &'a Links,
-    /// Where it is written down.
     pub recorder: &'a Arc<Recorder>,
-    /// Who leads, if anybody does.
+    /// The index of the current leader, if known.
     pub leader: Option<usize>,
-    /// Whether others are disturbed at the same time: a node that stands still sends nothing that could be held up.
+    /// Whether other faults are active at the same time. A fault may then have no effect, for example a
+    /// partition of a paused node.
     pub overlap: bool,
-    /// Whether the clients work with any gateway document.
+    /// Whether a fault may replace the gateway document without disturbing the workload.
     pub may_replace_document: bool,
 }
 
-// === impl Victims ===
+// === impl FaultContext ===
 
-impl Victims<'_> {
+impl FaultContext<'_> {
     /// Returns a client of all nodes, with a short timeout.
     pub fn probe(&self) -> Client {
-        let patience = Patience { asked: Some(PROBE), own: 2 * PROBE };
-        Client::new("nemesis".to_owned(), self.processes.admin(), self.recorder.clone(), patience)
+        let timeouts = Timeouts { server: Some(PROBE_TIMEOUT), client: 2 * PROBE_TIMEOUT };
+        Client::new("nemesis".to_owned(), self.processes.admin(), self.recorder.clone(), timeouts)
     }
 
     /// Returns all nodes except `node`.
@@ -51,9 +49,9 @@ impl Victims<'_> {
     }
 
     /// Records a fault in the history.
-    pub fn record(&self, kind: FaultKind, nodes: &[usize], took_hold: bool, note: String) {
+    pub fn record(&self, kind: FaultKind, nodes: &[usize], took_effect: bool, note: String) {
         let nodes = nodes.iter().map(|node| self.processes.name(*node).to_owned()).collect();
-        let status = match (took_hold, self.overlap) {
+        let status = match (took_effect, self.overlap) {
             (true, _) => FaultStatus::Installed,
             (false, true) => FaultStatus::Skipped,
             (false, false) => FaultStatus::Indeterminate,
@@ -61,28 +59,28 @@ impl Victims<'_> {
         self.recorder.fault(Fault { kind, nodes, status, note });
     }
 
-    /// Waits until `nodes` serve a linearizable read. Records a finding and returns false on a timeout.
-    pub fn serve(&mut self, nodes: &[usize]) -> bool {
+    /// Waits until `nodes` serve a linearizable read. Records a violation and returns false on a timeout.
+    pub fn await_serving(&mut self, nodes: &[usize]) -> bool {
         let mut probe = self.probe();
-        serve_again(self.processes, self.recorder, &mut probe, nodes)
+        await_serving(self.processes, self.recorder, &mut probe, nodes)
     }
 
     /// Registers new instances at `node` until one is acknowledged, and returns that instance. The history records the
-    /// write, so it must survive the run. Records a finding and returns `None` on a timeout.
+    /// write, so it must survive the run. Records a violation and returns `None` on a timeout.
     pub fn write(&self, node: usize) -> Option<Instance> {
         let (mut probe, mut written) = (self.probe(), None);
-        self.expect(node, "it acknowledged no write", || {
+        self.wait_for(node, "the node acknowledged no write", || {
             written = Some(Instance::unique("nemesis")).filter(|new| probe.register(node, new).is_ok());
             written.is_some()
         });
         written
     }
 
-    /// Waits until every node lists all nodes as voters. Records a finding and returns false on a timeout.
-    pub fn all_vote(&self) -> bool {
+    /// Waits until every node lists all nodes as voters. Records a violation and returns false on a timeout.
+    pub fn await_all_voters(&self) -> bool {
         let mut probe = self.probe();
         self.nodes.iter().all(|node| {
-            self.expect(*node, "it does not know all nodes as voters", || {
+            self.wait_for(*node, "the node does not know all nodes as voters", || {
                 probe.json(*node, "GET", "/v1/cluster")["nodes"].as_array().is_some_and(|members| {
                     members.len() == self.nodes.len()
                         && members.iter().all(|member| member["role"] == "voter")
@@ -91,35 +89,39 @@ impl Victims<'_> {
         })
     }
 
-    /// Waits until `holds` returns true. Records `otherwise` as a finding and returns false on a timeout.
-    pub fn expect(&self, node: usize, otherwise: &str, mut holds: impl FnMut() -> bool) -> bool {
-        let deadline = Instant::now() + SERVES_WITHIN;
+    /// Waits until `holds` returns true. Records `otherwise` as a violation and returns false on a timeout.
+    pub fn wait_for(&self, node: usize, otherwise: &str, mut holds: impl FnMut() -> bool) -> bool {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while !holds() {
             if Instant::now() > deadline {
-                self.finding(node, &format!("{otherwise} after {} s", SERVES_WITHIN.as_secs()));
+                self.record_violation(node, &format!("{otherwise} after {} s", RECOVERY_TIMEOUT.as_secs()));
                 return false;
             }
-            thread::sleep(ASK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         true
     }
 
     /// Records that a node misbehaved, together with the end of its log.
-    pub fn finding(&self, node: usize, problem: &str) {
-        self.recorder.finding(self.processes.name(node), problem.to_owned(), self.processes.log_tail(node));
+    pub fn record_violation(&self, node: usize, problem: &str) {
+        self.recorder.record_violation(
+            self.processes.name(node),
+            problem.to_owned(),
+            self.processes.log_tail(node),
+        );
     }
 }
 
 /// Kills nodes with one record for each, because each node serves again at its own time.
-pub(super) fn kill_each(victims: &mut Victims<'_>, nodes: &[usize], note: &str) -> io::Result<()> {
-    nodes.iter().try_for_each(|node| kill(victims.processes, victims.recorder, &[*node], note))
+pub(super) fn kill_each(context: &mut FaultContext<'_>, nodes: &[usize], note: &str) -> io::Result<()> {
+    nodes.iter().try_for_each(|node| kill(context.processes, context.recorder, &[*node], note))
 }
 
-/// Starts nodes, and tells the links which processes they are now.
-pub fn start_and_tell(victims: &mut Victims<'_>, nodes: &[usize]) -> io::Result<()> {
-    let pids = start(victims.processes, victims.recorder, nodes)?;
+/// Starts nodes and registers their new process ids with the link relays.
+pub fn start_with_links(context: &mut FaultContext<'_>, nodes: &[usize]) -> io::Result<()> {
+    let pids = start(context.processes, context.recorder, nodes)?;
     for (node, pid) in nodes.iter().zip(pids) {
-        victims.links.set_process(*node, pid);
+        context.links.set_process(*node, pid);
     }
     Ok(())
 }

@@ -1,10 +1,8 @@
-//! Faults: what is done to a cluster that runs, for a few seconds, and then undone.
+//! Temporary faults, which are injected into a running cluster and undone a few seconds later.
 //!
-//! Job: choose whom one hits, do it, undo it, and say whether it took effect. Invariants: a fault is recorded
-//! when it begins and when it is over; the second record is `Installed` only if there is proof that the
-//! nodes felt it (the kernel says that they stood still, something was held up on the way, the library that
-//! tells the wrong time is in the process); all of it is from the seed but who leads. Neighbours: `links` and `processes` do it, `scenario`
-//! says when.
+//! A fault is recorded at its start and at its end. The second record is `Installed` only with evidence of an
+//! effect: the kernel reports the process as stopped, a relay blocked traffic, or libfaketime is loaded. All
+//! choices derive from the seed, except which node is the leader.
 
 use std::{io, thread, time::Duration};
 
@@ -12,126 +10,131 @@ use rand::{Rng, rngs::StdRng, seq::SliceRandom};
 use rustix::process::Rlimit;
 
 use super::{
-    clones, kill, power, restores,
-    victims::{Victims, start_and_tell},
+    clones,
+    context::{FaultContext, start_with_links},
+    kill, power, restores,
 };
 use crate::{
     history::FaultKind,
-    links::{Heal, Latency, Way, both_ways},
-    processes::{DiskCopy, Limited},
+    links::{Edge, HealMode, Latency, edges_between},
+    processes::{DiskCopy, LimitedResource},
 };
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Nemesis {
-    /// a node is stopped (SIGSTOP) and goes on
+    /// pause a random node with SIGSTOP, then resume it
     Pause,
-    /// the same with the leader
+    /// pause the leader, then resume it
     PauseLeader,
-    /// the same with a majority at once
+    /// pause a majority of the nodes at once, then resume them
     PauseMajority,
-    /// several nodes are killed and started again, several times, quickly
+    /// kill and restart several nodes in quick succession
     Storm,
-    /// a minority is cut off from the majority
+    /// partition a minority from the majority
     Halves,
-    /// one node is cut off from all others
+    /// partition a random node from all others
     One,
-    /// the leader is cut off from all others
+    /// partition the leader from all others
     Leader,
-    /// one way between the leader and another node is cut
+    /// block one direction of the link between the leader and another node
     OneWay,
-    /// each of five nodes sees two others: a majority, and no two the same one
+    /// connect five nodes in a ring, so that each node reaches a different majority
     Ring,
-    /// one node is cut off and comes back, several times, quickly
+    /// partition and reconnect one node several times in quick succession
     Flapping,
-    /// everything between the nodes is late
+    /// delay all traffic between nodes
     Delay,
-    /// a node's wall clock is off by up to an hour (needs Debian's package faketime)
+    /// skew a node's wall clock by up to an hour (needs Debian's package faketime)
     Clock,
-    /// the same with the leader's
+    /// skew the leader's wall clock by up to an hour (needs faketime)
     ClockLeader,
-    /// the wall clocks of the leader and then of each other node jump by an hour, forward and back (needs the same)
+    /// set each node's wall clock an hour ahead and then an hour behind, starting with the leader (needs
+    /// faketime)
     Hour,
-    /// every write of a node to its disk fails, and then none does
+    /// make all disk writes of one node fail temporarily
     DiskFull,
-    /// a node can open no file and no connection, and then can again
+    /// temporarily prevent one node from opening files and connections
     NoDescriptors,
-    /// a node comes back with the disk that it had seconds before
+    /// restart a node with a copy of its disk that is a few seconds old
     DiskPutBack,
-    /// a node comes back at another address
+    /// restart a node at a different address
     NewAddress,
-    /// a node loses its power: what it has not synced is gone, torn or reordered (needs /dev/fuse)
+    /// cut a node's power, so that unsynced writes are lost, torn or reordered (needs /dev/fuse)
     Power,
-    /// the same with all nodes at once
+    /// cut the power of all nodes at once (needs /dev/fuse)
     PowerAll,
-    /// a copy of a node's disk runs beside it
+    /// run a second node from a copy of a running node's disk
     Clone,
-    /// all nodes but one come back with older disks, and write on before that one starts (restarts and restores only)
+    /// restore older disks on all nodes but one, and write to them before that node restarts (restarts and
+    /// restores only)
     MajorityPutBack,
-    /// the first node comes back with its disk from the time when it was a cluster of one (restores only)
+    /// restore the first node's disk from when it was a single-node cluster (restores only)
     FirstPutBack,
-    /// a copy of a node's disk runs at another address, beside a node that is cut off from the majority (clones only)
+    /// run a copy of a node in the minority side of a partition (clones only)
     ClonePartitioned,
 }
 
-/// A fault that was done and has to be undone.
+/// An injected fault that has not been undone yet.
 pub struct ActiveFault {
-    undo: Undo,
+    undo: UndoAction,
     nodes: Vec<usize>,
     note: String,
-    /// Whatever began it took hold.
-    took_hold: bool,
+    /// Whether the injection succeeded.
+    took_effect: bool,
 }
 
-enum Undo {
-    /// It is over already.
+enum UndoAction {
+    /// The fault has already ended.
     Nothing,
     /// The fault is over, and it left this node with another state than the majority's.
     Diverged(usize),
     Continue,
     Rejoin {
-        ways: Vec<Way>,
+        edges: Vec<Edge>,
         affected_before: u64,
-        heal: Heal,
+        heal: HealMode,
     },
-    Hasten {
-        ways: Vec<Way>,
+    RemoveDelay {
+        edges: Vec<Edge>,
         affected_before: u64,
     },
     SetClock,
-    /// The limit that the process had before.
-    Limit(Limited, Rlimit),
+    /// Restore this resource limit to its previous value.
+    Limit(LimitedResource, Rlimit),
 }
 
-/// Kills of a storm, and how long after each other they come.
+/// The number of kills in the `kill_repeatedly` fault, and the maximum pause between them.
 const STORM_KILLS: usize = 6;
 const STORM_PAUSE_MS: u64 = 400;
 
-/// Cuts of a link that flaps, and how long each of them, and each pause between two, lasts.
+/// The number of partitions in the `flapping` fault, and the maximum duration of each partition and each
+/// pause.
 const FLAPS: usize = 5;
 const FLAP_MS_MAX: u64 = 700;
 
-/// What is late is late by so much: less than an election's time, and more.
+/// The base latencies of the `delay` fault. They give round trips both below and above the election timeout.
 const LATENCIES_MS: [u64; 3] = [20, 80, 200];
 
-/// So wrong is a clock at most: an hour.
-const CLOCK_S_MAX: i64 = 3600;
+/// Maximum clock skew, in seconds.
+const CLOCK_SKEW_S_MAX: i64 = 3600;
 
-/// And at least.
-const CLOCK_S_MIN: i64 = 60;
+/// Minimum clock skew, in seconds.
+const CLOCK_SKEW_S_MIN: i64 = 60;
 
-/// How old a disk is that is put back.
+/// The age of a disk copy when it is restored.
 const DISK_AGE_MS: std::ops::RangeInclusive<u64> = 100..=3000;
 
-/// Between two jumps of clocks: a few heartbeats, and with all jumps of a node more than a tick of the leader's.
+/// The pause between two clock jumps. It spans several Raft heartbeats, and a node's two pauses together
+/// exceed one leader tick.
 const JUMP_PAUSE: Duration = Duration::from_millis(700);
 
 // === impl Nemesis ===
 
 impl Nemesis {
-    /// Whether it sets a clock off, which takes a library that may not be there.
-    pub fn sets_a_clock(self) -> bool {
+    /// Returns whether the fault skews a clock, which requires libfaketime.
+    pub fn skews_clock(self) -> bool {
         matches!(self, Self::Clock | Self::ClockLeader | Self::Hour)
     }
 
@@ -140,9 +143,10 @@ impl Nemesis {
         matches!(self, Self::Power | Self::PowerAll)
     }
 
-    /// Whether others at the same time could lose what was acknowledged: of three nodes one has an old disk then.
-    /// A clone can only name its original while that node is reachable.
-    pub fn is_alone(self) -> bool {
+    /// Returns whether the fault must not overlap with other faults. A restored disk combined with another
+    /// fault can lose acknowledged writes, and a clone can identify its original only while that node is
+    /// reachable.
+    pub fn must_run_alone(self) -> bool {
         matches!(self, Self::DiskPutBack | Self::Clone)
     }
 
@@ -152,274 +156,295 @@ impl Nemesis {
         matches!(self, Self::MajorityPutBack | Self::FirstPutBack)
     }
 
-    /// How many nodes it needs.
+    /// Returns the minimum cluster size for this fault.
     pub fn nodes_min(self) -> u8 {
         match self {
-            // Of three nodes, everyone in a ring sees all.
+            // A ring of three nodes would be fully connected.
             Self::Ring => 5,
             _ => 3,
         }
     }
 
-    /// Does it.
-    pub fn inject(self, victims: &mut Victims<'_>, rng: &mut StdRng) -> io::Result<ActiveFault> {
-        let count = victims.nodes.len();
-        let mut all = victims.nodes.clone();
+    /// Injects the fault, choosing the affected nodes with `rng`.
+    pub fn inject(self, context: &mut FaultContext<'_>, rng: &mut StdRng) -> io::Result<ActiveFault> {
+        let count = context.nodes.len();
+        let mut all = context.nodes.clone();
         all.shuffle(rng);
         let one = all[0];
-        let leader = victims.leader.filter(|leader| all.contains(leader)).unwrap_or(one);
-        let heal = if rng.random() { Heal::Resume } else { Heal::Reset };
-        let cut = |ways: Vec<Way>, nodes: Vec<usize>| (ways, nodes, heal);
-        let (ways, nodes, heal) = match self {
-            Self::Pause => return pause(self, victims, &[one]),
-            Self::PauseLeader => return pause(self, victims, &[leader]),
-            Self::PauseMajority => return pause(self, victims, &all[..=count / 2]),
-            Self::Storm => return storm(victims, &all, rng),
-            Self::Flapping => return flapping(victims, one, rng),
-            Self::Delay => return Ok(delay(victims, rng)),
-            Self::Clock => return set_clock(victims, one, rng),
-            Self::ClockLeader => return set_clock(victims, leader, rng),
-            Self::Hour => return jump(victims, leader),
-            Self::DiskPutBack => return put_disk_back(victims, if rng.random() { leader } else { one }, rng),
-            Self::NewAddress => return move_node(victims, if rng.random() { leader } else { one }),
+        let leader = context.leader.filter(|leader| all.contains(leader)).unwrap_or(one);
+        let heal = if rng.random() { HealMode::Resume } else { HealMode::Reset };
+        let cut = |edges: Vec<Edge>, nodes: Vec<usize>| (edges, nodes, heal);
+        let (edges, nodes, heal) = match self {
+            Self::Pause => return pause(self, context, &[one]),
+            Self::PauseLeader => return pause(self, context, &[leader]),
+            Self::PauseMajority => return pause(self, context, &all[..=count / 2]),
+            Self::Storm => return kill_repeatedly(context, &all, rng),
+            Self::Flapping => return flapping(context, one, rng),
+            Self::Delay => return Ok(delay(context, rng)),
+            Self::Clock => return set_clock(context, one, rng),
+            Self::ClockLeader => return set_clock(context, leader, rng),
+            Self::Hour => return jump_clocks(context, leader),
+            Self::DiskPutBack => return restore_disk(context, if rng.random() { leader } else { one }, rng),
+            Self::NewAddress => return move_node(context, if rng.random() { leader } else { one }),
             Self::Power => {
                 let node = if rng.random() { leader } else { one };
-                return power::cut_power(victims, &[node], rng).map(ActiveFault::over);
+                return power::cut_power(context, &[node], rng).map(ActiveFault::finished);
             }
-            Self::PowerAll => return power::cut_power(victims, &all, rng).map(ActiveFault::over),
-            Self::Clone => return clones::run_beside_original(victims, one).map(ActiveFault::over),
+            Self::PowerAll => return power::cut_power(context, &all, rng).map(ActiveFault::finished),
+            Self::Clone => return clones::run_beside_original(context, one).map(ActiveFault::finished),
             Self::ClonePartitioned => {
-                return clones::run_beside_minority(victims, &all, heal).map(ActiveFault::over);
+                return clones::run_beside_minority(context, &all, heal).map(ActiveFault::finished);
             }
             Self::FirstPutBack => {
-                restores::put_first_back(victims, heal, rng)?;
+                restores::restore_first_node(context, heal, rng)?;
                 return Ok(ActiveFault {
-                    undo: Undo::Diverged(restores::FIRST_NODE),
-                    ..ActiveFault::over(all)
+                    undo: UndoAction::Diverged(restores::FIRST_NODE),
+                    ..ActiveFault::finished(all)
                 });
             }
             Self::MajorityPutBack => {
-                restores::put_majority_back(victims, one, rng)?;
-                return Ok(ActiveFault { undo: Undo::Diverged(one), ..ActiveFault::over(all) });
+                restores::restore_majority(context, one, rng)?;
+                return Ok(ActiveFault { undo: UndoAction::Diverged(one), ..ActiveFault::finished(all) });
             }
-            // The leader as often as all others together.
+            // Target the leader at least half of the time.
             Self::DiskFull | Self::NoDescriptors => {
-                return exhaust(self, victims, if rng.random() { leader } else { one });
+                return exhaust_resource(self, context, if rng.random() { leader } else { one });
             }
             Self::Halves => {
                 let (minority, majority) = all.split_at((count - 1) / 2);
-                cut(both_ways(minority, majority), minority.to_vec())
+                cut(edges_between(minority, majority), minority.to_vec())
             }
-            Self::One => cut(both_ways(&[one], &all[1..]), vec![one]),
+            Self::One => cut(edges_between(&[one], &all[1..]), vec![one]),
             Self::Leader => {
                 all.retain(|node| *node != leader);
-                cut(both_ways(&[leader], &all), vec![leader])
+                cut(edges_between(&[leader], &all), vec![leader])
             }
             Self::OneWay => {
                 all.retain(|node| *node != leader);
                 let other = all[rng.random_range(0..all.len())];
-                let way = if rng.random() { (leader, other) } else { (other, leader) };
-                cut(vec![way], vec![way.0, way.1])
+                let edge = if rng.random() { (leader, other) } else { (other, leader) };
+                cut(vec![edge], vec![edge.0, edge.1])
             }
             Self::Ring => {
-                let place = |node: usize| all.iter().position(|other| *other == node).unwrap_or_default();
-                let apart = |(from, to): &Way| {
-                    let steps = place(*from).abs_diff(place(*to));
+                let position = |node: usize| all.iter().position(|other| *other == node).unwrap_or_default();
+                let apart = |(from, to): &Edge| {
+                    let steps = position(*from).abs_diff(position(*to));
                     steps > 1 && steps < count - 1
                 };
-                let ways = all.iter().flat_map(|from| all.iter().map(|to| (*from, *to))).filter(apart);
-                cut(ways.collect(), all.clone())
+                let edges = all.iter().flat_map(|from| all.iter().map(|to| (*from, *to))).filter(apart);
+                cut(edges.collect(), all.clone())
             }
         };
-        Ok(partition(self, victims, ways, nodes, heal))
+        Ok(partition(self, context, edges, nodes, heal))
     }
 }
 
-fn pause(nemesis: Nemesis, victims: &mut Victims<'_>, nodes: &[usize]) -> io::Result<ActiveFault> {
-    // Written down first: from then on a node may be silent.
+fn pause(nemesis: Nemesis, context: &mut FaultContext<'_>, nodes: &[usize]) -> io::Result<ActiveFault> {
+    // Record the fault before pausing, so that the record covers every request that the pause blocks.
     let note = format!("{nemesis:?}");
-    victims.record(FaultKind::Pause, nodes, true, note.clone());
-    let mut took_hold = true;
+    context.record(FaultKind::Pause, nodes, true, note.clone());
+    let mut took_effect = true;
     for node in nodes {
-        took_hold &= victims.processes.pause(*node, true)?;
+        took_effect &= context.processes.pause(*node, true)?;
     }
-    Ok(ActiveFault { undo: Undo::Continue, nodes: nodes.to_vec(), note, took_hold })
+    Ok(ActiveFault { undo: UndoAction::Continue, nodes: nodes.to_vec(), note, took_effect })
 }
 
 fn partition(
     nemesis: Nemesis,
-    victims: &mut Victims<'_>,
-    ways: Vec<Way>,
+    context: &mut FaultContext<'_>,
+    edges: Vec<Edge>,
     nodes: Vec<usize>,
-    heal: Heal,
+    heal: HealMode,
 ) -> ActiveFault {
-    let names: Vec<String> = ways
+    let names: Vec<String> = edges
         .iter()
-        .map(|(from, to)| format!("{} → {}", victims.processes.name(*from), victims.processes.name(*to)))
+        .map(|(from, to)| format!("{} → {}", context.processes.name(*from), context.processes.name(*to)))
         .collect();
     let note = format!("{nemesis:?}: {}", names.join(", "));
-    victims.record(FaultKind::Partition, &nodes, true, note.clone());
-    let affected_before = victims.links.affected(&ways);
-    victims.links.cut_ways(&ways);
-    let undo = Undo::Rejoin { ways, affected_before, heal };
-    ActiveFault { undo, nodes, note, took_hold: true }
+    context.record(FaultKind::Partition, &nodes, true, note.clone());
+    let affected_before = context.links.affected(&edges);
+    context.links.cut_edges(&edges);
+    let undo = UndoAction::Rejoin { edges, affected_before, heal };
+    ActiveFault { undo, nodes, note, took_effect: true }
 }
 
-fn flapping(victims: &mut Victims<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
-    let ways = both_ways(&[node], &victims.others(node));
+fn flapping(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
+    let edges = edges_between(&[node], &context.others(node));
     let nemesis = Nemesis::Flapping;
     for flap in 1..=FLAPS {
-        let fault = partition(nemesis, victims, ways.clone(), vec![node], Heal::Resume);
+        let fault = partition(nemesis, context, edges.clone(), vec![node], HealMode::Resume);
         thread::sleep(Duration::from_millis(rng.random_range(FLAP_MS_MAX / 2..=FLAP_MS_MAX)));
-        // The last one is undone like any other.
+        // Leave the last partition active for the caller to undo.
         if flap == FLAPS {
             return Ok(fault);
         }
-        fault.undo(victims)?;
+        fault.undo(context)?;
         thread::sleep(Duration::from_millis(rng.random_range(0..=FLAP_MS_MAX)));
     }
     unreachable!("the last flap returns")
 }
 
-fn delay(victims: &mut Victims<'_>, rng: &mut StdRng) -> ActiveFault {
-    let all = victims.nodes.clone();
-    let ways = both_ways(&all, &all);
+fn delay(context: &mut FaultContext<'_>, rng: &mut StdRng) -> ActiveFault {
+    let all = context.nodes.clone();
+    let edges = edges_between(&all, &all);
     let base = Duration::from_millis(LATENCIES_MS[rng.random_range(0..LATENCIES_MS.len())]);
     let latency = Latency { base, jitter: base, bits_per_second: None };
     let note = format!("{latency:?}");
-    victims.record(FaultKind::Delay, &all, true, note.clone());
-    let affected_before = victims.links.affected(&ways);
-    victims.links.slow_down(&ways, latency);
-    ActiveFault { undo: Undo::Hasten { ways, affected_before }, nodes: all, note, took_hold: true }
+    context.record(FaultKind::Delay, &all, true, note.clone());
+    let affected_before = context.links.affected(&edges);
+    context.links.slow_down(&edges, latency);
+    ActiveFault {
+        undo: UndoAction::RemoveDelay { edges, affected_before },
+        nodes: all,
+        note,
+        took_effect: true,
+    }
 }
 
-fn set_clock(victims: &mut Victims<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
-    let offset_s = rng.random_range(CLOCK_S_MIN..=CLOCK_S_MAX) * if rng.random() { 1 } else { -1 };
+fn set_clock(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
+    let offset_s = rng.random_range(CLOCK_SKEW_S_MIN..=CLOCK_SKEW_S_MAX) * if rng.random() { 1 } else { -1 };
     let note = format!("by {offset_s} s");
-    victims.record(FaultKind::ClockOff, &[node], true, note.clone());
-    victims.processes.set_clock(node, offset_s)?;
-    Ok(ActiveFault { undo: Undo::SetClock, nodes: vec![node], note, took_hold: true })
+    context.record(FaultKind::ClockOff, &[node], true, note.clone());
+    context.processes.set_clock(node, offset_s)?;
+    Ok(ActiveFault { undo: UndoAction::SetClock, nodes: vec![node], note, took_effect: true })
 }
 
-fn exhaust(nemesis: Nemesis, victims: &mut Victims<'_>, node: usize) -> io::Result<ActiveFault> {
-    let limited = if nemesis == Nemesis::DiskFull { Limited::FileSize } else { Limited::Descriptors };
+fn exhaust_resource(
+    nemesis: Nemesis,
+    context: &mut FaultContext<'_>,
+    node: usize,
+) -> io::Result<ActiveFault> {
+    let limited =
+        if nemesis == Nemesis::DiskFull { LimitedResource::FileSize } else { LimitedResource::Descriptors };
     let note = format!("{nemesis:?}");
-    victims.record(FaultKind::Exhaust, &[node], true, note.clone());
-    let before = victims.processes.limit(node, limited, None)?;
-    Ok(ActiveFault { undo: Undo::Limit(limited, before), nodes: vec![node], note, took_hold: true })
+    context.record(FaultKind::Exhaust, &[node], true, note.clone());
+    let before = context.processes.limit(node, limited, None)?;
+    Ok(ActiveFault { undo: UndoAction::Limit(limited, before), nodes: vec![node], note, took_effect: true })
 }
 
-/// Forward, back by twice as much, and so on with the next: at the end all are behind.
-fn jump(victims: &mut Victims<'_>, leader: usize) -> io::Result<ActiveFault> {
-    let others = victims.nodes.iter().copied().filter(|node| *node != leader);
+/// Sets each node's clock an hour ahead and then an hour behind, starting with the leader. All clocks stay
+/// behind until the fault is undone.
+fn jump_clocks(context: &mut FaultContext<'_>, leader: usize) -> io::Result<ActiveFault> {
+    let others = context.nodes.iter().copied().filter(|node| *node != leader);
     let nodes: Vec<usize> = std::iter::once(leader).chain(others).collect();
-    let note = format!("by {CLOCK_S_MAX} s and by -{CLOCK_S_MAX} s, one after the other");
-    victims.record(FaultKind::ClockOff, &nodes, true, note.clone());
+    let note = format!("by {CLOCK_SKEW_S_MAX} s and by -{CLOCK_SKEW_S_MAX} s, one after the other");
+    context.record(FaultKind::ClockOff, &nodes, true, note.clone());
     for node in &nodes {
-        for offset_s in [CLOCK_S_MAX, -CLOCK_S_MAX] {
-            victims.processes.set_clock(*node, offset_s)?;
+        for offset_s in [CLOCK_SKEW_S_MAX, -CLOCK_SKEW_S_MAX] {
+            context.processes.set_clock(*node, offset_s)?;
             thread::sleep(JUMP_PAUSE);
         }
     }
-    Ok(ActiveFault { undo: Undo::SetClock, nodes, note, took_hold: true })
+    Ok(ActiveFault { undo: UndoAction::SetClock, nodes, note, took_effect: true })
 }
 
-/// Kills come so quickly that some hit a node that is starting, and some a cluster without a quorum.
-fn storm(victims: &mut Victims<'_>, nodes: &[usize], rng: &mut StdRng) -> io::Result<ActiveFault> {
+/// Kills and restarts nodes so quickly that some kills interrupt a startup, and some hit a cluster without a
+/// quorum.
+fn kill_repeatedly(
+    context: &mut FaultContext<'_>,
+    nodes: &[usize],
+    rng: &mut StdRng,
+) -> io::Result<ActiveFault> {
     let nodes = &nodes[..=nodes.len() / 2];
     for number in 0..STORM_KILLS {
         let node = [nodes[number % nodes.len()]];
-        kill(victims.processes, victims.recorder, &node, "storm")?;
-        start_and_tell(victims, &node)?;
+        kill(context.processes, context.recorder, &node, "storm")?;
+        start_with_links(context, &node)?;
         thread::sleep(Duration::from_millis(rng.random_range(0..=STORM_PAUSE_MS)));
     }
-    Ok(ActiveFault::over(nodes.to_vec()))
+    Ok(ActiveFault::finished(nodes.to_vec()))
 }
 
-fn put_disk_back(victims: &mut Victims<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
-    kill(victims.processes, victims.recorder, &[node], "its disk is copied")?;
-    victims.processes.copy_disk(node, DiskCopy::Recent)?;
-    start_and_tell(victims, &[node])?;
+fn restore_disk(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
+    kill(context.processes, context.recorder, &[node], "the node's disk is copied")?;
+    context.processes.copy_disk(node, DiskCopy::Recent)?;
+    start_with_links(context, &[node])?;
     thread::sleep(Duration::from_millis(rng.random_range(DISK_AGE_MS)));
-    kill(victims.processes, victims.recorder, &[node], "its disk is put back")?;
-    // What only this node and one of the others had is on all others' disks then: no quorum knows what two of three lost.
-    let took_hold = victims.serve(&victims.others(node));
-    victims.processes.put_disk_back(node, DiskCopy::Recent)?;
-    start_and_tell(victims, &[node])?;
-    Ok(ActiveFault { undo: Undo::Nothing, nodes: vec![node], note: String::new(), took_hold })
+    kill(context.processes, context.recorder, &[node], "the node's disk is restored")?;
+    // Wait until the other nodes have caught up. Otherwise the restored node and a lagging node could form a
+    // quorum that lacks an acknowledged write.
+    let took_effect = context.await_serving(&context.others(node));
+    context.processes.restore_disk(node, DiskCopy::Recent)?;
+    start_with_links(context, &[node])?;
+    Ok(ActiveFault { undo: UndoAction::Nothing, nodes: vec![node], note: String::new(), took_effect })
 }
 
-fn move_node(victims: &mut Victims<'_>, node: usize) -> io::Result<ActiveFault> {
-    kill(victims.processes, victims.recorder, &[node], "it moves")?;
-    victims.links.move_to(node, victims.processes.move_node(node)?)?;
-    start_and_tell(victims, &[node])?;
-    Ok(ActiveFault::over(vec![node]))
+fn move_node(context: &mut FaultContext<'_>, node: usize) -> io::Result<ActiveFault> {
+    kill(context.processes, context.recorder, &[node], "to change its address")?;
+    context.links.move_to(node, context.processes.move_node(node)?)?;
+    start_with_links(context, &[node])?;
+    Ok(ActiveFault::finished(vec![node]))
 }
 
 // === impl ActiveFault ===
 
 impl ActiveFault {
-    /// One that left nothing to undo, and started these nodes again.
-    fn over(nodes: Vec<usize>) -> Self {
-        Self { undo: Undo::Nothing, nodes, note: String::new(), took_hold: true }
+    /// Returns a fault that has already ended with a restart of these nodes.
+    fn finished(nodes: Vec<usize>) -> Self {
+        Self { undo: UndoAction::Nothing, nodes, note: String::new(), took_effect: true }
     }
 
     /// Returns the node that had to discard its state because of the fault, if there is one.
     pub fn diverged(&self) -> Option<usize> {
         match self.undo {
-            Undo::Diverged(node) => Some(node),
+            UndoAction::Diverged(node) => Some(node),
             _ => None,
         }
     }
 
-    /// The nodes whose processes have to be there when it is undone.
-    pub fn held(&self) -> &[usize] {
+    /// Returns the nodes that must not be killed before the fault is undone.
+    pub fn pinned_nodes(&self) -> &[usize] {
         match self.undo {
-            Undo::Continue | Undo::SetClock | Undo::Limit(..) => &self.nodes,
-            Undo::Nothing | Undo::Diverged(_) | Undo::Rejoin { .. } | Undo::Hasten { .. } => &[],
+            UndoAction::Continue | UndoAction::SetClock | UndoAction::Limit(..) => &self.nodes,
+            UndoAction::Nothing
+            | UndoAction::Diverged(_)
+            | UndoAction::Rejoin { .. }
+            | UndoAction::RemoveDelay { .. } => &[],
         }
     }
 
-    /// Undoes it. What it was done to may need a while to recover; the nodes that were killed are returned.
-    pub fn undo(self, victims: &mut Victims<'_>) -> io::Result<Vec<usize>> {
-        let Self { undo, nodes, note, took_hold } = self;
+    /// Undoes the fault. Returns the restarted or resource-limited nodes, whose recovery the caller must
+    /// await.
+    pub fn undo(self, context: &mut FaultContext<'_>) -> io::Result<Vec<usize>> {
+        let Self { undo, nodes, note, took_effect } = self;
         let (kind, affected) = match undo {
-            Undo::Nothing | Undo::Diverged(_) => return Ok(nodes),
-            Undo::Continue => {
-                let mut went_on = true;
+            UndoAction::Nothing | UndoAction::Diverged(_) => return Ok(nodes),
+            UndoAction::Continue => {
+                let mut resumed = true;
                 for node in &nodes {
-                    went_on &= victims.processes.pause(*node, false)?;
+                    resumed &= context.processes.pause(*node, false)?;
                 }
-                (FaultKind::Continue, went_on)
+                (FaultKind::Continue, resumed)
             }
-            Undo::Rejoin { ways, affected_before, heal } => {
-                let affected = victims.links.affected(&ways) > affected_before;
-                victims.links.heal_ways(&ways, heal);
+            UndoAction::Rejoin { edges, affected_before, heal } => {
+                let affected = context.links.affected(&edges) > affected_before;
+                context.links.heal_edges(&edges, heal);
                 (FaultKind::Rejoin, affected)
             }
-            Undo::Hasten { ways, affected_before } => {
-                let affected = victims.links.affected(&ways) > affected_before;
-                victims.links.speed_up(&ways);
-                (FaultKind::Hasten, affected)
+            UndoAction::RemoveDelay { edges, affected_before } => {
+                let affected = context.links.affected(&edges) > affected_before;
+                context.links.speed_up(&edges);
+                (FaultKind::DelayEnd, affected)
             }
-            Undo::SetClock => {
+            UndoAction::SetClock => {
                 let mut affected = true;
                 for node in &nodes {
-                    affected &= victims.processes.asks_our_clock(*node)?;
-                    victims.processes.set_clock(*node, 0)?;
+                    affected &= context.processes.has_faketime_loaded(*node)?;
+                    context.processes.set_clock(*node, 0)?;
                 }
                 (FaultKind::ClockRight, affected)
             }
-            Undo::Limit(limited, before) => {
+            UndoAction::Limit(limited, before) => {
                 for node in &nodes {
-                    victims.processes.limit(*node, limited, Some(before))?;
+                    context.processes.limit(*node, limited, Some(before))?;
                 }
-                victims.record(FaultKind::Relieve, &nodes, took_hold, note);
-                // It has to return by itself.
+                context.record(FaultKind::ExhaustEnd, &nodes, took_effect, note);
+                // The node must recover without a restart.
                 return Ok(nodes);
             }
         };
-        victims.record(kind, &nodes, took_hold && affected, note);
+        context.record(kind, &nodes, took_effect && affected, note);
         Ok(Vec::new())
     }
 }

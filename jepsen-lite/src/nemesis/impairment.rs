@@ -5,17 +5,17 @@ use std::{fmt, io, time::Duration};
 use clap::ValueEnum;
 use rand::{rngs::StdRng, seq::SliceRandom};
 
-use super::victims::{Victims, kill_each, start_and_tell};
+use super::context::{FaultContext, kill_each, start_with_links};
 use crate::{
     history::FaultKind,
-    links::{Firewall, Heal, Latency, Way, both_ways},
+    links::{Edge, Firewall, HealMode, Latency, edges_between},
 };
 
 const SYNC_DELAY: Duration = Duration::from_millis(400);
 
 const THIN_BITS_PER_SECOND: u32 = 2_000_000;
 
-/// A kind of impairment.
+/// A link or disk fault that leaves a working majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Impairment {
     /// the leader's links have a round trip of 120 ms
@@ -40,7 +40,8 @@ pub enum Impairment {
     DeafFollower,
     /// the leader reaches only one follower, and the followers reach each other
     Partial,
-    /// as partial, with so many other followers cut off that a bare majority remains (five nodes or more)
+    /// the leader reaches only one follower, and other followers are isolated until a bare majority remains
+    /// (five nodes or more)
     PartialBareMajority,
     /// each sync of one follower takes 400 ms (needs /dev/fuse)
     SlowFollowerDisk,
@@ -52,7 +53,7 @@ pub enum Impairment {
     SlowDisksKill,
 }
 
-/// An impairment of particular nodes.
+/// An injected link or disk fault that has not been repaired yet.
 pub struct ActiveImpairment {
     /// The nodes that must acknowledge writes, because they are healthy and reach every node that can keep the leadership.
     pub writable: Vec<usize>,
@@ -63,9 +64,9 @@ pub struct ActiveImpairment {
 }
 
 enum Effect {
-    Slow(Vec<Way>, Latency),
-    Firewall(Vec<Way>, Firewall),
-    Cut(Vec<Way>),
+    Slow(Vec<Edge>, Latency),
+    Firewall(Vec<Edge>, Firewall),
+    Cut(Vec<Edge>),
     SlowDisks(Vec<usize>),
 }
 
@@ -93,28 +94,28 @@ impl Impairment {
     /// Impairs the cluster that `leader` leads.
     pub fn inject(
         self,
-        victims: &mut Victims<'_>,
+        context: &mut FaultContext<'_>,
         leader: usize,
         rng: &mut StdRng,
     ) -> io::Result<ActiveImpairment> {
-        let mut followers = victims.others(leader);
+        let mut followers = context.others(leader);
         followers.shuffle(rng);
         let (effect, mut writable) = self.plan(leader, &followers);
-        let affected_before = effect.affected(victims)?;
-        effect.apply(victims)?;
+        let affected_before = effect.affected(context)?;
+        effect.apply(context)?;
         let kills = matches!(self, Self::FarLinksKill | Self::SlowDisksKill);
         let killed = Vec::from_iter(kills.then_some(leader));
-        kill_each(victims, &killed, "the leader")?;
+        kill_each(context, &killed, "the leader")?;
         writable.retain(|node| !killed.contains(node));
         writable.sort_unstable();
-        victims.record(FaultKind::Impair, &writable, true, self.to_string());
+        context.record(FaultKind::Impair, &writable, true, self.to_string());
         Ok(ActiveImpairment { writable, kind: self, effect, killed, affected_before })
     }
 
     /// Returns the effect, and the nodes that must acknowledge writes despite it.
     fn plan(self, leader: usize, followers: &[usize]) -> (Effect, Vec<usize>) {
         let all = [followers, &[leader]].concat();
-        let all_ways = both_ways(&all, &all);
+        let all_edges = edges_between(&all, &all);
         let to = |node| all.iter().filter(|from| **from != node).map(|from| (*from, node)).collect();
         let round_trip = |ms: u64| Latency {
             base: Duration::from_millis(ms / 2),
@@ -123,12 +124,12 @@ impl Impairment {
         };
         let (bridge, unreached) = (followers[0], &followers[1..]);
         match self {
-            Self::SlowLeaderLink => (Effect::Slow(both_ways(&[leader], followers), round_trip(120)), all),
-            Self::SlowLinks => (Effect::Slow(all_ways, round_trip(120)), all),
-            Self::FarLinks | Self::FarLinksKill => (Effect::Slow(all_ways, round_trip(300)), all),
+            Self::SlowLeaderLink => (Effect::Slow(edges_between(&[leader], followers), round_trip(120)), all),
+            Self::SlowLinks => (Effect::Slow(all_edges, round_trip(120)), all),
+            Self::FarLinks | Self::FarLinksKill => (Effect::Slow(all_edges, round_trip(300)), all),
             Self::ThinLinks => {
                 let latency = Latency { bits_per_second: Some(THIN_BITS_PER_SECOND), ..round_trip(20) };
-                (Effect::Slow(all_ways, latency), all)
+                (Effect::Slow(all_edges, latency), all)
             }
             Self::FirewallReject => (Effect::Firewall(to(leader), Firewall::Reject), followers.to_vec()),
             Self::FirewallDrop => (Effect::Firewall(to(leader), Firewall::Drop), followers.to_vec()),
@@ -138,14 +139,16 @@ impl Impairment {
             }
             Self::DeafFollower => (Effect::Cut(to(followers[0])), all[1..].to_vec()),
             Self::Partial => {
-                // Of three nodes, the leader and the bridge are a majority, so the third node may stay without a leader.
+                // With three nodes, the leader and the follower that it reaches form a majority, so the third
+                // node may stay without a leader.
                 let writable = if all.len() == 3 { &[bridge] } else { followers };
-                (Effect::Cut(both_ways(&[leader], unreached)), writable.to_vec())
+                (Effect::Cut(edges_between(&[leader], unreached)), writable.to_vec())
             }
             Self::PartialBareMajority => {
                 let (majority, isolated) = followers.split_at(all.len() / 2 + 1);
-                let ways = [both_ways(&[leader], unreached), both_ways(isolated, followers)].concat();
-                (Effect::Cut(ways), majority.to_vec())
+                let edges =
+                    [edges_between(&[leader], unreached), edges_between(isolated, followers)].concat();
+                (Effect::Cut(edges), majority.to_vec())
             }
             Self::SlowFollowerDisk => (Effect::SlowDisks(vec![followers[0]]), all[1..].to_vec()),
             Self::SlowLeaderDisk => (Effect::SlowDisks(vec![leader]), followers.to_vec()),
@@ -164,52 +167,52 @@ impl fmt::Display for Impairment {
 
 impl ActiveImpairment {
     /// Removes the impairment, and restarts the nodes that it killed.
-    pub fn repair(self, victims: &mut Victims<'_>, heal: Heal) -> io::Result<()> {
-        let took_hold = self.effect.affected(victims)? > self.affected_before;
-        victims.record(FaultKind::Repair, &self.writable, took_hold, self.kind.to_string());
-        self.effect.remove(victims, heal)?;
-        if self.killed.is_empty() { Ok(()) } else { start_and_tell(victims, &self.killed) }
+    pub fn repair(self, context: &mut FaultContext<'_>, heal: HealMode) -> io::Result<()> {
+        let took_effect = self.effect.affected(context)? > self.affected_before;
+        context.record(FaultKind::Repair, &self.writable, took_effect, self.kind.to_string());
+        self.effect.remove(context, heal)?;
+        if self.killed.is_empty() { Ok(()) } else { start_with_links(context, &self.killed) }
     }
 }
 
 // === impl Effect ===
 
 impl Effect {
-    fn apply(&self, victims: &Victims<'_>) -> io::Result<()> {
+    fn apply(&self, context: &FaultContext<'_>) -> io::Result<()> {
         match self {
-            Self::Slow(ways, latency) => victims.links.slow_down(ways, *latency),
-            Self::Firewall(ways, firewall) => victims.links.add_firewall(ways, *firewall),
-            Self::Cut(ways) => victims.links.cut_ways(ways),
-            Self::SlowDisks(nodes) => set_sync_delay(victims, nodes, SYNC_DELAY)?,
+            Self::Slow(edges, latency) => context.links.slow_down(edges, *latency),
+            Self::Firewall(edges, firewall) => context.links.add_firewall(edges, *firewall),
+            Self::Cut(edges) => context.links.cut_edges(edges),
+            Self::SlowDisks(nodes) => set_sync_delay(context, nodes, SYNC_DELAY)?,
         }
         Ok(())
     }
 
-    fn remove(&self, victims: &Victims<'_>, heal: Heal) -> io::Result<()> {
+    fn remove(&self, context: &FaultContext<'_>, heal: HealMode) -> io::Result<()> {
         match self {
-            Self::Slow(ways, _) => victims.links.speed_up(ways),
-            Self::Firewall(ways, _) => victims.links.remove_firewall(ways),
-            Self::Cut(ways) => victims.links.heal_ways(ways, heal),
-            Self::SlowDisks(nodes) => set_sync_delay(victims, nodes, Duration::ZERO)?,
+            Self::Slow(edges, _) => context.links.speed_up(edges),
+            Self::Firewall(edges, _) => context.links.remove_firewall(edges),
+            Self::Cut(edges) => context.links.heal_edges(edges, heal),
+            Self::SlowDisks(nodes) => set_sync_delay(context, nodes, Duration::ZERO)?,
         }
         Ok(())
     }
 
     /// Returns how many chunks, connections or syncs have been delayed or blocked so far.
-    fn affected(&self, victims: &Victims<'_>) -> io::Result<u64> {
+    fn affected(&self, context: &FaultContext<'_>) -> io::Result<u64> {
         match self {
-            Self::Slow(ways, _) | Self::Firewall(ways, _) | Self::Cut(ways) => {
-                Ok(victims.links.affected(ways))
+            Self::Slow(edges, _) | Self::Firewall(edges, _) | Self::Cut(edges) => {
+                Ok(context.links.affected(edges))
             }
             Self::SlowDisks(nodes) => {
-                nodes.iter().map(|node| Ok(victims.processes.disk(*node)?.delayed_syncs())).sum()
+                nodes.iter().map(|node| Ok(context.processes.disk(*node)?.delayed_syncs())).sum()
             }
         }
     }
 }
 
-fn set_sync_delay(victims: &Victims<'_>, nodes: &[usize], delay: Duration) -> io::Result<()> {
-    nodes.iter().try_for_each(|node| victims.processes.disk(*node).map(|disk| disk.set_sync_delay(delay)))
+fn set_sync_delay(context: &FaultContext<'_>, nodes: &[usize], delay: Duration) -> io::Result<()> {
+    nodes.iter().try_for_each(|node| context.processes.disk(*node).map(|disk| disk.set_sync_delay(delay)))
 }
 
 #[cfg(test)]

@@ -7,78 +7,83 @@ use std::{
 
 use rand::{Rng, rngs::StdRng};
 
-use super::victims::{Victims, kill_each, start_and_tell};
+use super::context::{FaultContext, kill_each, start_with_links};
 use crate::{
     client::MARKER,
-    disk::{Loss, Stall, Syncs},
-    history::{FaultKind, Outcome, Seen},
+    disk::{LostChanges, StallPlan, SyncFilter},
+    history::{FaultKind, Observation, Outcome},
 };
 
-/// How long the power stays on for the sync in which it is to fail: of a node that runs, and of one that starts.
-const RUNNING_STALLS_WITHIN: Duration = Duration::from_millis(50);
-const STARTING_STALLS_WITHIN: Duration = Duration::from_secs(1);
+/// How long to wait for a running node to reach the selected sync before cutting the power anyway.
+const RUNNING_STALL_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long to wait for a starting node to reach the selected sync before cutting the power anyway.
+const STARTUP_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A little more than a start has.
+/// Slightly more than the number of syncs during a node's startup.
 const STARTING_SYNCS_MAX: usize = 12;
 
-/// More than a store writes in one piece.
+/// A document size that the node's storage must split over several writes.
 const LARGE_DOCUMENT_BYTES: usize = 900_000;
 
-/// Cuts the power of `nodes` at once: while they write their logs, a snapshot or a large document, and half of the time
-/// again while they start.
+/// Cuts the power of `nodes` simultaneously while they write their logs, a snapshot or a large document. In
+/// half of the cases, cuts it again during their restart.
 pub(super) fn cut_power(
-    victims: &mut Victims<'_>,
+    context: &mut FaultContext<'_>,
     nodes: &[usize],
     rng: &mut StdRng,
 ) -> io::Result<Vec<usize>> {
-    let counts = [Syncs::All, Syncs::All, Syncs::Full, Syncs::Large][rng.random_range(0..4)];
+    let filter =
+        [SyncFilter::All, SyncFilter::All, SyncFilter::Full, SyncFilter::Large][rng.random_range(0..4)];
     for node in nodes {
-        // A snapshot syncs its file, and then its folder.
-        let after = if counts == Syncs::Large { 0 } else { rng.random_range(0..=2) };
-        victims.processes.disk(*node)?.stall(Stall { after, counts });
+        // Let up to two syncs succeed, because a snapshot syncs first its file and then its directory.
+        let after = if filter == SyncFilter::Large { 0 } else { rng.random_range(0..=2) };
+        context.processes.disk(*node)?.stall(StallPlan { after, filter });
     }
-    let (mut probe, marker) = (victims.probe(), format!("{MARKER}large-{}", rng.random::<u32>()));
-    match counts {
-        Syncs::All => {}
-        Syncs::Full => drop(probe.unrecorded(nodes[0], "POST", "/v1/cluster/snapshot?timeout=50ms", None)),
-        Syncs::Large => {
-            // The workloads of `faults` need their documents to stay.
-            if victims.may_replace_document
-                && let Outcome::Ok { seen: Seen::Document { version, .. } } =
+    let (mut probe, marker) = (context.probe(), format!("{MARKER}large-{}", rng.random::<u32>()));
+    match filter {
+        SyncFilter::All => {}
+        SyncFilter::Full => {
+            drop(probe.send_unrecorded(nodes[0], "POST", "/v1/cluster/snapshot?timeout=50ms", None))
+        }
+        SyncFilter::Large => {
+            // Do not replace the document in the `faults` scenario, whose workloads depend on their own
+            // documents.
+            if context.may_replace_document
+                && let Outcome::Ok { seen: Observation::Document { version, .. } } =
                     probe.get_config(nodes[0], false, None)
             {
                 probe.put_large_config(nodes[0], &marker, version, LARGE_DOCUMENT_BYTES);
             }
         }
     }
-    switch_off(victims, nodes, RUNNING_STALLS_WITHIN, rng)?;
+    cut_power_after_stall(context, nodes, RUNNING_STALL_TIMEOUT, rng)?;
     if rng.random() {
         for node in nodes {
             let after = rng.random_range(0..=STARTING_SYNCS_MAX);
-            victims.processes.disk(*node)?.stall(Stall { after, counts: Syncs::All });
+            context.processes.disk(*node)?.stall(StallPlan { after, filter: SyncFilter::All });
         }
-        start_and_tell(victims, nodes)?;
-        switch_off(victims, nodes, STARTING_STALLS_WITHIN, rng)?;
+        start_with_links(context, nodes)?;
+        cut_power_after_stall(context, nodes, STARTUP_STALL_TIMEOUT, rng)?;
     }
-    start_and_tell(victims, nodes)?;
+    start_with_links(context, nodes)?;
     Ok(nodes.to_vec())
 }
 
-fn switch_off(
-    victims: &mut Victims<'_>,
+fn cut_power_after_stall(
+    context: &mut FaultContext<'_>,
     nodes: &[usize],
     within: Duration,
     rng: &mut StdRng,
 ) -> io::Result<()> {
     let deadline = Instant::now() + within;
     for node in nodes {
-        victims.processes.disk(*node)?.await_stall(deadline);
+        context.processes.disk(*node)?.await_stall(deadline);
     }
-    kill_each(victims, nodes, "the power is cut")?;
+    kill_each(context, nodes, "the power is cut")?;
     for node in nodes {
-        let Loss { of_files, of_folders } = victims.processes.disk(*node)?.cut_power(rng);
-        let note = format!("{of_files} changes of files and {of_folders} of folders are lost");
-        victims.record(FaultKind::PowerCut, &[*node], true, note);
+        let LostChanges { file_changes, directory_changes } = context.processes.disk(*node)?.cut_power(rng);
+        let note = format!("{file_changes} file changes and {directory_changes} directory changes were lost");
+        context.record(FaultKind::PowerCut, &[*node], true, note);
     }
     Ok(())
 }

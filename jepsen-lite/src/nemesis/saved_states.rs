@@ -1,17 +1,18 @@
-//! The files in which a node saves its state before it takes the majority's state (P2).
+//! Checks the files to which a diverged node saves its state before adopting the majority's state (guarantee
+//! P2).
 
 use std::{collections::BTreeMap, fs, io};
 
-use super::{serve_again, victims::Victims};
+use super::{await_serving, context::FaultContext};
 use crate::{
-    client::{Client, Instance, Patience},
+    client::{Client, Instance, Timeouts},
     processes::Processes,
 };
 
-/// The beginning of the name of a saved state, which is a file in the data directory.
+/// The file name prefix of saved states in the data directory.
 const FILE_PREFIX: &str = "set-aside";
 
-/// The beginning of the name of a file with uncommitted writes. Raft replaces such writes after any fail-over.
+/// The file name prefix of saved uncommitted writes. Raft may overwrite such writes after any failover.
 const UNCOMMITTED_PREFIX: &str = "set-aside-uncommitted";
 
 const METRIC: &str = "\ngogate_replica_differences_total ";
@@ -31,15 +32,15 @@ impl SavedStates {
         Ok(Self { node, files, times_logged: processes.times_logged(node, FILE_PREFIX) })
     }
 
-    /// Returns whether the node has since given up a state that it had applied.
+    /// Returns whether the node has discarded an applied state since this value was created.
     pub fn has_discarded(&self, processes: &Processes) -> io::Result<bool> {
-        let added = self.added(processes)?;
+        let new_files = self.new_files(processes)?;
         let uncommitted = processes.read_files(self.node, UNCOMMITTED_PREFIX)?;
-        Ok(added.iter().any(|file| !uncommitted.contains(file)))
+        Ok(new_files.iter().any(|file| !uncommitted.contains(file)))
     }
 
-    /// Returns the contents of the files that the node has saved since.
-    fn added(&self, processes: &Processes) -> io::Result<Vec<Vec<u8>>> {
+    /// Returns the contents of the files that the node has saved since this value was created.
+    fn new_files(&self, processes: &Processes) -> io::Result<Vec<Vec<u8>>> {
         let mut files = processes.read_files(self.node, FILE_PREFIX)?;
         files.retain(|file| !self.files.contains(file));
         Ok(files)
@@ -47,49 +48,51 @@ impl SavedStates {
 
     /// Checks that the node has since saved all of the `lost` writes, and reports that in its log, in its metrics and in
     /// the cluster status. Call this after the node has taken the majority's state.
-    pub(super) fn expect_saved(&self, victims: &Victims<'_>, lost: &[Instance]) -> io::Result<()> {
-        let (node, files) = (self.node, self.added(victims.processes)?);
+    pub(super) fn expect_saved(&self, context: &FaultContext<'_>, lost: &[Instance]) -> io::Result<()> {
+        let (node, files) = (self.node, self.new_files(context.processes)?);
         let mut saved = BTreeMap::new();
         for file in &files {
-            saved.extend(self.restore(victims, file)?);
+            saved.extend(self.restore(context, file)?);
         }
         let missing = lost.iter().filter(|write| saved.get(&write.id) != Some(&write.content())).count();
         if missing > 0 {
             let (lost, files) = (lost.len(), files.len());
-            let problem = format!("it discarded {missing} of {lost} acknowledged writes without saving them");
-            victims.finding(node, &format!("{problem} (new files: {files})"));
+            let problem =
+                format!("the node discarded {missing} of {lost} acknowledged writes without saving them");
+            context.record_violation(node, &format!("{problem} (new files: {files})"));
             return Ok(());
         }
-        let (mut probe, name) = (victims.probe(), victims.processes.name(node));
-        victims.expect(node, "its log does not name the saved state", || {
-            victims.processes.times_logged(node, FILE_PREFIX) > self.times_logged
+        let (mut probe, name) = (context.probe(), context.processes.name(node));
+        context.wait_for(node, "the node's log does not name the saved state", || {
+            context.processes.times_logged(node, FILE_PREFIX) > self.times_logged
         });
-        victims.expect(node, "its metrics report no difference", || {
-            let (_, metrics) = probe.unrecorded(node, "GET", "/metrics", None).unwrap_or_default();
+        context.wait_for(node, "the node's metrics report no divergence", || {
+            let (_, metrics) = probe.send_unrecorded(node, "GET", "/metrics", None).unwrap_or_default();
             metrics.split_once(METRIC).is_some_and(|(_, value)| !value.starts_with('0'))
         });
-        victims.expect(node, "the cluster status reports no difference", || {
-            probe.member(victims.others(node)[0], name)["difference"].is_string()
+        context.wait_for(node, "the cluster status reports no divergence", || {
+            probe.member(context.others(node)[0], name)["difference"].is_string()
         });
         Ok(())
     }
 
     /// Restores a saved state into a new cluster of one, as an operator would, and returns its instances.
-    fn restore(&self, victims: &Victims<'_>, file: &[u8]) -> io::Result<BTreeMap<String, String>> {
-        let dir = victims.processes.dir(self.node).join("restored");
+    fn restore(&self, context: &FaultContext<'_>, file: &[u8]) -> io::Result<BTreeMap<String, String>> {
+        let dir = context.processes.dir(self.node).join("restored");
         if dir.exists() {
             fs::remove_dir_all(&dir)?;
         }
-        let mut cluster = Processes::create(victims.processes.program(self.node), &dir, 1, 0, false)?;
+        let mut cluster = Processes::create(context.processes.program(self.node), &dir, 1, 0, false)?;
         let backup = dir.join("backup");
         fs::write(&backup, file)?;
         cluster.start(0)?;
-        let patience = Patience { asked: None, own: super::SERVES_WITHIN };
-        let mut client = Client::new("restore".into(), cluster.admin(), victims.recorder.clone(), patience);
-        if serve_again(&mut cluster, victims.recorder, &mut client, &[0])
+        let timeouts = Timeouts { server: None, client: super::RECOVERY_TIMEOUT };
+        let mut client = Client::new("restore".into(), cluster.admin(), context.recorder.clone(), timeouts);
+        if await_serving(&mut cluster, context.recorder, &mut client, &[0])
             && let Err(error) = cluster.restore(0, &backup)
         {
-            victims.finding(self.node, &format!("its saved state cannot be restored: {error}"));
+            context
+                .record_violation(self.node, &format!("the node's saved state cannot be restored: {error}"));
         }
         Ok(client.instances(0).unwrap_or_default())
     }

@@ -1,4 +1,5 @@
-//! The leader is killed again and again; a retrying client on each survivor waits for its first write.
+//! Measures failover time. The leader is killed repeatedly, while a client of each surviving node retries
+//! writes until one succeeds.
 
 use std::{
     io,
@@ -12,69 +13,69 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::Stage;
+use super::Testbed;
 use crate::{
-    client::{Client, Instance, Patience},
+    client::{Client, Instance, Timeouts},
     history::{Event, Outcome},
     nemesis,
 };
 
-/// A try is given up after this, and the next one begins.
-const TRY: Patience = Patience { asked: None, own: Duration::from_millis(250) };
+/// The timeout of one write attempt.
+const ATTEMPT_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_millis(250) };
 
-/// Between a refusal and the next try.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The pause between a rejected write and the next attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// How long the cluster is left alone before the next kill.
-const QUIET: Duration = Duration::from_secs(1);
+/// The time for the cluster to stabilize before the next kill.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// The clients have been writing for up to so long when it happens.
+/// Maximum time for which the clients write before the leader is killed.
 const WRITING_MS_MAX: u64 = 500;
 
-pub(super) fn run(mut stage: Stage, seed: u64, rounds: usize) -> io::Result<Vec<Event>> {
+pub(super) fn run(mut testbed: Testbed, seed: u64, rounds: usize) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut stands = stage.form(|_| ())?;
+    let mut is_healthy = testbed.form_cluster(|_| ())?;
     for round in 0..rounds {
-        if !stands {
+        if !is_healthy {
             break;
         }
-        thread::sleep(QUIET);
-        let Some(leader) = stage.leader() else { break };
+        thread::sleep(SETTLE_TIME);
+        let Some(leader) = testbed.leader() else { break };
         let writing = Duration::from_millis(rng.random_range(0..=WRITING_MS_MAX));
-        stands = self::round(&mut stage, round, leader, writing)?;
-        stage.progress(&format!("round {}/{rounds}", round + 1));
+        is_healthy = self::round(&mut testbed, round, leader, writing)?;
+        testbed.print_progress(&format!("round {}/{rounds}", round + 1));
     }
-    stage.finish()
+    testbed.finish()
 }
 
-/// One kill of the leader; false: the cluster did not come back from it.
-fn round(stage: &mut Stage, round: usize, leader: usize, writing: Duration) -> io::Result<bool> {
+/// Kills and restarts the leader once. Returns false if the cluster does not recover.
+fn round(testbed: &mut Testbed, round: usize, leader: usize, writing: Duration) -> io::Result<bool> {
     let killed = Arc::new(AtomicBool::new(false));
-    let survivors = stage.all().into_iter().filter(|node| *node != leader);
+    let survivors = testbed.running().into_iter().filter(|node| *node != leader);
     let writers: Vec<_> = survivors
         .map(|node| {
-            let client = stage.client(&format!("w{node}-{round}"), TRY);
+            let client = testbed.client(&format!("w{node}-{round}"), ATTEMPT_TIMEOUTS);
             let killed = killed.clone();
             (node, thread::spawn(move || write(client, node, &killed)))
         })
         .collect();
     thread::sleep(writing);
-    nemesis::kill(&mut stage.processes, &stage.recorder, &[leader], "the leader")?;
+    nemesis::kill(&mut testbed.processes, &testbed.recorder, &[leader], "the leader")?;
     killed.store(true, Ordering::Relaxed);
     for (node, writer) in writers {
-        let written = writer.join().map_err(|_| io::Error::other("a client of the harness failed"))?;
+        let written = writer.join().map_err(|_| io::Error::other("a workload client panicked"))?;
         if !written {
             let problem =
-                format!("no write was acknowledged within {:?} of the kill", nemesis::SERVES_WITHIN);
-            let log = stage.processes.log_tail(node);
-            stage.recorder.finding(stage.processes.name(node), problem, log);
+                format!("no write was acknowledged within {:?} of the kill", nemesis::RECOVERY_TIMEOUT);
+            let log = testbed.processes.log_tail(node);
+            testbed.recorder.record_violation(testbed.processes.name(node), problem, log);
         }
     }
-    nemesis::start(&mut stage.processes, &stage.recorder, &[leader])?;
-    Ok(stage.serve(&[leader]))
+    nemesis::start(&mut testbed.processes, &testbed.recorder, &[leader])?;
+    Ok(testbed.await_serving(&[leader]))
 }
 
-/// Writes without pause until one that began after the kill is acknowledged; false: that never came.
+/// Writes continuously until a write that started after the kill is acknowledged. Returns false on a timeout.
 fn write(mut client: Client, node: usize, killed: &AtomicBool) -> bool {
     let mut deadline = None;
     for number in 0_u64.. {
@@ -89,7 +90,7 @@ fn write(mut client: Client, node: usize, killed: &AtomicBool) -> bool {
         };
         let outcome = client.register(node, &instance);
         if begins_after {
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + nemesis::SERVES_WITHIN);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + nemesis::RECOVERY_TIMEOUT);
             match outcome {
                 Outcome::Ok { .. } => return true,
                 _ if Instant::now() > deadline => return false,
@@ -97,7 +98,7 @@ fn write(mut client: Client, node: usize, killed: &AtomicBool) -> bool {
             }
         }
         if let Outcome::Fail { .. } = outcome {
-            thread::sleep(PAUSE);
+            thread::sleep(RETRY_PAUSE);
         }
     }
     false

@@ -1,8 +1,8 @@
-//! A workload, and faults of many kinds, one after another or several at once.
+//! Runs a workload under many kinds of faults, sequentially or several at once.
 //!
-//! Each fault lasts for some seconds, is undone, and a short quiet period follows: too short for everything to have
-//! recovered, now and then. Where the members change, they do so all the while. At the end all is undone, and
-//! everything is read.
+//! Each fault lasts a few seconds. The quiet period after it is sometimes deliberately too short for a full
+//! recovery. In the membership workload, members change both during and between faults. All faults are undone
+//! before the final reads.
 
 use std::{
     io, thread,
@@ -12,60 +12,74 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::{
-    FINAL_PATIENCE, Faults, Stage,
-    membership::{Members, leads},
+    FINAL_TIMEOUTS, FaultSettings, Testbed,
+    membership::{MembershipDriver, current_leader},
 };
 use crate::{
     checker::FINAL_CLIENT,
     client::Client,
     history::{Event, Fault, FaultKind, FaultStatus, Outcome},
     links::Links,
-    nemesis::{Nemesis, Victims},
-    workload::{Site, Work, Workload, certificates},
+    nemesis::{FaultContext, Nemesis},
+    workload::{Workload, WorkloadEnv, WorkloadKind, certificates},
 };
 
-/// The records with which faults end.
-pub(super) const ENDS: [FaultKind; 6] = [
+/// The kinds of history records that each count as one completed fault.
+pub(super) const COUNTED_FAULT_KINDS: [FaultKind; 6] = [
     FaultKind::Kill,
     FaultKind::Continue,
     FaultKind::Rejoin,
-    FaultKind::Hasten,
+    FaultKind::DelayEnd,
     FaultKind::ClockRight,
-    FaultKind::Relieve,
+    FaultKind::ExhaustEnd,
 ];
 
-/// How long a fault lasts: shorter and longer than an election, and than a TTL.
+/// The duration of a fault, which may be shorter or longer than an election or an instance's TTL.
 const FAULT_MS: std::ops::RangeInclusive<u64> = 1000..=5000;
 
-/// The quiet period after it.
+/// The duration of the quiet period after a fault.
 const QUIET_MS: std::ops::RangeInclusive<u64> = 500..=3000;
 
-/// Fewer nodes are not disturbed: a fault of one has to leave a majority.
+/// Minimum number of members for injecting a fault, so that losing one node leaves a majority.
 const NODES_MIN: usize = 3;
 
-/// How long the proxies may take to run what is current, once all is over.
-const SERVES_CURRENT_WITHIN: Duration = Duration::from_secs(15);
+/// How long the proxies may take to agree on the active document after all faults have ended.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) fn run(mut stage: Stage, faults: &Faults, clients: usize, seed: u64) -> io::Result<Vec<Event>> {
+pub(super) fn run(
+    mut testbed: Testbed,
+    faults: &FaultSettings,
+    clients: usize,
+    seed: u64,
+) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut nemeses = faults.nemeses.clone();
-    if nemeses.iter().any(|nemesis| nemesis.sets_a_clock()) && !stage.processes.make_clocks()? {
-        stage.progress("no clock is set off: libfaketime is not installed (Debian's package faketime)");
-        nemeses.retain(|nemesis| !nemesis.sets_a_clock());
+    if nemeses.iter().any(|nemesis| nemesis.skews_clock()) && !testbed.processes.enable_fake_clocks()? {
+        testbed.print_progress(
+            "skipping clock faults: libfaketime is not installed (Debian's package faketime)",
+        );
+        nemeses.retain(|nemesis| !nemesis.skews_clock());
     }
-    // Until such a node has caught up, its proxy serves what its disk has; while members change, the others may be no majority.
-    if faults.at_once > 1 || matches!(faults.work, Work::Documents | Work::Certificates | Work::Membership) {
-        nemeses.retain(|nemesis| !nemesis.is_alone());
+    // Leave out disk restores and clones where they would cause false violations. A restored node serves old
+    // documents and certificates until it catches up, and during other faults or membership changes the
+    // remaining nodes may lack a majority.
+    if faults.at_once > 1
+        || matches!(
+            faults.work,
+            WorkloadKind::Documents | WorkloadKind::Certificates | WorkloadKind::Membership
+        )
+    {
+        nemeses.retain(|nemesis| !nemesis.must_run_alone());
     }
     if nemeses.iter().any(|nemesis| nemesis.cuts_power()) {
-        stage.processes.make_disks();
+        testbed.processes.enable_simulated_disks();
     }
-    let links = stage.links()?;
-    if !stage.form_behind(&links)? {
-        return stage.finish();
+    let links = testbed.links()?;
+    if !testbed.form_with_links(&links)? {
+        return testbed.finish();
     }
-    let Stage { processes, recorder, .. } = &stage;
-    let site = Site {
+    let Testbed { processes, recorder, .. } = &testbed;
+    let env = WorkloadEnv {
         admin: processes.admin(),
         web: processes.web(),
         secure: processes.secure(),
@@ -73,15 +87,15 @@ pub(super) fn run(mut stage: Stage, faults: &Faults, clients: usize, seed: u64) 
         seed,
         clients,
     };
-    let workload = Workload::of(faults.work, &site)?;
+    let workload = Workload::start_kind(faults.work, &env)?;
     let mut members = match faults.work {
-        Work::Membership => Some(
-            Members::found(&stage, seed)
-                .ok_or_else(|| io::Error::other("nobody says who the members are"))?,
+        WorkloadKind::Membership => Some(
+            MembershipDriver::from_initial_members(&testbed, seed)
+                .ok_or_else(|| io::Error::other("cannot read the initial member list"))?,
         ),
         _ => None,
     };
-    go_on(&mut stage, &links, &mut members, &[], faults.work.calm())?;
+    wait_while_changing_members(&mut testbed, &links, &mut members, &[], faults.work.quiet_period())?;
     let ends = Instant::now() + faults.time;
     let mut bag = Vec::new();
     while Instant::now() < ends && !nemeses.is_empty() {
@@ -91,42 +105,43 @@ pub(super) fn run(mut stage: Stage, faults: &Faults, clients: usize, seed: u64) 
                 bag.clone_from(&nemeses);
                 bag.shuffle(&mut rng);
             }
-            // Two of a kind would be one.
+            // Never inject the same kind of fault twice at once.
             chosen.extend(bag.pop().filter(|nemesis| !chosen.contains(nemesis)));
         }
-        if !inject(&mut stage, &links, &mut members, &chosen, &mut rng)? {
+        if !inject(&mut testbed, &links, &mut members, &chosen, &mut rng)? {
             break;
         }
         let quiet = Duration::from_millis(rng.random_range(QUIET_MS));
-        go_on(&mut stage, &links, &mut members, &[], quiet)?;
+        wait_while_changing_members(&mut testbed, &links, &mut members, &[], quiet)?;
     }
-    go_on(&mut stage, &links, &mut members, &[], faults.work.calm())?;
+    wait_while_changing_members(&mut testbed, &links, &mut members, &[], faults.work.quiet_period())?;
     if let Some(members) = members {
-        members.settle(&mut stage)?;
+        members.settle(&mut testbed)?;
     }
-    let whole = workload.stop();
-    let all = stage.all();
-    if stage.serve(&all) {
+    let clients_ok = workload.stop();
+    let all = testbed.running();
+    if testbed.await_serving(&all) {
         match faults.work {
-            Work::Documents | Work::Traffic => look_at_proxies(&stage, &site),
-            Work::Certificates => certificates::look_until_equal(&site, FINAL_CLIENT),
+            WorkloadKind::Documents | WorkloadKind::Traffic => await_same_document(&testbed, &env),
+            WorkloadKind::Certificates => certificates::await_same_certificates(&env, FINAL_CLIENT),
             _ => {}
         }
     }
-    let events = stage.finish();
-    if whole { events } else { Err(io::Error::other("a client of the harness failed")) }
+    let events = testbed.finish();
+    if clients_ok { events } else { Err(io::Error::other("a workload client panicked")) }
 }
 
-/// Lets the time pass; the members change meanwhile, where they do at all, but for the processes that are held.
-fn go_on(
-    stage: &mut Stage,
+/// Waits for `time`. In the membership workload, makes changes in the meantime without killing the `held`
+/// nodes.
+fn wait_while_changing_members(
+    testbed: &mut Testbed,
     links: &Links,
-    members: &mut Option<Members>,
+    members: &mut Option<MembershipDriver>,
     held: &[usize],
     time: Duration,
 ) -> io::Result<()> {
     match members {
-        Some(members) => members.change(stage, links, held, Instant::now() + time),
+        Some(members) => members.change(testbed, links, held, Instant::now() + time),
         None => {
             thread::sleep(time);
             Ok(())
@@ -134,54 +149,60 @@ fn go_on(
     }
 }
 
-/// Does all of these at once, and undoes them; false: the cluster did not come back from it.
+/// Injects these faults together and then undoes them. Returns false if the cluster does not recover.
 fn inject(
-    stage: &mut Stage,
+    testbed: &mut Testbed,
     links: &Links,
-    members: &mut Option<Members>,
+    members: &mut Option<MembershipDriver>,
     nemeses: &[Nemesis],
     rng: &mut StdRng,
 ) -> io::Result<bool> {
-    let nodes = members.as_ref().map_or_else(|| stage.all(), Members::places);
-    // Less than that there are only for as long as somebody comes or goes.
+    let nodes = members.as_ref().map_or_else(|| testbed.running(), MembershipDriver::member_nodes);
+    // Skip this round if a pending membership change temporarily leaves too few members.
     if nodes.len() < NODES_MIN {
         return Ok(true);
     }
-    stage.progress(&format!("{nemeses:?}"));
-    let (leader, overlap) = (leads(stage), nemeses.len() > 1);
+    testbed.print_progress(&format!("{nemeses:?}"));
+    let (leader, overlap) = (current_leader(testbed), nemeses.len() > 1);
     let mut faults = Vec::new();
     for nemesis in nemeses {
-        faults.push(nemesis.inject(&mut victims(stage, links, &nodes, leader, overlap), rng)?);
+        faults.push(nemesis.inject(&mut fault_context(testbed, links, &nodes, leader, overlap), rng)?);
     }
-    let held: Vec<usize> = faults.iter().flat_map(|fault| fault.held().iter().copied()).collect();
-    go_on(stage, links, members, &held, Duration::from_millis(rng.random_range(FAULT_MS)))?;
+    let held: Vec<usize> = faults.iter().flat_map(|fault| fault.pinned_nodes().iter().copied()).collect();
+    wait_while_changing_members(
+        testbed,
+        links,
+        members,
+        &held,
+        Duration::from_millis(rng.random_range(FAULT_MS)),
+    )?;
     let mut killed = Vec::new();
     for fault in faults {
-        killed.extend(fault.undo(&mut victims(stage, links, &nodes, leader, overlap))?);
+        killed.extend(fault.undo(&mut fault_context(testbed, links, &nodes, leader, overlap))?);
     }
     if let Some(members) = members {
-        // Who was removed meanwhile does not serve again.
-        let places = members.places();
-        killed.retain(|node| places.contains(node));
+        // Do not wait for nodes that were removed from the cluster during the fault.
+        let member_nodes = members.member_nodes();
+        killed.retain(|node| member_nodes.contains(node));
     }
-    let serves = stage.serve(&killed);
+    let serves = testbed.await_serving(&killed);
     for node in killed.into_iter().filter(|_| serves) {
-        let nodes = vec![stage.processes.name(node).to_owned()];
+        let nodes = vec![testbed.processes.name(node).to_owned()];
         let (kind, status) = (FaultKind::Serves, FaultStatus::Installed);
-        stage.recorder.fault(Fault { kind, nodes, status, note: String::new() });
+        testbed.recorder.fault(Fault { kind, nodes, status, note: String::new() });
     }
     Ok(serves)
 }
 
-pub(super) fn victims<'a>(
-    stage: &'a mut Stage,
+pub(super) fn fault_context<'a>(
+    testbed: &'a mut Testbed,
     links: &'a Links,
     nodes: &[usize],
     leader: Option<usize>,
     overlap: bool,
-) -> Victims<'a> {
-    let Stage { processes, recorder, .. } = stage;
-    Victims {
+) -> FaultContext<'a> {
+    let Testbed { processes, recorder, .. } = testbed;
+    FaultContext {
         processes,
         nodes: nodes.to_vec(),
         links,
@@ -192,14 +213,15 @@ pub(super) fn victims<'a>(
     }
 }
 
-/// Asks every proxy what it serves, until all say the same.
-fn look_at_proxies(stage: &Stage, site: &Site) {
-    let nodes = site.web.clone();
-    let mut client = Client::new(FINAL_CLIENT.to_owned(), nodes, stage.recorder.clone(), FINAL_PATIENCE);
-    let deadline = Instant::now() + SERVES_CURRENT_WITHIN;
+/// Polls all proxies until they serve the same document, or until a timeout.
+fn await_same_document(testbed: &Testbed, env: &WorkloadEnv) {
+    let nodes = env.web.clone();
+    let mut client = Client::new(FINAL_CLIENT.to_owned(), nodes, testbed.recorder.clone(), FINAL_TIMEOUTS);
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
-        let looks: Vec<Outcome> = stage.all().into_iter().map(|node| client.serve(node)).collect();
-        if looks.windows(2).all(|pair| pair[0] == pair[1]) || Instant::now() > deadline {
+        let outcomes: Vec<Outcome> =
+            testbed.running().into_iter().map(|node| client.served_marker(node)).collect();
+        if outcomes.windows(2).all(|pair| pair[0] == pair[1]) || Instant::now() > deadline {
             return;
         }
         thread::sleep(Duration::from_millis(200));

@@ -1,9 +1,8 @@
-//! Changes of the members, one after another, in quiet periods and under faults.
+//! Makes random membership changes, both during and between faults.
 //!
-//! Job: choose what can be done now, start or wipe what it takes, ask a member for it, and look at what that member says
-//! then. Invariants: there is one change at a time, and one whose outcome is unknown is asked for again until it is
-//! known; at least three nodes vote, by what was acknowledged; one disk at a time is lost. Neighbours: `faults` says
-//! when, `checker::membership` judges.
+//! Only one change is in progress at a time, and a change with an unknown outcome is retried until its
+//! outcome is known. The acknowledged membership always has at least three voters, and at most one member's
+//! disk is wiped at a time.
 
 use std::{
     io,
@@ -14,63 +13,62 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
-use super::{FINAL_PATIENCE, PROBE_PATIENCE, Stage};
+use super::{FINAL_TIMEOUTS, PROBE_TIMEOUTS, Testbed};
 use crate::{
-    checker::{CHANGING_CLIENT, FINAL_CLIENT},
-    client::{Client, Patience},
-    history::{Change, Outcome, Seen},
+    checker::{FINAL_CLIENT, MEMBERSHIP_CLIENT},
+    client::{Client, Timeouts},
+    history::{Change, Observation, Outcome},
     links::Links,
     nemesis,
-    processes::Joins,
+    processes::JoinMode,
 };
 
-/// How long a change may take; a fault is shorter and longer.
-const CHANGE_PATIENCE: Patience =
-    Patience { asked: Some(Duration::from_secs(4)), own: Duration::from_secs(6) };
+/// Timeouts of a membership change. Some faults end within this time, and some outlast it.
+const CHANGE_TIMEOUTS: Timeouts =
+    Timeouts { server: Some(Duration::from_secs(4)), client: Duration::from_secs(6) };
 
-/// How long it is waited at a time for a new node to take a dead one's place.
+/// How long each attempt waits for a new node to replace a dead member.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The pause between two changes.
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=500;
 
-/// How long a new process may take until it responds at all.
-const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
+/// How long to wait for a new process to respond to `/livez`.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it may take in quiet periods until everything that was begun is done, and all members say the same.
-const SETTLES_WITHIN: Duration = Duration::from_secs(30);
+/// How long to wait after the last fault for pending changes to finish and for all members to agree.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// So many voters there are always.
+/// The minimum number of voters that removals must leave.
 const VOTERS_MIN: usize = 3;
 
-/// The members, as far as changes were acknowledged.
-pub(super) struct Members {
+/// Makes membership changes and tracks the acknowledged membership.
+pub(super) struct MembershipDriver {
     client: Client,
-    /// By place.
+    /// The membership state of each node, by node index.
     states: Vec<MemberState>,
-    /// The advertised address of each place at the start.
+    /// The advertised address of each node at the start of the run.
     first_addresses: Vec<SocketAddr>,
-    /// Begun, with an unknown outcome, at this place.
+    /// The unfinished change that must be retried, and the index of the affected node.
     pending: Option<(Change, usize)>,
-    bag: Vec<Kind>,
+    bag: Vec<ChangeKind>,
     rng: StdRng,
 }
 
-/// What is known of who runs at a place.
+/// A node's role according to the acknowledged changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MemberState {
-    /// Nobody who takes part.
-    Nobody,
-    /// A voter of this id.
+    NotMember,
+    /// A voter with this member id.
     Voter(u64),
-    /// A learner of this id.
+    /// A learner with this member id.
     Learner(u64),
-    /// Somebody who comes or goes.
-    Unsure,
+    /// A membership change of this node is in progress.
+    Changing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ChangeKind {
     AddVoter,
     AddLearner,
     Promote,
@@ -80,53 +78,53 @@ enum Kind {
     Transfer,
 }
 
-const KINDS: [Kind; 7] = [
-    Kind::AddVoter,
-    Kind::AddLearner,
-    Kind::Promote,
-    Kind::Remove,
-    Kind::RemoveLeader,
-    Kind::Replace,
-    Kind::Transfer,
+const CHANGE_KINDS: [ChangeKind; 7] = [
+    ChangeKind::AddVoter,
+    ChangeKind::AddLearner,
+    ChangeKind::Promote,
+    ChangeKind::Remove,
+    ChangeKind::RemoveLeader,
+    ChangeKind::Replace,
+    ChangeKind::Transfer,
 ];
 
-/// Who leads, by the word of whoever knows of the highest term.
-pub(super) fn leads(stage: &Stage) -> Option<usize> {
-    let mut client = stage.client("observer", PROBE_PATIENCE);
-    let said = stage.all().into_iter().filter_map(|node| match client.status(node) {
-        Outcome::Ok { seen: Seen::Leader { leader: Some(leader), term, .. } } => Some((term, leader)),
+/// Returns the leader according to the node that reports the highest term.
+pub(super) fn current_leader(testbed: &Testbed) -> Option<usize> {
+    let mut client = testbed.client("observer", PROBE_TIMEOUTS);
+    let reported = testbed.running().into_iter().filter_map(|node| match client.status(node) {
+        Outcome::Ok { seen: Observation::Leader { leader: Some(leader), term, .. } } => Some((term, leader)),
         _ => None,
     });
-    stage.processes.by_name(&said.max()?.1)
+    testbed.processes.by_name(&reported.max()?.1)
 }
 
-// === impl Members ===
+// === impl MembershipDriver ===
 
-impl Members {
-    /// The founders, once one of them says who they are; none: it does not.
-    pub(super) fn found(stage: &Stage, seed: u64) -> Option<Self> {
-        let mut client = stage.client(CHANGING_CLIENT, CHANGE_PATIENCE);
-        let Outcome::Ok { seen: Seen::Members { members } } = client.members(0) else { return None };
-        let mut states = vec![MemberState::Nobody; stage.processes.len()];
+impl MembershipDriver {
+    /// Reads the initial members from the first node. Returns `None` if the read fails.
+    pub(super) fn from_initial_members(testbed: &Testbed, seed: u64) -> Option<Self> {
+        let mut client = testbed.client(MEMBERSHIP_CLIENT, CHANGE_TIMEOUTS);
+        let Outcome::Ok { seen: Observation::Members { members } } = client.members(0) else { return None };
+        let mut states = vec![MemberState::NotMember; testbed.processes.len()];
         for (id, member) in members {
-            states[stage.processes.by_name(&member.name)?] = MemberState::Voter(id);
+            states[testbed.processes.by_name(&member.name)?] = MemberState::Voter(id);
         }
         let rng = StdRng::seed_from_u64(seed.wrapping_add(2000));
-        let first_addresses = (0..states.len()).map(|place| stage.processes.peer(place).1).collect();
+        let first_addresses = (0..states.len()).map(|node| testbed.processes.peer(node).1).collect();
         Some(Self { client, states, first_addresses, pending: None, bag: Vec::new(), rng })
     }
 
-    /// The places of those that take part for certain.
-    pub(super) fn places(&self) -> Vec<usize> {
+    /// Returns the indexes of the nodes that are certainly members.
+    pub(super) fn member_nodes(&self) -> Vec<usize> {
         let takes_part =
-            |place: &usize| !matches!(self.states[*place], MemberState::Nobody | MemberState::Unsure);
+            |node: &usize| !matches!(self.states[*node], MemberState::NotMember | MemberState::Changing);
         (0..self.states.len()).filter(takes_part).collect()
     }
 
-    /// Makes changes until then. No process at one of the `held` places is ended.
+    /// Makes random membership changes until the deadline, without killing the `held` nodes.
     pub(super) fn change(
         &mut self,
-        stage: &mut Stage,
+        testbed: &mut Testbed,
         links: &Links,
         held: &[usize],
         until: Instant,
@@ -134,10 +132,10 @@ impl Members {
         while Instant::now() < until {
             let begun = match self.pending.take() {
                 Some(pending) => Some((pending, true)),
-                None => self.choose(stage, links, held)?.map(|chosen| (chosen, false)),
+                None => self.choose(testbed, links, held)?.map(|chosen| (chosen, false)),
             };
-            if let Some(((change, place), again)) = begun {
-                self.carry_out(stage, change, place, again);
+            if let Some(((change, node), is_retry)) = begun {
+                self.execute(testbed, change, node, is_retry);
             }
             let pause = Duration::from_millis(self.rng.random_range(PAUSE_MS));
             thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
@@ -145,25 +143,31 @@ impl Members {
         Ok(())
     }
 
-    /// In quiet periods: finishes what was begun, stops who takes no part any more, and has all members say who they are.
-    pub(super) fn settle(mut self, stage: &mut Stage) -> io::Result<()> {
-        let deadline = Instant::now() + SETTLES_WITHIN;
-        while let Some((change, place)) = self.pending.take() {
-            self.carry_out(stage, change, place, true);
+    /// After the last fault, completes the pending change, kills removed nodes, and reads the final member
+    /// list from all members.
+    pub(super) fn settle(mut self, testbed: &mut Testbed) -> io::Result<()> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while let Some((change, node)) = self.pending.take() {
+            self.execute(testbed, change, node, true);
             if Instant::now() > deadline {
                 break;
             }
         }
-        let is_gone = |place: &usize| self.states[*place] == MemberState::Nobody;
-        let gone: Vec<usize> = stage.all().into_iter().filter(is_gone).collect();
+        let is_gone = |node: &usize| self.states[*node] == MemberState::NotMember;
+        let gone: Vec<usize> = testbed.running().into_iter().filter(is_gone).collect();
         if !gone.is_empty() {
-            nemesis::kill(&mut stage.processes, &stage.recorder, &gone, "it takes no part any more")?;
+            nemesis::kill(
+                &mut testbed.processes,
+                &testbed.recorder,
+                &gone,
+                "the node is no longer a member",
+            )?;
         }
-        let places = self.places();
-        let mut client = stage.client(FINAL_CLIENT, FINAL_PATIENCE);
+        let member_nodes = self.member_nodes();
+        let mut client = testbed.client(FINAL_CLIENT, FINAL_TIMEOUTS);
         loop {
-            let said: Vec<Outcome> = places.iter().map(|place| client.members(*place)).collect();
-            let alike = said.iter().all(|said| self.is_told_by(stage, said));
+            let reported: Vec<Outcome> = member_nodes.iter().map(|node| client.members(*node)).collect();
+            let alike = reported.iter().all(|reported| self.matches_reported_members(testbed, reported));
             if alike || Instant::now() > deadline {
                 return Ok(());
             }
@@ -171,12 +175,12 @@ impl Members {
         }
     }
 
-    /// Whether these are the members that were acknowledged.
-    fn is_told_by(&self, stage: &Stage, said: &Outcome) -> bool {
-        let Outcome::Ok { seen: Seen::Members { members } } = said else { return false };
-        members.len() == self.places().len()
+    /// Returns whether a reported member list matches the acknowledged membership.
+    fn matches_reported_members(&self, testbed: &Testbed, reported: &Outcome) -> bool {
+        let Outcome::Ok { seen: Observation::Members { members } } = reported else { return false };
+        members.len() == self.member_nodes().len()
             && members.iter().all(|(id, member)| {
-                let state = stage.processes.by_name(&member.name).map(|place| self.states[place]);
+                let state = testbed.processes.by_name(&member.name).map(|node| self.states[node]);
                 let voter = if member.voter { MemberState::Voter(*id) } else { MemberState::Learner(*id) };
                 state == Some(voter)
             })
@@ -186,20 +190,20 @@ impl Members {
         self.states.iter().filter(|state| matches!(state, MemberState::Voter(_))).count()
     }
 
-    /// The next change of a bag that can be made now; what it takes is started.
+    /// Takes the next feasible kind of change from a shuffled list, and starts any new node that it needs.
     fn choose(
         &mut self,
-        stage: &mut Stage,
+        testbed: &mut Testbed,
         links: &Links,
         held: &[usize],
     ) -> io::Result<Option<(Change, usize)>> {
         if self.bag.is_empty() {
-            self.bag = KINDS.to_vec();
+            self.bag = CHANGE_KINDS.to_vec();
             self.bag.shuffle(&mut self.rng);
         }
-        let leader = leads(stage);
+        let leader = current_leader(testbed);
         for at in 0..self.bag.len() {
-            if let Some(chosen) = self.prepare(self.bag[at], stage, links, held, leader)? {
+            if let Some(chosen) = self.prepare(self.bag[at], testbed, links, held, leader)? {
                 self.bag.remove(at);
                 return Ok(Some(chosen));
             }
@@ -210,147 +214,167 @@ impl Members {
 
     fn prepare(
         &mut self,
-        kind: Kind,
-        stage: &mut Stage,
+        kind: ChangeKind,
+        testbed: &mut Testbed,
         links: &Links,
         held: &[usize],
         leader: Option<usize>,
     ) -> io::Result<Option<(Change, usize)>> {
         let spare_voter = self.voters() > VOTERS_MIN;
-        let suits = |place: &usize| {
-            let (leads, is_held) = (leader == Some(*place), held.contains(place));
-            match (kind, self.states[*place]) {
-                (Kind::AddVoter | Kind::AddLearner, MemberState::Nobody) => !is_held,
-                (Kind::Promote | Kind::Remove, MemberState::Learner(_)) => true,
-                (Kind::Remove, MemberState::Voter(_)) => spare_voter && !leads,
-                (Kind::RemoveLeader, MemberState::Voter(_)) => spare_voter && leads,
-                (Kind::Replace, MemberState::Voter(_)) => !is_held,
-                (Kind::Transfer, MemberState::Voter(_)) => true,
+        let suits = |node: &usize| {
+            let (is_leader, is_held) = (leader == Some(*node), held.contains(node));
+            match (kind, self.states[*node]) {
+                (ChangeKind::AddVoter | ChangeKind::AddLearner, MemberState::NotMember) => !is_held,
+                (ChangeKind::Promote | ChangeKind::Remove, MemberState::Learner(_)) => true,
+                (ChangeKind::Remove, MemberState::Voter(_)) => spare_voter && !is_leader,
+                (ChangeKind::RemoveLeader, MemberState::Voter(_)) => spare_voter && is_leader,
+                (ChangeKind::Replace, MemberState::Voter(_)) => !is_held,
+                (ChangeKind::Transfer, MemberState::Voter(_)) => true,
                 _ => false,
             }
         };
-        let mut places: Vec<usize> = (0..self.states.len()).filter(suits).collect();
-        places.shuffle(&mut self.rng);
-        let Some(place) = places.first().copied() else { return Ok(None) };
-        let name = stage.processes.name(place).to_owned();
-        let id = match self.states[place] {
+        let mut member_nodes: Vec<usize> = (0..self.states.len()).filter(suits).collect();
+        member_nodes.shuffle(&mut self.rng);
+        let Some(node) = member_nodes.first().copied() else { return Ok(None) };
+        let name = testbed.processes.name(node).to_owned();
+        let id = match self.states[node] {
             MemberState::Voter(id) | MemberState::Learner(id) => id,
-            MemberState::Nobody | MemberState::Unsure => 0,
+            MemberState::NotMember | MemberState::Changing => 0,
         };
         let change = match kind {
-            Kind::AddVoter | Kind::AddLearner => {
-                let learner = kind == Kind::AddLearner;
-                let joins = if learner { Joins::AsLearner } else { Joins::AsVoter };
-                renew(stage, links, place, joins, "it takes no part any more")?;
+            ChangeKind::AddVoter | ChangeKind::AddLearner => {
+                let learner = kind == ChangeKind::AddLearner;
+                let joins = if learner { JoinMode::AsLearner } else { JoinMode::AsVoter };
+                restart_as_new_node(testbed, links, node, joins, "the node is no longer a member")?;
                 Change::Add { name, learner }
             }
-            Kind::Promote => Change::Promote { id },
-            Kind::Remove | Kind::RemoveLeader => Change::Remove { id },
-            Kind::Replace => {
-                renew(stage, links, place, Joins::ByItself, "for good, and its disk is lost")?;
+            ChangeKind::Promote => Change::Promote { id },
+            ChangeKind::Remove | ChangeKind::RemoveLeader => Change::Remove { id },
+            ChangeKind::Replace => {
+                restart_as_new_node(
+                    testbed,
+                    links,
+                    node,
+                    JoinMode::Automatic,
+                    "to replace it with a new node with an empty disk",
+                )?;
                 Change::Replace { name, dead: id }
             }
-            Kind::Transfer => Change::Transfer { to: self.rng.random::<bool>().then_some(id) },
+            ChangeKind::Transfer => Change::Transfer { to: self.rng.random::<bool>().then_some(id) },
         };
-        Ok(Some((change, place)))
+        Ok(Some((change, node)))
     }
 
-    /// Asks a member for the change, and then who the members are. `again`: it may have been done already.
-    fn carry_out(&mut self, stage: &Stage, change: Change, place: usize, again: bool) {
-        stage.progress(&format!("{change:?}"));
-        if again && matches!(change, Change::Replace { .. }) {
-            self.confirm_moves(stage);
+    /// Sends a change to a random member and reads the resulting member list. `is_retry` means that an earlier
+    /// attempt may have succeeded.
+    fn execute(&mut self, testbed: &Testbed, change: Change, node: usize, is_retry: bool) {
+        testbed.print_progress(&format!("{change:?}"));
+        if is_retry && matches!(change, Change::Replace { .. }) {
+            self.confirm_moves(testbed);
         }
-        let before = self.states[place];
+        let before = self.states[node];
         if !matches!(change, Change::Transfer { .. }) {
-            self.states[place] = MemberState::Unsure;
+            self.states[node] = MemberState::Changing;
         }
-        let mut asked = self.places();
+        let mut recipient = self.member_nodes();
         if matches!(change, Change::Remove { .. } | Change::Promote { .. }) {
-            // The node itself takes the call, too.
-            asked.push(place);
+            // A node may also receive the request for its own removal or promotion.
+            recipient.push(node);
         }
-        let asked = asked[self.rng.random_range(0..asked.len())];
+        let recipient = recipient[self.rng.random_range(0..recipient.len())];
         let client = &mut self.client;
         let outcome = match &change {
-            Change::Add { name, learner } => client.add(asked, name, stage.processes.peer(place).1, *learner),
-            Change::Promote { id } => client.promote(asked, *id),
-            Change::Remove { id } => client.remove(asked, *id),
-            Change::Replace { name, dead } => client.await_replacement(asked, name, *dead, REPLACEMENT_WAIT),
-            Change::Transfer { to } => client.transfer(asked, *to),
+            Change::Add { name, learner } => {
+                client.add(recipient, name, testbed.processes.peer(node).1, *learner)
+            }
+            Change::Promote { id } => client.promote(recipient, *id),
+            Change::Remove { id } => client.remove(recipient, *id),
+            Change::Replace { name, dead } => {
+                client.await_replacement(recipient, name, *dead, REPLACEMENT_WAIT)
+            }
+            Change::Transfer { to } => client.transfer(recipient, *to),
         };
-        let known = match &outcome {
-            Outcome::Ok { .. } => self.client.members(asked),
+        let member_list = match &outcome {
+            Outcome::Ok { .. } => self.client.members(recipient),
             _ => outcome.clone(),
         };
-        self.note(change, place, before, again, &outcome, &known);
+        self.record_outcome(change, node, before, is_retry, &outcome, &member_list);
     }
 
-    /// Confirms the addresses of moved voters. Beside a dead voter, a moved voter waits for the operator (docs/design/consensus.md).
-    fn confirm_moves(&self, stage: &Stage) {
-        for (place, first) in self.first_addresses.iter().enumerate() {
-            if matches!(self.states[place], MemberState::Voter(_)) && stage.processes.peer(place).1 != *first
+    /// Confirms the new addresses of moved voters. While another voter is dead, a move needs the operator's
+    /// confirmation (docs/design/consensus.md).
+    fn confirm_moves(&self, testbed: &Testbed) {
+        for (node, first) in self.first_addresses.iter().enumerate() {
+            if matches!(self.states[node], MemberState::Voter(_)) && testbed.processes.peer(node).1 != *first
             {
                 // A failure is ignored, because the call is repeated until the replacement is done.
-                let _ = stage.processes.confirm_move(place);
+                let _ = testbed.processes.confirm_move(node);
             }
         }
     }
 
-    fn note(
+    fn record_outcome(
         &mut self,
         change: Change,
-        place: usize,
+        node: usize,
         before: MemberState,
-        again: bool,
+        is_retry: bool,
         outcome: &Outcome,
-        known: &Outcome,
+        member_list: &Outcome,
     ) {
-        let votes = |id: u64| match known {
-            Outcome::Ok { seen: Seen::Members { members } } => members.get(&id).is_some_and(|it| it.voter),
+        let votes = |id: u64| match member_list {
+            Outcome::Ok { seen: Observation::Members { members } } => {
+                members.get(&id).is_some_and(|it| it.voter)
+            }
             _ => false,
         };
         let id = match outcome {
-            Outcome::Ok { seen: Seen::Node { id } } => Some(*id),
+            Outcome::Ok { seen: Observation::Node { id } } => Some(*id),
             _ => None,
         };
-        let gone = matches!(outcome, Outcome::Fail { status: Some(404), .. }) && again;
-        let refused = matches!(outcome, Outcome::Fail { .. }) && !again;
-        self.states[place] = match (&change, id) {
+        let gone = matches!(outcome, Outcome::Fail { status: Some(404), .. }) && is_retry;
+        let refused = matches!(outcome, Outcome::Fail { .. }) && !is_retry;
+        self.states[node] = match (&change, id) {
             (Change::Transfer { .. }, _) => return,
             (Change::Add { learner: true, .. }, Some(id)) => MemberState::Learner(id),
             (
                 Change::Add { learner: false, .. } | Change::Promote { .. } | Change::Replace { .. },
                 Some(id),
             ) if votes(id) => MemberState::Voter(id),
-            // It was added, and votes once it has caught up.
+            // The node was added but is still catching up, so its promotion remains pending.
             (Change::Add { .. } | Change::Promote { .. } | Change::Replace { .. }, Some(id)) => {
-                self.pending = Some((Change::Promote { id }, place));
-                MemberState::Unsure
+                self.pending = Some((Change::Promote { id }, node));
+                MemberState::Changing
             }
-            (Change::Remove { .. }, Some(_)) => MemberState::Nobody,
-            (Change::Remove { .. }, None) if gone => MemberState::Nobody,
+            (Change::Remove { .. }, Some(_)) => MemberState::NotMember,
+            (Change::Remove { .. }, None) if gone => MemberState::NotMember,
             (Change::Remove { .. } | Change::Promote { .. }, None) if refused => before,
             (_, None) => {
-                self.pending = Some((change, place));
-                MemberState::Unsure
+                self.pending = Some((change, node));
+                MemberState::Changing
             }
         };
     }
 }
 
-/// Ends who runs at a place, starts somebody new there with an empty disk, and waits until that responds.
-fn renew(stage: &mut Stage, links: &Links, place: usize, joins: Joins, why: &str) -> io::Result<()> {
-    if stage.all().contains(&place) {
-        nemesis::kill(&mut stage.processes, &stage.recorder, &[place], why)?;
+/// Kills the node if it is running, restarts it with an empty disk, and waits until it responds.
+fn restart_as_new_node(
+    testbed: &mut Testbed,
+    links: &Links,
+    node: usize,
+    joins: JoinMode,
+    why: &str,
+) -> io::Result<()> {
+    if testbed.running().contains(&node) {
+        nemesis::kill(&mut testbed.processes, &testbed.recorder, &[node], why)?;
     }
-    stage.processes.renew(place, joins)?;
-    for pid in nemesis::start(&mut stage.processes, &stage.recorder, &[place])? {
-        links.set_process(place, pid);
+    testbed.processes.reset_node(node, joins)?;
+    for pid in nemesis::start(&mut testbed.processes, &testbed.recorder, &[node])? {
+        links.set_process(node, pid);
     }
-    let mut probe = stage.client("probe", PROBE_PATIENCE);
-    let deadline = Instant::now() + RESPONDS_WITHIN;
-    while !probe.probe(place, "/livez") && Instant::now() < deadline {
+    let mut probe = testbed.client("probe", PROBE_TIMEOUTS);
+    let deadline = Instant::now() + LIVENESS_TIMEOUT;
+    while !probe.probe(node, "/livez") && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
     }
     Ok(())

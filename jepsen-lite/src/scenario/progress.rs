@@ -10,12 +10,12 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{Stage, faults::victims};
+use super::{Testbed, faults::fault_context};
 use crate::{
-    checker::{PROGRESS_CLIENT, PROGRESS_WITHIN, WRITES_IN_A_ROW},
-    client::{Client, Instance, MARKER, Patience},
-    history::{Event, Outcome, Seen},
-    links::{Heal, Links},
+    checker::{PROGRESS_CLIENT, PROGRESS_TIMEOUT, WRITES_IN_A_ROW},
+    client::{Client, Instance, MARKER, Timeouts},
+    history::{Event, Observation, Outcome},
+    links::{HealMode, Links},
     nemesis::Impairment,
     workload::Workload,
 };
@@ -26,11 +26,11 @@ const PAUSE_MS_MAX: u64 = 100;
 /// The pause between two writes at one node.
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
-/// A thin link needs a second for a document of this size, which is longer than an election timeout.
+/// A 2 Mbit/s link needs one second for a document of this size, which is longer than an election timeout.
 const LARGE_DOCUMENT_BYTES: usize = 250_000;
 
 pub(super) fn run(
-    mut stage: Stage,
+    mut testbed: Testbed,
     plan: &[Impairment],
     duration_min: Duration,
     clients: usize,
@@ -38,40 +38,43 @@ pub(super) fn run(
 ) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
     if plan.iter().any(|impairment| impairment.slows_disks()) {
-        stage.processes.make_disks();
+        testbed.processes.enable_simulated_disks();
     }
-    let links = stage.links()?;
-    if !stage.form_behind(&links)? {
-        return stage.finish();
+    let links = testbed.links()?;
+    if !testbed.form_with_links(&links)? {
+        return testbed.finish();
     }
-    let workload = Workload::start(clients, PAUSE_MS_MAX, &stage.processes.admin(), &stage.recorder, seed);
+    let workload =
+        Workload::start(clients, PAUSE_MS_MAX, &testbed.processes.admin(), &testbed.recorder, seed);
     for &impairment in plan {
-        // The small documents of the background clients would always replace the current version before a large one.
+        // Pause the background clients, because their small documents would always win the race against the
+        // large document.
         let _pause = (impairment == Impairment::ThinLinks).then(|| workload.pause());
-        if !round(&mut stage, &links, impairment, duration_min, &mut rng)? {
+        if !round(&mut testbed, &links, impairment, duration_min, &mut rng)? {
             break;
         }
     }
     if !workload.stop() {
-        return Err(io::Error::other("a client of the harness failed"));
+        return Err(io::Error::other("a workload client panicked"));
     }
-    stage.finish()
+    testbed.finish()
 }
 
 /// Runs one impairment. Returns false if the cluster does not recover after the repair.
 fn round(
-    stage: &mut Stage,
+    testbed: &mut Testbed,
     links: &Links,
     impairment: Impairment,
     duration_min: Duration,
     rng: &mut StdRng,
 ) -> io::Result<bool> {
-    let all = stage.all();
-    let Some(leader) = stage.leader() else { return Ok(false) };
-    stage.progress(&impairment.to_string());
-    let active = impairment.inject(&mut victims(stage, links, &all, Some(leader), false), leader, rng)?;
+    let all = testbed.running();
+    let Some(leader) = testbed.leader() else { return Ok(false) };
+    testbed.print_progress(&impairment.to_string());
+    let active =
+        impairment.inject(&mut fault_context(testbed, links, &all, Some(leader), false), leader, rng)?;
     let timeout = impairment.write_timeout();
-    let client = || stage.client(PROGRESS_CLIENT, Patience { asked: Some(timeout), own: 2 * timeout });
+    let client = || testbed.client(PROGRESS_CLIENT, Timeouts { server: Some(timeout), client: 2 * timeout });
     thread::scope(|scope| {
         let mut duration_min = duration_min;
         if impairment == Impairment::ThinLinks {
@@ -85,15 +88,15 @@ fn round(
             scope.spawn(move || write_until_progress(client, node, duration_min));
         }
     });
-    let heal = if rng.random() { Heal::Resume } else { Heal::Reset };
-    active.repair(&mut victims(stage, links, &all, None, false), heal)?;
-    Ok(stage.serve(&all))
+    let heal = if rng.random() { HealMode::Resume } else { HealMode::Reset };
+    active.repair(&mut fault_context(testbed, links, &all, None, false), heal)?;
+    Ok(testbed.await_serving(&all))
 }
 
 fn write_until_progress(mut client: Client, node: usize, duration_min: Duration) {
     let began = Instant::now();
     let (mut in_a_row, mut last_progress) = (0, began);
-    while last_progress.elapsed() <= PROGRESS_WITHIN {
+    while last_progress.elapsed() <= PROGRESS_TIMEOUT {
         in_a_row =
             if client.register(node, &Instance::unique("progress")).is_ok() { in_a_row + 1 } else { 0 };
         if in_a_row >= WRITES_IN_A_ROW {
@@ -107,10 +110,12 @@ fn write_until_progress(mut client: Client, node: usize, duration_min: Duration)
 }
 
 fn write_large_document(mut client: Client, node: usize) {
-    let deadline = Instant::now() + PROGRESS_WITHIN;
+    let deadline = Instant::now() + PROGRESS_TIMEOUT;
     while Instant::now() < deadline {
         // A stale read needs no quorum, so that the write is attempted even if the cluster is stuck.
-        if let Outcome::Ok { seen: Seen::Document { version, .. } } = client.get_config(node, true, None) {
+        if let Outcome::Ok { seen: Observation::Document { version, .. } } =
+            client.get_config(node, true, None)
+        {
             let marker = format!("{MARKER}large-{}", rand::random::<u64>());
             if client.put_large_config(node, &marker, version, LARGE_DOCUMENT_BYTES).is_ok() {
                 return;

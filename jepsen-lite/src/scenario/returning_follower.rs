@@ -1,4 +1,4 @@
-//! A follower is cut off from the others for a while and returns: the leader has to stay.
+//! Partitions a follower and reconnects it. The leader and the term must not change.
 
 use std::{
     io, thread,
@@ -7,115 +7,125 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{PROBE_PATIENCE, Stage};
+use super::{PROBE_TIMEOUTS, Testbed};
 use crate::{
     client::Client,
-    history::{Event, Fault, FaultKind, FaultStatus, Outcome, Seen},
-    links::{Heal, Links},
+    history::{Event, Fault, FaultKind, FaultStatus, Observation, Outcome},
+    links::{HealMode, Links},
     workload::Workload,
 };
 
-/// How long the follower is cut off.
-const CUT: Duration = Duration::from_secs(5);
+const PARTITION_TIME: Duration = Duration::from_secs(5);
 
-/// How long what was already past the link may take to be applied.
-const ON_ITS_WAY: Duration = Duration::from_millis(500);
+/// The time allowed for applying entries that passed the relay before the partition began.
+const IN_FLIGHT_GRACE: Duration = Duration::from_millis(500);
 
 /// How long the leader is watched after the follower has caught up.
-const WATCH: Duration = Duration::from_secs(2);
+const OBSERVATION_TIME: Duration = Duration::from_secs(2);
 
-/// How often everyone is asked who leads.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+/// The interval at which each node's status is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the returned follower may take to catch up; longer is a finding.
-const CATCHES_UP_WITHIN: Duration = Duration::from_secs(20);
+/// Maximum time for the reconnected follower to catch up. Taking longer is a violation.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Each client pauses up to so long: ten clusters share a machine, and what counts is who leads.
+/// Maximum pause between a client's operations. The load is low, because ten clusters share the machine and
+/// this scenario tests leadership.
 const PAUSE_MS_MAX: u64 = 200;
 
-/// What all nodes said, one after another.
-struct Said {
-    /// How far each node's state has come in the log; none: it did not respond.
+/// The result of polling each node's status once.
+struct NodeStatuses {
+    /// The applied log index of each node, or `None` if the node did not respond.
     applied: Vec<Option<u64>>,
 }
 
-pub(super) fn run(mut stage: Stage, clients: usize, seed: u64, rounds: usize) -> io::Result<Vec<Event>> {
+pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let all = stage.processes.founders();
-    let links = stage.links()?;
-    if !stage.form_behind(&links)? {
-        return stage.finish();
+    let all = testbed.processes.initial_members();
+    let links = testbed.links()?;
+    if !testbed.form_with_links(&links)? {
+        return testbed.finish();
     }
-    let nodes = stage.processes.admin();
-    let workload = Workload::start(clients, PAUSE_MS_MAX, &nodes, &stage.recorder, seed);
+    let nodes = testbed.processes.admin();
+    let workload = Workload::start(clients, PAUSE_MS_MAX, &nodes, &testbed.recorder, seed);
     for round in 0..rounds {
-        let Some(leader) = stage.leader() else { break };
+        let Some(leader) = testbed.leader() else { break };
         let cut = (leader + rng.random_range(1..all.len())) % all.len();
-        let heal = if rng.random() { Heal::Resume } else { Heal::Reset };
-        let caught_up = self::round(&mut stage, &links, leader, cut, heal);
+        let heal = if rng.random() { HealMode::Resume } else { HealMode::Reset };
+        let caught_up = self::round(&mut testbed, &links, leader, cut, heal);
         let unattributed = links.unattributed();
-        stage.progress(&format!("round {}/{rounds} ({unattributed} connections of nobody)", round + 1));
+        testbed.print_progress(&format!(
+            "round {}/{rounds} ({unattributed} connections from unidentified processes)",
+            round + 1
+        ));
         if !caught_up {
             break;
         }
     }
-    let whole = workload.stop();
-    let events = stage.finish();
-    if whole { events } else { Err(io::Error::other("a client of the harness failed")) }
+    let clients_ok = workload.stop();
+    let events = testbed.finish();
+    if clients_ok { events } else { Err(io::Error::other("a workload client panicked")) }
 }
 
-/// One cut; false: the follower never caught up.
-fn round(stage: &mut Stage, links: &Links, leader: usize, cut: usize, heal: Heal) -> bool {
-    let mut client = stage.client("observer", PROBE_PATIENCE);
+/// Partitions and reconnects one follower. Returns false if it does not catch up.
+fn round(testbed: &mut Testbed, links: &Links, leader: usize, cut: usize, heal: HealMode) -> bool {
+    let mut client = testbed.client("observer", PROBE_TIMEOUTS);
     let fault = |kind, status, note: String| Fault {
         kind,
-        nodes: vec![stage.processes.name(cut).to_owned()],
+        nodes: vec![testbed.processes.name(cut).to_owned()],
         status,
         note,
     };
     links.cut(cut);
-    stage.recorder.fault(fault(FaultKind::Cut, FaultStatus::Installed, String::new()));
-    let healed_at = Instant::now() + CUT;
-    // What was on its way when the link was cut may still arrive; from then on, nothing may.
-    thread::sleep(ON_ITS_WAY);
-    let mut said = ask(&mut client, stage.processes.len());
-    let at_first = said.applied[cut];
+    testbed.recorder.fault(fault(FaultKind::Cut, FaultStatus::Installed, String::new()));
+    let healed_at = Instant::now() + PARTITION_TIME;
+    // Wait for in-flight entries. After that, the follower's applied index must not advance.
+    thread::sleep(IN_FLIGHT_GRACE);
+    let mut statuses = poll_statuses(&mut client, testbed.processes.len());
+    let at_first = statuses.applied[cut];
     while Instant::now() < healed_at {
-        thread::sleep(ASK_EVERY);
-        said = ask(&mut client, stage.processes.len());
+        thread::sleep(POLL_INTERVAL);
+        statuses = poll_statuses(&mut client, testbed.processes.len());
     }
-    let (mine, theirs) = (said.applied[cut], said.applied[leader]);
-    let held = mine.is_some() && mine == at_first && mine < theirs;
+    let (follower_index, leader_index) = (statuses.applied[cut], statuses.applied[leader]);
+    let held = follower_index.is_some() && follower_index == at_first && follower_index < leader_index;
     let status = if held { FaultStatus::Installed } else { FaultStatus::Indeterminate };
     links.heal(cut, heal);
-    let note = format!("{heal:?}; it stood at {at_first:?}, then at {mine:?}, the leader at {theirs:?}");
-    stage.recorder.fault(fault(FaultKind::Heal, status, note));
+    let note = format!(
+        "{heal:?}; the follower was at index {at_first:?}, then at {follower_index:?}, the leader at {leader_index:?}"
+    );
+    testbed.recorder.fault(fault(FaultKind::Heal, status, note));
 
-    let deadline = Instant::now() + CATCHES_UP_WITHIN;
-    while said.applied[cut] < theirs {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while statuses.applied[cut] < leader_index {
         if Instant::now() > deadline {
-            let problem = format!("it did not catch up within {CATCHES_UP_WITHIN:?} of the heal");
-            stage.recorder.finding(stage.processes.name(cut), problem, stage.processes.log_tail(cut));
+            let problem =
+                format!("the node did not catch up within {CATCH_UP_TIMEOUT:?} after the partition healed");
+            testbed.recorder.record_violation(
+                testbed.processes.name(cut),
+                problem,
+                testbed.processes.log_tail(cut),
+            );
             return false;
         }
-        thread::sleep(ASK_EVERY);
-        said = ask(&mut client, stage.processes.len());
+        thread::sleep(POLL_INTERVAL);
+        statuses = poll_statuses(&mut client, testbed.processes.len());
     }
-    let watched = Instant::now() + WATCH;
+    let watched = Instant::now() + OBSERVATION_TIME;
     while Instant::now() < watched {
-        thread::sleep(ASK_EVERY);
-        ask(&mut client, stage.processes.len());
+        thread::sleep(POLL_INTERVAL);
+        poll_statuses(&mut client, testbed.processes.len());
     }
-    stage.recorder.fault(fault(FaultKind::Settled, FaultStatus::Installed, String::new()));
+    testbed.recorder.fault(fault(FaultKind::Settled, FaultStatus::Installed, String::new()));
     true
 }
 
-fn ask(client: &mut Client, nodes: usize) -> Said {
+fn poll_statuses(client: &mut Client, nodes: usize) -> NodeStatuses {
     let applied = (0..nodes)
         .map(|node| match client.status(node) {
-            Outcome::Ok { seen: Seen::Leader { applied, .. } } => Some(applied),
+            Outcome::Ok { seen: Observation::Leader { applied, .. } } => Some(applied),
             _ => None,
         })
         .collect();
-    Said { applied }
+    NodeStatuses { applied }
 }

@@ -1,8 +1,8 @@
-//! More requests than a budget of the cluster has, through all proxies, at a steady pace.
+//! Sends requests at three times a cluster-wide rate limit, to a route that the proxies serve directly.
 //!
-//! Job: a budget, a route that the proxies serve by themselves, and a demand of three times the rate. For a few seconds
-//! it lands at one node alone, then evenly, then at the next one alone: leases have to follow it, and a node that is
-//! cut off may hold nearly all while the others want it. Judged by `checker::budgets` (P9).
+//! The load goes to a single node for a few seconds, then to all nodes evenly, then to the next single node.
+//! Leases must follow the load, and a partitioned node may hold almost the whole budget while other nodes
+//! need it.
 
 use std::{
     io,
@@ -11,28 +11,28 @@ use std::{
 
 use serde_json::json;
 
-use super::{Site, Step};
-use crate::client::Patience;
+use super::{Step, WorkloadEnv};
+use crate::client::Timeouts;
 
-/// What the cluster may admit in a second.
+/// The cluster-wide rate limit, in requests per second.
 pub const RATE: u32 = 200;
 
-/// And at once: little, so that a small excess shows.
+/// The burst of the rate limit. It is small, so that a slight excess is detected.
 pub const BURST: u32 = 20;
 
-/// What is asked for in a second.
+/// The offered load, in requests per second.
 const DEMAND: u32 = 3 * RATE;
 
-/// How long the demand is at one node alone. Then it is everywhere for twice as long: longer than a lease, so that it is
-/// seen if one is spent for too long.
-const ALONE: Duration = Duration::from_secs(3);
+/// How long all load goes to a single node. The load is then spread evenly for twice this time, which
+/// outlasts a lease and so exposes any use of an expired lease.
+const SINGLE_NODE_PHASE: Duration = Duration::from_secs(3);
 
-/// A node that stands still keeps a client no longer from the others. What was given up is admitted unseen once it goes on,
-/// so there should be little of that.
-const REQUEST_PATIENCE: Patience = Patience { asked: None, own: Duration::from_secs(2) };
+/// Limits how long a paused node can block a client. The timeout is not shorter, because abandoned requests
+/// consume budget unobserved when the node resumes.
+const REQUEST_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(2) };
 
-/// The clients; it is waited until the budget is in force everywhere.
-pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
+/// Waits until the rate limit is active on every node, and returns the clients.
+pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step>> {
     let document = json!({
         "budgets": { "all": { "rate": RATE, "burst": BURST } },
         "policies": { "fair": { "rate_limit": { "budget": "all" } } },
@@ -40,26 +40,26 @@ pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
             { "name": "limited", "match": { "path": "/limited" }, "respond": { "status": 200 }, "policies": ["fair"] },
         ],
     });
-    let replacer = site.replacer(document, "/limited")?;
-    let (clients, nodes, began) = (site.clients, site.web.len(), Instant::now());
+    let document_updater = env.document_updater(document, "/limited")?;
+    let (clients, nodes, began) = (env.clients, env.web.len(), Instant::now());
     let period = Duration::from_secs(1) * u32::try_from(clients).unwrap_or(u32::MAX) / DEMAND;
     let requests = (0..clients).map(move |index| {
-        let mut client = site.web_client(&format!("r{index}"), REQUEST_PATIENCE);
+        let mut client = env.web_client(&format!("r{index}"), REQUEST_TIMEOUTS);
         let mut due =
             began + period * u32::try_from(index).unwrap_or(0) / u32::try_from(clients).unwrap_or(1);
         Box::new(move || {
-            client.request(place(began.elapsed(), index, nodes), "/limited", "");
+            client.request(target_node(began.elapsed(), index, nodes), "/limited", "");
             let now = Instant::now();
-            // What was missed is not made up for.
+            // Do not send extra requests to catch up after a delay.
             due = (due + period).max(now);
             due - now
         }) as Step
     });
-    Ok(requests.chain(std::iter::once(replacer)))
+    Ok(requests.chain(std::iter::once(document_updater)))
 }
 
-/// The node that this client asks by then.
-fn place(time: Duration, client: usize, nodes: usize) -> usize {
-    let turn = usize::try_from(time.as_secs() / ALONE.as_secs()).unwrap_or(0);
-    if turn.is_multiple_of(3) { turn / 3 % nodes } else { client % nodes }
+/// Returns the node to which `client` sends its requests at the elapsed `time`.
+fn target_node(time: Duration, client: usize, nodes: usize) -> usize {
+    let phase = usize::try_from(time.as_secs() / SINGLE_NODE_PHASE.as_secs()).unwrap_or(0);
+    if phase.is_multiple_of(3) { phase / 3 % nodes } else { client % nodes }
 }

@@ -1,6 +1,5 @@
-//! Certificates of the cluster's own CA that are renewed several times a second, and what each proxy shows.
-//!
-//! Documents that do not concern them are replaced meanwhile. Judged by `checker::certificates`.
+//! Renews certificates of the cluster's internal CA several times per second, and records which certificate
+//! each proxy presents. Unrelated changes of the gateway document run concurrently.
 
 use std::{
     io, thread,
@@ -10,36 +9,37 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::json;
 
-use super::{Site, Step};
+use super::{Step, WorkloadEnv};
 use crate::{
-    client::{Client, Patience},
+    client::{Client, Timeouts},
     history::Outcome,
 };
 
-/// Each has a certificate of its name.
+/// The test hosts. Each has a certificate that is named after the host.
 const HOSTS: [&str; 2] = ["a.test", "b.test"];
 
-/// Clients that renew: more than certificates, so that renewals of one overlap.
+/// The number of renewing clients. It exceeds the number of certificates, so that renewals of one certificate
+/// overlap.
 const RENEWERS: usize = 3;
 
-/// The longest pause of one of them.
+/// Maximum pause between a client's renewals.
 const PAUSE_MS_MAX: u64 = 600;
 
-/// Between two handshakes with a proxy.
-const LOOK: Duration = Duration::from_millis(25);
+/// The pause between two handshakes with a proxy.
+const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A renewal is several writes, and then waits 1.5 s for each node that is away.
-const RENEW_PATIENCE: Patience =
-    Patience { asked: Some(Duration::from_secs(5)), own: Duration::from_secs(8) };
+/// Long timeouts, because a renewal makes several writes and then waits 1.5 s for each unreachable node.
+const RENEW_TIMEOUTS: Timeouts =
+    Timeouts { server: Some(Duration::from_secs(5)), client: Duration::from_secs(8) };
 
-/// A proxy shakes hands from memory.
-const LOOK_PATIENCE: Patience = Patience { asked: None, own: Duration::from_secs(2) };
+/// A short timeout, because a handshake needs no quorum.
+const HANDSHAKE_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(2) };
 
-/// How long the proxies may take to agree, once all is over.
-const AGREE_WITHIN: Duration = Duration::from_secs(30);
+/// How long the proxies may take to agree on a certificate after all faults have ended.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Some who renew, one who replaces documents, and one who looks at each proxy.
-pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
+/// Returns the renewing clients, one client that replaces the document, and one handshake client per proxy.
+pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step>> {
     let routes = HOSTS.map(|host| json!({ "name": host, "match": { "host": host }, "respond": {} }));
     let probe = json!({ "name": "probe", "match": { "path": "/probe" }, "respond": { "status": 200 } });
     let document = json!({
@@ -49,34 +49,35 @@ pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
         },
         "routes": routes.into_iter().chain([probe]).collect::<Vec<_>>(),
     });
-    let replacer = site.replacer(document, "/probe")?;
+    let document_updater = env.document_updater(document, "/probe")?;
     let renewers = (0..RENEWERS).map(|index| {
-        let mut client = site.client(&format!("renew{index}"), RENEW_PATIENCE);
-        let mut rng = StdRng::seed_from_u64(site.seed.wrapping_add(index as u64));
+        let mut client = env.client(&format!("renew{index}"), RENEW_TIMEOUTS);
+        let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
         Box::new(move || {
             client.renew(rng.random_range(0..client.nodes()), HOSTS[rng.random_range(0..HOSTS.len())]);
             Duration::from_millis(rng.random_range(0..=PAUSE_MS_MAX))
         }) as Step
     });
-    let lookers = (0..site.secure.len()).map(|node| {
-        let (client, mut hosts) = (looker(site, &format!("look{node}")), HOSTS);
+    let probes = (0..env.secure.len()).map(|node| {
+        let (client, mut hosts) = (handshake_client(env, &format!("look{node}")), HOSTS);
         Box::new(move || {
             hosts.rotate_left(1);
-            client.shake_hands(node, hosts[0]);
-            LOOK
+            client.tls_handshake(node, hosts[0]);
+            HANDSHAKE_INTERVAL
         }) as Step
     });
-    Ok(renewers.chain(lookers).chain([replacer]))
+    Ok(renewers.chain(probes).chain([document_updater]))
 }
 
-/// Shakes hands with every proxy, as the client `name`, until all show the same.
-pub fn look_until_equal(site: &Site, name: &str) {
-    let (client, deadline) = (looker(site, name), Instant::now() + AGREE_WITHIN);
+/// Repeats handshakes as the client `name` until all proxies present the same certificates, or until a
+/// timeout.
+pub fn await_same_certificates(env: &WorkloadEnv, name: &str) {
+    let (client, deadline) = (handshake_client(env, name), Instant::now() + CONVERGENCE_TIMEOUT);
     for host in HOSTS {
         loop {
-            let looks: Vec<Outcome> =
-                (0..client.nodes()).map(|node| client.shake_hands(node, host)).collect();
-            if looks.windows(2).all(|pair| pair[0] == pair[1]) || Instant::now() > deadline {
+            let outcomes: Vec<Outcome> =
+                (0..client.nodes()).map(|node| client.tls_handshake(node, host)).collect();
+            if outcomes.windows(2).all(|pair| pair[0] == pair[1]) || Instant::now() > deadline {
                 break;
             }
             thread::sleep(Duration::from_millis(200));
@@ -84,6 +85,6 @@ pub fn look_until_equal(site: &Site, name: &str) {
     }
 }
 
-fn looker(site: &Site, name: &str) -> Client {
-    Client::new(name.to_owned(), site.secure.clone(), site.recorder.clone(), LOOK_PATIENCE)
+fn handshake_client(env: &WorkloadEnv, name: &str) -> Client {
+    Client::new(name.to_owned(), env.secure.clone(), env.recorder.clone(), HANDSHAKE_TIMEOUTS)
 }

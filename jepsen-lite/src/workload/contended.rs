@@ -1,28 +1,27 @@
-//! Few instances that everybody writes: registered anew, removed, read, at any node.
+//! All clients register, remove and read the same few instances, at random nodes.
 //!
-//! Invariant: no content is sent twice, so that a read tells whose write it saw. Judged by
-//! `checker::contended`: per instance, is there an order in which all of it fits?
+//! No content is sent twice, so that each read identifies the write that it observed.
 
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{PATIENCE, Site, Step};
+use super::{Step, TIMEOUTS, WorkloadEnv};
 use crate::client::{Client, Instance};
 
-/// The service of all of them; their ids begin with it.
+/// The service of the shared instances, and the prefix of their ids.
 pub(super) const SERVICE: &str = "shared";
 
-/// So few that each is always written by several at once.
+/// The number of shared instances. It is small, so that each has concurrent writers.
 const INSTANCES: usize = 5;
 
-/// The longest pause of a client: some dozens of operations a second on each instance.
+/// Maximum pause between a client's operations. It gives dozens of operations per second on each instance.
 const PAUSE_MS_MAX: u64 = 40;
 
-pub(super) fn clients(site: &Site) -> impl Iterator<Item = Step> {
-    (0..site.clients).map(|index| {
-        let mut client = site.client(&format!("c{index}"), PATIENCE);
-        let mut rng = StdRng::seed_from_u64(site.seed.wrapping_add(index as u64));
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+    (0..env.clients).map(|index| {
+        let mut client = env.client(&format!("c{index}"), TIMEOUTS);
+        let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
         let mut number = 0;
         Box::new(move || {
             number += 1;

@@ -1,34 +1,34 @@
-//! Documents that several clients replace, and what each proxy makes of them.
+//! Several clients replace the gateway document concurrently, while others record which version each proxy
+//! serves.
 //!
-//! A writer reads the current version and replaces it, as long as it is still that one (If-Match). Each
-//! document has a route by which the proxy itself responds with the document's marker. Judged by
-//! `checker::documents` and `checker::served`: no update is lost, and no proxy goes back.
+//! A writer reads the current version and replaces it with `If-Match`. Each document has a route that
+//! responds with a unique marker.
 
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::json;
 
-use super::{PATIENCE, Site, Step};
+use super::{Step, TIMEOUTS, WorkloadEnv};
 use crate::{
-    client::{Client, MARKER, Patience, marker_route},
-    history::{Outcome, Seen},
+    client::{Client, MARKER, Timeouts, marker_route},
+    history::{Observation, Outcome},
 };
 
-/// The longest pause of a writer. A document is no small thing: a few a second.
+/// Maximum pause between a client's writes. It is long, because applying a document is expensive.
 const PAUSE_MS_MAX: u64 = 400;
 
-/// Between two looks at a proxy.
-const LOOK: Duration = Duration::from_millis(25);
+/// The pause between two requests for a proxy's active document.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A proxy responds from memory.
-const LOOK_PATIENCE: Patience = Patience { asked: None, own: Duration::from_secs(2) };
+/// A short timeout, because a proxy needs no quorum to respond.
+const POLL_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(2) };
 
-/// Some who write, and one who looks at each proxy.
-pub(super) fn clients(site: &Site) -> impl Iterator<Item = Step> {
-    let writers = (0..site.clients).map(|index| {
-        let mut client = site.client(&format!("c{index}"), PATIENCE);
-        let mut rng = StdRng::seed_from_u64(site.seed.wrapping_add(index as u64));
+/// Returns the writing clients, and one polling client per proxy.
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+    let writers = (0..env.clients).map(|index| {
+        let mut client = env.client(&format!("c{index}"), TIMEOUTS);
+        let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
         let mut number = 0;
         Box::new(move || {
             number += 1;
@@ -36,19 +36,20 @@ pub(super) fn clients(site: &Site) -> impl Iterator<Item = Step> {
             Duration::from_millis(rng.random_range(0..=PAUSE_MS_MAX))
         }) as Step
     });
-    let lookers = (0..site.web.len()).map(|node| {
-        let mut client = site.web_client(&format!("look{node}"), LOOK_PATIENCE);
+    let pollers = (0..env.web.len()).map(|node| {
+        let mut client = env.web_client(&format!("look{node}"), POLL_TIMEOUTS);
         Box::new(move || {
-            client.serve(node);
-            LOOK
+            client.served_marker(node);
+            POLL_INTERVAL
         }) as Step
     });
-    writers.chain(lookers)
+    writers.chain(pollers)
 }
 
 fn replace(client: &mut Client, rng: &mut StdRng, number: u64) {
     let node = rng.random_range(0..client.nodes());
-    let Outcome::Ok { seen: Seen::Document { version, .. } } = client.get_config(node, false, None) else {
+    let Outcome::Ok { seen: Observation::Document { version, .. } } = client.get_config(node, false, None)
+    else {
         return;
     };
     let marker = format!("{MARKER}{}-{number}", client.name());

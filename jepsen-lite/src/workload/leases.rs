@@ -1,8 +1,7 @@
-//! Instances that live by heartbeats: some are kept alive, some fall silent.
+//! Registers instances with a TTL. Some are kept alive by heartbeats, and others are left to expire.
 //!
-//! Those that are kept alive send heartbeats several times in a TTL, each time at another node, as a client does that
-//! knows all of them. Invariant: an id that fell silent is never used again. Judged by `checker::leases`: nobody
-//! vanishes who was heard (P6), and nobody stays who was not.
+//! Several heartbeats are sent per TTL, each to a random node. The id of an abandoned instance is never
+//! reused.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -11,52 +10,54 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{Site, Step};
+use super::{Step, WorkloadEnv};
 use crate::{
-    client::{Client, Instance, Patience},
+    client::{Client, Instance, Timeouts},
     history::Outcome,
 };
 
-/// Short, so that a fault of a few seconds is longer.
+/// A short TTL, so that a fault of a few seconds can outlast it.
 const TTL: Duration = Duration::from_secs(3);
 
-/// A heartbeat that takes longer is tried at another node: several tries fit in a TTL.
-const PATIENCE: Patience =
-    Patience { asked: Some(Duration::from_millis(400)), own: Duration::from_millis(600) };
+/// Short timeouts, so that a heartbeat can be tried at several nodes within one TTL.
+const TIMEOUTS: Timeouts =
+    Timeouts { server: Some(Duration::from_millis(400)), client: Duration::from_millis(600) };
 
-/// Between two heartbeats.
-const BEAT_MS: std::ops::RangeInclusive<u64> = 200..=500;
+/// The pause between two heartbeats.
+const HEARTBEAT_PAUSE_MS: std::ops::RangeInclusive<u64> = 200..=500;
 
-/// Between two instances that fall silent.
-const SILENT_MS: std::ops::RangeInclusive<u64> = 500..=1500;
+/// The pause between abandoning one instance and registering the next.
+const REGISTRATION_PAUSE_MS: std::ops::RangeInclusive<u64> = 500..=1500;
 
-/// Between two looks at everything.
-const LOOK_MS: std::ops::RangeInclusive<u64> = 50..=150;
+/// The pause between two reads of the instance list.
+const LIST_PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=150;
 
-/// Every fourth client leaves its instances to themselves, and every fourth looks; the others keep one alive.
-pub(super) fn clients(site: &Site) -> impl Iterator<Item = Step> {
-    (0..site.clients).map(|index| {
-        let client = site.client(&format!("c{index}"), PATIENCE);
-        let rng = StdRng::seed_from_u64(site.seed.wrapping_add(index as u64));
+/// Returns the clients. A quarter let their instances expire, a quarter list instances, and the rest keep one
+/// instance alive each.
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+    (0..env.clients).map(|index| {
+        let client = env.client(&format!("c{index}"), TIMEOUTS);
+        let rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
         match index % 4 {
-            0 => quitter(client, rng),
-            1 => looker(client, rng),
-            _ => keeper(client, rng),
+            0 => expiring_client(client, rng),
+            1 => listing_client(client, rng),
+            _ => heartbeat_client(client, rng),
         }
     })
 }
 
-/// So many clients that leave their instances to themselves.
-pub(super) fn quitters(site: &Site, count: usize) -> impl Iterator<Item = Step> {
+/// Returns `count` clients that register instances and let them expire.
+pub(super) fn expiring_clients(env: &WorkloadEnv, count: usize) -> impl Iterator<Item = Step> {
     (0..count).map(|index| {
-        let rng = StdRng::seed_from_u64(site.seed.wrapping_add(100 + index as u64));
-        quitter(site.client(&format!("q{index}"), PATIENCE), rng)
+        let rng = StdRng::seed_from_u64(env.seed.wrapping_add(100 + index as u64));
+        expiring_client(env.client(&format!("q{index}"), TIMEOUTS), rng)
     })
 }
 
 fn instance(id: String) -> Instance {
-    let ttl_ms = u64::try_from(TTL.as_millis()).expect("a TTL is short");
-    // An address of its own: an instance whose address another service registers changes once more.
+    let ttl_ms = u64::try_from(TTL.as_millis()).expect("the TTL in milliseconds fits in a u64");
+    // Give each instance its own address, because sharing one with another service would cause an extra
+    // update event.
     let mut hasher = DefaultHasher::new();
     id.hash(&mut hasher);
     let [a, b, c, ports @ ..] = hasher.finish().to_be_bytes();
@@ -69,7 +70,7 @@ fn pause(rng: &mut StdRng, ms: std::ops::RangeInclusive<u64>) -> Duration {
     Duration::from_millis(rng.random_range(ms))
 }
 
-fn keeper(mut client: Client, mut rng: StdRng) -> Step {
+fn heartbeat_client(mut client: Client, mut rng: StdRng) -> Step {
     let instance = instance(format!("kept-{}", client.name()));
     let mut registered = false;
     Box::new(move || {
@@ -80,11 +81,11 @@ fn keeper(mut client: Client, mut rng: StdRng) -> Step {
         } else {
             registered = matches!(client.register(node, &instance), Outcome::Ok { .. });
         }
-        pause(&mut rng, BEAT_MS)
+        pause(&mut rng, HEARTBEAT_PAUSE_MS)
     })
 }
 
-fn quitter(mut client: Client, mut rng: StdRng) -> Step {
+fn expiring_client(mut client: Client, mut rng: StdRng) -> Step {
     let mut number = 0;
     Box::new(move || {
         number += 1;
@@ -92,18 +93,18 @@ fn quitter(mut client: Client, mut rng: StdRng) -> Step {
         let mut node = rng.random_range(0..client.nodes());
         client.register(node, &instance);
         for _ in 0..rng.random_range(0..3) {
-            std::thread::sleep(pause(&mut rng, BEAT_MS));
+            std::thread::sleep(pause(&mut rng, HEARTBEAT_PAUSE_MS));
             node = rng.random_range(0..client.nodes());
             client.heartbeat(node, &instance.id);
         }
-        pause(&mut rng, SILENT_MS)
+        pause(&mut rng, REGISTRATION_PAUSE_MS)
     })
 }
 
-fn looker(mut client: Client, mut rng: StdRng) -> Step {
+fn listing_client(mut client: Client, mut rng: StdRng) -> Step {
     Box::new(move || {
         let node = rng.random_range(0..client.nodes());
         client.list(node, false);
-        pause(&mut rng, LOOK_MS)
+        pause(&mut rng, LIST_PAUSE_MS)
     })
 }

@@ -1,38 +1,40 @@
-//! Processes that are replaced as orchestrators do it: the new one registers the same id, and only then the old one stops.
+//! Simulates start-first deployments, in which a new process registers the same instance id before the old
+//! process stops.
 //!
-//! Every call goes to any node. Invariant: an id has one client, which gives it up when the outcome of a registration is unknown.
-//! Judged by `checker::start_first`.
+//! Every call goes to a random node. Each id has one client, which abandons it if the outcome of a
+//! registration is unknown.
 
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{PATIENCE, Site, Step};
+use super::{Step, TIMEOUTS, WorkloadEnv};
 use crate::{
     client::Instance,
-    history::{Outcome, Seen},
+    history::{Observation, Outcome},
 };
 
-/// Longer than any fault: an instance that is gone was removed.
+/// A TTL longer than any fault, so that a missing instance must have been deregistered.
 const TTL_MS: u64 = 3_600_000;
 
 /// The longest pause between two replacements.
 const PAUSE_MS_MAX: u64 = 200;
 
-pub(super) fn clients(site: &Site) -> impl Iterator<Item = Step> {
-    (0..site.clients).map(|index| {
-        let mut client = site.client(&format!("c{index}"), PATIENCE);
-        let mut rng = StdRng::seed_from_u64(site.seed.wrapping_add(index as u64));
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+    (0..env.clients).map(|index| {
+        let mut client = env.client(&format!("c{index}"), TIMEOUTS);
+        let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
         let (nodes, mut given_up, mut process, mut running) = (client.nodes(), 0, 0, None);
         Box::new(move || {
             process += 1;
             let id = format!("{}-{given_up}", client.name());
-            // Every other process has the address of the one before it, and differs in nothing.
+            // Every second process reuses its predecessor's address, so that both registrations are
+            // identical.
             let address = format!("127.0.0.1:{}", 1024 + process / 2 % 8000);
             let new = Instance { payload: id.clone(), id, name: "replaced".into(), address, ttl_ms: TTL_MS };
             let mut any = || rng.random_range(0..nodes);
             match client.register(any(), &new) {
-                Outcome::Ok { seen: Seen::Registered { epoch, .. } } => {
+                Outcome::Ok { seen: Observation::Registered { epoch, .. } } => {
                     if let Some(old) = running.replace(epoch) {
                         client.heartbeat_epoch(any(), &new.id, old);
                         client.deregister_epoch(any(), &new.id, old);

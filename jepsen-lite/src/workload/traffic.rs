@@ -1,8 +1,7 @@
-//! Requests through every proxy, all the time, while documents are replaced that do not concern them.
+//! Sends requests continuously through every proxy to a backend, during unrelated changes of the gateway
+//! document.
 //!
-//! Job: a service, a route to it in every document, and clients that each send one request after another to
-//! one node, by each protocol in turn. Judged by `checker::traffic`: whatever happens to the others, a node
-//! that is up responds (P1, P8, P10).
+//! Each client sends sequential requests to one node, rotating through the protocols.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -16,21 +15,21 @@ use rcgen::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::json;
 
-use super::{Site, Step};
-use crate::client::{Client, Patience, Protocol};
+use super::{Step, WorkloadEnv};
+use crate::client::{Client, Protocol, Timeouts};
 
-/// A request that takes longer counts as one that failed.
-const REQUEST_PATIENCE: Patience = Patience { asked: None, own: Duration::from_secs(5) };
+/// A proxied request counts as failed after this timeout.
+const REQUEST_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(5) };
 
-/// Between two requests of a client.
+/// The pause between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The service's response.
+/// The backend's response body.
 const BODY: &str = "served";
 
-/// The clients. Each node has some, with connections of their own; it is waited until the first document is
-/// everywhere.
-pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
+/// Waits until the route is active on every node, and returns the clients, which are spread evenly over the
+/// nodes.
+pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step>> {
     let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).map_err(io::Error::other)?;
     let CertifiedKey { cert, signing_key } = &certified;
     let document = json!({
@@ -39,42 +38,42 @@ pub(super) fn clients(site: &Site) -> io::Result<impl Iterator<Item = Step>> {
             "web": { "address": "127.0.0.1:8080" },
             "secure": { "address": "127.0.0.1:8443", "tls": { "certificates": ["traffic"] } },
         },
-        "services": { "traffic": { "endpoints": [{ "address": serve()?.to_string() }] } },
+        "services": { "traffic": { "endpoints": [{ "address": start_backend()?.to_string() }] } },
         "routes": [{ "name": "traffic", "match": { "path": "/traffic" }, "service": "traffic" }],
     });
-    let replacer = site.replacer(document, "/traffic")?;
+    let document_updater = env.document_updater(document, "/traffic")?;
     let mut roots = RootCertStore::empty();
     roots.add(cert.der().clone()).map_err(io::Error::other)?;
-    let requests = (0..site.clients).map(move |index| {
-        let node = index % site.web.len();
-        let mut clients = each_protocol(site, index, &roots);
+    let requests = (0..env.clients).map(move |index| {
+        let node = index % env.web.len();
+        let mut clients = client_per_protocol(env, index, &roots);
         Box::new(move || {
             clients.rotate_left(1);
             clients[0].request(node, "/traffic", BODY);
             PAUSE
         }) as Step
     });
-    Ok(requests.chain(std::iter::once(replacer)))
+    Ok(requests.chain(std::iter::once(document_updater)))
 }
 
-/// A client for each way to speak to a proxy: HTTP/1.1 and HTTP/2, in clear text and over TLS.
-fn each_protocol(site: &Site, index: usize, roots: &RootCertStore) -> Vec<Client> {
+/// Returns one client for each of HTTP/1.1 and HTTP/2, with and without TLS.
+fn client_per_protocol(env: &WorkloadEnv, index: usize, roots: &RootCertStore) -> Vec<Client> {
     let mut clients = Vec::new();
     for (is_http2, name) in [(false, "http/1.1"), (true, "h2")] {
         let mut config = ClientConfig::builder().with_root_certificates(roots.clone()).with_no_client_auth();
         config.alpn_protocols = vec![name.into()];
         for tls in [None, Some(Arc::new(config))] {
-            let (nodes, over) = if tls.is_some() { (&site.secure, "tls") } else { (&site.web, "tcp") };
+            let (nodes, over) = if tls.is_some() { (&env.secure, "tls") } else { (&env.web, "tcp") };
             let name = format!("r{index}-{name}-{over}");
-            let client = Client::new(name, nodes.clone(), site.recorder.clone(), REQUEST_PATIENCE);
-            clients.push(client.speaking(Protocol { is_http2, tls }));
+            let client = Client::new(name, nodes.clone(), env.recorder.clone(), REQUEST_TIMEOUTS);
+            clients.push(client.with_protocol(Protocol { is_http2, tls }));
         }
     }
     clients
 }
 
-/// A service that responds to every request alike, for as long as this process lives.
-fn serve() -> io::Result<SocketAddr> {
+/// Starts a backend that responds to every request with [`BODY`], until this process exits.
+fn start_backend() -> io::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     thread::spawn(move || {
@@ -85,7 +84,7 @@ fn serve() -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-/// Requests without a body, one after another.
+/// Responds to each request on a connection. Requests must have no body.
 fn respond_to_all(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     for line in BufReader::new(stream).lines() {

@@ -1,46 +1,47 @@
-//! Histories of certificates that are renewed.
+//! Tests the checker's rules for certificate renewal.
 
 use super::*;
 
-/// `steps`: `1a` is node 1 showing the certificate `a`, `1-` its self-signed one, `1!` a wrong key; `r` is an acknowledged
-/// renewal. The last two are the final client's.
+/// Asserts that `steps` violate exactly the `expected` rules. The step `1a` means that node 1 presents
+/// certificate `a`, `1-` a self-signed certificate, and `1!` a wrong key. `r` is an acknowledged renewal. The
+/// last two steps are the final reads.
 #[track_caller]
 fn check(steps: &str, expected: &[&str]) {
     let (mut history, steps) = (History::default(), steps.split(' ').collect::<Vec<_>>());
-    for (place, step) in steps.iter().enumerate() {
+    for (index, step) in steps.iter().enumerate() {
         let seen = match step.split_at(1) {
             ("r", _) => {
                 history.write(Call::Renew { name: "a.test".into() }, ok());
                 continue;
             }
-            (_, "!") => Seen::BadHandshake { reason: "bad signature".into() },
-            (_, shown) => Seen::Certificate { fingerprint: shown.into(), is_issued: shown != "-" },
+            (_, "!") => Observation::BadHandshake { reason: "bad signature".into() },
+            (_, shown) => Observation::Certificate { fingerprint: shown.into(), is_issued: shown != "-" },
         };
-        let client = if place + 2 < steps.len() { "look" } else { FINAL_CLIENT };
+        let client = if index + 2 < steps.len() { "look" } else { FINAL_CLIENT };
         let call = Call::Handshake { host: "a.test".into() };
-        history.call(client, &format!("n{}", &step[..1]), call, ok_seeing(seen));
+        history.call(client, &format!("n{}", &step[..1]), call, ok_with(seen));
     }
-    let judgement = check_work(Work::Certificates, &history.events, &demands());
+    let judgement = check_workload(WorkloadKind::Certificates, &history.events, &requirements());
     assert_eq!(judgement.violations.iter().map(|violation| violation.rule).collect::<Vec<_>>(), expected);
 }
 
 #[test]
-fn a_node_may_be_behind_and_skip_certificates() {
+fn node_may_lag_and_skip_certificates() {
     check("1- 2- 1a r 1c 2- 2b r 2d 1d 2d", &[]);
 }
 
 #[test]
-fn a_node_must_not_go_back() {
+fn reverting_to_an_older_certificate_is_a_violation() {
     let older = ["an older certificate is served"];
     check("1a 1b 1a 1c 2c", &older);
     check("1a 1- 1a 2a", &older);
-    // Only the other node knows which one is older.
+    // Only the handshakes with node 1 show that `a` is older than `c`.
     check("1a 1b 1c 2c 2a 1d 2d", &older);
 }
 
 #[test]
-fn a_wrong_key_a_lost_renewal_and_different_ends_are_found() {
-    check("1a 1! 1a 2a", &["a key or a name does not match"]);
+fn wrong_key_lost_renewal_and_final_disagreement_are_violations() {
+    check("1a 1! 1a 2a", &["a certificate's key or host name does not match"]);
     check("1a r 1a 2a", &["an acknowledged renewal is missing"]);
     check("1a 1b 2a", &["nodes disagree at the end"]);
 }

@@ -1,42 +1,42 @@
-//! Changes of the members, and leaders: what must be found, and what must not.
+//! Tests the checker's rules for membership changes and election safety.
 
 use super::*;
 use crate::history::Member;
 
-/// Some members: id, name, whether it votes.
+/// A member list as `(id, name, is_voter)` tuples.
 type Members = &'static [(u64, &'static str, bool)];
 
-const FOUNDERS: Members = &[(1, "n1", true), (2, "n2", true), (3, "n3", true)];
+const INITIAL_MEMBERS: Members = &[(1, "n1", true), (2, "n2", true), (3, "n3", true)];
 
 impl History {
     fn members(&mut self, client: &str, node: &str, members: Members) {
         let member =
             |(id, name, voter): &(u64, &str, bool)| (*id, Member { name: (*name).to_owned(), voter: *voter });
         let members = members.iter().map(member).collect();
-        self.call(client, node, Call::Members, ok_seeing(Seen::Members { members }));
+        self.call(client, node, Call::Members, ok_with(Observation::Members { members }));
     }
 
     fn change_members(&mut self, node: &str, change: Change, outcome: Outcome) {
-        self.call(CHANGING_CLIENT, node, Call::Change(change), outcome);
+        self.call(MEMBERSHIP_CLIENT, node, Call::Change(change), outcome);
     }
 
     #[track_caller]
     fn ends_with_members(mut self, members: Members, expected: &[&str]) {
         self.members(FINAL_CLIENT, "n1", members);
-        let judgement = check_work(Work::Membership, &self.events, &demands());
+        let judgement = check_workload(WorkloadKind::Membership, &self.events, &requirements());
         let rules: Vec<_> = judgement.violations.iter().map(|violation| violation.rule).collect();
         assert_eq!(rules, expected, "{:?}", judgement.violations);
     }
 }
 
-fn founded() -> History {
+fn history_with_initial_members() -> History {
     let mut history = History::default();
-    history.members(CHANGING_CLIENT, "n1", FOUNDERS);
+    history.members(MEMBERSHIP_CLIENT, "n1", INITIAL_MEMBERS);
     history
 }
 
 fn node(id: u64) -> Outcome {
-    ok_seeing(Seen::Node { id })
+    ok_with(Observation::Node { id })
 }
 
 fn add(name: &str) -> Change {
@@ -48,90 +48,90 @@ fn replace(name: &str, dead: u64) -> Change {
 }
 
 #[test]
-fn changes_that_are_in_effect_in_the_end_are_valid() {
-    let mut history = founded();
+fn membership_that_reflects_all_acknowledged_changes_is_valid() {
+    let mut history = history_with_initial_members();
     history.change_members("n1", add("n4"), node(4));
     history.members(
-        CHANGING_CLIENT,
+        MEMBERSHIP_CLIENT,
         "n1",
         &[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", false)],
     );
     history.change_members("n2", Change::Promote { id: 4 }, node(4));
     history.change_members("n3", Change::Remove { id: 3 }, node(3));
-    // Who is out hears of nothing any more.
-    history.members(CHANGING_CLIENT, "n3", FOUNDERS);
+    // The removed node still reports the old members, because it no longer receives log entries.
+    history.members(MEMBERSHIP_CLIENT, "n3", INITIAL_MEMBERS);
     history.change_members("n1", replace("n2", 2), node(5));
     history.change_members("n1", Change::Transfer { to: Some(4) }, node(4));
     history.ends_with_members(&[(1, "n1", true), (4, "n4", true), (5, "n2", true)], &[]);
 }
 
 #[test]
-fn what_is_unknown_may_be_and_what_was_refused_may_not() {
+fn change_may_take_effect_after_an_unknown_outcome_but_not_after_a_rejection() {
     let left_open = || {
-        let mut history = founded();
+        let mut history = history_with_initial_members();
         history.change_members("n1", add("n4"), unknown());
         history.change_members("n1", Change::Remove { id: 3 }, unknown());
         history
     };
-    left_open().ends_with_members(FOUNDERS, &[]);
+    left_open().ends_with_members(INITIAL_MEMBERS, &[]);
     left_open().ends_with_members(&[(1, "n1", true), (2, "n2", true), (4, "n4", true)], &[]);
 
     let refused = || {
-        let mut history = founded();
+        let mut history = history_with_initial_members();
         history.change_members("n1", add("n4"), fail(503));
         history.change_members("n1", Change::Remove { id: 3 }, fail(409));
         history
     };
     let rule = "the members are not those that were acknowledged";
-    refused().ends_with_members(FOUNDERS, &[]);
+    refused().ends_with_members(INITIAL_MEMBERS, &[]);
     refused().ends_with_members(&[(1, "n1", true), (2, "n2", true)], &[rule]);
     refused()
         .ends_with_members(&[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", true)], &[rule]);
 }
 
 #[test]
-fn a_removal_that_was_unknown_and_then_finds_nobody_was_made() {
-    let mut history = founded();
+fn removal_counts_as_applied_when_its_retry_returns_404() {
+    let mut history = history_with_initial_members();
     history.change_members("n1", Change::Remove { id: 3 }, unknown());
     history.change_members("n1", Change::Remove { id: 3 }, fail(404));
-    history.ends_with_members(FOUNDERS, &["the members are not those that were acknowledged"]);
+    history.ends_with_members(INITIAL_MEMBERS, &["the members are not those that were acknowledged"]);
 }
 
 #[test]
-fn an_acknowledged_change_that_the_same_node_does_not_show_is_found() {
-    let mut history = founded();
+fn change_missing_on_the_node_that_acknowledged_it_is_a_violation() {
+    let mut history = history_with_initial_members();
     history.change_members("n1", Change::Remove { id: 3 }, node(3));
-    history.members(CHANGING_CLIENT, "n1", FOUNDERS);
+    history.members(MEMBERSHIP_CLIENT, "n1", INITIAL_MEMBERS);
     history
         .ends_with_members(&[(1, "n1", true), (2, "n2", true)], &["an acknowledged change is not in effect"]);
 }
 
 #[test]
-fn a_voter_that_does_not_vote_in_the_end_is_found() {
-    let mut history = founded();
+fn added_voter_that_ends_as_a_learner_is_a_violation() {
+    let mut history = history_with_initial_members();
     history.change_members("n1", add("n4"), node(4));
     let members = &[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", false)];
     history.ends_with_members(members, &["the members are not those that were acknowledged"]);
 }
 
 #[test]
-fn an_id_that_comes_again_is_found() {
-    let mut history = founded();
+fn reused_node_id_is_a_violation() {
+    let mut history = history_with_initial_members();
     history.change_members("n1", Change::Remove { id: 3 }, node(3));
     history.change_members("n1", add("n3"), node(3));
-    history.ends_with_members(FOUNDERS, &["an id is used twice"]);
+    history.ends_with_members(INITIAL_MEMBERS, &["an id is used twice"]);
 }
 
 #[test]
-fn two_leaders_of_one_term_are_found_whatever_is_tried() {
-    let mut history = founded();
+fn two_leaders_in_one_term_are_a_violation() {
+    let mut history = history_with_initial_members();
     history.status("n1", Some("n1"), 3);
     history.status("n2", None, 4);
     history.status("n3", Some("n2"), 4);
     history.status("n1", Some("n1"), 3);
-    history.ends_with_members(FOUNDERS, &[]);
-    let mut history = founded();
+    history.ends_with_members(INITIAL_MEMBERS, &[]);
+    let mut history = history_with_initial_members();
     history.status("n1", Some("n1"), 3);
     history.status("n3", Some("n2"), 3);
-    history.ends_with_members(FOUNDERS, &["a term has two leaders"]);
+    history.ends_with_members(INITIAL_MEMBERS, &["a term has two leaders"]);
 }

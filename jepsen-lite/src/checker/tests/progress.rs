@@ -1,12 +1,12 @@
-//! Progress while an impairment lasts.
+//! Tests the rule that a healthy majority keeps acknowledging writes during an impairment.
 
 use super::*;
 
 const RULE: &str = "a healthy majority makes no progress";
 
-/// Judges an impairment that n1 must survive. In `script`, `+` is an acknowledged write at n1, `?` a write with an unknown
+/// Checks an impairment that n1 must survive. In `script`, `+` is an acknowledged write at n1, `?` a write with an unknown
 /// outcome, `2` an acknowledged write at n2, `d` a document with an unknown outcome, `.` a pause of 20 s, and `|` the repair.
-fn judge(script: &str) -> Judgement {
+fn check_script(script: &str) -> CheckResult {
     let mut history = History::default();
     history.fault(FaultKind::Impair, "n1");
     for step in script.chars() {
@@ -19,35 +19,35 @@ fn judge(script: &str) -> Judgement {
             _ => history.fault(FaultKind::Repair, "n1"),
         }
     }
-    let mut judgement = Judgement::default();
+    let mut judgement = CheckResult::default();
     crate::checker::progress::check(&history.events, &history::operations(&history.events), &mut judgement);
     judgement
 }
 
 #[test]
 fn writes_that_resume_within_the_bound_are_progress() {
-    is_valid(&judge("?.+++.?+++|"));
+    assert_valid(&check_script("?.+++.?+++|"));
 }
 
 #[test]
 fn writes_after_the_repair_or_at_another_node_are_no_progress() {
-    breaks(&judge("?|+++"), RULE);
-    breaks(&judge("222|"), RULE);
+    assert_violates(&check_script("?|+++"), RULE);
+    assert_violates(&check_script("222|"), RULE);
 }
 
 #[test]
 fn occasional_writes_are_no_progress() {
-    breaks(&judge("++?++?++|"), RULE);
+    assert_violates(&check_script("++?++?++|"), RULE);
 }
 
 #[test]
 fn a_stall_is_reported_wherever_it_occurs() {
     for script in ["..+++|", "+++.?.+++|", "+++?|"] {
-        breaks(&judge(script), RULE);
+        assert_violates(&check_script(script), RULE);
     }
 }
 
 #[test]
 fn a_large_document_must_be_acknowledged() {
-    breaks(&judge("d+++|"), RULE);
+    assert_violates(&check_script("d+++|"), RULE);
 }

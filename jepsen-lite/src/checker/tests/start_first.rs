@@ -1,4 +1,4 @@
-//! Histories of processes that are replaced.
+//! Tests the checker's rules for a process that is replaced by a new process with the same instance id.
 
 use super::*;
 
@@ -7,10 +7,10 @@ fn check(call: Call, outcome: Outcome, expected: &[&str]) {
     let mut history = History::default();
     for epoch in [1, 2] {
         let call = Call::Register { id: "a".into(), content: "x".into(), ttl_ms: 0, flaw: None };
-        history.write(call, ok_seeing(Seen::Registered { created: epoch == 1, epoch }));
+        history.write(call, ok_with(Observation::Registered { created: epoch == 1, epoch }));
     }
     history.write(call, outcome);
-    let judgement = check_work(Work::StartFirst, &history.events, &demands());
+    let judgement = check_workload(WorkloadKind::StartFirst, &history.events, &requirements());
     assert_eq!(judgement.violations.iter().map(|violation| violation.rule).collect::<Vec<_>>(), expected);
 }
 
@@ -19,7 +19,7 @@ fn status(status: u16) -> Outcome {
 }
 
 #[test]
-fn the_calls_of_a_replaced_process_have_to_be_refused() {
+fn calls_with_an_outdated_epoch_must_be_rejected() {
     for call in [
         Call::HeartbeatEpoch { id: "a".into(), epoch: 1 },
         Call::DeregisterEpoch { id: "a".into(), epoch: 1 },
@@ -31,10 +31,14 @@ fn the_calls_of_a_replaced_process_have_to_be_refused() {
 }
 
 #[test]
-fn the_new_registration_has_to_stay() {
+fn losing_the_newer_registration_is_a_violation() {
     let gone = ["the new registration is gone"];
     check(Call::HeartbeatEpoch { id: "a".into(), epoch: 2 }, ok(), &[]);
     check(Call::HeartbeatEpoch { id: "a".into(), epoch: 2 }, status(409), &gone);
     check(Call::Get { id: "a".into() }, status(404), &gone);
-    check(Call::Get { id: "a".into() }, ok_seeing(Seen::Instance { content: "x".into(), epoch: 1 }), &gone);
+    check(
+        Call::Get { id: "a".into() },
+        ok_with(Observation::Instance { content: "x".into(), epoch: 1 }),
+        &gone,
+    );
 }

@@ -1,10 +1,10 @@
-//! What watchers were told: what must be found, and what must not.
+//! Tests the checker's rules for watch streams and long polling.
 
 use super::*;
 use crate::history::WatchEvent;
 
 impl History {
-    fn told(&mut self, watcher: &str, index: u64, told: WatchEvent) {
+    fn watch_event(&mut self, watcher: &str, index: u64, told: WatchEvent) {
         self.clock_us += 1000;
         let (watcher, node) = (watcher.to_owned(), "n1".to_owned());
         self.events.push(Event::Watched { at_us: self.clock_us, watcher, node, index, told });
@@ -12,24 +12,27 @@ impl History {
 
     fn change(&mut self, watcher: &str, index: u64, id: &str, content: Option<&str>) {
         let (id, content) = (id.to_owned(), content.map(str::to_owned));
-        self.told(watcher, index, WatchEvent::Change { id, content });
+        self.watch_event(watcher, index, WatchEvent::Change { id, content });
     }
 
     fn snapshot(&mut self, watcher: &str, index: u64, instances: &[(&str, &str)]) {
-        let Seen::Instances { instances, .. } = list(instances) else { unreachable!("a list has instances") };
-        self.told(watcher, index, WatchEvent::Snapshot { instances });
+        let Observation::Instances { instances, .. } = list(instances) else {
+            unreachable!("a list has instances")
+        };
+        self.watch_event(watcher, index, WatchEvent::Snapshot { instances });
     }
 
     #[track_caller]
-    fn watches_break(self, expected: &[&str]) {
-        let judgement = check_work(Work::Watches, &self.events, &demands());
+    fn assert_watch_violations(self, expected: &[&str]) {
+        let judgement = check_workload(WorkloadKind::Watches, &self.events, &requirements());
         let rules: Vec<_> = judgement.violations.iter().map(|violation| violation.rule).collect();
         assert_eq!(rules, expected, "{:?}", judgement.violations);
     }
 }
 
-/// One watcher that was told all there was: `a` at 3, `b` at 4, `a` gone at 5, `c` at 6.
-fn watched() -> History {
+/// Returns a history in which one watcher receives every change: `a` is added at index 3, `b` at 4, `a` is
+/// removed at 5, and `c` is added at 6.
+fn history_with_one_watcher() -> History {
     let mut history = History::default();
     history.snapshot("w1", 2, &[]);
     history.change("w1", 3, "a", Some("1"));
@@ -40,113 +43,115 @@ fn watched() -> History {
 }
 
 #[test]
-fn watchers_that_are_told_alike_are_valid_wherever_they_begin_and_end() {
-    let mut history = watched();
+fn consistent_watchers_are_valid_regardless_of_their_index_ranges() {
+    let mut history = history_with_one_watcher();
     history.snapshot("w2", 3, &[("a", "1")]);
     history.change("w2", 4, "b", Some("2"));
     history.change("w2", 5, "a", None);
     history.snapshot("w2", 6, &[("b", "2"), ("c", "3")]);
-    let registered = ok_seeing(Seen::Registered { created: true, epoch: 4 });
+    let registered = ok_with(Observation::Registered { created: true, epoch: 4 });
     history.write(register("b", "2"), registered);
-    history.write(deregister("a"), ok_seeing(Seen::Removed { index: 5 }));
-    history.watches_break(&[]);
+    history.write(deregister("a"), ok_with(Observation::Removed { index: 5 }));
+    history.assert_watch_violations(&[]);
 }
 
 #[test]
-fn a_change_that_one_watcher_misses_is_found() {
-    let mut history = watched();
+fn change_missed_by_one_watcher_is_a_violation() {
+    let mut history = history_with_one_watcher();
     history.snapshot("w2", 2, &[]);
     history.change("w2", 3, "a", Some("1"));
     history.change("w2", 5, "a", None);
-    history.watches_break(&["a change is left out"]);
+    history.assert_watch_violations(&["a watcher misses a change"]);
 }
 
 #[test]
-fn a_write_that_was_acknowledged_and_no_watcher_was_told_of_is_found() {
+fn acknowledged_write_missed_by_all_watchers_is_a_violation() {
     let mut history = History::default();
     history.snapshot("w1", 2, &[]);
-    history.write(register("b", "2"), ok_seeing(Seen::Registered { created: true, epoch: 3 }));
+    history.write(register("b", "2"), ok_with(Observation::Registered { created: true, epoch: 3 }));
     history.change("w1", 4, "a", Some("1"));
-    history.watches_break(&["a change is left out"]);
+    history.assert_watch_violations(&["a watcher misses a change"]);
 }
 
 #[test]
-fn a_change_that_comes_twice_or_out_of_order_is_found() {
-    let rule = "a change is told twice, or out of order";
-    let mut history = watched();
+fn duplicate_or_reordered_event_is_a_violation() {
+    let rule = "a change is delivered twice or out of order";
+    let mut history = history_with_one_watcher();
     history.change("w1", 6, "c", Some("3"));
-    history.watches_break(&[rule]);
-    let mut history = watched();
+    history.assert_watch_violations(&[rule]);
+    let mut history = history_with_one_watcher();
     history.change("w1", 5, "a", None);
-    history.watches_break(&[rule]);
+    history.assert_watch_violations(&[rule]);
 }
 
 #[test]
-fn a_registration_that_happens_twice_is_found() {
-    let mut history = watched();
+fn registration_applied_twice_is_a_violation() {
+    let mut history = history_with_one_watcher();
     history.change("w1", 7, "b", None);
     history.change("w1", 8, "b", Some("2"));
-    history.watches_break(&["a registration happens twice"]);
+    history.assert_watch_violations(&["a registration is applied twice"]);
 }
 
 #[test]
-fn changes_at_one_index_may_be_several() {
-    let mut history = watched();
+fn several_changes_may_share_an_index() {
+    let mut history = history_with_one_watcher();
     history.change("w1", 7, "b", None);
     history.change("w1", 7, "c", None);
     history.change("w1", 8, "d", Some("4"));
-    history.watches_break(&[]);
+    history.assert_watch_violations(&[]);
 }
 
 #[test]
-fn a_change_with_two_contents_is_found() {
-    let mut history = watched();
+fn event_with_different_contents_for_two_watchers_is_a_violation() {
+    let mut history = history_with_one_watcher();
     history.snapshot("w2", 3, &[("a", "1")]);
     history.change("w2", 4, "b", Some("other"));
-    history.watches_break(&["a change is told in two ways"]);
+    history.assert_watch_violations(&["a change is delivered with different contents"]);
 }
 
 #[test]
-fn a_snapshot_that_the_changes_do_not_explain_is_found() {
-    let mut history = watched();
+fn snapshot_that_contradicts_earlier_events_is_a_violation() {
+    let mut history = history_with_one_watcher();
     history.snapshot("w2", 5, &[("a", "1"), ("b", "2")]);
-    history.watches_break(&["a snapshot is not what the changes make of it"]);
+    history.assert_watch_violations(&["a snapshot contradicts earlier changes"]);
 }
 
-fn waited(since: Option<u64>, service: Option<&str>) -> Call {
+fn long_poll(since: Option<u64>, service: Option<&str>) -> Call {
     Call::Wait { since, service: service.map(str::to_owned) }
 }
 
 fn response(index: u64, instances: &[(&str, &str)]) -> Outcome {
-    let Seen::Instances { instances, .. } = list(instances) else { unreachable!("a list has instances") };
-    ok_seeing(Seen::Instances { index, instances })
+    let Observation::Instances { instances, .. } = list(instances) else {
+        unreachable!("a list has instances")
+    };
+    ok_with(Observation::Instances { index, instances })
 }
 
 #[test]
-fn calls_that_wait_are_told_what_is_there_and_may_be_told_the_old_index() {
-    let mut history = watched();
-    history.call("p1", "n1", waited(None, None), response(3, &[("a", "1")]));
-    history.call("p1", "n1", waited(Some(3), None), response(5, &[("b", "2")]));
-    history.call("p2", "n1", waited(Some(3), Some("b")), response(5, &[("b", "2")]));
-    history.call("p2", "n1", waited(Some(5), Some("b")), response(5, &[("b", "other")]));
-    let acknowledged = ok_seeing(Seen::Registered { created: true, epoch: 6 });
+fn long_poll_may_return_newer_state_or_time_out_at_the_old_index() {
+    let mut history = history_with_one_watcher();
+    history.call("p1", "n1", long_poll(None, None), response(3, &[("a", "1")]));
+    history.call("p1", "n1", long_poll(Some(3), None), response(5, &[("b", "2")]));
+    history.call("p2", "n1", long_poll(Some(3), Some("b")), response(5, &[("b", "2")]));
+    history.call("p2", "n1", long_poll(Some(5), Some("b")), response(5, &[("b", "other")]));
+    let acknowledged = ok_with(Observation::Registered { created: true, epoch: 6 });
     history.write(register("c", "3"), acknowledged);
-    history.call("p2", "n1", waited(Some(5), Some("b")), response(5, &[("b", "2")]));
-    history.watches_break(&[]);
+    history.call("p2", "n1", long_poll(Some(5), Some("b")), response(5, &[("b", "2")]));
+    history.assert_watch_violations(&[]);
 }
 
 #[test]
-fn a_call_that_waits_and_goes_back_overlooks_or_makes_up_is_found() {
-    let mut history = watched();
-    history.call("p1", "n1", waited(Some(5), None), response(4, &[("a", "1"), ("b", "2")]));
-    history.watches_break(&["a call that waits goes back"]);
+fn long_poll_with_a_lower_index_missed_change_or_wrong_state_is_a_violation() {
+    let mut history = history_with_one_watcher();
+    history.call("p1", "n1", long_poll(Some(5), None), response(4, &[("a", "1"), ("b", "2")]));
+    history.assert_watch_violations(&["a long poll returns an older index"]);
 
-    let mut history = watched();
-    history.write(register("c", "3"), ok_seeing(Seen::Registered { created: true, epoch: 6 }));
-    history.call("p1", "n1", waited(Some(5), None), response(5, &[("b", "2")]));
-    history.watches_break(&["a call that waits overlooks a change"]);
+    let mut history = history_with_one_watcher();
+    history.write(register("c", "3"), ok_with(Observation::Registered { created: true, epoch: 6 }));
+    history.call("p1", "n1", long_poll(Some(5), None), response(5, &[("b", "2")]));
+    history.assert_watch_violations(&["a long poll misses a change"]);
 
-    let mut history = watched();
-    history.call("p1", "n1", waited(Some(3), None), response(4, &[("a", "1")]));
-    history.watches_break(&["a call that waits is told what is not there"]);
+    let mut history = history_with_one_watcher();
+    history.call("p1", "n1", long_poll(Some(3), None), response(4, &[("a", "1")]));
+    history.assert_watch_violations(&["a long poll returns a wrong state"]);
 }
