@@ -19,7 +19,7 @@ use std::{
     time::Instant,
 };
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// One line of the history file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -262,7 +262,10 @@ pub enum Observation {
         applied: u64,
     },
     /// The members that one node reports, by node id.
-    Members { members: BTreeMap<u64, Member> },
+    Members {
+        #[serde(deserialize_with = "deserialize_members")]
+        members: BTreeMap<u64, Member>,
+    },
     /// The member affected by a membership change, or the new leader after a transfer.
     Node { id: u64 },
 }
@@ -488,6 +491,18 @@ pub fn read(path: &Path) -> io::Result<Vec<Event>> {
     Ok(events)
 }
 
+/// Deserializes members by node id. The ids are parsed explicitly, because JSON keys are strings and serde
+/// does not convert them to integers inside an internally tagged enum.
+fn deserialize_members<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<u64, Member>, D::Error> {
+    let members = BTreeMap::<String, Member>::deserialize(deserializer)?;
+    members
+        .into_iter()
+        .map(|(id, member)| id.parse().map(|id| (id, member)).map_err(de::Error::custom))
+        .collect()
+}
+
 /// Pairs `Invoke` and `Done` events into operations, sorted by start time.
 pub fn operations(events: &[Event]) -> Vec<Operation> {
     let mut operations: Vec<Operation> = Vec::new();
@@ -563,6 +578,15 @@ mod tests {
         assert_eq!(operations[0].outcome, Outcome::Ok { seen: Observation::Nothing });
         assert_eq!(operations[1].op, open);
         assert!(matches!(operations[1].outcome, Outcome::Unknown { .. }));
+    }
+
+    #[test]
+    fn member_list_round_trips_through_json() {
+        let members = [(1, Member { name: "n1".to_owned(), voter: true })].into();
+        let outcome = Outcome::Ok { seen: Observation::Members { members } };
+        let event = Event::Done { at_us: 1, op: 0, outcome };
+        let line = serde_json::to_string(&event).unwrap();
+        assert_eq!(serde_json::from_str::<Event>(&line).unwrap(), event);
     }
 
     #[test]

@@ -227,3 +227,19 @@ fn recheck_history(settings: &Settings, history: &std::path::Path) -> io::Result
     let dir = history.parent().unwrap_or(history).to_owned();
     Ok(scenario::check_history(settings, settings.rounds, dir, events))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_that_repeats_a_run_includes_the_cluster_size() {
+        for scenario in ["kill", "returning-follower", "failover", "faults"] {
+            // With `--check`, the gogate executable need not exist.
+            let arguments = ["jepsen-lite", "--scenario", scenario, "--nodes", "5", "--check", "unused"];
+            let settings = settings(&Arguments::parse_from(arguments)).unwrap();
+            let report = Report::new(&settings, false, &[]).to_string();
+            assert!(report.contains(" --nodes 5 "), "{report}");
+        }
+    }
+}

@@ -328,7 +328,7 @@ fn command(settings: &Settings) -> String {
                 faults.time.as_secs(),
             )
         }
-        Scenario::Kill | Scenario::ReturningFollower | Scenario::Failover => String::new(),
+        Scenario::Kill | Scenario::ReturningFollower | Scenario::Failover => format!(" --nodes {nodes}"),
     };
     format!(
         "cargo run --release -p jepsen-lite -- --bin {} --scenario {scenario} --rounds {rounds} --clients {clients} --parallel {parallel}{faults} --seed {seed}",
