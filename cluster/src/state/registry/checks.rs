@@ -283,7 +283,7 @@ impl Registry {
         match (note, disabled.map(|hold| hold.until_ms)) {
             // Maintenance replaces a timed hold, because that hold could expire before the maintenance ends.
             (Some(note), None | Some(Some(_))) => {
-                self.held.add_maintenance(instance.id.clone(), now_ms, note)
+                self.held.add_maintenance(instance.id.clone(), now_ms, note);
             }
             (None, Some(_)) => {
                 self.held.remove(id, HoldReason::Disabled);
