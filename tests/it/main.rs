@@ -67,6 +67,7 @@ mod routing;
 mod secrets;
 mod security;
 mod sessions;
+mod spec;
 mod subsets;
 mod takeover;
 mod tcp;

@@ -5,32 +5,32 @@
 //! every listener that a route names exists, names are unique. Neighbours: `check` makes it, the control plane turns it
 //! and the registry into a `proxy::RoutingTable`.
 
-mod acme;
-mod action;
+pub(crate) mod acme;
+pub(crate) mod action;
 mod any_of;
-mod auth;
+pub(crate) mod auth;
 mod balance;
-mod budget;
-mod compress;
-mod cors;
-mod dns01;
-mod health_check;
+pub(crate) mod budget;
+pub(crate) mod compress;
+pub(crate) mod cors;
+pub(crate) mod dns01;
+pub(crate) mod health_check;
 mod hidden;
 mod hosts;
 mod identity;
-mod jwt;
-mod limits;
-mod listener;
+pub(crate) mod jwt;
+pub(crate) mod limits;
+pub(crate) mod listener;
 mod ownership;
-mod policy;
-mod retries;
-mod route;
-mod route_match;
+pub(crate) mod policy;
+pub(crate) mod retries;
+pub(crate) mod route;
+pub(crate) mod route_match;
 mod route_policies;
-mod service;
-mod subset;
-mod tls;
-mod trusted_proxy;
+pub(crate) mod service;
+pub(crate) mod subset;
+pub(crate) mod tls;
+pub(crate) mod trusted_proxy;
 mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     field::Section,
     kind::{BOOLEAN, inner, judged, later, list, named},
-    table::{Table, open, section},
+    table::{Map, Shorthand, Table, open, section},
 };
 use budget::BudgetKeys;
 use limits::limits;
@@ -86,21 +86,21 @@ pub use super::{
 
 section! {
     /// A gateway document.
-    pub struct Document: Default {
+    pub struct Document: Default => DocumentSpec {
         /// Where the gateway accepts connections; by default `web` at 127.0.0.1:8080.
-        listeners: BTreeMap<String, Listener> = open(later(named(inner::<ListenerKeys>()))).or_empty(),
+        listeners: BTreeMap<String, Listener> as Map<listener::ListenerSpec> = open(later(named(inner::<ListenerKeys>()))).or_empty(),
         /// Certificates for listeners with `tls`.
-        certificates: BTreeMap<String, Certificate> = open(later(named(inner::<CertificateKeys>()))).or_empty(),
+        certificates: BTreeMap<String, Certificate> as Map<tls::CertificateSpec> = open(later(named(inner::<CertificateKeys>()))).or_empty(),
         /// What requests are sent to.
         services: BTreeMap<String, Service> = open(service::SERVICES).or_empty(),
         /// Which requests go where; the order is the last rule of precedence.
-        routes: Vec<Route> = open(later(list("routes", inner::<RouteKeys>()))).or_empty(),
+        routes: Vec<Route> as Vec<route::RouteSpec> = open(later(list("routes", inner::<RouteKeys>()))).or_empty(),
         /// What routes do with requests beside sending them on.
-        policies: BTreeMap<String, Policy> = open(later(named(inner::<PolicyKeys>()))).or_empty(),
+        policies: BTreeMap<String, Policy> as Map<policy::PolicySpec> = open(later(named(inner::<PolicyKeys>()))).or_empty(),
         /// How much may be requested.
-        budgets: BTreeMap<String, Budget> = open(later(named(inner::<BudgetKeys>()))).or_empty(),
+        budgets: BTreeMap<String, Budget> as Map<budget::BudgetSpec> = open(later(named(inner::<BudgetKeys>()))).or_empty(),
         /// Addresses of proxies whose `X-Forwarded-*` header fields are believed.
-        trusted_proxies: Vec<TrustedProxy> = open(list("addresses and ranges", TRUSTED_PROXY)).or_empty(),
+        trusted_proxies: Vec<TrustedProxy> as Vec<Shorthand<String, trusted_proxy::TrustedProxySpec>> = open(list("addresses and ranges", TRUSTED_PROXY)).or_empty(),
         /// Sends `Forwarded` (RFC 7239) to endpoints, beside `X-Forwarded-*`.
         forwarded: bool = open(BOOLEAN).or("false"),
         /// Bounds on what a client may send.

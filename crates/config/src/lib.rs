@@ -5,8 +5,10 @@
 //! - the node file, which is a [`node_file`] as written and a [`node`] configuration after validation;
 //! - the [`tokens`] file.
 //!
-//! Each section has one table of its keys, from which the parser, the JSON Schema and the reference pages are derived. Errors are
-//! reported as a [`Problem`] with a line number. This crate does not read the environment; the caller passes the variables in.
+//! Programs build a gateway document from the types in [`spec`].
+//!
+//! Each section has one table of its keys, from which the parser, the JSON Schema, the spec type and the reference pages are derived.
+//! Errors are reported as a [`Problem`] with a line number. This crate does not read the environment; the caller passes the variables in.
 
 #![forbid(unsafe_code)]
 
@@ -24,6 +26,7 @@ pub mod pem;
 pub mod percent;
 pub mod permissions;
 pub mod problem;
+pub mod spec;
 pub mod url_path;
 pub mod yaml;
 
@@ -39,6 +42,7 @@ pub mod path_regex;
 mod redact;
 pub mod saved_text;
 mod sha256;
+mod spec_value;
 mod strict_json;
 mod table;
 pub mod tokens;

@@ -6,12 +6,16 @@
 //! ```text
 //! section! {
 //!     /// How long each step of a request may take.
-//!     pub struct Timeouts: Default {
+//!     pub struct Timeouts: Default => TimeoutsSpec {
 //!         /// To connect to an endpoint.
 //!         connect: Duration = open(TIMEOUT).or("2s"),
 //!     }
 //! }
 //! ```
+//!
+//! `=> NAME` also generates a spec type, with which programs build the section; export it from `spec.rs`. The type of a spec field
+//! follows from the parsed type. If that is impossible, state it with `as`: `balance: Balance as Option<String> = …`. Fields that have
+//! no key of their own follow in an `also { … }` block.
 //!
 //! Invariant: no key can be declared without saying who may see it: only [`open`], [`secret`] and their like make a rule
 //! of a kind.
@@ -24,7 +28,10 @@ use super::{
     yaml,
 };
 
-pub use super::kind::Table;
+pub use super::{
+    kind::Table,
+    spec_value::{Map, Shorthand, Size},
+};
 
 /// What a table says of a key that is read into a `T`.
 pub trait Rule<T> {
@@ -222,8 +229,36 @@ impl<T: Clone, K: Kind<T>> Rule<T> for Also<K, T> {
     }
 }
 
-/// Declares a section: the struct, and the table of its keys.
+/// Declares a section's struct, the table of its keys and, optionally, its spec type.
 macro_rules! section {
+    (@field $Type:ty) => { <$Type as $crate::spec_value::HasSpec>::Field };
+    (@field $Type:ty as $Field:ty) => { $Field };
+    ($(#[doc = $about:literal])+ $visible:vis struct $Section:ident $(: $Default:ident)? => $Spec:ident {
+        $($(#[doc = $line:literal])+ $key:ident: $Type:ty $(as $Field:ty)? = $rule:expr,)+
+    } $(also { $($derived:tt)+ })?) => {
+        section! {
+            $(#[doc = $about])+ $visible struct $Section $(: $Default)? {
+                $($(#[doc = $line])+ $key: $Type = $rule,)+ $($($derived)+)?
+            }
+        }
+
+        $(#[doc = $about])+
+        #[derive(Debug, Clone, Default, PartialEq, Eq)]
+        pub struct $Spec {
+            $($(#[doc = $line])+ pub $key: section!(@field $Type $(as $Field)?),)+
+        }
+
+        impl $crate::spec_value::HasSpec for $Section {
+            type Item = $Spec;
+            type Field = Option<$Spec>;
+        }
+
+        impl $crate::spec_value::ToYaml for $Spec {
+            fn to_value(&self) -> $crate::yaml::Value {
+                $crate::spec_value::section_value(&[$((stringify!($key), &self.$key)),+])
+            }
+        }
+    };
     ($(#[doc = $about:literal])+ $visible:vis struct $Section:ident $(: $Default:ident)? {
         $($(#[doc = $line:literal])+ $key:ident: $Type:ty = $rule:expr,)+
     }) => {

@@ -19,19 +19,19 @@ use super::{
 
 section! {
     /// How certificates are ordered from a CA.
-    pub struct Acme {
+    pub struct Acme => AcmeSpec {
         /// The names that the certificate is for. A listener takes them from its routes instead.
         domains: Vec<String> = open(list("domains", by(domain, text_schema)).unique()).or_empty(),
         /// How the CA reaches you about the account.
         email: Option<String> = open(by(email, text_schema)),
         /// The CA: `letsencrypt`, `letsencrypt-staging`, `internal` or the URL of its directory. By default `letsencrypt`, and `internal` for local names.
-        directory: Option<Directory> = open(by(directory, text_schema)),
+        directory: Option<Directory> as Option<String> = open(by(directory, text_schema)),
         /// A second CA, for when the first one fails.
-        fallback: Option<Directory> = open(by(fallback, text_schema)),
+        fallback: Option<Directory> as Option<String> = open(by(fallback, text_schema)),
         /// How the CA checks that a domain is yours; by default those that the listeners allow, in turns.
-        challenge: Option<Challenge> = open(words(&CHALLENGES)),
+        challenge: Option<Challenge> as Option<String> = open(words(&CHALLENGES)),
         /// How the records of dns-01 get into DNS.
-        dns: Option<DnsSolver> = open(judged(dns01::solver)),
+        dns: Option<DnsSolver> as Option<dns01::DnsSolverSpec> = open(judged(dns01::solver)),
         /// The CAs that the directory's own certificate must come from, if they are not those that the system trusts.
         ca_file: Option<PathBuf> = open(FILE),
         /// The external account that the CA requires.
@@ -41,12 +41,12 @@ section! {
 
 section! {
     /// An account with a CA outside ACME (RFC 8555, section 7.3.4).
-    pub struct ExternalAccount {
+    pub struct ExternalAccount => ExternalAccountSpec {
         /// As the CA gave it.
         key_id: String = open(by(|field| field.text_as("the id of a key").map(str::to_owned), text_schema))
             .required("add key_id: as the CA gave it"),
         /// The key, in base64url as the CA gave it.
-        hmac: Secret = secret(by(hmac, text_schema)).required("add hmac: with the key that the CA gave"),
+        hmac: Secret as Option<String> = secret(by(hmac, text_schema)).required("add hmac: with the key that the CA gave"),
     }
 }
 

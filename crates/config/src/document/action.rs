@@ -18,11 +18,11 @@ use super::{
 
 section! {
     /// One service of a split.
-    pub struct Share {
+    pub struct Share => ShareSpec {
         /// Each service once, or each of its subsets.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// Only these of its registered instances.
-        subset: Option<Subset> = open(SUBSET),
+        subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
         /// Its share of the requests, relative to the other weights.
         weight: u32 = open(whole(0, 1_000_000)).required("add weight: with a whole number, the same for equal shares"),
     }
@@ -30,9 +30,9 @@ section! {
 
 section! {
     /// A response that sends the client to another place.
-    pub struct Redirect {
+    pub struct Redirect => RedirectSpec {
         /// The place: `https://{host}{uri}` or `/new{path}?{query}`.
-        to: Vec<Part> = open(by(redirect_to, redirect_to_schema)).required("add to: \"https://{host}{uri}\""),
+        to: Vec<Part> as Option<String> = open(by(redirect_to, redirect_to_schema)).required("add to: \"https://{host}{uri}\""),
         /// 307 and 308 keep the method.
         status: u16 = open(by(redirect_status, || json!({ "enum": REDIRECTS }))).or("308"),
     }
@@ -40,7 +40,7 @@ section! {
 
 section! {
     /// A response that is always the same.
-    pub struct Respond {
+    pub struct Respond => RespondSpec {
         /// The status code.
         status: u16 = open(whole(200, 599)).or("200"),
         /// The body; 204, 205 and 304 have none.
@@ -54,7 +54,7 @@ section! {
 
 section! {
     /// A copy of some requests.
-    pub struct Mirror {
+    pub struct Mirror => MirrorSpec {
         /// Where the copies go.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// How many of 100 requests are copied.

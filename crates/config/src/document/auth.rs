@@ -23,20 +23,20 @@ use super::{
         password::{self, PasswordHash},
         percent::hex_byte,
         problem::{Refusal, shown},
-        table::{Table, open, secret, secret_query, section},
+        table::{Map, Table, open, secret, secret_query, section},
     },
     values::{EDITABLE_HEADER, editable},
 };
 
 section! {
     /// A key that a client sends.
-    pub struct ApiKey: Default {
+    pub struct ApiKey: Default => ApiKeySpec {
         /// The header field that has the key; `Authorization` has it after `Bearer`.
         header: HeaderName = open(by(key_header, text_schema)).or("X-API-Key"),
         /// The query parameter that may have the key where the header field is missing.
         query: Option<String> = open(QUERY),
         /// The keys, by their hashes.
-        keys: Vec<(String, [u8; 32])> = open(by(api_keys, || KEYS.schema()).or_section::<ApiKeyItem>()).or_empty(),
+        keys: Vec<(String, [u8; 32])> as Vec<ApiKeyItemSpec> = open(by(api_keys, || KEYS.schema()).or_section::<ApiKeyItem>()).or_empty(),
         /// A file with `NAME:HASH` lines.
         keys_file: Option<PathBuf> = open(FILE),
         /// The header field in which the service gets the name of the key.
@@ -50,19 +50,19 @@ section! {
 
 section! {
     /// The keys of an API key.
-    struct ApiKeyItem {
+    struct ApiKeyItem => ApiKeyItemSpec {
         /// Whose key it is.
         name: String = open(NAME).required("add name: with whose key it is"),
         /// The SHA-256 hash of the key, in hexadecimal.
-        sha256: [u8; 32] = secret(by(api_key_hash, any_text_schema)).required(HOW_TO_HASH_A_KEY),
+        sha256: [u8; 32] as Option<String> = secret(by(api_key_hash, any_text_schema)).required(HOW_TO_HASH_A_KEY),
     }
 }
 
 section! {
     /// A user name and a password (RFC 7617).
-    pub struct BasicAuth: Default {
+    pub struct BasicAuth: Default => BasicAuthSpec {
         /// Users and the hashes of their passwords.
-        users: BTreeMap<String, PasswordHash> = secret(by(users, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
+        users: BTreeMap<String, PasswordHash> as Map<String> = secret(by(users, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
         /// An htpasswd file.
         users_file: Option<PathBuf> = open(FILE),
         /// The header field in which the service gets the user.
@@ -76,7 +76,7 @@ section! {
 
 section! {
     /// A service that decides whether a request may pass.
-    pub struct ForwardAuth {
+    pub struct ForwardAuth => ForwardAuthSpec {
         /// The service that decides.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// The path, with its query, of the request to it.

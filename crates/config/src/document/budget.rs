@@ -18,7 +18,7 @@ use super::{
 
 section! {
     /// The keys of a budget.
-    pub(crate) struct BudgetKeys: Default {
+    pub(crate) struct BudgetKeys: Default => BudgetSpec {
         /// Requests in `per`.
         rate: Option<u64> = open(whole(1, 1_000_000_000)),
         /// Concurrent requests, in place of a rate.
@@ -28,15 +28,15 @@ section! {
         /// Requests at once after a quiet period; by default as many as `rate`.
         burst: Option<u64> = open(whole(1, 1_000_000_000)),
         /// What has a budget of its own.
-        key: BudgetKey = open(by(budget_key, budget_key_schema)).or("global"),
+        key: BudgetKey as Option<String> = open(by(budget_key, budget_key_schema)).or("global"),
         /// Whether all nodes count together.
-        scope: BudgetScope = open(words(&[("cluster", BudgetScope::Cluster), ("node", BudgetScope::Node)])).or("cluster"),
+        scope: BudgetScope as Option<String> = open(words(&[("cluster", BudgetScope::Cluster), ("node", BudgetScope::Node)])).or("cluster"),
         /// What a node does when it is cut off from the cluster.
-        on_partition: OnPartition = open(words(&ON_PARTITION)).or("floor"),
+        on_partition: OnPartition as Option<String> = open(words(&ON_PARTITION)).or("floor"),
         /// `false` only counts what is too much, and lets it pass.
         enforce: bool = open(BOOLEAN).or("true"),
         /// The part of the document that it belongs to; by default `default`.
-        part: () = open(PART).or_empty(),
+        part: () as Option<String> = open(PART).or_empty(),
     }
 }
 

@@ -4,16 +4,16 @@ use super::super::{
     field::{Field, Section},
     kind::{by, list, size, text_schema, words},
     problem::shown,
-    table::{open, section},
+    table::{Size, open, section},
 };
 
 section! {
     /// Which responses are encoded, and how.
-    pub struct Compress: Default {
+    pub struct Compress: Default => CompressSpec {
         /// The first is preferred where a client accepts several equally.
-        codings: Vec<Coding> = open(list("codings", words(&CODINGS)).unique()).or("[zstd, br, gzip]"),
+        codings: Vec<Coding> as Vec<String> = open(list("codings", words(&CODINGS)).unique()).or("[zstd, br, gzip]"),
         /// Shorter bodies stay as they are.
-        min_bytes: u64 = open(size(0, 1 << 30)).or("1KiB"),
+        min_bytes: u64 as Option<Size> = open(size(0, 1 << 30)).or("1KiB"),
         /// Media types; `*` stands for the rest at one end.
         types: Vec<String> = open(list("media types", by(media_type, text_schema))).or(TYPES),
     }

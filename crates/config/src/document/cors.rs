@@ -17,12 +17,10 @@ use super::{
 
 section! {
     /// What pages of other origins may do.
-    pub struct Cors {
+    pub struct Cors => CorsSpec {
         /// Such as `https://app.example.com` or `https://*.example.com`; `"*"` allows all.
-        allowed_origins: Vec<Origin> = open(by(origins, || ORIGINS.schema()))
+        allowed_origins: Vec<Origin> as Vec<String> = open(by(origins, || ORIGINS.schema()))
             .required("add allowed_origins: [\"https://app.example.com\"]"),
-        /// Whether all origins are allowed: then none is named, and there are no credentials.
-        any_origin: bool = also("allowed_origins", by(has_any, text_schema), false),
         /// By default what the preflight asks for.
         allowed_methods: Vec<Method> = open(list("methods", by(method, text_schema))).or_empty(),
         /// By default what the preflight asks for.
@@ -33,6 +31,9 @@ section! {
         credentials: bool = open(BOOLEAN).or("false"),
         /// How long browsers may keep the response to a preflight.
         max_age: Option<Duration> = open(time(Duration::ZERO, DAY)),
+    } also {
+        /// Whether all origins are allowed: then none is named, and there are no credentials.
+        any_origin: bool = also("allowed_origins", by(has_any, text_schema), false),
     }
 }
 

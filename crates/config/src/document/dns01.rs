@@ -17,15 +17,15 @@ use super::{
 
 section! {
     /// How the records of dns-01 get into DNS.
-    pub(crate) struct DnsKeys {
+    pub(crate) struct DnsKeys => DnsSolverSpec {
         /// The zone's primary name server, which takes updates (RFC 2136); port 53 by default.
         server: Option<String> = open(by(server, text_schema)),
         /// The name of the TSIG key.
         key_name: Option<String> = open(by(key_name, text_schema)),
         /// The TSIG key, in base64.
-        key: Option<Secret> = secret(by(key, text_schema)),
+        key: Option<Secret> as Option<String> = secret(by(key, text_schema)),
         /// The algorithm of the TSIG key.
-        algorithm: TsigAlgorithm = open(words(&ALGORITHMS)).or("hmac-sha256"),
+        algorithm: TsigAlgorithm as Option<String> = open(words(&ALGORITHMS)).or("hmac-sha256"),
         /// Instead of a server: a program that is called with `present` or `cleanup`, the record's name and its text. Node files allow it by `acme.dns_commands`.
         command: Option<PathBuf> = open(FILE),
         /// How long the zone's other name servers take to have a new record.

@@ -18,9 +18,9 @@ use super::{
 
 section! {
     /// How endpoints are probed.
-    pub struct HealthCheck: Default {
+    pub struct HealthCheck: Default => HealthCheckSpec {
         /// `tcp` only connects; `grpc` calls `grpc.health.v1.Health/Check`.
-        r#type: Probe = open(words(&[("http", Probe::Http), ("tcp", Probe::Tcp), ("grpc", Probe::Grpc)])).or("http"),
+        r#type: Probe as Option<String> = open(words(&[("http", Probe::Http), ("tcp", Probe::Tcp), ("grpc", Probe::Grpc)])).or("http"),
         /// What is requested, with `type: http`.
         path: String = secret_query(by(probe_path, path_schema)).or("/"),
         /// Whom a probe asks for; by default the only exact host of the service's routes, else the endpoint's address.
@@ -28,7 +28,7 @@ section! {
         /// Header fields that a probe has.
         headers: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[header::HOST]), texts_schema)).or_empty(),
         /// Which status codes are healthy, with `type: http`.
-        expect: Vec<RangeInclusive<u16>> = open(list("status codes", by(status_codes, status_codes_schema))
+        expect: Vec<RangeInclusive<u16>> as Vec<String> = open(list("status codes", by(status_codes, status_codes_schema))
             .not_empty("the list is empty, so no response would be healthy", "write [200-299]")).or("[200-299]"),
         /// The service that is asked about, with `type: grpc`; by default the server as a whole.
         grpc_service: Option<String> = open(by(grpc_service, text_schema)),

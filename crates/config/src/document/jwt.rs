@@ -27,13 +27,13 @@ use super::{
 
 section! {
     /// The keys of `jwt`.
-    pub(super) struct JwtPolicy {
+    pub(super) struct JwtPolicy => JwtSpec {
         /// What the issuer signs with.
-        algorithms: Vec<Algorithm> = open(list("algorithms", by(algorithm, algorithm_schema))
+        algorithms: Vec<Algorithm> as Vec<String> = open(list("algorithms", by(algorithm, algorithm_schema))
             .not_empty("the list is empty", "name what the issuer signs with, such as RS256").unique())
             .required("add algorithms: [RS256], with what the issuer signs with"),
         /// The secret, for `HS256` and its like.
-        secret: Option<Secret> = secret(by(|field| hidden_text(field, "a secret").map(Secret), any_text_schema)),
+        secret: Option<Secret> as Option<String> = secret(by(|field| hidden_text(field, "a secret").map(Secret), any_text_schema)),
         /// A file with the secret and nothing else.
         secret_file: Option<PathBuf> = open(FILE),
         /// The issuer's public key, in PEM.
@@ -43,7 +43,7 @@ section! {
         /// A file with the issuer's keys, a JWK set.
         jwks_file: Option<PathBuf> = open(FILE),
         /// Where the issuer's keys are fetched, a JWK set.
-        jwks_url: Option<HttpUrl> = secret_query(by(|field| accept(field, http_url(field.scalar_as("a URL")?)), text_schema)),
+        jwks_url: Option<HttpUrl> as Option<String> = secret_query(by(|field| accept(field, http_url(field.scalar_as("a URL")?)), text_schema)),
         /// The CAs that the certificate of `jwks_url` must come from, if they are not those that the system trusts.
         ca_file: Option<PathBuf> = open(FILE),
         /// A token must be from one of these; by default from anyone.
@@ -63,7 +63,7 @@ section! {
         /// Lets requests without a token pass.
         optional: bool = open(BOOLEAN).or("false"),
         /// Paths for which no token is required; `/public/*` is everything below `/public/`.
-        skip_paths: Vec<SkipPath> = open(list("paths", by(skip_path, path_schema))).or_empty(),
+        skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", by(skip_path, path_schema))).or_empty(),
         /// Claims, and the header fields in which the service gets them.
         forward_claims: Vec<(String, HeaderName)> = open(by(forward_claims, texts_schema)).or_empty(),
         /// Whether the service gets the token.

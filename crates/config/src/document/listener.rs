@@ -14,7 +14,7 @@ use super::{
         field::{Field, Section},
         kind::{BOOLEAN, LISTEN, NAME, TIMEOUT, by, judged, later, list, name_schema, whole, words},
         problem::{Refusal, shown},
-        table::{Table, open, section},
+        table::{Map, Table, open, section},
     },
     budget::{Budget, declared_budget},
     ownership::PART,
@@ -24,37 +24,37 @@ use super::{
 
 section! {
     /// The keys of a listener.
-    pub(crate) struct ListenerKeys {
+    pub(crate) struct ListenerKeys => ListenerSpec {
         /// Where connections are accepted. A node can replace it with `bind`.
         address: Option<SocketAddr> = open(LISTEN).required("add address: \"0.0.0.0:8080\"").or_none(),
         /// What clients speak.
-        protocol: ProtocolWord = open(words(&PROTOCOL)).or("http"),
+        protocol: ProtocolWord as Option<String> = open(words(&PROTOCOL)).or("http"),
         /// Speaks TLS with clients.
         tls: Option<ListenerTls> = open(judged(listener_tls)),
         /// Where connections go: all of them with `tcp`, those that `sni` does not have with `tls_passthrough`.
         service: Option<String> = open(NAME),
         /// With `tls_passthrough`: hosts, such as `shop.example.com` or `*.example.com`, and their services.
-        sni: () = open(later(by(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
+        sni: () as Map<String> = open(later(by(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
         /// Connections from `trusted_proxies` begin with a PROXY header.
         proxy_protocol: bool = open(BOOLEAN).or("false"),
         /// Concurrent connections for each node; by default unlimited.
         connections: Option<usize> = open(whole(1, 10_000_000)),
         /// How fast one client may open connections.
-        connection_rate: Option<ConnectionRate> = open(judged(connection_rate)),
+        connection_rate: Option<ConnectionRate> as Option<ConnectionRateSpec> = open(judged(connection_rate)),
         /// The budget from which each new connection takes one.
         budget: Option<String> = open(NAME),
         /// Closes a stream on which nothing has moved for this long; by default what the service says.
         idle_timeout: Option<Duration> = open(TIMEOUT),
         /// Names of policies that apply to all its routes, before their own.
-        policies: () = open(later(list("names of policies", NAME))).or_empty(),
+        policies: () as Vec<String> = open(later(list("names of policies", NAME))).or_empty(),
         /// The part of the document that it belongs to; by default `default`.
-        part: () = open(PART).or_empty(),
+        part: () as Option<String> = open(PART).or_empty(),
     }
 }
 
 section! {
     /// The keys of `connection_rate`.
-    struct ConnectionRateKeys {
+    struct ConnectionRateKeys => ConnectionRateSpec {
         /// New connections from one client address each second, for each node.
         rate: u32 = open(whole(1, 1_000_000)).required("add rate: with the connections that one client may open each second"),
         /// How many may be opened at once; by default as many as `rate`.

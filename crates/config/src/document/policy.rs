@@ -17,7 +17,7 @@ use super::{
             path_schema, size, text_schema, texts_schema, whole, words,
         },
         problem::shown,
-        table::{Table, open, secret_fields, section},
+        table::{Map, Shorthand, Size, Table, open, secret_fields, section},
         yaml,
     },
     auth::{self, ApiKey, BasicAuth, CredentialPlace, ForwardAuth},
@@ -32,21 +32,21 @@ use super::{
 
 section! {
     /// The keys of a policy.
-    pub(crate) struct PolicyKeys: Default {
+    pub(crate) struct PolicyKeys: Default => PolicySpec {
         /// Gives each request an id.
         request_id: Option<RequestIdPolicy> = open(inner()),
         /// Accepts only clients with these addresses.
-        ip_allow: Option<Vec<IpNetwork>> = open(NETWORKS),
+        ip_allow: Option<Vec<IpNetwork>> as Option<Vec<String>> = open(NETWORKS),
         /// Refuses clients with these addresses.
-        ip_deny: Option<Vec<IpNetwork>> = open(NETWORKS),
+        ip_deny: Option<Vec<IpNetwork>> as Option<Vec<String>> = open(NETWORKS),
         /// Lets pages of other origins send requests.
         cors: Option<Cors> = open(judged(cors)),
         /// Concurrent requests: a number for this node, or `budget` with the name of a budget that has `in_flight`.
-        max_in_flight: Option<PolicyKind> = open(by(max_in_flight, max_in_flight_schema).or_section::<OfBudget>()),
+        max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(by(max_in_flight, max_in_flight_schema).or_section::<OfBudget>()),
         /// Spends a budget.
-        rate_limit: Option<OfBudget> = open(inner()),
+        rate_limit: Option<OfBudget> as Option<BudgetRefSpec> = open(inner()),
         /// Requires a JSON Web Token.
-        jwt: Option<Jwt> = open(judged(jwt)),
+        jwt: Option<Jwt> as Option<super::jwt::JwtSpec> = open(judged(jwt)),
         /// Requires an API key.
         api_key: Option<ApiKey> = open(judged(auth::api_key)),
         /// Requires a user name and a password.
@@ -56,7 +56,7 @@ section! {
         /// Names of policies, of which the first that accepts a request suffices.
         any_of: Option<Vec<String>> = open(MEMBERS),
         /// The longest body of a request, in place of `limits.body_bytes`.
-        body_limit: Option<u64> = open(size(1, 1 << 50)),
+        body_limit: Option<u64> as Option<Size> = open(size(1, 1 << 50)),
         /// Reads bodies of unknown length before they are sent.
         buffer: Option<Buffer> = open(inner()),
         /// Replaces what a regular expression matches in the path.
@@ -76,27 +76,27 @@ section! {
         /// Accepts gRPC-Web, which browsers speak instead of gRPC.
         grpc_web: bool = open(BOOLEAN).or_empty(),
         /// By status codes, such as `"502"` or `"500-599"`: what browsers see when a request fails.
-        error_pages: Vec<ErrorPage> = open(by(error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
+        error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(by(error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
         /// The part of the document that it belongs to; by default `default`.
-        part: () = open(PART).or_empty(),
+        part: () as Option<String> = open(PART).or_empty(),
         /// Lets tokens of other parts use it.
-        shared: () = open(SHARED).or_empty(),
+        shared: () as Option<bool> = open(SHARED).or_empty(),
     }
 }
 
 section! {
     /// The id of a request.
-    pub struct RequestIdPolicy: Default {
+    pub struct RequestIdPolicy: Default => RequestIdSpec {
         /// The header field in which the id is read, and in which service and client find it.
         header: HeaderName = open(EDITABLE_HEADER).or("X-Request-ID"),
         /// Whose ids are kept, if they are well-formed.
-        trust: TrustId = open(words(&TRUST)).or("anyone"),
+        trust: TrustId as Option<String> = open(words(&TRUST)).or("anyone"),
     }
 }
 
 section! {
     /// The keys of what spends a budget.
-    pub(crate) struct OfBudget {
+    pub(crate) struct OfBudget => BudgetRefSpec {
         /// The name of a budget.
         budget: String = open(NAME).required("add budget: with the name of one under `budgets`"),
     }
@@ -104,15 +104,15 @@ section! {
 
 section! {
     /// What is read before it is sent.
-    pub struct Buffer {
+    pub struct Buffer => BufferSpec {
         /// The longest body of a request.
-        request: u64 = open(size(1, 1 << 30)).required("write { request: 1MiB }"),
+        request: u64 as Option<Size> = open(size(1, 1 << 30)).required("write { request: 1MiB }"),
     }
 }
 
 section! {
     /// Another path for what a regular expression matches.
-    pub struct ReplacePath {
+    pub struct ReplacePath => ReplacePathSpec {
         /// What is replaced.
         regex: String = open(by(regex, text_schema)).required(REPLACE_PATH),
         /// What takes its place, with `$1` and `${name}` for groups.
@@ -122,7 +122,7 @@ section! {
 
 section! {
     /// Changes of header fields: first what is removed, then what is replaced, what is set, and what is added.
-    pub struct HeaderEdit: Default {
+    pub struct HeaderEdit: Default => HeaderEditSpec {
         /// In place of all fields of the name.
         set: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[header::HOST]), texts_schema)).or_empty(),
         /// Beside those that are there.
@@ -136,7 +136,7 @@ section! {
 
 section! {
     /// Another text for what a regular expression matches in the value of a header field.
-    pub struct ReplaceValue {
+    pub struct ReplaceValue => ReplaceValueSpec {
         /// What is replaced.
         regex: String = open(by(regex, text_schema)).required(REPLACE_VALUE),
         /// What takes its place, with `$1` and `${name}` for groups.
@@ -146,7 +146,7 @@ section! {
 
 section! {
     /// The keys of an error page.
-    struct ErrorPageKeys {
+    struct ErrorPageKeys => ErrorPageSpec {
         /// An HTML file, with `{{status}}`, `{{title}}`, `{{detail}}` and `{{request_id}}` where they belong.
         file: PathBuf = open(by(html_file, text_schema)).required("add file: /etc/gogate/sorry.html"),
         /// The type of the file.

@@ -10,11 +10,11 @@ use super::super::{
 
 section! {
     /// When a request is sent again.
-    pub struct Retries: Default {
+    pub struct Retries: Default => RetriesSpec {
         /// How often, after the first time. Each could be another endpoint's load.
         attempts: u32 = open(whole(1, 10)).or("1"),
         /// After which failures.
-        on: RetryOn = open(by(retry_on, || RETRY_ON.schema())).or("[connect, reset]"),
+        on: RetryOn as Vec<String> = open(by(retry_on, || RETRY_ON.schema())).or("[connect, reset]"),
         /// The longest pause before the first retry; it doubles with each.
         backoff: Duration = open(time(Duration::ZERO, DAY)).or("25ms"),
         /// Retries for 100 requests to the service.

@@ -30,19 +30,19 @@ use super::{
 
 section! {
     /// The keys of a route.
-    pub(crate) struct RouteKeys {
+    pub(crate) struct RouteKeys => RouteSpec {
         /// Unique in the document.
         name: Option<String> = open(NAME).required("add name: with a name of its own").or_none(),
         /// Where the route applies; by default on every HTTP listener.
-        listeners: () = open(later(LISTENERS)).or_empty(),
+        listeners: () as Vec<String> = open(later(LISTENERS)).or_empty(),
         /// Which requests it selects; by default all.
-        r#match: () = open(later(inner::<MatchKeys>())).or_empty(),
+        r#match: () as Option<super::route_match::MatchSpec> = open(later(inner::<MatchKeys>())).or_empty(),
         /// Sends requests to this service.
         service: Option<String> = open(NAME),
         /// Only to these of the service's registered instances.
-        subset: Option<Subset> = open(SUBSET),
+        subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
         /// Distributes requests over several services.
-        split: () = open(later(SPLIT)).or_empty(),
+        split: () as Vec<action::ShareSpec> = open(later(SPLIT)).or_empty(),
         /// Redirects the client.
         redirect: Option<Redirect> = open(inner()),
         /// Responds without a service.
@@ -50,9 +50,9 @@ section! {
         /// Sends a copy of requests to another service.
         mirror: Option<Mirror> = open(inner()),
         /// Names of policies that apply.
-        policies: () = open(later(POLICIES)).or_empty(),
+        policies: () as Vec<String> = open(later(POLICIES)).or_empty(),
         /// Names of policies of its listeners that do not apply.
-        without: () = open(later(POLICIES)).or_empty(),
+        without: () as Vec<String> = open(later(POLICIES)).or_empty(),
         /// Accepts paths with `%2F`.
         allow_encoded_slash: bool = open(BOOLEAN).or("false"),
         /// Until the head of the response, retries included; by default the service's `timeouts.request`.
@@ -60,7 +60,7 @@ section! {
         /// Sends failed requests again.
         retries: Option<Retries> = open(inner()),
         /// The part of the document that it belongs to; by default `default`.
-        part: () = open(PART).or_empty(),
+        part: () as Option<String> = open(PART).or_empty(),
     }
 }
 
@@ -137,7 +137,7 @@ impl Route {
 
 // === reading ===
 
-pub(crate) fn routes(
+pub(super) fn routes(
     top: &Section<'_>,
     listeners: &BTreeMap<String, Listener>,
     services: &BTreeMap<String, Service>,

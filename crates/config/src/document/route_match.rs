@@ -7,16 +7,16 @@ use super::{
         kind::{BOOLEAN, By, accept, by, list, path_schema, text_schema, texts_schema},
         path_regex,
         problem::{Refusal, shown},
-        table::{Table, open, secret_fields, section},
+        table::{Map, Table, open, secret_fields, section},
     },
     values::is_token,
 };
 
 section! {
     /// The keys of `match`.
-    pub(crate) struct MatchKeys: Default {
+    pub(crate) struct MatchKeys: Default => MatchSpec {
         /// `api.example.com`, or `*.example.com` for every name below it.
-        host: HostPattern = open(by(host, text_schema)).or_empty(),
+        host: HostPattern as Option<String> = open(by(host, text_schema)).or_empty(),
         /// The `*` of `host` stands for one label: `a.example.com`, but not `a.b.example.com`.
         one_level: bool = open(BOOLEAN).or("false"),
         /// Exactly this path.
@@ -28,9 +28,9 @@ section! {
         /// Methods in capitals; by default any.
         methods: Vec<String> = open(list("methods", by(method, text_schema)).unique()).or_empty(),
         /// Header fields and their values, or `"*"` for any value.
-        headers: Vec<(String, Wanted)> = secret_fields(by(|field| conditions(field, header_name, header_value), texts_schema)).or_empty(),
+        headers: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| conditions(field, header_name, header_value), texts_schema)).or_empty(),
         /// Query parameters and their values, or `"*"` for any value.
-        query: Vec<(String, Wanted)> = secret_fields(by(|field| conditions(field, parameter_name, parameter_value), texts_schema)).or_empty(),
+        query: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| conditions(field, parameter_name, parameter_value), texts_schema)).or_empty(),
     }
 }
 

@@ -17,7 +17,7 @@ use super::{
             named_schema, or_null, text_schema, time, whole, words,
         },
         problem::shown,
-        table::{Table, also, open, section},
+        table::{Shorthand, Table, also, open, section},
         yaml,
     },
     balance::{BALANCE, Balance, HashOn, cookie_name, hash_key, hash_on_schema},
@@ -30,15 +30,15 @@ use super::{
 
 section! {
     /// What requests are sent to.
-    pub struct Service: Default {
+    pub struct Service: Default => ServiceSpec {
         /// How an endpoint is selected.
-        balance: Balance = open(words(&BALANCE)).or("round_robin"),
+        balance: Balance as Option<String> = open(words(&BALANCE)).or("round_robin"),
         /// The key for `balance: consistent_hash`, which has it once the section is read.
-        hash_on: Option<HashOn> = open(by(hash_key, hash_on_schema)),
+        hash_on: Option<HashOn> as Option<String> = open(by(hash_key, hash_on_schema)),
         /// Fixed addresses, in addition to the instances registered under the service's name.
-        endpoints: Vec<Endpoint> = open(by(endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
+        endpoints: Vec<Endpoint> as Vec<Shorthand<String, EndpointSpec>> = open(by(endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
         /// Finds endpoints by DNS.
-        discover: Option<DnsName> = open(judged(discover)),
+        discover: Option<DnsName> as Option<DiscoverSpec> = open(judged(discover)),
         /// Endpoints with the next priority are used while fewer than this percentage are available.
         min_healthy_percent: u32 = open(whole(1, 100)).or("50"),
         /// How long each step of a request may take.
@@ -56,31 +56,32 @@ section! {
         /// Sends a client to the same endpoint each time.
         sticky: Option<Sticky> = open(inner()),
         /// What endpoints speak: `h2c` is HTTP/2 in clear text, `h2` is HTTP/2 over TLS.
-        protocol: ServiceProtocol = open(words(&PROTOCOL).or_hint(protocol_hint)).or("http1"),
+        protocol: ServiceProtocol as Option<String> = open(words(&PROTOCOL).or_hint(protocol_hint)).or("http1"),
         /// Connects by TLS.
         tls: Option<ServiceTls> = open(judged(service_tls)),
         /// Connections begin with a PROXY header of this version, with the client's address.
-        send_proxy_protocol: Option<ProxyProtocol> = open(words(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
+        send_proxy_protocol: Option<ProxyProtocol> as Option<String> = open(words(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
         /// Lets tokens with the role `register` register loopback and link-local addresses, and those of nodes.
         allow_loopback: bool = open(BOOLEAN).or("false"),
         /// Which of the registered instances are endpoints; by default all.
-        subset: Option<Subset> = open(SUBSET),
+        subset: Option<Subset> as Option<super::subset::SubsetSpec> = open(SUBSET),
         /// The part of the document that it belongs to; by default `default`.
-        part: () = open(PART).or_empty(),
+        part: () as Option<String> = open(PART).or_empty(),
         /// Lets tokens of other parts use it.
-        shared: () = open(SHARED).or_empty(),
+        shared: () as Option<bool> = open(SHARED).or_empty(),
     }
 }
 
 section! {
     /// How long each step of a request may take.
-    pub struct Timeouts: Default {
+    pub struct Timeouts: Default => TimeoutsSpec {
         /// To connect to an endpoint.
         connect: Duration = open(TIMEOUT).or("2s"),
         /// From the end of the request to the head of the response.
         request: Duration = open(TIMEOUT).or("60s"),
         /// Without progress while a body is sent or received, or on a stream.
         idle: Duration = open(TIMEOUT).or("60s"),
+    } also {
         /// The same on a stream or an upgraded connection, where the default for bodies would be too short.
         stream: Duration = also("idle", TIMEOUT, Duration::from_secs(3600)),
     }
@@ -88,13 +89,14 @@ section! {
 
 section! {
     /// The bounds of a pool of connections to one endpoint.
-    pub struct Pool: Default {
+    pub struct Pool: Default => PoolSpec {
         /// Idle connections that are kept.
         max_idle: usize = open(whole(0, 1_000_000)).or("128"),
         /// How long an idle connection is kept.
         idle_timeout: Duration = open(TIMEOUT).or("60s"),
         /// Connections, idle ones included.
         max_connections: usize = open(whole(1, 1_000_000)).or("1024"),
+    } also {
         /// TCP streams, which are unlimited by default.
         max_streams: usize = also("max_connections", whole(1, 1_000_000), usize::MAX),
     }
@@ -102,7 +104,7 @@ section! {
 
 section! {
     /// The keys of an endpoint.
-    struct EndpointKeys {
+    struct EndpointKeys => EndpointSpec {
         /// `host:port`.
         address: String = open(ADDRESS).required("add address: \"10.0.0.1:9000\""),
         /// Its share of the requests.
@@ -114,7 +116,7 @@ section! {
 
 section! {
     /// The keys of `discover`.
-    struct Discover {
+    struct Discover => DiscoverSpec {
         /// All addresses of this name are endpoints.
         dns: Option<String> = open(DNS_NAME),
         /// The port of the endpoints that `dns` finds.
@@ -126,7 +128,7 @@ section! {
 
 section! {
     /// When an endpoint that keeps failing is ejected.
-    pub struct Outlier: Default {
+    pub struct Outlier: Default => OutlierSpec {
         /// Failures in a row that eject an endpoint.
         consecutive_errors: u32 = open(whole(1, 1_000_000)).or("5"),
         /// How long the first ejection lasts; further ones last longer.
@@ -138,11 +140,11 @@ section! {
 
 section! {
     /// When requests to a failing endpoint are paused.
-    pub struct CircuitBreaker: Default {
+    pub struct CircuitBreaker: Default => CircuitBreakerSpec {
         /// Failures within `window` that open the circuit breaker.
         failures: u32 = open(whole(1, 1_000_000)).or("5"),
         /// They open it only if they are at least this share of the requests within `window`.
-        share: u32 = open(by(percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
+        share: u32 as Option<String> = open(by(percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
         /// The time in which failures are counted.
         window: Duration = open(TIMEOUT).or("10s"),
         /// Successful requests, one at a time, that close it again.
@@ -154,16 +156,16 @@ section! {
 
 section! {
     /// Keeps a client's requests at one endpoint.
-    pub struct Sticky {
+    pub struct Sticky => StickySpec {
         /// The name of the cookie that identifies the endpoint.
         cookie: String = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema))
             .required("add cookie: gogate_sid"),
         /// How long the client keeps the cookie; by default until the browser is closed.
         ttl: Option<Duration> = open(time(Duration::from_secs(1), TTL_MAX)),
         /// With which requests of other sites' pages browsers send the cookie.
-        same_site: SameSite = open(words(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)])).or("lax"),
+        same_site: SameSite as Option<String> = open(words(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)])).or("lax"),
         /// Whether browsers send it over HTTPS alone; `auto`: if it was set over HTTPS.
-        secure: Secure = open(by(secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
+        secure: Secure as Option<bool> = open(by(secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
     }
 }
 

@@ -15,7 +15,7 @@ use super::super::{
 
 section! {
     /// The keys of `subset`.
-    struct SubsetKeys {
+    struct SubsetKeys => SubsetSpec {
         /// Instances with this tag.
         tag: Option<String> = open(by(label, any_text_schema)),
         /// Instances with all these values in their metadata.

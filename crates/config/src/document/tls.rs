@@ -20,7 +20,7 @@ use super::{
 
 section! {
     /// The keys of a certificate.
-    pub(crate) struct CertificateKeys: Default {
+    pub(crate) struct CertificateKeys: Default => CertificateSpec {
         /// The certificate, followed by those of its issuers, in PEM. Each node reads its own file.
         cert_file: Option<PathBuf> = open(FILE),
         /// Its private key, in PEM.
@@ -28,17 +28,17 @@ section! {
         /// The certificate itself.
         cert: Option<String> = open(by(pem, text_schema)),
         /// The private key itself.
-        key: Option<Secret> = secret(by(|field| pem(field).map(Secret), text_schema)),
+        key: Option<Secret> as Option<String> = secret(by(|field| pem(field).map(Secret), text_schema)),
         /// Orders the certificate from a CA, and renews it.
         acme: Option<Acme> = open(judged(acme::of_certificate)),
         /// The part of the document that it belongs to; by default `default`.
-        part: () = open(PART).or_empty(),
+        part: () as Option<String> = open(PART).or_empty(),
     }
 }
 
 section! {
     /// How a listener speaks TLS.
-    pub struct ListenerTls {
+    pub struct ListenerTls => ListenerTlsSpec {
         /// Names of certificates. Each client gets the one for the host that it asks for, and all others the first.
         certificates: Vec<String> = open(list("names of certificates", NAME)
             .not_empty("the list is empty, so there is nothing to show a client", "name one under `certificates`"))
@@ -46,9 +46,9 @@ section! {
         /// Orders a certificate for each host that the listener's routes name, and redirects these hosts from clear text.
         acme: Option<Acme> = open(judged(acme::of_listener)),
         /// The oldest version of TLS that clients may speak.
-        min_version: TlsVersion = open(words(&[("1.2", TlsVersion::V1_2), ("1.3", TlsVersion::V1_3)])).or("1.2"),
+        min_version: TlsVersion as Option<String> = open(words(&[("1.2", TlsVersion::V1_2), ("1.3", TlsVersion::V1_3)])).or("1.2"),
         /// Whether clients show a certificate.
-        client_auth: ClientAuth = open(words(&CLIENT_AUTH)).or("none"),
+        client_auth: ClientAuth as Option<String> = open(words(&CLIENT_AUTH)).or("none"),
         /// The CAs that clients' certificates must come from, in PEM.
         client_ca_file: Option<PathBuf> = open(FILE),
     }
@@ -56,7 +56,7 @@ section! {
 
 section! {
     /// How a service's endpoints are verified.
-    pub struct ServiceTls: Default {
+    pub struct ServiceTls: Default => ServiceTlsSpec {
         /// `false` accepts every certificate: anyone on the way can read and change what is sent.
         verify: bool = open(BOOLEAN).or("true"),
         /// The name that the endpoint's certificate must contain, if it is not the host of its address.

@@ -15,9 +15,9 @@ use super::{
 
 section! {
     /// Proxies in front of the gateway.
-    pub struct TrustedProxy {
+    pub struct TrustedProxy => TrustedProxySpec {
         /// Their address, or a range of addresses.
-        address: IpNetwork = open(NETWORK).required("add address: 10.0.0.0/8"),
+        address: IpNetwork as Option<String> = open(NETWORK).required("add address: 10.0.0.0/8"),
         /// The `X-Forwarded-*` and `Forwarded` fields that they set beside `X-Forwarded-For`; by default all are believed.
         sets: Option<Vec<HeaderName>> = open(list("names of header fields", by(set_field, text_schema))),
     }

@@ -1,0 +1,114 @@
+//! Writes a gateway document as compact YAML. No key, value or comment can change the structure of the output.
+
+use std::fmt::Write;
+
+use serde_json::Value as Json;
+
+use crate::{
+    merge::json,
+    yaml::{Node, Value},
+};
+
+/// The maximum line width for a value in flow style.
+const WIDTH: usize = 110;
+/// Keys that are written first, for readability. All other keys follow in alphabetical order.
+const LEADING_KEYS: &str = "name listeners address match host one_level path path_prefix path_regex service split redirect \
+                            respond to status regex cert_file domains endpoints rate per burst";
+
+pub(super) fn document(
+    root: &Value,
+    header: &[String],
+    route_comment: &dyn Fn(usize) -> Option<String>,
+) -> String {
+    let mut text: String = header.iter().map(|line| format!("# {}\n", one_line(line))).collect();
+    let Value::Map(sections) = root else { return text };
+    let is_section = |(_, entry): &(Node, Node)| matches!(entry.value, Value::Map(_));
+    for (key, section) in sections {
+        let key = inline(&json(key));
+        text.extend([if text.is_empty() { "" } else { "\n" }, &key, ":"]);
+        match &section.value {
+            Value::List(routes) if key == "routes" => {
+                for (index, route) in routes.iter().enumerate() {
+                    text.extend(route_comment(index).map(|line| format!("\n  # {}", one_line(&line))));
+                    text.push_str("\n  -");
+                    write(&json(route), &mut text, 3, 4);
+                }
+            }
+            Value::Map(entries) if entries.iter().any(is_section) => {
+                for (name, entry) in entries {
+                    let name = inline(&json(name));
+                    text.extend(["\n  ", &name, ":"]);
+                    write(&json(entry), &mut text, name.len() + 3, 4);
+                }
+            }
+            _ => text.extend([" ", &inline(&json(section))]),
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Returns the entries of a mapping in output order.
+fn fields(value: &Json) -> Vec<(&String, &Json)> {
+    let mut all: Vec<_> = value.as_object().into_iter().flatten().collect();
+    all.sort_by_key(|(key, _)| LEADING_KEYS.split(' ').position(|first| first == *key).unwrap_or(usize::MAX));
+    all
+}
+
+fn inline(value: &Json) -> String {
+    match value {
+        Json::String(text) => scalar(text),
+        Json::Array(items) => format!("[{}]", items.iter().map(inline).collect::<Vec<_>>().join(", ")),
+        Json::Object(_) => {
+            let field = |(key, value): &(&String, &Json)| format!("{}: {}", scalar(key), inline(value));
+            let fields = fields(value).iter().map(field).collect::<Vec<_>>().join(", ");
+            if fields.is_empty() { "{}".to_owned() } else { format!("{{ {fields} }}") }
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Appends a value after a `KEY:` or `-` that ends at `column`. A value that is too long for the line becomes a block at `indent`.
+fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
+    let inline = inline(value);
+    match value {
+        _ if column + inline.len() < WIDTH || inline.len() < 3 => text.extend([" ", &inline]),
+        Json::Array(items) => {
+            for item in items {
+                let _ = write!(text, "\n{:indent$}-", "");
+                write(item, text, indent + 1, indent + 2);
+            }
+        }
+        Json::Object(_) => {
+            for (index, (key, value)) in fields(value).into_iter().enumerate() {
+                let key = scalar(key);
+                // The first key of a list item shares the line with the `-`.
+                let _ = match index == 0 && text.ends_with('-') {
+                    true => write!(text, " {key}:"),
+                    false => write!(text, "\n{:indent$}{key}:", ""),
+                };
+                write(value, text, indent + key.len() + 1, indent + 2);
+            }
+        }
+        _ => text.extend([" ", &inline]),
+    }
+}
+
+/// Formats a string without quotes if YAML reads it back unchanged, and as a JSON string otherwise.
+fn scalar(text: &str) -> String {
+    /// Words that are not strings in YAML 1.1, the version that Helm parses.
+    const KEYWORDS: [&str; 9] = ["true", "false", "null", "on", "off", "yes", "no", "y", "n"];
+    let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_./".contains(&b))
+        && !["0x", "0o"].iter().any(|base| text.starts_with(base))
+        && text.parse::<f64>().is_err()
+        && !KEYWORDS.iter().any(|other| other.eq_ignore_ascii_case(text));
+    if is_plain { text.to_owned() } else { Json::from(text).to_string() }
+}
+
+/// Replaces control characters and line separators with spaces, so that the text cannot escape from a comment or a log line.
+#[must_use]
+pub fn one_line(text: &str) -> String {
+    let is_breaking = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}');
+    text.chars().map(|c| if is_breaking(c) { ' ' } else { c }).collect()
+}
