@@ -9,10 +9,14 @@
 use http::{HeaderName, Method};
 
 use super::{
-    document::{Json, Note, Policy, json},
+    output::Note,
     paths::{Common, Path},
+    policies::Policy,
 };
-use gogate_config::{path_regex, reach};
+use gogate_config::{
+    path_regex, reach,
+    spec::{RedirectSpec, RespondSpec},
+};
 
 /// Cases of one list; more are not written.
 const CASES_MAX: usize = 2000;
@@ -29,7 +33,13 @@ pub(super) struct Match {
 }
 
 /// `headers` or `query`, a name, and a value or `*`.
-type Field = (&'static str, String, String);
+type Field = (FieldKind, String, String);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FieldKind {
+    Header,
+    Query,
+}
 
 /// What the original asks of a request.
 #[derive(Debug, Clone)]
@@ -46,10 +56,20 @@ pub(super) enum Condition {
     Unknown(Note),
 }
 
-#[derive(Debug, Clone, PartialEq, Default)]
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Action {
+    Service(String),
+    Redirect(RedirectSpec),
+    Respond(RespondSpec),
+}
+
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct Outcome {
-    /// `service`, `redirect` or `respond`, and `name` if the original has one.
-    pub(super) action: Json,
+    pub(super) action: Action,
+    /// The name of the route in the original configuration.
+    pub(super) name: Option<String>,
+    /// The index of the router in the argument of `translate_routers`.
+    pub(super) router: Option<usize>,
     pub(super) policies: Vec<Policy>,
     /// Why it is closed.
     pub(super) note: Option<Note>,
@@ -74,12 +94,11 @@ pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases 
         Condition::Client(networks, _) if networks.is_empty() => other,
         Condition::Client(networks, note) => {
             let is_refused = |cases: &[Case]| cases.iter().all(|case| case.then.refuses());
-            let (key, cases) = match (is_refused(&then), is_refused(&other)) {
-                (_, true) => ("ip_allow", then),
-                (true, _) => ("ip_deny", other),
-                _ => return choose(&Condition::Unknown(note.clone()), then, other),
-            };
-            behind(&("clients".to_owned(), json!({ key: networks })), cases)
+            match (is_refused(&then), is_refused(&other)) {
+                (_, true) => behind(&Policy::ip_filter(Some(networks.clone()), None), then),
+                (true, _) => behind(&Policy::ip_filter(None, Some(networks.clone())), other),
+                _ => choose(&Condition::Unknown(note.clone()), then, other),
+            }
         }
         Condition::Unknown(note) => {
             let same = then.iter().zip(&other).take_while(|(one, other)| one == other).count();
@@ -195,16 +214,16 @@ impl Condition {
     }
 
     /// A header (`headers`) or parameter (`query`) with this value, or with any for `*`.
-    pub(super) fn field(kind: &'static str, name: &str, value: &str) -> Self {
+    pub(super) fn field(kind: FieldKind, name: &str, value: &str) -> Self {
         let fields = vec![(kind, name.to_owned(), value.to_owned())];
-        let is_name = kind == "query" || name.parse::<HeaderName>().is_ok();
+        let is_name = kind == FieldKind::Query || name.parse::<HeaderName>().is_ok();
         Self::possible(is_name, Match { fields, ..Match::default() })
     }
 }
 
 impl Outcome {
-    pub(super) fn new(action: Json) -> Self {
-        Self { action, ..Self::default() }
+    pub(super) fn new(action: Action) -> Self {
+        Self { action, name: None, router: None, policies: Vec::new(), note: None }
     }
 
     /// Refuses every request, because of a line that somebody has to translate.
@@ -213,16 +232,25 @@ impl Outcome {
     }
 
     pub(super) fn status(status: u16) -> Self {
-        Self::new(json!({ "respond": { "status": status } }))
+        Self::respond(status, None, None)
+    }
+
+    pub(super) fn respond(status: u16, body: Option<String>, content_type: Option<String>) -> Self {
+        Self::new(Action::Respond(RespondSpec {
+            status: Some(status),
+            body,
+            content_type,
+            ..Default::default()
+        }))
     }
 
     pub(super) fn redirect(to: &str, status: u16) -> Self {
-        Self::new(json!({ "redirect": { "to": to, "status": status } }))
+        Self::new(Action::Redirect(RedirectSpec { to: Some(to.into()), status: Some(status) }))
     }
 
     /// Whether it lets nobody in.
     pub(super) fn refuses(&self) -> bool {
-        self.action["respond"]["status"].as_u64().is_some_and(|status| status >= 400)
+        matches!(self.action, Action::Respond(RespondSpec { status: Some(400..), .. }))
     }
 }
 
@@ -243,7 +271,7 @@ impl Match {
         for (kind, name, value) in &other.fields {
             let is_it = |own: &&mut Field| own.0 == *kind && own.1.eq_ignore_ascii_case(name);
             match fields.iter_mut().find(is_it).map(|(.., value)| value) {
-                None => fields.push((kind, name.clone(), value.clone())),
+                None => fields.push((*kind, name.clone(), value.clone())),
                 Some(known) if known == value || value == "*" => {}
                 Some(known) if known == "*" => known.clone_from(value),
                 // It can be sent several times.

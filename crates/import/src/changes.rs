@@ -1,22 +1,28 @@
 //! Routes that change the path, and what becomes of conditions on it.
 
 use super::{
-    cases::{Case, Cases, Match, Outcome, closed},
-    document::{Json, Note, json},
+    cases::{Action, Case, Cases, Match, Outcome, closed},
+    output::Note,
     paths::Path,
+    policies::Policy,
 };
+use gogate_config::spec::{PolicySpec, ReplacePathSpec};
 
-/// `strip_prefix`, `add_prefix` or `replace_path`, and its value.
-pub(super) type Change = (&'static str, Json);
+pub(super) enum Change {
+    StripPrefix(String),
+    AddPrefix(String),
+    Replace(ReplacePathSpec),
+}
 
 pub(super) fn replace_path(regex: &str, with: &str) -> Change {
-    ("replace_path", json!({ "regex": regex, "with": with }))
+    Change::Replace(ReplacePathSpec { regex: Some(regex.into()), with: Some(with.into()) })
 }
 
 /// Cases whose conditions are on a changed path, with conditions on the path as it came.
 pub(super) fn moved(cases: Cases, change: &Change, note: &Note) -> Cases {
     let mut result = Vec::new();
-    let prefix = change.1.as_str().filter(|_| change.0 == "strip_prefix").map(str::to_ascii_lowercase);
+    let prefix =
+        if let Change::StripPrefix(prefix) = change { Some(prefix.to_ascii_lowercase()) } else { None };
     for Case { when, then } in cases {
         let path = match (&prefix, &when.path) {
             (_, Path::Any) => Some(Path::Any),
@@ -35,19 +41,20 @@ pub(super) fn moved(cases: Cases, change: &Change, note: &Note) -> Cases {
 
 /// A route whose path is changed before what it does itself; none: one route cannot do both.
 pub(super) fn changed(mut outcome: Outcome, change: &Change) -> Option<Outcome> {
-    if outcome.action.get("respond").is_some() {
+    if let Action::Respond(_) = outcome.action {
         return Some(outcome);
     }
-    let (key, value) = change;
-    let known = outcome.policies.iter().position(|(name, _)| name == "path");
-    let mut policy = known.map_or_else(|| json!({}), |known| outcome.policies.remove(known).1);
-    let own = ["strip_prefix", "add_prefix", "replace_path"].map(|key| policy.get(key));
-    policy[*key] = match (*key, own) {
-        (_, [None, None, None]) | ("strip_prefix", [None, Some(_), None]) => value.clone(),
-        ("strip_prefix", [Some(own), _, None]) => format!("{}{}", value.as_str()?, own.as_str()?).into(),
-        ("add_prefix", [None, Some(own), None]) => format!("{}{}", own.as_str()?, value.as_str()?).into(),
-        _ => return None,
+    let is_rewrite = |policy: &Policy| matches!(policy, Policy::Inline { hint, .. } if hint == "path");
+    let mut spec = match outcome.policies.iter().position(is_rewrite).map(|at| outcome.policies.remove(at)) {
+        Some(Policy::Inline { spec, .. }) => PolicySpec::clone(&spec),
+        _ => PolicySpec::default(),
     };
-    outcome.policies.insert(0, ("path".to_owned(), policy));
+    match (change, &mut spec.strip_prefix, &mut spec.add_prefix, &mut spec.replace_path) {
+        (Change::StripPrefix(prefix), strip, _, None) => strip.get_or_insert_default().insert_str(0, prefix),
+        (Change::AddPrefix(prefix), None, add, None) => add.get_or_insert_default().push_str(prefix),
+        (Change::Replace(new), None, None, replace @ None) => *replace = Some(new.clone()),
+        _ => return None,
+    }
+    outcome.policies.insert(0, Policy::new("path", spec));
     Some(outcome)
 }

@@ -1,24 +1,39 @@
-//! Configuration of other programs → gateway document: text in, text out.
+//! Translates the configuration of nginx, Caddy and Traefik into a gateway document.
 //!
-//! By one rule, *nothing is opened*: what could keep a request out, or choose its service or response, and is not
-//! understood, closes its route, with the line of the original as a comment. What only tunes is left out. The rest is
-//! listed as to be done by hand. A folder for each program makes `cases`, which `routes` writes; `document` is the text.
-//! Nothing here reads files: who calls passes a [`Reader`]. Neighbour: `config::check` judges the result.
+//! [`import`] returns a typed document with notes, and [`translate`] renders that result as YAML for the command line. [`routers`]
+//! translates Traefik routers that do not come from a file. This crate reads no files itself; the caller passes a [`Reader`].
+//!
+//! ```
+//! use gogate_import::{Format, Source, import};
+//!
+//! let source = Source { name: "Caddyfile".into(), text: ":80\nreverse_proxy shop:9000".into() };
+//! let translation = import(Format::Caddy, &[source], &|_, _| Ok(Vec::new())).unwrap();
+//! assert_eq!(translation.document.routes[0].service.as_deref(), Some("shop-9000"));
+//! ```
+//!
+//! The translation fails closed. If an unsupported setting could deny a request, or select its service or response, the affected routes
+//! respond with 503 and carry a [`Note`]. Settings that only tune performance are dropped. Other unsupported settings only get a note.
+//!
+//! Each source format has a directory that turns its configuration into ordered lists of `cases`. `routes` converts those lists to routes.
 
 #![forbid(unsafe_code)]
 
 mod caddy;
 mod cases;
 mod changes;
-mod document;
 mod nginx;
+mod output;
 mod paths;
+mod policies;
 mod routes;
 mod services;
 mod syntax;
 mod traefik;
 mod values;
 mod variables;
+
+pub use output::{Note, RouteOrigin, Translation};
+pub use traefik::routers;
 
 /// A file of the original.
 #[derive(Debug, Clone)]
@@ -48,22 +63,30 @@ pub enum Format {
 /// Why a route to files is closed.
 const FILES: &str = "gogate serves no files: write the `service` of a file server";
 
-/// The gateway document for files of another program.
+/// Translates configuration files into a typed gateway document.
 ///
 /// # Errors
-/// `FILE:LINE: ` and why one cannot be read, or what has to be done by hand if there is nothing else.
-pub fn translate(format: Format, sources: &[Source], files: &Reader<'_>) -> Result<String, String> {
-    let document = match format {
+/// Returns a message that starts with `FILE:LINE: ` if a file cannot be parsed.
+pub fn import(format: Format, sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
+    match format {
         Format::Nginx => nginx::import(sources, files),
         Format::Caddy => caddy::import(sources, files),
         Format::Traefik => traefik::import(sources, files),
         Format::Compose => traefik::compose::import(sources, files),
-    }?;
+    }
+}
+
+/// Translates configuration files into the commented YAML that `gogate import` prints.
+///
+/// # Errors
+/// Fails like [`import`]. Also fails, listing the notes, if the files define no listener.
+pub fn translate(format: Format, sources: &[Source], files: &Reader<'_>) -> Result<String, String> {
+    let translation = import(format, sources, files)?;
     let names = sources.iter().map(|source| source.name.as_str()).collect::<Vec<_>>().join(", ");
-    if document.listeners.is_empty() {
-        let line = |note: &document::Note| format!("\n{}: {}", note.place, note.text);
-        let lines: String = document.by_hand.iter().map(line).collect();
+    if translation.document.listeners.is_empty() {
+        let line = |note: &Note| format!("\n{}: {}", note.place, note.message());
+        let lines: String = translation.notes.iter().map(line).collect();
         return Err(format!("{names}: nothing in it says what to serve{lines}"));
     }
-    Ok(document.text(&names))
+    Ok(translation.to_yaml(&names))
 }

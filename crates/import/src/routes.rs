@@ -4,14 +4,21 @@
 //! order would select wrongly becomes a `path_regex`, as these are tried in the order of the document. So does
 //! what `path` and `path_prefix` cannot say: a prefix that ends within a segment, and Caddy's paths, which ignore case.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::{
-    cases::{Case, Cases, Condition, Match, Outcome, always, choose, is_within},
-    document::{Document, Json, Note, Section, added, fields, json, named, problem, unique},
+    cases::{Action, Case, Cases, Condition, FieldKind, Match, Outcome, always, choose, is_within},
+    output::{Note, RouteOrigin, Translation, added, first_problem, named, unique},
     paths::Path,
+    policies::Policy,
 };
-use gogate_config::document::is_literal_path;
+use gogate_config::{
+    document::{PathPattern, is_literal_path},
+    spec::{
+        AcmeSpec, CertificateSpec, DocumentSpec, ListenerSpec, ListenerTlsSpec, Map, MatchSpec, PolicySpec,
+        RouteSpec, ServiceSpec,
+    },
+};
 
 pub(super) type Listeners = Vec<(SocketAddr, Listener)>;
 
@@ -22,16 +29,15 @@ pub(super) struct Listener {
     pub(super) is_tls: bool,
     certificates: Vec<String>,
     /// How the certificates of its other hosts are ordered.
-    acme: Option<Json>,
+    acme: Option<AcmeSpec>,
     pub(super) proxy_protocol: Option<bool>,
     /// What is for whom; the highest rank is asked first, and of equal ones the first in the list.
-    pub(super) sites: Vec<(Rank, Condition, Cases)>,
+    pub(super) sites: Sites,
 }
 
-pub(super) type Rank = (usize, usize);
+pub(super) type Sites = Vec<(Rank, Condition, Cases)>;
 
-/// The key and the value of a path; none: the route has no path.
-type Written = Option<(&'static str, String)>;
+pub(super) type Rank = (usize, usize);
 
 /// Of a challenge by a DNS provider.
 pub(super) const BY_DNS: &str = "write `dns` beside `challenge: dns-01`";
@@ -43,45 +49,49 @@ const TAKE_OVER: &str =
 
 impl Listener {
     /// Adds a certificate. Without files, which the other program had by itself, they are for the operator to name.
-    pub(super) fn show(&mut self, document: &mut Document, hint: &str, files: Option<(&str, &str)>) {
-        document.first.insert(CERTIFICATES);
-        let name = match files.map(|(cert, key)| json!({ "cert_file": cert, "key_file": key })) {
-            Some(files) => named(&mut document.certificates, hint, files),
-            None => added(&mut document.certificates, hint, json!({})),
-        };
+    pub(super) fn show(&mut self, output: &mut Translation, hint: &str, files: Option<(&str, &str)>) {
+        output.advice.insert(CERTIFICATES);
+        let (cert_file, key_file) = files.map(|(cert, key)| (cert.into(), key.into())).unzip();
+        let certificate = CertificateSpec { cert_file, key_file, ..Default::default() };
+        let insert = if files.is_some() { named } else { added };
+        let name = insert(&mut output.document.certificates, hint, certificate);
         self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
     }
 
     /// Has a certificate ordered: by the listener, if it is for one host and no other way was the first.
-    pub(super) fn order(&mut self, document: &mut Document, domains: &[String], mut acme: Json) {
+    pub(super) fn order(&mut self, output: &mut Translation, domains: &[String], mut acme: AcmeSpec) {
         let Some(first) = domains.first() else { return };
-        document.first.extend((acme["directory"] != "internal").then_some(TAKE_OVER));
+        output.advice.extend((acme.directory.as_deref() != Some("internal")).then_some(TAKE_OVER));
+        let certificate = |acme| CertificateSpec { acme: Some(acme), ..Default::default() };
         // CAs issue certificates without an address, too.
-        let own = json!({ "own": { "acme": { "domains": ["example.com"], "email": acme["email"] } } });
-        if let Some(refused) = problem(json!({ "certificates": own })) {
-            document.by_hand(Note::new("acme", "email", &refused.problem));
-            acme["email"] = Json::Null;
+        let probe =
+            AcmeSpec { domains: vec!["example.com".into()], email: acme.email.clone(), ..Default::default() };
+        let certificates = [("probe".into(), certificate(probe))].into();
+        if let Some(refused) = first_problem(&DocumentSpec { certificates, ..Default::default() }) {
+            output.add_note(Note::new("acme", "email", &refused.problem));
+            acme.email = None;
         }
         let is_one = domains.len() == 1 && !first.starts_with('*');
         if !is_one || *self.acme.get_or_insert_with(|| acme.clone()) != acme {
-            acme["domains"] = json!(domains);
-            let value = json!({ "acme": acme });
-            let name = named(&mut document.certificates, &first.replace('*', "wildcard"), value);
+            let value = certificate(AcmeSpec { domains: domains.to_vec(), ..acme });
+            let name = named(&mut output.document.certificates, &first.replace('*', "wildcard"), value);
             self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
         }
     }
 
     /// Its name in the document.
-    fn declare(&mut self, document: &mut Document, address: SocketAddr) -> String {
+    fn declare(&mut self, output: &mut Translation, address: SocketAddr) -> String {
         if self.is_tls && self.certificates.is_empty() && self.acme.is_none() {
-            self.show(document, "default", None);
+            self.show(output, "default", None);
         }
         let (kind, port) = if self.is_tls { ("secure", 443) } else { ("web", 80) };
         let usual = format!("{kind}-{}", address.port());
         let usual = if address.port() == port { kind } else { &usual };
-        let tls = self.is_tls.then(|| json!({ "certificates": self.certificates, "acme": self.acme }));
-        let value = json!({ "address": address, "tls": tls, "proxy_protocol": self.proxy_protocol });
-        added(&mut document.listeners, self.name.as_deref().unwrap_or(usual), value)
+        let (certificates, acme) = (self.certificates.clone(), self.acme.clone());
+        let tls = self.is_tls.then(|| ListenerTlsSpec { certificates, acme, ..Default::default() });
+        let address = Some(address.to_string());
+        let value = ListenerSpec { address, tls, proxy_protocol: self.proxy_protocol, ..Default::default() };
+        added(&mut output.document.listeners, self.name.as_deref().unwrap_or(usual), value)
     }
 }
 
@@ -96,16 +106,28 @@ pub(super) fn listener_at(listeners: &mut Listeners, address: SocketAddr) -> &mu
 }
 
 /// Declares listeners, and writes their routes.
-pub(super) fn listen(document: &mut Document, listeners: Listeners, ignore_case: bool) {
-    let count = listeners.len();
+pub(super) fn listen(output: &mut Translation, listeners: Listeners, ignore_case: bool) {
     // Hosts with a certificate of a listener's are served in clear text only by routes that name the listener.
-    let names_all = count > 1 && listeners.iter().any(|(_, listener)| listener.acme.is_some());
+    let names_all = listeners.len() > 1 && listeners.iter().any(|(_, listener)| listener.acme.is_some());
+    let declare =
+        |(address, mut listener): (_, Listener)| (listener.declare(output, address), listener.sites);
+    let sites = listeners.into_iter().map(declare).collect();
+    add_routes(output, sites, names_all, ignore_case);
+}
+
+/// Adds routes for the sites of each named listener. Unless `names_all` is set, a route that is on every listener names none.
+pub(super) fn add_routes(
+    output: &mut Translation,
+    listeners: Vec<(String, Sites)>,
+    names_all: bool,
+    ignore_case: bool,
+) {
+    let count = listeners.len();
     // The routes of each host, with the listeners that have them.
     let mut groups: Vec<((String, Cases), Vec<String>)> = Vec::new();
-    for (address, mut listener) in listeners {
-        let name = listener.declare(document, address);
-        listener.sites.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
-        let (sites, none) = (listener.sites.into_iter().rev(), always(Outcome::status(404)));
+    for (name, mut sites) in listeners {
+        sites.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
+        let (sites, none) = (sites.into_iter().rev(), always(Outcome::status(404)));
         for list in by_host(&sites.fold(none, |other, (_, when, cases)| choose(&when, cases, other))) {
             match groups.iter_mut().find(|(known, _)| *known == list) {
                 Some((_, listeners)) => listeners.push(name.clone()),
@@ -114,9 +136,9 @@ pub(super) fn listen(document: &mut Document, listeners: Listeners, ignore_case:
         }
     }
     for ((_, cases), listeners) in groups {
-        let listeners = json!((names_all || listeners.len() < count).then_some(listeners));
+        let listeners = if names_all || listeners.len() < count { listeners } else { Vec::new() };
         for (path, case) in paths(&cases, ignore_case).into_iter().zip(cases) {
-            route(document, &listeners, path, case);
+            add_route(output, &listeners, path, case);
         }
     }
 }
@@ -158,20 +180,19 @@ fn by_host(cases: &[Case]) -> Vec<(String, Cases)> {
 }
 
 /// How the path of each case is written, so that gogate selects the first that fits.
-fn paths(cases: &[Case], ignore_case: bool) -> Vec<Written> {
+fn paths(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
     let folds = |text: &str| ignore_case && text.bytes().any(|b| b.is_ascii_alphabetic());
-    let mut written: Vec<Written> = Vec::new();
+    let mut written: Vec<PathPattern> = Vec::new();
     for (place, case) in cases.iter().enumerate() {
-        let plain =
-            |key, text: &str| (is_literal_path(text) && !folds(text)).then(|| Some((key, text.into())));
+        let plain = |text: &str| (is_literal_path(text) && !folds(text)).then(|| text.to_owned());
         let own = match &case.when.path {
-            Path::Any => is_ordered(&cases[place..]).then_some(None),
-            Path::Exact(text) => plain("path", text),
-            Path::Folder(text) => plain("path_prefix", text),
+            Path::Any => is_ordered(&cases[place..]).then_some(PathPattern::Any),
+            Path::Exact(text) => plain(text).map(PathPattern::Exact),
+            Path::Folder(text) => plain(text).map(PathPattern::Prefix),
             Path::Prefix(_) | Path::Regex(_) => None,
         };
         let earlier = || cases[..place].iter().zip(&written);
-        let is_next = |own: &Written| {
+        let is_next = |own: &PathPattern| {
             earlier().all(|(Case { when, .. }, path)| {
                 let is_equal = when.methods == case.when.methods && when.fields == case.when.fields;
                 (path != own || !is_equal)
@@ -184,10 +205,10 @@ fn paths(cases: &[Case], ignore_case: bool) -> Vec<Written> {
                 regex.insert_str(0, "(?i)");
             }
             // Equal expressions are one place in the order.
-            while earlier().any(|(_, path)| path.as_ref().is_some_and(|(_, text)| *text == regex)) {
+            while earlier().any(|(_, path)| pattern_text(path) == regex) {
                 regex = format!("(?:{regex})");
             }
-            Some(("path_regex", regex))
+            PathPattern::Regex(regex)
         });
         written.push(own);
     }
@@ -196,62 +217,107 @@ fn paths(cases: &[Case], ignore_case: bool) -> Vec<Written> {
 
 /// Whether gogate selects among routes without a path in this order.
 fn is_ordered(cases: &[Case]) -> bool {
-    let is_next = |pair: &[Case]| precedes((&pair[0].when, &None), (&pair[1].when, &None));
+    let is_next =
+        |pair: &[Case]| precedes((&pair[0].when, &PathPattern::Any), (&pair[1].when, &PathPattern::Any));
     cases.iter().all(|case| case.when.path == Path::Any) && cases.windows(2).all(is_next)
 }
 
 /// Whether gogate selects the first of two routes if a request fits both (docs/configuration.md, *Which route applies*).
-fn precedes(first: (&Match, &Written), second: (&Match, &Written)) -> bool {
-    let class = |path: &Written| match path {
-        Some(("path", _)) => (3, 0),
-        Some(("path_prefix", text)) => (2, text.len()),
-        Some(_) => (1, 0),
-        None => (0, 0),
+fn precedes(first: (&Match, &PathPattern), second: (&Match, &PathPattern)) -> bool {
+    let class = |path: &PathPattern| match path {
+        PathPattern::Exact(_) => (3, 0),
+        PathPattern::Prefix(text) => (2, text.len()),
+        PathPattern::Regex(_) => (1, 0),
+        PathPattern::Any => (0, 0),
     };
     let count = |when: &Match, kind| when.fields.iter().filter(|(own, ..)| *own == kind).count();
-    let conditions = |when: &Match| (!when.methods.is_empty(), count(when, "headers"), count(when, "query"));
+    let conditions = |when: &Match| {
+        (!when.methods.is_empty(), count(when, FieldKind::Header), count(when, FieldKind::Query))
+    };
     class(first.1) > class(second.1) || first.1 == second.1 && conditions(first.0) >= conditions(second.0)
 }
 
-fn route(document: &mut Document, listeners: &Json, path: Written, Case { when, then }: Case) {
-    let label = path.as_ref().map_or("", |(_, text)| text).replace("(?i)", "").replace("(?:/.*)?", "");
-    let usual = format!("{} {}", when.host, label.replace('\\', ""));
-    let hint = then.action["name"].as_str().unwrap_or(&usual);
-    let name = unique(hint, document.routes.iter().filter_map(|(_, route)| route["name"].as_str()));
-    let mut matches = json!({
-        "host": (!when.host.is_empty()).then(|| when.host.replace('?', "*")),
-        "one_level": when.host.starts_with('?').then_some(true),
-        "methods": when.methods,
-    });
-    path.into_iter().for_each(|(key, text)| matches[key] = text.into());
-    when.fields.into_iter().for_each(|(kind, name, value)| matches[kind][name] = value.into());
-    let then = refusal(document, &name, &then).map_or(then, Outcome::closed);
-    let mut route = with_policies(then.action, then.policies, &mut document.policies);
-    (route["name"], route["listeners"]) = (name.into(), listeners.clone());
-    route["match"] = json!((!fields(&matches).is_empty()).then_some(&matches));
-    document.routes.push((then.note, route));
-}
-
-/// A route that names its policies, which are declared.
-fn with_policies(mut route: Json, policies: Section, declared: &mut Section) -> Json {
-    let mut names: Vec<String> = Vec::new();
-    for name in policies.into_iter().map(|(hint, policy)| named(declared, &hint, policy)) {
-        names.extend((!names.contains(&name)).then_some(name));
+fn pattern_text(path: &PathPattern) -> &str {
+    match path {
+        PathPattern::Any => "",
+        PathPattern::Exact(text) | PathPattern::Prefix(text) | PathPattern::Regex(text) => text,
     }
-    route["policies"] = names.into();
-    route
 }
 
-/// Why gogate cannot do with requests what the original does. `gogate check` judges that, in a document of its own.
-fn refusal(document: &Document, name: &str, then: &Outcome) -> Option<Note> {
-    let text = json!([then.action, then.policies]).to_string();
-    let has = |word: &str| text.contains(&format!("\"{word}\""));
-    let used = |all: &Section| Json::from_iter(all.iter().filter(|(name, _)| has(name)).cloned());
-    let mut policies = Section::new();
-    let mut route = with_policies(then.action.clone(), then.policies.clone(), &mut policies);
-    route["name"] = name.into();
-    let mut own = json!({ "routes": [route], "policies": Json::from_iter(policies) });
-    (own["services"], own["budgets"]) = (used(&document.services), used(&document.budgets));
-    let refused = problem(own).map(|it| Note::new(&format!("route {name}"), &it.path, &it.problem));
-    refused.or_else(|| document.other_clients.clone().filter(|_| has("ip_allow") || has("ip_deny")))
+fn add_route(output: &mut Translation, listeners: &[String], path: PathPattern, Case { when, then }: Case) {
+    let label = pattern_text(&path).replace("(?i)", "").replace("(?:/.*)?", "").replace('\\', "");
+    let hint = then.name.clone().unwrap_or_else(|| format!("{} {label}", when.host));
+    let name = unique(&hint, output.document.routes.iter().filter_map(|route| route.name.as_deref()));
+    let router = then.router;
+    let then = validate_outcome(output, &name, &then).map_or(then, Outcome::closed);
+    let (route, external_policies) = route_spec(&name, &then, &mut output.document.policies);
+    let r#match = Some(match_spec(when, path)).filter(|spec| *spec != MatchSpec::default());
+    output.document.routes.push(RouteSpec { listeners: listeners.to_vec(), r#match, ..route });
+    output.origins.push(RouteOrigin { note: then.note, router, external_policies });
+}
+
+fn match_spec(when: Match, path: PathPattern) -> MatchSpec {
+    let host = (!when.host.is_empty()).then(|| when.host.replace('?', "*"));
+    let one_level = when.host.starts_with('?').then_some(true);
+    let mut spec = MatchSpec { host, one_level, methods: when.methods, ..Default::default() };
+    match path {
+        PathPattern::Any => {}
+        PathPattern::Exact(text) => spec.path = Some(text),
+        PathPattern::Prefix(text) => spec.path_prefix = Some(text),
+        PathPattern::Regex(text) => spec.path_regex = Some(text),
+    }
+    for (kind, name, value) in when.fields {
+        let fields = if kind == FieldKind::Header { &mut spec.headers } else { &mut spec.query };
+        fields.insert(name, value);
+    }
+    spec
+}
+
+/// Builds the route for an outcome and declares its inline policies. Also returns the indexes of the route's external policies.
+fn route_spec(name: &str, outcome: &Outcome, declared: &mut Map<PolicySpec>) -> (RouteSpec, Vec<usize>) {
+    let mut route = RouteSpec { name: Some(name.into()), ..Default::default() };
+    match outcome.action.clone() {
+        Action::Service(service) => route.service = Some(service),
+        Action::Redirect(redirect) => route.redirect = Some(redirect),
+        Action::Respond(mut respond) => {
+            respond.body.take_if(|body| body.is_empty());
+            route.respond = Some(respond);
+        }
+    }
+    // An inline and an external policy may have the same name, and then both must apply.
+    let (mut inline, mut external) = (BTreeSet::new(), Vec::new());
+    for policy in &outcome.policies {
+        match policy {
+            Policy::Inline { hint, spec } => {
+                let name = named(declared, hint, PolicySpec::clone(spec));
+                route.policies.extend(inline.insert(name.clone()).then_some(name));
+            }
+            Policy::External(name) => {
+                external.push(route.policies.len());
+                route.policies.push(name.clone());
+            }
+        }
+    }
+    (route, external)
+}
+
+/// Validates an outcome as a document with a single route. Returns a note if the route has to fail closed.
+fn validate_outcome(output: &Translation, name: &str, outcome: &Outcome) -> Option<Note> {
+    let (mut outcome, mut fragment) = (outcome.clone(), DocumentSpec::default());
+    outcome.policies.retain(|policy| matches!(policy, Policy::Inline { .. }));
+    let (route, _) = route_spec(name, &outcome, &mut fragment.policies);
+    let policies = || fragment.policies.values();
+    // Services were validated when they were declared, so only their names are needed here.
+    let services = policies().filter_map(|policy| policy.forward_auth.as_ref()?.service.clone());
+    fragment.services =
+        services.chain(route.service.clone()).map(|name| (name, ServiceSpec::default())).collect();
+    for name in policies().filter_map(|policy| policy.rate_limit.as_ref()?.budget.clone()) {
+        fragment.budgets.extend(output.document.budgets.get(&name).map(|budget| (name, budget.clone())));
+    }
+    fragment.routes.push(route);
+    let filters_by_ip = policies().any(|policy| policy.ip_allow.is_some() || policy.ip_deny.is_some());
+    match first_problem(&fragment) {
+        Some(problem) => Some(Note::new(&format!("route {name}"), &problem.path, &problem.problem)),
+        None => output.client_ip_note.clone().filter(|_| filters_by_ip),
+    }
 }

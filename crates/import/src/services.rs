@@ -1,39 +1,62 @@
-//! Services, and what asks one of them about each request.
+//! Declares services for upstream URLs.
 
 use super::{
-    document::{Document, Json, json, named, problem},
+    output::{Translation, first_problem, named},
     values::{address, url},
 };
+use gogate_config::spec::{
+    DocumentSpec, ForwardAuthSpec, PolicySpec, ServiceSpec, Shorthand, StickySpec, TimeoutsSpec,
+};
 
-/// The name of a service at these URLs, with what else is known of it; none: gogate cannot connect to one.
-pub(super) fn service(to: &mut Document, hint: &str, urls: &[&str], mut service: Json) -> Option<String> {
+/// Declares a service whose endpoints are `urls` and returns its name, or `None` if gogate cannot connect to one of the URLs.
+pub(super) fn service_for_urls(
+    output: &mut Translation,
+    hint: &str,
+    urls: &[&str],
+    mut service: ServiceSpec,
+) -> Option<String> {
     let scheme = url(urls.first()?).0;
-    let mut endpoints: Vec<String> = Vec::new();
-    for (own, host, path) in urls.iter().filter(|_| service["endpoints"].is_null()).map(|text| url(text)) {
+    for (own_scheme, host, path) in urls.iter().map(|text| url(text)) {
         let host = if host.starts_with(':') { format!("localhost{host}") } else { host.to_owned() };
-        let is_plain = own == scheme && matches!(path, "" | "/");
-        let address = address(&host, if own == "https" { 443 } else { 80 }).filter(|_| is_plain)?;
-        endpoints.extend((!endpoints.contains(&address)).then_some(address));
+        let is_plain = own_scheme == scheme && matches!(path, "" | "/");
+        let address = address(&host, if scheme == "https" { 443 } else { 80 }).filter(|_| is_plain)?;
+        let endpoint = Shorthand::Short(address);
+        service.endpoints.extend((!service.endpoints.contains(&endpoint)).then_some(endpoint));
     }
-    if service["endpoints"].is_null() {
-        service["endpoints"] = json!(endpoints);
-    }
-    match scheme {
-        "http" => {}
-        "https" if service["tls"].is_null() => service["tls"] = json!({}),
-        "https" => {}
-        "h2c" => service["protocol"] = scheme.into(),
-        _ => return None,
-    }
-    problem(json!({ "services": { "own": service } }))
-        .is_none()
-        .then(|| named(&mut to.services, hint, service))
+    Some(named(&mut output.document.services, hint, with_scheme(service, scheme)?))
 }
 
-/// `forward_auth` by a service at a URL, with what else is known of it.
-pub(super) fn forward_auth(to: &mut Document, text: &str, mut fields: Json) -> Option<Json> {
-    let (scheme, host, path) = url(text);
-    fields["service"] = service(to, host, &[&format!("{scheme}://{host}")], json!({}))?.into();
-    fields["path"] = if path.is_empty() { "/" } else { path }.into();
-    Some(json!({ "forward_auth": fields }))
+/// Configures a service for a URL scheme. Returns `None` if the scheme is unsupported or the service is invalid.
+pub(super) fn with_scheme(mut service: ServiceSpec, scheme: &str) -> Option<ServiceSpec> {
+    match scheme {
+        "http" => {}
+        "https" => service.tls = Some(service.tls.unwrap_or_default()),
+        "h2c" => service.protocol = Some(scheme.into()),
+        _ => return None,
+    }
+    let services = [("service".into(), service.clone())].into();
+    first_problem(&DocumentSpec { services, ..Default::default() }).is_none().then_some(service)
+}
+
+/// Returns a service with the longest request timeout, because Caddy and Traefik wait for a response indefinitely.
+pub(super) fn untimed_service() -> ServiceSpec {
+    let timeouts = Some(TimeoutsSpec { request: Some("24h".into()), ..Default::default() });
+    ServiceSpec { timeouts, ..Default::default() }
+}
+
+pub(super) fn sticky(cookie: &str) -> StickySpec {
+    StickySpec { cookie: Some(cookie.into()), ..Default::default() }
+}
+
+/// Declares the authentication service at `auth_url` and returns a `forward_auth` policy that calls it.
+pub(super) fn forward_auth(
+    output: &mut Translation,
+    auth_url: &str,
+    mut auth: ForwardAuthSpec,
+) -> Option<PolicySpec> {
+    let (scheme, host, path) = url(auth_url);
+    let origin = format!("{scheme}://{host}");
+    auth.service = Some(service_for_urls(output, host, &[&origin], ServiceSpec::default())?);
+    auth.path = Some(if path.is_empty() { "/" } else { path }.into());
+    Some(PolicySpec { forward_auth: Some(auth), ..Default::default() })
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Reader, Source, cases::Outcome, document::Note, values::is_in, variables::Variables};
+use super::{Reader, Source, cases::Outcome, output::Note, values::is_in, variables::Variables};
 
 /// Levels of blocks, and of files within each other.
 const DEPTH_MAX: usize = 32;

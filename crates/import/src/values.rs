@@ -2,8 +2,6 @@
 
 use std::net::SocketAddr;
 
-use serde_json::{Value as Json, json};
-
 use gogate_config::{
     masked_network,
     path_regex::{self, is_grouped},
@@ -81,12 +79,6 @@ pub(super) fn is_in(list: &str, name: &str) -> bool {
     let begins = |known: &str| known.ends_with('_') && name.starts_with(known);
     list.split_whitespace()
         .any(|known| known.trim_end_matches('_').eq_ignore_ascii_case(name) || begins(known))
-}
-
-/// The policy `basic_auth` without its users. Browsers at most show the realm, so it loses what gogate refuses in one.
-pub(super) fn login(realm: &str) -> Json {
-    let realm = realm.replace(|c: char| !matches!(c, ' '..='~') || matches!(c, '"' | '\\'), "");
-    json!({ "basic_auth": { "realm": realm, "forward_credential": true } })
 }
 
 /// An expression that is searched for in a path, as one that matches the whole path; none: gogate cannot read it.

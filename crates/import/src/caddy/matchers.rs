@@ -3,8 +3,8 @@
 //! Caddy compares paths without regard to case: here, they are in lower case, and `routes` writes them so.
 
 use crate::{
-    cases::Condition,
-    document::Note,
+    cases::{Condition, FieldKind},
+    output::Note,
     paths::Path,
     syntax::Directive,
     values::{self, escaped, whole_path},
@@ -82,7 +82,7 @@ fn one(name: &str, arguments: &[String], line: &Directive) -> Condition {
         ("not", _) => set(arguments, line).not(),
         ("vars", [placeholder, values @ ..]) if header(placeholder).is_some() => {
             Condition::any(values, |value| {
-                Condition::field("headers", header(placeholder).unwrap_or_default(), value)
+                Condition::field(FieldKind::Header, header(placeholder).unwrap_or_default(), value)
             })
         }
         ("path_regexp", [.., regex]) => {
@@ -93,12 +93,14 @@ fn one(name: &str, arguments: &[String], line: &Directive) -> Condition {
         ("host", _) => Condition::any(arguments, Condition::host_of_one_level),
         ("path", _) => Condition::any(arguments, |pattern| path(pattern, &line.note(""))),
         ("method", _) => Condition::methods(arguments),
-        ("header", [name]) if name.starts_with('!') => Condition::field("headers", &name[1..], "*").not(),
-        ("header", [name]) => Condition::field("headers", name, "*"),
+        ("header", [name]) if name.starts_with('!') => {
+            Condition::field(FieldKind::Header, &name[1..], "*").not()
+        }
+        ("header", [name]) => Condition::field(FieldKind::Header, name, "*"),
         ("header", [name, values @ ..])
             if values.iter().all(|value| value == "*" || !value.contains('*')) =>
         {
-            Condition::any(values, |value| Condition::field("headers", name, value))
+            Condition::any(values, |value| Condition::field(FieldKind::Header, name, value))
         }
         ("remote_ip" | "client_ip", ranges) => {
             networks(ranges).map_or_else(unknown, |all| Condition::Client(all, line.note("see `ip_allow`")))

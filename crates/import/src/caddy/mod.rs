@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::{
     Reader, Source,
     cases::{Cases, Condition, Outcome, always, closed},
-    document::{Document, Note},
+    output::{Note, Translation},
     routes::{self, Rank, listener_at},
     syntax::{Directive, parse},
     values::is_in,
@@ -21,7 +21,7 @@ use super::{
 };
 
 struct Caddy<'a> {
-    document: Document,
+    output: Translation,
     /// Blocks of global options.
     options: Vec<&'a Directive>,
     steps: usize,
@@ -36,7 +36,7 @@ struct Address<'a> {
 }
 
 /// Translates files; an error says where and why not.
-pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document, String> {
+pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let mut all = parse(sources, true, files)?;
     // Without braces, the whole file is one site.
     let first = all.iter().position(|site| !site.name.is_empty());
@@ -44,10 +44,10 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document,
         all[first].block = Some(all.split_off(first + 1));
     }
     let (options, sites): (Vec<_>, Vec<_>) = all.iter().partition(|site| site.name.is_empty());
-    let mut caddy = Caddy { document: Document::default(), options, steps: 0 };
+    let mut caddy = Caddy { output: Translation::default(), options, steps: 0 };
     caddy.trusted_proxies();
     caddy.sites(&sites);
-    Ok(caddy.document)
+    Ok(caddy.output)
 }
 
 impl<'a> Caddy<'a> {
@@ -59,7 +59,7 @@ impl<'a> Caddy<'a> {
         for proxies in self.options("servers").flat_map(|servers| servers.all("trusted_proxies")) {
             let ranges = proxies.arguments.split_first().filter(|(kind, _)| *kind == "static");
             let networks = ranges.and_then(|(_, ranges)| matchers::networks(ranges));
-            self.document.trust(networks, proxies.note("list its networks in `trusted_proxies`"));
+            self.output.set_trusted_proxies(networks, proxies.note("list its networks in `trusted_proxies`"));
         }
     }
 
@@ -76,11 +76,11 @@ impl<'a> Caddy<'a> {
             for text in words.filter(|text| !text.is_empty()) {
                 let named = text.replace("{$", "").replace('}', "");
                 if named != text {
-                    self.document.by_hand(Note::new(&site.place, text, NO_VALUE));
+                    self.output.add_note(Note::new(&site.place, text, NO_VALUE));
                 }
                 let address = Address::new(&named, http, https, site);
                 let Some((address, ip)) = address.zip(self.ip(site)) else {
-                    self.document.by_hand(site.note("gogate listens at IP:PORT"));
+                    self.output.add_note(site.note("gogate listens at IP:PORT"));
                     continue;
                 };
                 let cases = self.site(site);
@@ -90,9 +90,9 @@ impl<'a> Caddy<'a> {
                 listener.is_tls |= address.tls;
                 let is_automatic = address.tls && files.is_none();
                 if is_automatic && let Some(acme) = self.acme(site, address.host) {
-                    listener.order(&mut self.document, &[address.host.to_owned()], acme);
+                    listener.order(&mut self.output, &[address.host.to_owned()], acme);
                 } else if address.tls {
-                    listener.show(&mut self.document, address.host, files);
+                    listener.show(&mut self.output, address.host, files);
                 }
                 let condition = address.condition(site);
                 listener.sites.push((address.rank(), condition.clone(), cases));
@@ -104,7 +104,7 @@ impl<'a> Caddy<'a> {
                 }
             }
         }
-        routes::listen(&mut self.document, listeners, true);
+        routes::listen(&mut self.output, listeners, true);
     }
 
     fn site(&mut self, site: &'a Directive) -> Cases {

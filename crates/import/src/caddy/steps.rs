@@ -10,11 +10,12 @@ use super::{
 use crate::{
     cases::{Cases, Condition, Outcome, always, behind, choose, closed},
     changes::{Change, moved, replace_path},
-    document::{Edit, Json, json},
     paths::Path,
+    policies::{Edit, Policy, basic_auth_for_realm, body_limit, compression},
     syntax::Directive,
-    values::{is_in, login, size},
+    values::{is_in, size},
 };
+use gogate_config::spec::{PolicySpec, Size};
 
 /// The order in which Caddy runs directives; others, such as those of plugins, come before.
 pub(super) const ORDER: &str = "header copy_response_headers request_body redir method rewrite uri try_files \
@@ -74,7 +75,7 @@ impl<'a> Caddy<'a> {
                 let blocks: Vec<_> = blocks.iter().copied().chain([directive.children()]).collect();
                 let cases = self.run(&blocks, directive.name != "route", after);
                 let prefix = step.path.filter(|_| directive.name == "handle_path");
-                let strip = prefix.map(|path| ("strip_prefix", path.trim_end_matches(['*', '/']).into()));
+                let strip = prefix.map(|path| Change::StripPrefix(path.trim_end_matches(['*', '/']).into()));
                 return if let Some(strip) = strip { moved(cases, &strip, &changing) } else { cases };
             }
             "reverse_proxy" => return always(self.reverse_proxy(directive, arguments)),
@@ -89,7 +90,7 @@ impl<'a> Caddy<'a> {
             "try_files" if after.iter().all(|case| case.then.refuses()) => return after,
             "uri" if value == "strip_prefix" => {
                 let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
-                let inside = moved(after.clone(), &("strip_prefix", prefix.as_str().into()), &changing);
+                let inside = moved(after.clone(), &Change::StripPrefix(prefix.clone()), &changing);
                 return choose(&Condition::path(Path::folder(&prefix.to_ascii_lowercase())), inside, after);
             }
             "rewrite" => match rewritten(value) {
@@ -99,19 +100,19 @@ impl<'a> Caddy<'a> {
             "header" | "request_header" => return self.headers(step, after),
             "basic_auth" | "basicauth" => Some(passwords(directive, arguments)),
             "forward_auth" => self.forward_auth(directive, value),
-            "encode" => Some(json!({ "compress": {} })),
+            "encode" => Some(compression()),
             "request_body" => {
                 let limit = directive.all("max_size").find_map(|limit| size(limit.argument(0)));
-                limit.map(|limit| json!({ "body_limit": limit }))
+                limit.map(Size::Text).map(body_limit)
             }
             "handle_errors" | "intercept" | "templates" => {
-                self.document.by_hand(directive.note("`error_pages` is for gogate's own errors"));
+                self.output.add_note(directive.note("`error_pages` is for gogate's own errors"));
                 return after;
             }
             _ => None,
         };
         match policy {
-            Some(policy) => behind(&(directive.name.replace('_', "-"), policy), after),
+            Some(policy) => behind(&Policy::new(&directive.name.replace('_', "-"), policy), after),
             None => closed(directive.note("")),
         }
     }
@@ -130,11 +131,11 @@ impl<'a> Caddy<'a> {
             }
             if !change_header(&mut edit, line) {
                 let hint = "headers have no placeholders, defaults or replacements";
-                self.document.by_hand(step.directive.note(hint));
+                self.output.add_note(step.directive.note(hint));
                 edit.remove.extend(is_request.then(|| name.to_owned()));
             }
         }
-        let policy = edit.policy(if is_request { "request_headers" } else { "response_headers" });
+        let policy = if is_request { edit.request_policy() } else { edit.response_policy() };
         policy.iter().fold(after, |after, policy| behind(policy, after))
     }
 }
@@ -160,7 +161,7 @@ pub(super) fn rewritten(to: &str) -> Option<Change> {
     let to = to.strip_suffix("?{query}").unwrap_or(to);
     let prefix = to.strip_suffix("{uri}").or_else(|| to.strip_suffix("{path}"));
     let is_plain = to.starts_with('/') && !prefix.unwrap_or(to).contains(['{', '?', '$']);
-    let add = prefix.map(|prefix| ("add_prefix", prefix.trim_end_matches('/').into()));
+    let add = prefix.map(|prefix| Change::AddPrefix(prefix.trim_end_matches('/').into()));
     is_plain.then(|| add.unwrap_or_else(|| replace_path("^.*$", to)))
 }
 
@@ -182,17 +183,18 @@ fn respond(directive: &Directive, arguments: &[String]) -> Outcome {
     if body.split('{').skip(1).filter_map(|after| after.split_once('}')).any(is_name) {
         return directive.closed("`respond.body` has no placeholders");
     }
-    let body = (!body.is_empty() && !matches!(code, Some(204 | 205 | 304))).then_some(body);
-    Outcome::new(json!({ "respond": { "status": code.unwrap_or(200), "body": body } }))
+    // Even an empty body is `Some`, so that an explicit `respond 404` is not mistaken for the default response and dropped.
+    let body = if matches!(code, Some(204 | 205 | 304)) { "" } else { body };
+    Outcome::respond(code.unwrap_or(200), Some(body.into()), None)
 }
 
-fn passwords(directive: &Directive, arguments: &[String]) -> Json {
-    let mut policy = login(arguments.get(1).map_or("restricted", String::as_str));
+fn passwords(directive: &Directive, arguments: &[String]) -> PolicySpec {
+    let mut auth = basic_auth_for_realm(arguments.get(1).map_or("restricted", String::as_str));
     for user in directive.children() {
         // Older versions had it in base64, which has no `$`.
         let hash =
             BASE64_STANDARD.decode(user.argument(0)).ok().and_then(|text| String::from_utf8(text).ok());
-        policy["basic_auth"]["users"][&user.name] = hash.as_deref().unwrap_or(user.argument(0)).into();
+        auth.users.insert(user.name.clone(), hash.unwrap_or_else(|| user.argument(0).into()));
     }
-    policy
+    PolicySpec { basic_auth: Some(auth), ..Default::default() }
 }

@@ -3,16 +3,12 @@
 use std::net::IpAddr;
 
 use super::Caddy;
-use crate::{
-    document::{Json, Note, json},
-    routes::BY_DNS,
-    syntax::Directive,
-    values::is_in,
-};
+use crate::{output::Note, routes::BY_DNS, syntax::Directive, values::is_in};
+use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
 
 impl<'a> Caddy<'a> {
     /// How the certificate of a site's host is ordered; none: Caddy does not order it, or in a way that gogate cannot.
-    pub(super) fn acme(&mut self, site: &'a Directive, host: &str) -> Option<Json> {
+    pub(super) fn acme(&mut self, site: &'a Directive, host: &str) -> Option<AcmeSpec> {
         let own = |name| site.all("tls").flat_map(move |tls| tls.all(name)).next();
         let setting = |name, global| own(name).or_else(|| self.options(global).next());
         let word = site.all("tls").map(|tls| tls.argument(0)).find(|word| !word.is_empty());
@@ -23,27 +19,31 @@ impl<'a> Caddy<'a> {
             return None;
         }
         if [word, issuer].contains(&Some("internal")) || self.options("local_certs").next().is_some() {
-            return Some(json!({ "directory": "internal" }));
+            return Some(AcmeSpec { directory: Some("internal".into()), ..Default::default() });
         } else if issuer.is_some() {
             return None;
         }
-        let text = |name, global| setting(name, global).map(|found| found.argument(0));
+        let text = |name, global| setting(name, global).map(|found| found.argument(0).to_owned());
         let account = setting("eab", "acme_eab").map(|eab| {
             let part =
                 |name, place| eab.all(name).next().map_or(eab.argument(place), |part| part.argument(0));
-            json!({ "key_id": part("key_id", 0), "hmac": part("mac_key", 1) })
+            ExternalAccountSpec {
+                key_id: Some(part("key_id", 0).into()),
+                hmac: Some(part("mac_key", 1).into()),
+            }
         });
         let dns = setting("dns", "acme_dns");
-        let acme = json!({
-            "email": word.filter(|word| word.contains('@')).or(text("email", "email")),
-            "directory": text("ca", "acme_ca"),
-            "ca_file": text("ca_root", "acme_ca_root"),
-            "account": account,
-            "challenge": dns.map(|_| "dns-01"),
-        });
+        let acme = AcmeSpec {
+            email: word.filter(|word| word.contains('@')).map(str::to_owned).or(text("email", "email")),
+            directory: text("ca", "acme_ca"),
+            ca_file: text("ca_root", "acme_ca_root"),
+            account,
+            challenge: dns.map(|_| "dns-01".into()),
+            ..Default::default()
+        };
         if let Some(dns) = dns {
             // Its arguments are credentials.
-            self.document.by_hand(Note::new(&dns.place, &dns.name, BY_DNS));
+            self.output.add_note(Note::new(&dns.place, &dns.name, BY_DNS));
         }
         Some(acme)
     }

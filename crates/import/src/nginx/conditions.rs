@@ -2,7 +2,7 @@
 
 use super::scope::Scope;
 use crate::{
-    cases::Condition,
+    cases::{Condition, FieldKind},
     paths::Path,
     syntax::Directive,
     values::{self, whole_path},
@@ -82,8 +82,8 @@ pub(super) fn compare(scope: &Scope<'_>, variable: &str, sign: &str, value: &str
         ("request_uri", _) if !value.starts_with("^/") || value.contains(['?', '=', '&']) => None,
         ("uri" | "document_uri" | "request_uri", _) => matched(value, sign == "~*").map(Condition::path),
         (_, "=") if !value.is_empty() && !value.contains('$') => match name.split_once('_')? {
-            ("http", name) => Some(Condition::field("headers", &name.replace('_', "-"), value)),
-            ("arg", name) => Some(Condition::field("query", name, value)),
+            ("http", name) => Some(Condition::field(FieldKind::Header, &name.replace('_', "-"), value)),
+            ("arg", name) => Some(Condition::field(FieldKind::Query, name, value)),
             _ => None,
         },
         _ => None,

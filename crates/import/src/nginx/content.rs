@@ -2,14 +2,21 @@
 
 use super::{Nginx, locations::path, scope::Scope};
 use crate::{
-    cases::Outcome,
+    cases::{Action, Outcome},
     changes::{Change, changed, replace_path},
-    document::{Edit, Json, MANAGED, Policy, json, unique},
-    services::service,
+    output::{named, unique},
+    policies::{Edit, MANAGED, Policy, basic_auth_for_realm, body_limit, compression, rate_limit},
+    services::{service_for_urls, with_scheme},
     syntax::Directive,
-    values::{address, duration, escaped, is_in, login, size, url},
+    values::{address, duration, escaped, is_in, size, url},
 };
-use gogate_config::masked_network;
+use gogate_config::{
+    masked_network,
+    spec::{
+        BasicAuthSpec, BudgetSpec, EndpointSpec, PolicySpec, ServiceSpec, ServiceTlsSpec, Shorthand, Size,
+        TimeoutsSpec,
+    },
+};
 
 /// Headers that gogate sends to services.
 const GIVEN: &str = "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip \
@@ -40,33 +47,43 @@ impl<'a> Nginx<'a> {
         policies.extend(self.request_headers(scope, authority));
         policies.extend(self.response_headers(scope));
         let gzip = scope.text("gzip").filter(|gzip| *gzip == "on");
-        policies.extend(gzip.map(|_| ("gzip".to_owned(), json!({ "compress": {} }))));
+        policies.extend(gzip.map(|_| Policy::new("gzip", compression())));
         let uri = crate::values::path(uri);
         let changes = match (&scope.rewrite, own) {
             (Some((regex, with)), _) => vec![replace_path(regex, with)],
-            (None, Some(_)) if uri.len() > 1 => vec![("add_prefix", uri.trim_end_matches('/').into())],
+            (None, Some(_)) if uri.len() > 1 => vec![Change::AddPrefix(uri.trim_end_matches('/').into())],
             (None, Some(_)) => Vec::new(),
             // With a variable, it is the whole URI.
             (None, None) if text.contains('$') && !uri.is_empty() => vec![replace_path("^.*$", &uri)],
             (None, None) => new_path(location, &uri),
         };
-        let outcome = Outcome { policies, ..Outcome::new(json!({ "service": service })) };
+        let outcome = Outcome { policies, ..Outcome::new(Action::Service(service)) };
         changes.iter().try_fold(outcome, changed).unwrap_or_else(|| pass.closed("write `replace_path`"))
     }
 
     /// The name of the service; none: gogate cannot connect to it.
     fn service(&mut self, scope: &Scope<'a>, scheme: &str, authority: &str) -> Option<String> {
-        let mut value = self.find("upstream", authority).map_or(Some(json!({})), endpoints)?;
+        let upstream = self.find("upstream", authority);
+        let mut service = upstream.map_or(Some(ServiceSpec::default()), endpoints)?;
         if scheme == "https" {
             let verify = scope.text("proxy_ssl_verify") == Some("on");
             let server_name = scope.text("proxy_ssl_name").and_then(|name| scope.constant(name));
-            let file = scope.text("proxy_ssl_trusted_certificate");
-            value["tls"] = json!({ "verify": verify, "server_name": server_name, "ca_file": file });
+            let ca_file = scope.text("proxy_ssl_trusted_certificate").map(str::to_owned);
+            service.tls =
+                Some(ServiceTlsSpec { verify: Some(verify), server_name, ca_file, ..Default::default() });
         }
         let wait = scope.text("proxy_read_timeout").and_then(duration);
         // By default, both wait as long for what follows.
-        value["timeouts"] = json!({ "request": wait.as_deref().unwrap_or("60s"), "idle": wait });
-        service(&mut self.document, authority, &[&format!("{scheme}://{authority}")], value)
+        let request = Some(wait.as_deref().unwrap_or("60s").into());
+        service.timeouts = Some(TimeoutsSpec { request, idle: wait, connect: None });
+        match upstream {
+            Some(_) => {
+                Some(named(&mut self.output.document.services, authority, with_scheme(service, scheme)?))
+            }
+            None => {
+                service_for_urls(&mut self.output, authority, &[&format!("{scheme}://{authority}")], service)
+            }
+        }
     }
 
     pub(super) fn access(&mut self, scope: &Scope<'a>) -> Access {
@@ -76,20 +93,20 @@ impl<'a> Nginx<'a> {
             let Some(file) = scope.text("auth_basic_user_file") else {
                 return closed(basic, "it has no file");
             };
-            let mut policy = login(basic.argument(0));
-            policy["basic_auth"]["users_file"] = file.into();
-            policies.push(("login".to_owned(), policy));
-            self.document.first.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
+            let auth =
+                BasicAuthSpec { users_file: Some(file.into()), ..basic_auth_for_realm(basic.argument(0)) };
+            policies.push(Policy::new("login", PolicySpec { basic_auth: Some(auth), ..Default::default() }));
+            self.output.advice.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
         }
         for limit in scope.all("limit_req") {
             let Some(budget) = self.budget(limit) else { return closed(limit, "see `budgets`") };
-            policies.push((format!("limit-{budget}"), json!({ "rate_limit": { "budget": budget } })));
+            policies.push(Policy::new(&format!("limit-{budget}"), rate_limit(budget)));
         }
         // 0 is no limit.
         let limit = size(scope.text("client_max_body_size").unwrap_or("1m"));
         let limit = limit.unwrap_or_else(|| "1024GiB".to_owned());
-        if Some(&limit) != self.document.body_bytes.as_ref() {
-            policies.push(("body-limit".to_owned(), json!({ "body_limit": limit })));
+        if Some(&limit) != self.body_bytes.as_ref() {
+            policies.push(Policy::new("body-limit", body_limit(Size::Text(limit))));
         }
         Ok(policies)
     }
@@ -108,11 +125,10 @@ impl<'a> Nginx<'a> {
         let (rate, per) = zone.option("rate")?.split_once("r/")?;
         let (name, rate) = (unique(name, std::iter::empty()), rate.parse::<u64>().ok()?);
         let burst = u64::from(limit.option("burst").unwrap_or("0").parse::<u32>().ok()?) + 1;
-        let new = json!({ "rate": rate, "per": format!("1{per}"), "burst": burst, "key": key });
-        match self.document.budgets.iter_mut().find(|(known, _)| *known == name) {
-            Some((_, budget)) => budget["burst"] = burst.min(budget["burst"].as_u64()?).into(),
-            None => self.document.budgets.push((name.clone(), new)),
-        }
+        let (rate, per, burst, key) = (Some(rate), Some(format!("1{per}")), Some(burst), Some(key));
+        let new = BudgetSpec { rate, per, burst, key, ..Default::default() };
+        let budget = self.output.document.budgets.entry(name.clone()).or_insert(new);
+        budget.burst = budget.burst.min(burst);
         Some(name)
     }
 
@@ -130,7 +146,7 @@ impl<'a> Nginx<'a> {
                 Some(value) if value.is_empty() => edit.remove.push(name.to_owned()),
                 Some(value) => edit.set(name, &value),
                 None => {
-                    self.document.by_hand(header.note("services do not get it, from clients neither"));
+                    self.output.add_note(header.note("services do not get it, from clients neither"));
                     edit.remove.extend((!is_given).then(|| name.to_owned()));
                 }
             }
@@ -142,7 +158,7 @@ impl<'a> Nginx<'a> {
         if !has_host && is_domain && self.find("upstream", authority).is_none() {
             edit.set("Host", authority);
         }
-        edit.policy("request_headers")
+        edit.request_policy()
     }
 
     pub(super) fn response_headers(&mut self, scope: &Scope<'a>) -> Option<Policy> {
@@ -151,12 +167,12 @@ impl<'a> Nginx<'a> {
         for header in scope.all("add_header").into_iter().filter(|header| !is_type(header)) {
             let value = scope.constant(header.argument(1)).filter(|value| !value.contains('\n'));
             if !value.is_some_and(|value| value.is_empty() || edit.add(header.argument(0), &value)) {
-                self.document.by_hand(header.note("`response_headers` has each name once, and no variables"));
+                self.output.add_note(header.note("`response_headers` has each name once, and no variables"));
             }
         }
         let hidden = scope.all("proxy_hide_header").into_iter().map(|header| header.argument(0).to_owned());
         edit.remove.extend(hidden);
-        edit.policy("response_headers")
+        edit.response_policy()
     }
 }
 
@@ -164,43 +180,50 @@ impl<'a> Nginx<'a> {
 fn addresses(scope: &Scope<'_>) -> Access {
     let is_rule = |rule: &&Directive| matches!(rule.name.as_str(), "allow" | "deny");
     let block = scope.blocks.iter().rev().find(|block| block.iter().any(|rule| is_rule(&rule)));
-    let clients = |policy| vec![("clients".to_owned(), policy)];
-    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    let (mut allowed, mut denied) = (Vec::new(), None::<Vec<String>>);
     for rule in block.copied().unwrap_or_default().iter().filter(is_rule) {
         match (rule.name.as_str(), rule.argument(0), masked_network(rule.argument(0))) {
             ("allow", "all", _) => break,
             (_, "all", _) if allowed.is_empty() => return Err(Box::new(Outcome::status(403))),
-            (_, "all", _) => return Ok(clients(json!({ "ip_allow": allowed, "ip_deny": denied }))),
+            (_, "all", _) => return Ok(vec![Policy::ip_filter(Some(allowed), denied)]),
             ("allow", _, Some(network)) => allowed.push(network),
             // gogate refuses first.
-            (_, _, Some(network)) if allowed.is_empty() => denied.push(network),
+            (_, _, Some(network)) if allowed.is_empty() => denied.get_or_insert_default().push(network),
             _ => return Err(Box::new(rule.closed("`ip_deny` comes before `ip_allow`"))),
         }
     }
-    Ok(if denied.is_empty() { Vec::new() } else { clients(json!({ "ip_deny": denied })) })
+    Ok(if denied.is_none() { Vec::new() } else { vec![Policy::ip_filter(None, denied)] })
 }
 
 /// An `upstream`; none: a server of it cannot be reached.
-fn endpoints(upstream: &Directive) -> Option<Json> {
-    let mut endpoints: Vec<Json> = Vec::new();
+fn endpoints(upstream: &Directive) -> Option<ServiceSpec> {
+    let mut endpoints: Vec<EndpointSpec> = Vec::new();
     for server in upstream.all("server").filter(|server| !server.has("down")) {
-        let address = address(server.argument(0), 80)?;
+        let address = Some(address(server.argument(0), 80)?);
         let weight = server.option("weight").and_then(|weight| weight.parse::<u64>().ok());
         let priority = server.has("backup").then_some(1);
-        if endpoints.iter().all(|known| known["address"] != address) {
-            endpoints.push(json!({ "address": address, "weight": weight, "priority": priority }));
+        if endpoints.iter().all(|known| known.address != address) {
+            endpoints.push(EndpointSpec { address, weight, priority });
         }
     }
-    let has = |key: &str| endpoints.iter().any(|endpoint| !endpoint[key].is_null());
     let is_one_of = |names: &str| upstream.children().iter().any(|one| is_in(names, &one.name));
-    let weighted = has("weight").then_some("weighted_round_robin");
+    let weighted =
+        endpoints.iter().any(|endpoint| endpoint.weight.is_some()).then_some("weighted_round_robin");
     let counted = is_one_of("least_conn random").then_some("least_connections");
     let balance = is_one_of("ip_hash hash").then_some("consistent_hash").or(counted).or(weighted);
-    let percent = has("priority").then_some(1);
-    if percent.or(weighted.map(|_| 1)).is_none() {
-        endpoints.iter_mut().for_each(|endpoint| *endpoint = endpoint["address"].take());
-    }
-    Some(json!({ "endpoints": endpoints, "balance": balance, "min_healthy_percent": percent }))
+    let min_healthy_percent = endpoints.iter().any(|endpoint| endpoint.priority.is_some()).then_some(1);
+    let endpoints = match (weighted, min_healthy_percent) {
+        (None, None) => {
+            endpoints.into_iter().filter_map(|endpoint| endpoint.address).map(Shorthand::Short).collect()
+        }
+        _ => endpoints.into_iter().map(Shorthand::Full).collect(),
+    };
+    Some(ServiceSpec {
+        endpoints,
+        balance: balance.map(Into::into),
+        min_healthy_percent,
+        ..Default::default()
+    })
 }
 
 /// What replaces the location's part of the path.
@@ -210,8 +233,8 @@ fn new_path(location: &Directive, uri: &str) -> Vec<Change> {
         _ if uri.is_empty() || path == uri || location.argument(0).starts_with('~') => Vec::new(),
         _ if location.argument(0) == "=" => vec![replace_path("^.*$", uri)],
         (Some(from), Some(to)) => {
-            let changes = [("add_prefix", Json::from(to)), ("strip_prefix", Json::from(from))];
-            changes.into_iter().filter(|(_, text)| *text != "").collect()
+            let add = (!to.is_empty()).then(|| Change::AddPrefix(to.into()));
+            add.into_iter().chain((!from.is_empty()).then(|| Change::StripPrefix(from.into()))).collect()
         }
         _ => vec![replace_path(&format!("^{}", escaped(&path)), uri)],
     }

@@ -9,12 +9,13 @@ use super::{
 use crate::{
     FILES,
     cases::{Cases, Condition, Outcome, always, behind, choose, closed},
-    changes::replace_path,
-    document::{Note, json},
+    output::Note,
     paths::Path,
+    policies::Policy,
     syntax::Directive,
     values::{self, is_in, replacement, replacing, substitute},
 };
+use gogate_config::spec::{PolicySpec, ReplacePathSpec};
 
 /// Directives that are followed for one server, as nested conditions double them, and for one block.
 const STEPS_MAX: usize = 5000;
@@ -119,7 +120,7 @@ impl<'a> Nginx<'a> {
                 // Headers of responses keep nobody out.
                 let has_headers = step.children().iter().all(|one| is_in("add_header expires", &one.name));
                 if has_headers && let Condition::Unknown(note) = condition {
-                    self.document.by_hand(note);
+                    self.output.add_note(note);
                     condition = Condition::constant(false);
                 }
                 let inner = step.children().iter().chain(rest.iter().copied()).collect();
@@ -178,7 +179,7 @@ impl<'a> Nginx<'a> {
                 let own = headers.find(|header| header.argument(0).eq_ignore_ascii_case("content-type"));
                 let usual = scope.text("default_type").unwrap_or("text/plain");
                 let kind = own.map_or(usual, |header| header.argument(1));
-                Outcome::new(json!({ "respond": { "status": code, "body": body, "content_type": kind } }))
+                Outcome::respond(code, Some(body), Some(kind.into()))
             }
             // nginx closes the connection after 444.
             _ => Outcome::status(if (200..=599).contains(&code) && code != 444 { code } else { 404 }),
@@ -207,7 +208,7 @@ impl<'a> Nginx<'a> {
         for directive in scope.blocks.iter().copied().flatten() {
             if is_harmless(&directive.name) || is_tuning(directive) {
             } else if is_in(BY_HAND, &directive.name) {
-                self.document.by_hand(directive.note(""));
+                self.output.add_note(directive.note(""));
             } else {
                 return closed(directive.note(""));
             }
@@ -254,7 +255,8 @@ fn redirect(regex: &str, target: &str, status: u16, scope: &Scope<'_>) -> Option
         signs.find(|at| !is_host(*at)).unwrap_or(target.len())
     });
     let origin = if end == 0 { String::new() } else { scope.place(&target[..end])? };
-    let (key, value) = replace_path(&replacing(regex)?, &replacement(&target[end..])?);
-    let policies = vec![("rewrite".to_owned(), json!({ key: value }))];
+    let (regex, with) = (Some(replacing(regex)?), Some(replacement(&target[end..])?));
+    let rewrite = PolicySpec { replace_path: Some(ReplacePathSpec { regex, with }), ..Default::default() };
+    let policies = vec![Policy::new("rewrite", rewrite)];
     Some(Outcome { policies, ..Outcome::redirect(&format!("{origin}{{path}}{query}"), status) })
 }

@@ -13,20 +13,23 @@ use self::scope::Scope;
 use super::{
     Reader, Source,
     cases::{Condition, closed},
-    document::Document,
+    output::Translation,
     routes::{self, Listener, listener_at},
     syntax::{Directive, parse},
     values::{self, hosts, is_in, networks, size},
 };
+use gogate_config::spec::{LimitsSpec, Size};
 
 struct Nginx<'a> {
-    document: Document,
+    output: Translation,
     http: &'a [Directive],
+    /// The `client_max_body_size` of the `http` block, or `None` if it is unlimited.
+    body_bytes: Option<String>,
     steps: usize,
 }
 
 /// Translates files; an error says where and why not.
-pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document, String> {
+pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let (mut http, mut streams) = (Vec::new(), Vec::new());
     for directive in parse(sources, false, files)? {
         match directive.name.as_str() {
@@ -37,13 +40,16 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document,
             _ => http.push(directive),
         }
     }
-    let mut nginx = Nginx { document: Document::default(), http: &http, steps: 0 };
-    nginx.document.body_bytes = size(Scope::new(&[&http]).text("client_max_body_size").unwrap_or("1m"));
+    let body_bytes = size(Scope::new(&[&http]).text("client_max_body_size").unwrap_or("1m"));
+    let limit = body_bytes.clone().map(|text| text.parse().map_or(Size::Text(text), Size::Bytes));
+    let mut nginx = Nginx { output: Translation::default(), http: &http, body_bytes, steps: 0 };
+    nginx.output.document.limits =
+        limit.map(|limit| LimitsSpec { body_bytes: Some(limit), ..Default::default() });
     nginx.trusted_proxies();
     nginx.servers();
     let hint = "use a listener with `protocol: tcp`";
-    streams.iter().for_each(|stream| nginx.document.by_hand(stream.note(hint)));
-    Ok(nginx.document)
+    streams.iter().for_each(|stream| nginx.output.add_note(stream.note(hint)));
+    Ok(nginx.output)
 }
 
 impl<'a> Nginx<'a> {
@@ -62,7 +68,10 @@ impl<'a> Nginx<'a> {
         let is_known = ["x-forwarded-for", "cf-connecting-ip", "proxy_protocol"].contains(&header.as_str());
         let networks = networks(&all.iter().map(|from| from.argument(0)).collect::<Vec<_>>());
         let networks = networks.filter(|_| is_known && all.iter().any(|from| std::ptr::eq(*from, first)));
-        self.document.trust(networks, first.note("list the networks in `trusted_proxies`, for all servers"));
+        self.output.set_trusted_proxies(
+            networks,
+            first.note("list the networks in `trusted_proxies`, for all servers"),
+        );
     }
 
     fn servers(&mut self) {
@@ -74,11 +83,11 @@ impl<'a> Nginx<'a> {
             for listen in listens {
                 match values::listen(listen.argument(0)).filter(|_| !listen.has("udp")) {
                     Some(at) => self.listen(server, listen, at.port(), listener_at(&mut listeners, at)),
-                    None => self.document.by_hand(listen.note("gogate listens at IP:PORT, by TCP")),
+                    None => self.output.add_note(listen.note("gogate listens at IP:PORT, by TCP")),
                 }
             }
         }
-        routes::listen(&mut self.document, listeners, false);
+        routes::listen(&mut self.output, listeners, false);
     }
 
     /// A server at one address, by its names and, as the first one there, for all others.
@@ -91,7 +100,7 @@ impl<'a> Nginx<'a> {
         let file = |name: &str| scope.text(name).filter(|file| is_tls && !file.contains('$'));
         // Without one, that of another server is shown.
         if let Some(files) = file("ssl_certificate").zip(file("ssl_certificate_key")) {
-            listener.show(&mut self.document, names.first().map_or("", |name| name), Some(files));
+            listener.show(&mut self.output, names.first().map_or("", |name| name), Some(files));
         }
         let first = names.iter().find(|name| !name.starts_with(['~', '*', '.'])).map_or("", |name| name);
         let (scheme, https) = if is_tls { ("https", "on") } else { ("http", "") };

@@ -5,7 +5,7 @@
 use super::tree::Tree;
 use crate::{
     Reader, Source,
-    document::{Document, Note},
+    output::{Note, Translation},
     values::is_in,
     variables::{NO_VALUE, Variables},
 };
@@ -27,7 +27,7 @@ pub(super) struct Container {
 type Label = (String, String, String);
 
 /// Translates files, some perhaps Traefik's own, with the variables of `.env` beside each; an error says where and why not.
-pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document, String> {
+pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let (mut settings, mut containers, mut notes) = (Tree::empty("the file"), Vec::new(), Vec::new());
     for source in sources {
         let file = Tree::parse(source, sources.len() == 1)?;
@@ -61,7 +61,7 @@ pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document,
 }
 
 /// The document for containers with labels, and Traefik's static settings.
-fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> Document {
+fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> Translation {
     let docker = root.get("providers.docker").or(root.get("providers.swarm"));
     let is_exposed = docker.is_none_or(|docker| !docker.is_false("exposedByDefault"));
     let is_chosen = docker.is_none_or(|docker| docker.get("constraints").is_none());
@@ -99,9 +99,9 @@ fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> 
             }
         }
     }
-    let mut document = super::translate(&mut root);
-    notes.into_iter().for_each(|note| document.by_hand(note));
-    document
+    let mut output = super::translate(&mut root);
+    notes.into_iter().for_each(|note| output.add_note(note));
+    output
 }
 
 /// `KEY=VALUE` in a list, or a mapping.

@@ -2,30 +2,43 @@
 
 use super::{Traefik, qualified, redirect, rule, to_scheme, tree::Tree};
 use crate::{
-    cases::{Cases, Condition, Match, Outcome, always, behind, choose, closed, is_wildcard},
+    cases::{Cases, Condition, FieldKind, Match, Outcome, always, behind, choose, closed, is_wildcard},
     changes::{Change, moved, replace_path},
-    document::{Edit, Json, Note, added, json},
+    output::{Note, Translation, added},
     paths::Path,
+    policies::{Edit, Policy, basic_auth_for_realm, body_limit, compression, rate_limit},
     services::forward_auth,
-    values::{duration, escaped, login, networks, substitute, whole_path},
+    values::{duration, escaped, networks, substitute, whole_path},
 };
-use gogate_config::path_regex::is_grouped;
+use gogate_config::{
+    path_regex::is_grouped,
+    spec::{BudgetSpec, CorsSpec, ForwardAuthSpec, Map, PolicySpec, Size},
+};
 
 /// Middlewares that chains lead to.
-const CHAIN_MAX: usize = 64;
+pub(super) const CHAIN_MAX: usize = 64;
 
-/// The router that uses a middleware, and whether it has TLS.
-type User<'a> = (&'a Tree, bool);
+/// The properties of a router that its redirect middlewares depend on.
+#[derive(Clone, Copy)]
+pub(super) struct RouterContext<'a> {
+    pub(super) rule: &'a str,
+    pub(super) is_tls: bool,
+}
 
 impl Traefik<'_> {
-    pub(super) fn middlewares(&mut self, names: &[String], user: User<'_>, service: Cases) -> Cases {
+    pub(super) fn middlewares(
+        &mut self,
+        names: &[String],
+        (router, is_tls): (&Tree, bool),
+        service: Cases,
+    ) -> Cases {
         let mut waiting: Vec<String> = names.iter().rev().cloned().collect();
         let mut found: Vec<(String, &str, &Tree)> = Vec::new();
         while let Some(full) = waiting.pop() {
             let fields = self.find("http.middlewares", &full).map_or(&[][..], |tree| &tree.fields);
             if fields.is_empty() || found.len() > CHAIN_MAX {
                 let hint = "it is in another file, or empty";
-                return closed(Note::new(&user.0.place, &format!("middleware {full}"), hint));
+                return closed(Note::new(&router.place, &format!("middleware {full}"), hint));
             }
             for (kind, options) in fields {
                 if kind.eq_ignore_ascii_case("chain") {
@@ -36,83 +49,95 @@ impl Traefik<'_> {
                 found.push((full.split('@').next().unwrap_or(&full).to_owned(), kind, options));
             }
         }
-        found.iter().rev().fold(service, |cases, one| self.middleware(one, user, cases))
+        let router = RouterContext { rule: router.text_at("rule").unwrap_or_default(), is_tls };
+        found.iter().rev().fold(service, |cases, (name, kind, options)| {
+            apply(&mut self.output, (name, kind, options), router, cases)
+        })
     }
+}
 
-    fn middleware(&mut self, one: &(String, &str, &Tree), user: User<'_>, mut cases: Cases) -> Cases {
-        let (name, kind, options) = one;
-        let note = |hint: &str| Note::new(&options.place, &format!("middleware {name} ({kind})"), hint);
-        let text = |key: &str| options.text_at(key).unwrap_or_default();
-        let kind = kind.to_ascii_lowercase();
-        let change = match kind.as_str() {
-            "stripprefix" => match options.items_at("prefixes").as_slice() {
-                [only] => Some(("strip_prefix", only.trim_end_matches('/').into())),
-                all => {
-                    let all: Vec<_> = all.iter().map(|text| escaped(text.trim_end_matches('/'))).collect();
-                    Some(replace_path(&format!("^(?:{})(/|$)", all.join("|")), "/"))
-                }
-            },
-            "stripprefixregex" => strip_by_regex(&options.items_at("regex")),
-            "addprefix" => Some(("add_prefix", text("prefix").trim_end_matches('/').into())),
-            "replacepath" => Some(replace_path("^.*$", text("path"))),
-            "replacepathregex" => Some(replace_path(text("regex"), text("replacement"))),
-            _ => None,
-        };
-        if let Some(change) = change {
-            return moved(cases, &change, &note("a route changes a path once"));
-        }
-        let is_permanent = options.is_true("permanent");
-        let policy = match kind.as_str() {
-            // What has the scheme already is for the service.
-            "redirectscheme" if (text("scheme") != "http") == user.1 => return cases,
-            "redirectscheme" => return to_scheme(options, text("port"), is_permanent),
-            "chain" => return cases,
-            "redirectregex" => return redirect_regex(options, user, &note("use `redirect`"), cases),
-            "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
-                self.document.by_hand(note(""));
-                return cases;
+/// Puts a middleware in front of `cases`. An unsupported middleware makes all of the cases fail closed.
+pub(super) fn apply(
+    output: &mut Translation,
+    (name, kind, options): (&str, &str, &Tree),
+    router: RouterContext<'_>,
+    mut cases: Cases,
+) -> Cases {
+    let note = |hint: &str| Note::new(&options.place, &format!("middleware {name} ({kind})"), hint);
+    let text = |key: &str| options.text_at(key).unwrap_or_default();
+    let kind = kind.to_ascii_lowercase();
+    let change = match kind.as_str() {
+        "stripprefix" => match options.items_at("prefixes").as_slice() {
+            [only] => Some(Change::StripPrefix(only.trim_end_matches('/').into())),
+            all => {
+                let all: Vec<_> = all.iter().map(|text| escaped(text.trim_end_matches('/'))).collect();
+                Some(replace_path(&format!("^(?:{})(/|$)", all.join("|")), "/"))
             }
-            "headers" if options.get("allowedHosts").is_none() => {
-                cases = choose(&preflight(options), always(Outcome::status(200)), cases);
-                Some(headers(options))
-            }
-            "basicauth" => Some(basic_auth(options)),
-            "forwardauth" if options.get("authResponseHeadersRegex").is_none() => {
-                let mut fields = json!({ "request_headers": options.items_at("authRequestHeaders") });
-                fields["response_headers"] = options.items_at("authResponseHeaders").into();
-                forward_auth(&mut self.document, text("address"), fields)
-            }
-            "ratelimit" => self.rate_limit(name, options),
-            "ipwhitelist" | "ipallowlist" if options.get("ipStrategy").is_none() => {
-                let ranges = networks(&options.items_at("sourceRange")).filter(|ranges| !ranges.is_empty());
-                ranges.map(|ranges| json!({ "ip_allow": ranges }))
-            }
-            "compress" => Some(json!({ "compress": {} })),
-            "buffering" => {
-                let limit = options.number_at("maxRequestBodyBytes");
-                Some(limit.map_or(json!({}), |limit| json!({ "body_limit": limit })))
-            }
-            _ => None,
-        };
-        match policy {
-            Some(policy) if policy == json!({}) => cases,
-            Some(policy) => behind(&(name.to_owned(), policy), cases),
-            None => closed(note("")),
-        }
+        },
+        "stripprefixregex" => strip_by_regex(&options.items_at("regex")),
+        "addprefix" => Some(Change::AddPrefix(text("prefix").trim_end_matches('/').into())),
+        "replacepath" => Some(replace_path("^.*$", text("path"))),
+        "replacepathregex" => Some(replace_path(text("regex"), text("replacement"))),
+        _ => None,
+    };
+    if let Some(change) = change {
+        return moved(cases, &change, &note("a route changes a path once"));
     }
+    let is_permanent = options.is_true("permanent");
+    let policy = match kind.as_str() {
+        // What has the scheme already is for the service.
+        "redirectscheme" if (text("scheme") != "http") == router.is_tls => return cases,
+        "redirectscheme" => return to_scheme(options, text("port"), is_permanent),
+        "chain" => return cases,
+        "redirectregex" => return redirect_regex(options, router, &note("use `redirect`"), cases),
+        "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
+            output.add_note(note(""));
+            return cases;
+        }
+        "headers" if options.get("allowedHosts").is_none() => {
+            cases = choose(&preflight(options), always(Outcome::status(200)), cases);
+            Some(headers(options))
+        }
+        "basicauth" => Some(basic_auth(options)),
+        "forwardauth" if options.get("authResponseHeadersRegex").is_none() => {
+            forward_auth(output, text("address"), forward_auth_headers(options))
+        }
+        "ratelimit" => declare_budget(&mut output.document.budgets, name, options).map(rate_limit),
+        "ipwhitelist" | "ipallowlist" if options.get("ipStrategy").is_none() => {
+            let ranges = networks(&options.items_at("sourceRange")).filter(|ranges| !ranges.is_empty());
+            ranges.map(|ranges| PolicySpec { ip_allow: Some(ranges), ..Default::default() })
+        }
+        "compress" => Some(compression()),
+        "buffering" => {
+            let limit = options.number_at("maxRequestBodyBytes");
+            Some(limit.map(Size::Bytes).map(body_limit).unwrap_or_default())
+        }
+        _ => None,
+    };
+    match policy {
+        Some(policy) if policy == PolicySpec::default() => cases,
+        Some(policy) => behind(&Policy::new(name, policy), cases),
+        None => closed(note("")),
+    }
+}
 
-    /// All routers with this middleware share its budget. In Traefik, each counts for itself.
-    fn rate_limit(&mut self, name: &str, options: &Tree) -> Option<Json> {
-        let rate = options.number_at("average").filter(|average| *average > 0)?;
-        let header = options.text_at("sourceCriterion.requestHeaderName");
-        let usual = if options.is_true("sourceCriterion.requestHost") { "global" } else { "client_ip" };
-        let key = header.map_or(usual.to_owned(), |name| format!("header:{name}"));
-        let per = options.text_at("period").and_then(duration).unwrap_or_else(|| "1s".to_owned());
-        let budget = json!({ "rate": rate, "per": per, "burst": options.number_at("burst").unwrap_or(1).max(1), "key": key });
-        let budgets = &mut self.document.budgets;
-        let is_known = budgets.contains(&(name.to_owned(), budget.clone()));
-        let name = if is_known { name.to_owned() } else { added(budgets, name, budget) };
-        Some(json!({ "rate_limit": { "budget": name } }))
+/// All routers with this middleware share its budget. In Traefik, each counts for itself.
+fn declare_budget(budgets: &mut Map<BudgetSpec>, name: &str, options: &Tree) -> Option<String> {
+    let rate = options.number_at("average").filter(|average| *average > 0)?;
+    let header = options.text_at("sourceCriterion.requestHeaderName");
+    let usual = if options.is_true("sourceCriterion.requestHost") { "global" } else { "client_ip" };
+    let key = header.map_or(usual.to_owned(), |name| format!("header:{name}"));
+    let per = options.text_at("period").and_then(duration).unwrap_or_else(|| "1s".to_owned());
+    let burst = Some(options.number_at("burst").unwrap_or(1).max(1));
+    let budget = BudgetSpec { rate: Some(rate), per: Some(per), burst, key: Some(key), ..Default::default() };
+    Some(if budgets.get(name) == Some(&budget) { name.to_owned() } else { added(budgets, name, budget) })
+}
+
+pub(super) fn forward_auth_headers(options: &Tree) -> ForwardAuthSpec {
+    ForwardAuthSpec {
+        request_headers: Some(options.items_at("authRequestHeaders")).filter(|names| !names.is_empty()),
+        response_headers: options.items_at("authResponseHeaders"),
+        ..Default::default()
     }
 }
 
@@ -124,7 +149,7 @@ fn strip_by_regex(all: &[String]) -> Option<Change> {
         [] => None,
         // With `X-Forwarded-Prefix`.
         [only] if escaped(only) == *only && !only.ends_with('/') => {
-            Some(("strip_prefix", format!("/{only}").into()))
+            Some(Change::StripPrefix(format!("/{only}")))
         }
         all => {
             let all = all
@@ -136,7 +161,7 @@ fn strip_by_regex(all: &[String]) -> Option<Change> {
 }
 
 /// The expression is for the whole URL. For each host of the router, that is one for the path.
-fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> Cases {
+fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases: Cases) -> Cases {
     /// The rest of a URL, to see what an expression makes of it.
     const REST: &str = "/the-rest";
     let [text, with] = ["regex", "replacement"].map(|key| options.text_at(key).unwrap_or_default());
@@ -144,15 +169,14 @@ fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> 
     let text = &text.replace("\\/", "/");
     if let Some(path) = gets_a_slash(text, with) {
         // A route has one path: beside the router's own prefix, only that is redirected.
-        let rule = user.0.text_at("rule").unwrap_or_default();
-        let own = path.strip_prefix(".*").filter(|own| rule.contains(&format!("`{own}`")));
+        let own = path.strip_prefix(".*").filter(|own| router.rule.contains(&format!("`{own}`")));
         let path = own.map_or_else(|| Path::Regex(path.clone()), |own| Path::Exact(own.to_owned()));
         return choose(&Condition::path(path), redirect("{path}/?{query}", is_permanent), cases);
     }
     let (before, path) = text.split_at(path_start(text));
     let build = |text: &str| regex::RegexBuilder::new(text).size_limit(1 << 18).build().ok();
     let origin = build(&format!("^(?:{})$", before.trim_start_matches('^').trim_end_matches('$')));
-    let hosts = rule::named_hosts(&rule::condition(user.0));
+    let hosts = rule::named_hosts(&rule::parse(router.rule, ""));
     let has_path = before.replace("://", "").replace("[^/]", "").contains('/');
     let takes_all =
         path == "/" || matches!(path.trim_end_matches('$'), "" | "/(.*)" | "/.*" | "/?(.*)" | "(/.*)");
@@ -168,7 +192,7 @@ fn redirect_regex(options: &Tree, user: User<'_>, note: &Note, cases: Cases) -> 
         rest.trim_end_matches('$').strip_suffix(')').is_some_and(|inner| !inner.contains(['(', ')']))
     });
     hosts.iter().fold(cases, |cases, host| {
-        let here = format!("{}://{host}", if user.1 { "https" } else { "http" });
+        let here = format!("{}://{host}", if router.is_tls { "https" } else { "http" });
         let url = format!("{here}{REST}");
         let mut when = Match { host: host.clone(), ..Match::default() };
         let changed = whole.replace_all(&url, with);
@@ -220,11 +244,11 @@ fn path_start(text: &str) -> usize {
 fn preflight(options: &Tree) -> Condition {
     let has_cors = options.fields.iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
     let applies = Condition::constant(has_cors && options.get("accessControlAllowOriginList").is_none());
-    let header = Condition::field("headers", "Access-Control-Request-Method", "*");
+    let header = Condition::field(FieldKind::Header, "Access-Control-Request-Method", "*");
     Condition::All(vec![applies, Condition::methods(["OPTIONS"]), header])
 }
 
-fn headers(options: &Tree) -> Json {
+fn headers(options: &Tree) -> PolicySpec {
     let (mut request, mut response) = (Edit::default(), Edit::default());
     if let Some(seconds) = options.text_at("stsSeconds").filter(|seconds| *seconds != "0") {
         let domains = if options.is_true("stsIncludeSubdomains") { "; includeSubDomains" } else { "" };
@@ -252,38 +276,35 @@ fn headers(options: &Tree) -> Json {
             }
         }
     }
-    let mut policy = json!({});
-    for (key, edit) in [("request_headers", request), ("response_headers", response)] {
-        edit.policy(key).into_iter().for_each(|(_, mut own)| policy[key] = own[key].take());
-    }
     let list = |key: &str| Some(options.items_at(key)).filter(|items| *items != ["*"]);
     // Without a list, gogate allows what is requested, and Traefik only what browsers send without asking.
     let allowed = |key: &str, usual: &[&str]| match list(key) {
-        Some(items) if items.is_empty() => json!(usual),
-        items => json!(items),
+        Some(items) if items.is_empty() => usual.iter().map(ToString::to_string).collect(),
+        items => items.unwrap_or_default(),
     };
     let origins = options.items_at("accessControlAllowOriginList");
-    if !origins.is_empty() {
-        policy["cors"] = json!({
-            "allowed_origins": origins,
-            "allowed_methods": allowed("accessControlAllowMethods", &["GET", "HEAD", "POST"]),
-            "allowed_headers": allowed("accessControlAllowHeaders", &["Accept"]),
-            "exposed_headers": list("accessControlExposeHeaders"),
-            "credentials": options.is_true("accessControlAllowCredentials"),
-        });
-    }
-    policy
+    let cors = (!origins.is_empty()).then(|| CorsSpec {
+        allowed_origins: origins,
+        allowed_methods: allowed("accessControlAllowMethods", &["GET", "HEAD", "POST"]),
+        allowed_headers: allowed("accessControlAllowHeaders", &["Accept"]),
+        exposed_headers: list("accessControlExposeHeaders").unwrap_or_default(),
+        credentials: Some(options.is_true("accessControlAllowCredentials")),
+        max_age: None,
+    });
+    let (request_headers, response_headers) = (request.into_spec(), response.into_spec());
+    PolicySpec { cors, request_headers, response_headers, ..Default::default() }
 }
 
-fn basic_auth(options: &Tree) -> Json {
-    let mut policy = login(options.text_at("realm").unwrap_or("traefik"));
-    let (login, file) = (&mut policy["basic_auth"], options.text_at("usersFile"));
+fn basic_auth(options: &Tree) -> PolicySpec {
+    let mut auth = basic_auth_for_realm(options.text_at("realm").unwrap_or("traefik"));
+    let file = options.text_at("usersFile");
     let users = options.items_at("users");
     for (name, hash) in users.iter().filter_map(|user| user.split_once(':')).filter(|_| file.is_none()) {
         // Compose needs `$$` for one `$`.
-        login["users"][name] = hash.replace("$$", "$").into();
+        auth.users.insert(name.into(), hash.replace("$$", "$"));
     }
-    (login["users_file"], login["forward_user"]) = (file.into(), options.text_at("headerField").into());
-    login["forward_credential"] = (!options.is_true("removeHeader")).into();
-    policy
+    auth.users_file = file.map(str::to_owned);
+    auth.forward_user = options.text_at("headerField").map(str::to_owned);
+    auth.forward_credential = Some(!options.is_true("removeHeader"));
+    PolicySpec { basic_auth: Some(auth), ..Default::default() }
 }

@@ -5,6 +5,7 @@
 
 pub(super) mod compose;
 mod middlewares;
+pub mod routers;
 mod rule;
 mod tls;
 mod tree;
@@ -14,20 +15,25 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use self::tree::Tree;
 use super::{
     Reader, Source,
-    cases::{Cases, Condition, Outcome, always, choose, closed},
-    document::{Document, Edit, Json, Note, json},
+    cases::{Action, Cases, Condition, Outcome, always, choose, closed},
+    output::{Note, Translation},
+    policies::Edit,
     routes::{self, Listener},
-    services::service,
+    services::{service_for_urls, sticky, untimed_service},
     values::{is_in, listen, networks, url},
 };
+use gogate_config::spec::{ServiceSpec, Shorthand};
+
+/// The name of the session affinity cookie if the configuration specifies none.
+const STICKY_COOKIE: &str = "sid";
 
 struct Traefik<'a> {
-    document: Document,
+    output: Translation,
     root: &'a Tree,
 }
 
 /// Translates files, and those that `providers.file` names; an error says where and why not.
-pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document, String> {
+pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let mut root = Tree::empty("the file");
     for source in sources {
         let tree = Tree::parse(source, sources.len() == 1)?;
@@ -47,22 +53,22 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Document,
     Ok(translate(&mut root))
 }
 
-fn translate(root: &mut Tree) -> Document {
-    let mut document = Document::default();
+fn translate(root: &mut Tree) -> Translation {
+    let mut output = Translation::default();
     if root.get("entryPoints").is_none() {
-        usual_points(root, &mut document);
+        usual_points(root, &mut output);
     }
-    let mut traefik = Traefik { document, root };
+    let mut traefik = Traefik { output, root };
     traefik.trusted_proxies();
     let points = root.fields_at("entryPoints").iter();
     let listeners = points.filter_map(|(name, point)| traefik.listener(name, point)).collect();
-    let mut document = traefik.document;
-    routes::listen(&mut document, listeners, false);
+    let mut output = traefik.output;
+    routes::listen(&mut output, listeners, false);
     for (name, router) in root.fields_at("tcp.routers").iter().chain(root.fields_at("udp.routers")) {
         let text = format!("router {name}");
-        document.by_hand(Note::new(&router.place, &text, "use a listener with `protocol: tcp`"));
+        output.add_note(Note::new(&router.place, &text, "use a listener with `protocol: tcp`"));
     }
-    document
+    output
 }
 
 fn has_tls(router: &Tree) -> bool {
@@ -76,11 +82,11 @@ fn is_at(router: &Tree, point: &str) -> bool {
 }
 
 /// The entry points that routers name, where the static configuration is not here.
-fn usual_points(root: &mut Tree, document: &mut Document) {
+fn usual_points(root: &mut Tree, output: &mut Translation) {
     let routers = root.fields_at("http.routers").to_vec();
     let Some((_, Tree { place, .. })) = routers.first() else { return };
     let hint = "their addresses, and perhaps middlewares for all, are in Traefik's static configuration";
-    document.by_hand(Note::new(place, "entry points", hint));
+    output.add_note(Note::new(place, "entry points", hint));
     let named = routers.iter().flat_map(|(_, router)| router.items_at("entryPoints"));
     for (number, name) in ["web", "websecure"].map(str::to_owned).into_iter().chain(named).enumerate() {
         let is_tls = is_in("websecure https", &name);
@@ -127,16 +133,16 @@ impl<'a> Traefik<'a> {
         let lists: Vec<Option<Vec<String>>> = points.map(|(_, point)| networks(&ranges(point))).collect();
         let note = Note::new(&self.root.place, "trustedIPs", "gogate has one list for all listeners");
         let differ = lists.iter().any(|list| list.is_none() || *list != lists[0]);
-        self.document.other_clients = differ.then_some(note);
+        self.output.client_ip_note = differ.then_some(note);
         let all: BTreeSet<String> = lists.into_iter().flatten().flatten().collect();
-        self.document.trusted_proxies = all.into_iter().collect();
+        self.output.document.trusted_proxies = all.into_iter().map(Shorthand::Short).collect();
     }
 
     /// An entry point with its routers; none: it serves no HTTP.
     fn listener(&mut self, name: &str, point: &Tree) -> Option<(SocketAddr, Listener)> {
         let address = point.text_at("address").filter(|address| !address.ends_with("/udp"))?;
         let Some(address) = listen(address.trim_end_matches("/tcp")) else {
-            self.document.by_hand(Note::new(&point.place, address, "gogate listens at IP:PORT"));
+            self.output.add_note(Note::new(&point.place, address, "gogate listens at IP:PORT"));
             return None;
         };
         let routers = self.root.fields_at("http.routers").iter().filter(|(_, router)| is_at(router, name));
@@ -181,11 +187,11 @@ impl<'a> Traefik<'a> {
         if service == "noop@internal" {
             return self.named(name, &names, (router, is_tls), Outcome::status(418));
         } else if service.ends_with("@internal") {
-            self.document.first.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
+            self.output.advice.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
             return always(Outcome::status(404));
         } else if service == "@none" {
             let hint = "its container has several services: Traefik responds with 404, too";
-            self.document.by_hand(Note::new(&router.place, &format!("router {name}"), hint));
+            self.output.add_note(Note::new(&router.place, &format!("router {name}"), hint));
             return always(Outcome::status(404));
         }
         let hint = "it is in another file, or not http://HOST:PORT";
@@ -197,7 +203,7 @@ impl<'a> Traefik<'a> {
     /// What a router does behind its middlewares, under its name.
     fn named(&mut self, name: &str, middlewares: &[String], user: (&Tree, bool), outcome: Outcome) -> Cases {
         let mut cases = self.middlewares(middlewares, user, always(outcome));
-        cases.iter_mut().for_each(|case| case.then.action["name"] = name.replace("@docker", "").into());
+        cases.iter_mut().for_each(|case| case.then.name = Some(name.replace("@docker", "")));
         cases
     }
 
@@ -211,19 +217,19 @@ impl<'a> Traefik<'a> {
         let transport = own.or(self.root.get("serversTransport"));
         let trusts_all = transport.is_some_and(|transport| transport.is_true("insecureSkipVerify"));
         let is_https = urls.first().is_some_and(|text| text.starts_with("https:"));
-        let cookie = balancer.get("sticky.cookie").map(|cookie| cookie.text_at("name").unwrap_or("sid"));
-        // Traefik waits for a response without end.
-        let mut value = json!({ "timeouts": { "request": "24h" } });
+        let cookie =
+            balancer.get("sticky.cookie").map(|cookie| cookie.text_at("name").unwrap_or(STICKY_COOKIE));
+        let mut service = ServiceSpec { sticky: cookie.map(sticky), ..untimed_service() };
         if trusts_all && is_https {
-            value["tls"]["verify"] = false.into();
+            service.tls.get_or_insert_default().verify = Some(false);
         }
-        value["sticky"] = cookie.map_or(Json::Null, |cookie| json!({ "cookie": cookie }));
         let mut edit = Edit::default();
         if balancer.is_false("passHostHeader") {
             edit.set("Host", url(urls.first()?).1);
         }
-        let name = service(&mut self.document, name.split('@').next().unwrap_or(name), &urls, value)?;
-        let policies = edit.policy("request_headers").into_iter().collect();
-        Some(Outcome { policies, ..Outcome::new(json!({ "service": name })) })
+        let name =
+            service_for_urls(&mut self.output, name.split('@').next().unwrap_or(name), &urls, service)?;
+        let policies = edit.request_policy().into_iter().collect();
+        Some(Outcome { policies, ..Outcome::new(Action::Service(name)) })
     }
 }

@@ -2,8 +2,8 @@
 
 use super::tree::Tree;
 use crate::{
-    cases::Condition,
-    document::Note,
+    cases::{Condition, FieldKind},
+    output::Note,
     paths::Path,
     values::{self, hosts, networks, whole_path},
 };
@@ -16,10 +16,14 @@ struct Reader<'a> {
     note: &'a Note,
 }
 
-/// What a router's rule asks. One that cannot be read may be for every request.
 pub(super) fn condition(router: &Tree) -> Condition {
-    let rule = router.text_at("rule").unwrap_or_default();
-    let note = Note::new(router.get("rule").map_or(&router.place, |rule| &rule.place), rule, "");
+    let rule = router.get("rule");
+    parse(rule.map_or("", |rule| &rule.text), &rule.unwrap_or(router).place)
+}
+
+/// Parses a Traefik rule. A malformed rule becomes [`Condition::Unknown`], because it could be meant for any request.
+pub(super) fn parse(rule: &str, place: &str) -> Condition {
+    let note = Note::new(place, rule, "");
     let mut reader = Reader { rest: rule, depth: 0, note: &note };
     let condition = reader.any().filter(|_| reader.rest.trim().is_empty());
     condition.unwrap_or_else(|| Condition::Unknown(note.clone()))
@@ -97,7 +101,11 @@ fn matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
         }),
         "method" => Condition::methods(arguments),
         "header" | "headers" | "query" => match arguments {
-            [key, value] => Condition::field(if name == "query" { "query" } else { "headers" }, key, value),
+            [key, value] => Condition::field(
+                if name == "query" { FieldKind::Query } else { FieldKind::Header },
+                key,
+                value,
+            ),
             _ => unknown(),
         },
         "clientip" => networks(arguments).map_or_else(unknown, |all| Condition::Client(all, note.clone())),

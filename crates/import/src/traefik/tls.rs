@@ -3,9 +3,10 @@
 use super::{Traefik, has_tls, rule, tree::Tree};
 use crate::{
     cases::is_wildcard,
-    document::{Note, json},
+    output::Note,
     routes::{BY_DNS, Listener},
 };
+use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
 
 impl Traefik<'_> {
     /// Gives a listener the certificates of the files, and those that resolvers order for its routers.
@@ -14,7 +15,7 @@ impl Traefik<'_> {
         let all = self.root.get("tls.stores.default.defaultCertificate").into_iter().chain(listed);
         for files in all.filter_map(|one| one.text_at("certFile").zip(one.text_at("keyFile"))) {
             let hint = files.0.rsplit('/').next().and_then(|name| name.split('.').next());
-            listener.show(&mut self.document, hint.unwrap_or_default(), Some(files));
+            listener.show(&mut self.output, hint.unwrap_or_default(), Some(files));
         }
         for router in routers {
             // What a router says of TLS replaces what its entry point says.
@@ -26,20 +27,22 @@ impl Traefik<'_> {
     fn resolve(&mut self, listener: &mut Listener, router: &Tree, tls: &Tree) {
         let Some(name) = tls.text_at("certResolver") else { return };
         let resolver = self.find("certificatesResolvers", name).and_then(|resolver| resolver.get("acme"));
-        let text = |key| resolver?.text_at(key);
+        let text = |key| resolver?.text_at(key).map(str::to_owned);
         let dns = resolver.and_then(|resolver| resolver.get("dnsChallenge"));
-        let acme = json!({
-            "email": text("email"),
-            "directory": text("caServer"),
-            "ca_file": resolver.and_then(|resolver| resolver.items_at("caCertificates").into_iter().next()),
-            "account": text("eab.kid").map(|id| json!({ "key_id": id, "hmac": text("eab.hmacEncoded") })),
-            "challenge": dns.map(|_| "dns-01"),
-        });
+        let acme = AcmeSpec {
+            email: text("email"),
+            directory: text("caServer"),
+            ca_file: resolver.and_then(|resolver| resolver.items_at("caCertificates").into_iter().next()),
+            account: text("eab.kid")
+                .map(|id| ExternalAccountSpec { key_id: Some(id), hmac: text("eab.hmacEncoded") }),
+            challenge: dns.map(|_| "dns-01".into()),
+            ..Default::default()
+        };
         if let Some(dns) = dns {
-            self.document.by_hand(Note::new(&dns.place, "dnsChallenge", BY_DNS));
+            self.output.add_note(Note::new(&dns.place, "dnsChallenge", BY_DNS));
         } else if resolver.is_none() {
             let hint = "it is in Traefik's static configuration: Let's Encrypt is assumed";
-            self.document.by_hand(Note::new(&self.root.place, &format!("certResolver {name}"), hint));
+            self.output.add_note(Note::new(&self.root.place, &format!("certResolver {name}"), hint));
         }
         // Labels number them: `domains[0]`.
         let numbered = tls.fields.iter().filter(|(key, _)| key.to_ascii_lowercase().starts_with("domains["));
@@ -50,6 +53,6 @@ impl Traefik<'_> {
             let hosts = rule::named_hosts(&rule::condition(router)).into_iter();
             named.extend(hosts.filter(|host| !is_wildcard(host)).map(|host| vec![host]));
         }
-        named.iter().for_each(|domains| listener.order(&mut self.document, domains, acme.clone()));
+        named.iter().for_each(|domains| listener.order(&mut self.output, domains, acme.clone()));
     }
 }

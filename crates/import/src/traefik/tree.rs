@@ -1,5 +1,7 @@
 //! YAML, labels and flags as one tree, in which every value knows its place.
 
+use std::collections::BTreeMap;
+
 use gogate_config::yaml;
 
 use crate::Source;
@@ -27,6 +29,15 @@ impl Tree {
         let root = yaml::parse(&source.text).map_err(|problem| problem.in_file(&source.name))?;
         let file = if is_only { String::new() } else { format!("{} ", source.name) };
         Ok(root.map_or_else(|| Self::empty(&source.name), |root| Self::of(&file, &root)))
+    }
+
+    /// Builds a tree from dotted option names. Only the first dot nests, because header names may contain dots.
+    pub(super) fn from_options(options: &BTreeMap<String, String>) -> Self {
+        let mut tree = Self::default();
+        for (key, value) in options {
+            tree.insert(&key.splitn(2, '.').map(str::trim).collect::<Vec<_>>(), Self::text_of("", value));
+        }
+        tree
     }
 
     fn of(file: &str, node: &yaml::Node) -> Self {

@@ -1,0 +1,92 @@
+//! Builds the policies that several source formats need.
+
+use std::rc::Rc;
+
+use super::values::is_in;
+use gogate_config::spec::{
+    BasicAuthSpec, BudgetRefSpec, CompressSpec, HeaderEditSpec, Map, PolicySpec, Size,
+};
+
+/// Framing and hop-by-hop headers, which gogate manages and policies may not edit.
+pub(super) const MANAGED: &str = "connection content-length expect keep-alive te transfer-encoding upgrade";
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Policy {
+    /// A policy that the translation declares, under a name derived from `hint`.
+    Inline { hint: String, spec: Rc<PolicySpec> },
+    /// The name of a policy that is declared outside the translated document.
+    External(String),
+}
+
+/// Collects header changes for a `request_headers` or `response_headers` policy.
+#[derive(Debug, Default)]
+pub(super) struct Edit {
+    pub(super) remove: Vec<String>,
+    set: Map<String>,
+    add: Map<String>,
+}
+
+/// Returns `basic_auth` settings without users. Characters that gogate rejects are dropped from the realm, which is only displayed.
+pub(super) fn basic_auth_for_realm(realm: &str) -> BasicAuthSpec {
+    let realm = realm.replace(|c: char| !matches!(c, ' '..='~') || matches!(c, '"' | '\\'), "");
+    BasicAuthSpec { realm: Some(realm), forward_credential: Some(true), ..Default::default() }
+}
+
+pub(super) fn compression() -> PolicySpec {
+    PolicySpec { compress: Some(CompressSpec::default()), ..Default::default() }
+}
+
+pub(super) fn body_limit(limit: Size) -> PolicySpec {
+    PolicySpec { body_limit: Some(limit), ..Default::default() }
+}
+
+pub(super) fn rate_limit(budget: String) -> PolicySpec {
+    PolicySpec { rate_limit: Some(BudgetRefSpec { budget: Some(budget) }), ..Default::default() }
+}
+
+impl Policy {
+    pub(super) fn new(hint: &str, spec: PolicySpec) -> Self {
+        Self::Inline { hint: hint.to_owned(), spec: Rc::new(spec) }
+    }
+
+    pub(super) fn ip_filter(ip_allow: Option<Vec<String>>, ip_deny: Option<Vec<String>>) -> Self {
+        Self::new("clients", PolicySpec { ip_allow, ip_deny, ..Default::default() })
+    }
+}
+
+impl Edit {
+    /// Sets a header, replacing an earlier value for the same name.
+    pub(super) fn set(&mut self, name: &str, value: &str) {
+        self.set.retain(|existing, _| !existing.eq_ignore_ascii_case(name));
+        self.set.insert(name.to_owned(), value.to_owned());
+    }
+
+    /// Adds a header. Returns `false` if the name was already added, because a policy can add each name only once.
+    pub(super) fn add(&mut self, name: &str, value: &str) -> bool {
+        let is_new = !self.add.keys().any(|existing| existing.eq_ignore_ascii_case(name));
+        self.add.extend(is_new.then(|| (name.to_owned(), value.to_owned())));
+        is_new
+    }
+
+    /// Drops changes to headers that gogate manages, and returns `None` if no change remains.
+    pub(super) fn into_spec(self) -> Option<HeaderEditSpec> {
+        let Self { mut remove, mut set, mut add } = self;
+        remove.sort_by_key(|name| name.to_ascii_lowercase());
+        remove.dedup_by(|one, other| one.eq_ignore_ascii_case(other));
+        remove.retain(|name| !is_in(MANAGED, name));
+        set.retain(|name, _| !is_in(MANAGED, name));
+        add.retain(|name, _| !is_in(MANAGED, name));
+        let spec = HeaderEditSpec { set, add, remove, ..Default::default() };
+        (spec != HeaderEditSpec::default()).then_some(spec)
+    }
+
+    pub(super) fn request_policy(self) -> Option<Policy> {
+        let request_headers = Some(self.into_spec()?);
+        Some(Policy::new("request-headers", PolicySpec { request_headers, ..Default::default() }))
+    }
+
+    pub(super) fn response_policy(self) -> Option<Policy> {
+        let response_headers = Some(self.into_spec()?);
+        Some(Policy::new("response-headers", PolicySpec { response_headers, ..Default::default() }))
+    }
+}
