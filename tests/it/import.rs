@@ -156,6 +156,69 @@ fn what_no_request_can_have_gets_no_route() {
 }
 
 #[test]
+fn a_script_block_closes_only_its_location() {
+    for block in [
+        r#"content_by_lua_block { ngx.say("x") }"#,
+        "content_by_lua_block{}",
+        "access_by_lua_block { local t = { a = {} }; if #t > 0 then\nreturn ngx.exit(403) end }",
+        r#"rewrite_by_lua_block { ngx.say("}\"{{", '}é', "\\") }"#,
+        "header_filter_by_lua_block { -- don't }\n x = 1 --[[ {\n { ]] }",
+        "body_filter_by_lua_block { x = [==[ ]] } ' ]==] .. t[u[1]] }",
+        "set_by_lua_block $a { return 1 }",
+        "content_by_php_block { $a--; if ($a) { echo '}'; } /* { */ // don't\n # }\n }",
+        "content_by_lua 'ngx.say(\"}\")';",
+        "perl 'sub { return OK; }';",
+    ] {
+        let locations =
+            format!("location = /a {{ {block} proxy_pass http://a; }} location = /b {{ deny all; }}");
+        let note = format!("not translated: {}", block.split([' ', '{']).next().unwrap());
+        let (closed, denied) = ("path: /a }, respond: { status: 503", "path: /b }, respond: { status: 403");
+        check(Format::Nginx, &nginx(&locations), &[&note, closed, denied, "service: 10.0.0.1-9000"]);
+    }
+}
+
+#[test]
+fn a_script_outside_a_location_closes_the_routes_that_it_controls() {
+    let tls = |script: &str| nginx(script).replace("listen 80", "listen 443 ssl");
+    for text in [
+        format!("access_by_lua_block {{ check() }} {}", nginx("")),
+        nginx("server_rewrite_by_lua_block { check() } location /a { return 200 secret; }"),
+        nginx("set $a 0; if ($arg_b != c) { set_by_lua_block $a { check() } } if ($a = 0) { return 404; }"),
+        tls("ssl_certificate_by_lua_block { check() }"),
+        tls("ssl_client_hello_by_lua_block { check() }"),
+        "upstream u { server 0.0.0.1; balancer_by_lua_block { check() } } server { location / { proxy_pass http://u; } }".into(),
+    ] {
+        check(Format::Nginx, &text, &["{ check() }", "status: 503", "!service:", "!secret"]);
+    }
+}
+
+#[test]
+fn startup_scripts_and_data_blocks_close_no_route() {
+    for block in [
+        "init_by_lua_block { require 'a' } init_worker_by_lua_block { a() } log_by_lua_block { b() }",
+        "stream { server { preread_by_lua_block { a() } } }",
+        "map $a $b { '' ';'; \"~^a{2}\" 1; default\n deny; }",
+        "geo $a { ranges; 10.0.0.0-10.0.0.9\n internal; }",
+        "split_clients \"${remote_addr}a\" $a { 0.5% .one; * ''; }",
+        "types { text/html html\n htm; } charset_map koi8-r utf-8 { C0 D18E ; }",
+        "match up { status 200-399; body !~ \"}\"; }",
+    ] {
+        check(Format::Nginx, &format!("{block} {}", nginx("")), &["!status: 503", "service: 10.0.0.1-9000"]);
+    }
+}
+
+#[test]
+fn import_returns_a_typed_document_with_the_note_of_each_route() {
+    let text = nginx("\nlocation = /a { auth_jwt on; }");
+    let translation =
+        gogate::import::import(Format::Nginx, &[source("f", &text)], &|_, _| Ok(Vec::new())).unwrap();
+    assert_eq!(translation.document.validate(), config::check::document(&import(Format::Nginx, &text)));
+    let [closed, open] = &translation.origins[..] else { panic!("expected two routes: {translation:?}") };
+    let note = closed.note.as_ref().unwrap();
+    assert_eq!((&*note.place, &*note.original, &open.note), ("line 2", "auth_jwt on", &None));
+}
+
+#[test]
 fn a_location_does_not_inherit_try_files() {
     let server =
         "server { try_files $uri @app; location @app { proxy_pass http://a; } location /b { alias /b; } }";
@@ -406,6 +469,8 @@ fn mistakes_have_a_place() {
     for (text, expected) in [
         ("a;\nb", "f:2: `b` does not end with `;`"),
         ("a;\nb 5s\n  deny all;", "f:2: `b` does not end with `;`"),
+        ("a_by_lua_block {\n[[\n]] }\nb", "f:4: `b` does not end with `;`"),
+        ("a;\nb_by_lua_block { -- }", "f:2: a block that begins here has no `}`"),
         ("a;\n}", "f:2: `}` without a `{`"),
         ("\n;", "f:2: expected a directive"),
         ("a {\nb {\n", "f:2: a block that begins here has no `}`"),
@@ -570,7 +635,7 @@ const WORDS: &str = "; { } { } ' ` \\ # $ ${ : - [ ] , ( ) ~ = ^~ * / /a/ /a ^/(
     listen 80 443 ssl [::]:80 server_name a.b *.b proxy_pass http://a https://b/c return 301 rewrite permanent break if limit_req \
     zone=a burst=99999999999999999999 include map default reverse_proxy handle handle_path @m path redir respond import (s) {args[0]} \
     {$A:b} <<T T tls services: labels: http: routers: rule: Host(`a`) PathPrefix(`/`) && || ! image: traefik - traefik.http.routers.a.rule= \
-    entryPoints: web: address: tcp: HostSNI(`*`) middlewares: é \u{2028}";
+    entryPoints: web: address: tcp: HostSNI(`*`) middlewares: a_by_lua_block a_by_php_block -- [[ ]] é \u{2028}";
 
 proptest! {
     #[test]

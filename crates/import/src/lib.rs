@@ -26,6 +26,7 @@ mod output;
 mod paths;
 mod policies;
 mod routes;
+mod scripts;
 mod services;
 mod syntax;
 mod traefik;

@@ -5,7 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{Reader, Source, cases::Outcome, output::Note, values::is_in, variables::Variables};
+use super::{
+    Reader, Source,
+    cases::Outcome,
+    output::Note,
+    scripts::{Language, closing_quote},
+    values::is_in,
+    variables::Variables,
+};
 
 /// Levels of blocks, and of files within each other.
 const DEPTH_MAX: usize = 32;
@@ -13,6 +20,9 @@ const DEPTH_MAX: usize = 32;
 const BYTES_MAX: usize = 20_000_000;
 /// At the beginning of a line these are directives, which a missing `;` must not turn into arguments: they keep requests out.
 const GUARDS: &str = "allow auth_basic_ auth_request deny if include internal limit_except return rewrite satisfy ssl_verify_client";
+/// nginx blocks that contain keys and values, in which a word such as `deny` is not a directive.
+const DATA_BLOCKS: &str = "charset_map geo map split_clients types";
+const UNCLOSED: &str = "a block that begins here has no `}`";
 
 #[derive(Debug, Clone)]
 pub(super) struct Directive {
@@ -110,13 +120,21 @@ impl Parser<'_> {
         let words = words(filled.as_deref().unwrap_or(text), self.is_caddy).map_err(error)?;
         let file = if is_only { String::new() } else { format!("{} ", source.name) };
         let mut rest = words.as_slice();
-        let directives = self.block(&mut rest, source, &file, 0)?;
+        let directives = self.block(&mut rest, source, &file, "", 0)?;
         rest.first().map_or(Ok(directives), |end| Err(error((end.line, "`}` without a `{`".to_owned()))))
     }
 
     /// Directives up to a `}`, which is left in `rest`.
-    fn block(&mut self, rest: &mut &[Word], source: &Source, file: &str, depth: usize) -> Parsed {
+    fn block(
+        &mut self,
+        rest: &mut &[Word],
+        source: &Source,
+        file: &str,
+        parent: &str,
+        depth: usize,
+    ) -> Parsed {
         let mut directives = Vec::new();
+        let has_guards = !self.is_caddy && !is_in(DATA_BLOCKS, parent);
         while let Some(first) = rest.first().filter(|word| !(word.is_sign && word.text == "}")) {
             let fail = |problem: &str| Err(format!("{}:{}: {problem}", source.name, first.line));
             let count = rest.iter().take_while(|word| !word.is_sign).count();
@@ -129,8 +147,7 @@ impl Parser<'_> {
             // Caddy's global options have no name.
             if count == 0 && !(self.is_caddy && depth == 0 && end == "{") {
                 return fail("expected a directive");
-            } else if !matches!(end, ";" | "{") || (!self.is_caddy && rest[..count].windows(2).any(is_guard))
-            {
+            } else if !matches!(end, ";" | "{") || (has_guards && rest[..count].windows(2).any(is_guard)) {
                 return fail(&format!("`{}` does not end with `;`", directive.name));
             }
             *rest = &rest[count + 1..];
@@ -138,8 +155,8 @@ impl Parser<'_> {
                 if depth == DEPTH_MAX {
                     return fail(&format!("more than {DEPTH_MAX} levels of blocks"));
                 }
-                directive.block = Some(self.block(rest, source, file, depth + 1)?);
-                let Some(after) = rest.get(1..) else { return fail("a block that begins here has no `}`") };
+                directive.block = Some(self.block(rest, source, file, &directive.name, depth + 1)?);
+                let Some(after) = rest.get(1..) else { return fail(UNCLOSED) };
                 *rest = after;
             }
             let snippet = directive.name.strip_prefix('(').and_then(|name| name.strip_suffix(')'));
@@ -192,8 +209,19 @@ fn words(text: &str, is_caddy: bool) -> Result<Vec<Word>, (usize, String)> {
         // nginx needs no space in `location =/a`.
         let is_location = words.last().is_some_and(|word| word.text == "location");
         let modifier = ["=", "^~", "~*", "~"].into_iter().find(|sign| rest.starts_with(sign));
+        let name = || words.iter().rev().take_while(|word| !word.is_sign).last();
+        let script = (!is_caddy && first == '{').then(|| Language::of_block(&name()?.text)).flatten();
         // The word, if there is one, and how much of the text it is.
-        let (word, length) = if ends_line || !is_caddy && ";{}".contains(first) {
+        let (word, length) = if let Some(language) = script {
+            let end = language.block_end(&rest[1..]).ok_or_else(|| (line, UNCLOSED.to_owned()))?;
+            // The code becomes the last argument of the directive, so that notes can quote it.
+            let text = rest[..end + 2].split_whitespace().collect::<Vec<_>>().join(" ");
+            words.extend([
+                Word { text, line, is_sign: false },
+                Word { text: ";".into(), line, is_sign: true },
+            ]);
+            (None, end + 2)
+        } else if ends_line || !is_caddy && ";{}".contains(first) {
             words.push(Word { text: if ends_line { ';' } else { first }.to_string(), line, is_sign: true });
             (None, 1)
         } else if first.is_whitespace() {
@@ -205,16 +233,10 @@ fn words(text: &str, is_caddy: bool) -> Result<Vec<Word>, (usize, String)> {
         } else if let Some((text, length)) = heredoc {
             (Some(text), length)
         } else if first == '"' || first == if is_caddy { '`' } else { '\'' } {
-            let mut is_escaped = false;
-            let end = rest[1..].find(|c: char| {
-                let is_end = c == first && !is_escaped;
-                is_escaped = c == '\\' && first != '`' && !is_escaped;
-                is_end
-            });
-            let Some(end) = end else {
+            let Some(end) = closing_quote(rest, first) else {
                 return Err((line, "a quoted text that begins here does not end".into()));
             };
-            (Some(rest[1..=end].to_owned()), end + 2)
+            (Some(rest[1..end].to_owned()), end + 1)
         } else {
             // `${name}` belongs to the word.
             let mut before = ' ';

@@ -37,6 +37,10 @@ impl<'a> Nginx<'a> {
             return pass.closed("a route leads to a service that is known beforehand");
         };
         let (scheme, authority, uri) = url(&target);
+        let upstream = self.find("upstream", authority).map_or(&[][..], Directive::children);
+        if let Some(script) = upstream.iter().find(|one| one.name.starts_with("balancer_by_")) {
+            return script.closed("");
+        }
         let Some(service) = self.service(scope, scheme, authority).filter(|_| !uri.contains('?')) else {
             return pass.closed("gogate connects to HOST:PORT by TCP, and changes no query");
         };

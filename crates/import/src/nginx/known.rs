@@ -5,7 +5,7 @@ use crate::{syntax::Directive, values::is_in};
 /// They are translated, tune something, or say nothing of requests by themselves.
 const HARMLESS: &str = "\
     add_header allow auth_basic auth_basic_user_file break client_max_body_size default_type deny if internal listen \
-    location map proxy_hide_header proxy_pass proxy_read_timeout proxy_set_header proxy_ssl_ real_ip_ return rewrite server \
+    location map match proxy_hide_header proxy_pass proxy_read_timeout proxy_set_header proxy_ssl_ real_ip_ return rewrite server \
     server_name set set_real_ip_from ssl_ try_files upstream auth_request_set geo geoip2 geoip_ js_import js_path js_set \
     limit_conn_zone limit_conn_status limit_conn_log_level limit_req_ lua_ map_hash_ split_clients userid_ valid_referers \
     access_log aio auth_delay brotli_ charset_ chunked_transfer_encoding client_body_ client_header_ connection_pool_size \
@@ -23,14 +23,21 @@ const HARMLESS: &str = "\
 pub(super) const BY_HAND: &str = "\
     add_after_body add_before_body add_trailer error_page health_check limit_rate limit_rate_after mirror \
     mirror_request_body more_clear_headers more_set_headers proxy_bind proxy_cookie_ proxy_ignore_headers \
-    proxy_redirect ssi_ sub_filter_";
+    proxy_redirect ssi_ sub_filter_ exit_worker_by_ init_by_ init_worker_by_";
 
 /// They stand beside `http`, and do not concern it.
 pub(super) const PROCESS: &str = "daemon debug_points env events load_module lock_file master_process pcre_jit pid rtmp \
     thread_pool timer_resolution user worker_ working_directory";
 
 pub(super) fn is_harmless(name: &str) -> bool {
-    is_in(HARMLESS, name) && !matches!(name, "fastcgi_pass" | "scgi_pass" | "uwsgi_pass")
+    is_in(HARMLESS, name)
+        && !matches!(name, "fastcgi_pass" | "scgi_pass" | "uwsgi_pass")
+        && !name.starts_with("proxy_ssl_verify_by_")
+}
+
+/// Returns whether a directive runs a script that can reject a client before nginx selects a location.
+pub(super) fn is_server_script(name: &str, is_tls: bool) -> bool {
+    is_in("server_rewrite_by_", name) || is_tls && is_in("ssl_certificate_by_ ssl_client_hello_by_", name)
 }
 
 /// Whether it only tunes: a file of a package of nginx or certbot, or redirects of services, which stay as they are.

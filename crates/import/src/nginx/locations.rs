@@ -92,7 +92,7 @@ impl<'a> Nginx<'a> {
 
     /// The directives that are carried out one after the other, and what comes after them.
     fn run(&mut self, mut steps: Vec<&'a Directive>, scope: &Scope<'a>, then: &Then<'a, '_>) -> Cases {
-        steps.retain(|step| matches!(step.name.as_str(), "set" | "return" | "rewrite" | "if" | "break"));
+        steps.retain(|step| is_in("set set_by_ return rewrite if break", &step.name));
         let Some((step, rest)) = steps.split_first() else { return then(self, scope) };
         self.steps += 1;
         if self.steps > STEPS_MAX || steps.len() > BLOCK_MAX {
@@ -129,7 +129,8 @@ impl<'a> Nginx<'a> {
                 let inside = self.run(inner, &own, then);
                 choose(&condition, inside, self.run(rest.to_vec(), scope, then))
             }
-            _ => then(self, scope),
+            "break" => then(self, scope),
+            _ => closed(step.note("")),
         }
     }
 

@@ -110,9 +110,12 @@ impl<'a> Nginx<'a> {
         let empty = [("ssl_early_data", ""), ("upstream_cache_status", "")];
         known.into_iter().chain(empty).for_each(|(name, value)| scope.set(name, value));
         let verify = scope.one("ssl_verify_client").filter(|verify| is_tls && verify.argument(0) != "off");
-        let cases = match verify {
-            Some(verify) => closed(verify.note("write `tls.client_auth` in the listener")),
-            None => self.server(server, &scope),
+        let script =
+            self.http.iter().chain(server.children()).find(|one| known::is_server_script(&one.name, is_tls));
+        let cases = match (verify, script) {
+            (Some(verify), _) => closed(verify.note("write `tls.client_auth` in the listener")),
+            (None, Some(script)) => closed(script.note("")),
+            (None, None) => self.server(server, &scope),
         };
         // nginx asks for the exact name, then the longest wildcard, then expressions, then the default.
         let is_default = listen.has("default_server") || listen.has("default");
