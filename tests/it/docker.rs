@@ -139,6 +139,21 @@ fn a_router_for_noop_responds_with_418_behind_its_login() {
 }
 
 #[test]
+fn a_middleware_does_not_replace_a_document_policy_with_the_same_name() {
+    let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
+    let labels = format!(
+        "traefik.http.routers.a.rule=Host(`a.test`)\ntraefik.http.routers.a.middlewares=office,office@file\n\
+         traefik.http.routers.b.rule=Host(`b.test`)\ntraefik.http.routers.b.middlewares=everyone@file,everyone\n\
+         traefik.http.middlewares.office.compress=true\ntraefik.http.middlewares.everyone.basicauth.users={ADA}"
+    );
+    engine.run(container("shop", shop.address, &labels));
+    let policies = "policies: { office: { ip_allow: [192.0.2.0/24] }, everyone: { ip_allow: [0.0.0.0/0] } }";
+    let cluster = start(&[&engine], policies);
+    expect(&cluster, 0, "a.test/", "403");
+    expect(&cluster, 0, "b.test/", "401");
+}
+
+#[test]
 fn a_wildcard_stands_for_one_label_as_in_traefik() {
     let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
     engine.run(container("shop", shop.address, "traefik.http.routers.shop.rule=Host(`*.shop.test`)"));
@@ -221,6 +236,27 @@ fn labels_read_no_file_take_no_host_and_go_round_no_login() {
     let cases = [
         ("file", file.as_str(), "file.test/", "503", "usersfile"),
         ("url", url.as_str(), "url.test/", "503", "server.url"),
+        (
+            "cookie",
+            "traefik.http.services.cookie.loadbalancer.sticky.cookie.name=a;b",
+            "cookie.test/",
+            "503",
+            "cookie name",
+        ),
+        (
+            "nowhere",
+            "R.middlewares=n\ntraefik.http.middlewares.n.forwardauth.authresponseheaders=A",
+            "nowhere.test/",
+            "503",
+            "forwardauth",
+        ),
+        (
+            "hash",
+            "R.middlewares=h\ntraefik.http.middlewares.h.basicauth.users=ada:plain",
+            "hash.test/",
+            "503",
+            "basic_auth.users",
+        ),
         ("typo", "R.midlewares=auth", "typo.test/", "503", "midlewares"),
         ("short", "gogate.polices=office", "short.test/", "503", "gogate.polices"),
         ("unknown", "R.middlewares=nothing@file", "unknown.test/", "503", "nothing@file"),

@@ -128,6 +128,14 @@ pub(super) fn list(value: &str) -> Vec<String> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
+/// Splits the stored form of a `forwardAuth` address, `SCHEME://SERVICE:1/PATH`, into scheme, service and path.
+///
+/// The port has no meaning, but nodes of earlier releases expect it in the record.
+pub(super) fn split_auth_url(url: &str) -> Option<(&str, &str, &str)> {
+    let (scheme, rest) = url.split_once("://")?;
+    rest.split_once(":1").map(|(service, path)| (scheme, service, path))
+}
+
 fn port(value: &str) -> Option<u16> {
     value.parse().ok().filter(|port| *port > 0)
 }

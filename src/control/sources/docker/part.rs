@@ -6,17 +6,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
-
 use super::{
     labels::Service,
     names::{idle_service, plain},
     routers::{Action, Router},
     status::Notice,
     surroundings::Surroundings,
-    translation::{Translated, Translator},
+    translation::{RouteOrigin, Translation, Translator, close_reasons},
 };
-use crate::config::{docker::ENDING, parse_duration};
+use crate::config::{
+    docker::ENDING,
+    parse_duration,
+    spec::{DocumentSpec, HealthCheckSpec, Map, RespondSpec, RouteSpec},
+};
 
 /// Of one rule: the time of its translation grows with their product.
 const MATCHERS_MAX: usize = 64;
@@ -57,21 +59,19 @@ pub(super) struct Builder<'b> {
 
 #[derive(Default)]
 struct Part {
-    routes: Vec<Value>,
+    document: DocumentSpec,
     route_names: BTreeSet<String>,
-    /// By section and name.
-    entries: BTreeMap<(&'static str, String), Value>,
 }
 
 pub(super) fn key(router: &Router<'_>) -> (String, String) {
     (router.entry.digest.clone(), router.name.to_owned())
 }
 
-fn host_of(route: &Value) -> Option<&str> {
-    route["match"]["host"].as_str()
+fn host_of(route: &RouteSpec) -> Option<&str> {
+    route.r#match.as_ref()?.host.as_deref()
 }
 
-fn exact_host_of(route: &Value) -> Option<&str> {
+fn exact_host_of(route: &RouteSpec) -> Option<&str> {
     host_of(route).filter(|host| !host.starts_with('*'))
 }
 
@@ -111,8 +111,10 @@ impl Builder<'_> {
             let routers: Vec<&Router<'_>> = places.into_iter().map(|place| &routers[place].0).collect();
             let translated = self.translator.translate(&routers);
             self.note_together(&translated, &routers);
-            for route in translated.routes().iter().filter(|route| exact_host_of(route) == host) {
-                part.add(route, &translated, &routers);
+            let routes = translated.document.routes.iter().zip(&translated.origins);
+            for (route, origin) in routes.filter(|(route, _)| exact_host_of(route) == host) {
+                let router = origin.router.map(|index| routers[index]);
+                part.add_route(route.clone(), origin, router, &translated.document);
             }
         }
         part.text(self.surroundings)
@@ -154,14 +156,9 @@ impl Builder<'_> {
                         router.action = Action::Closed;
                     }
                     let alone = self.translator.translate(&[&router]);
-                    let closed = alone
-                        .notes
-                        .iter()
+                    let closed = close_reasons(&alone)
                         .map(|note| router.notice(&format!("is closed, as this is not understood: {note}")));
                     self.notices.extend(closed);
-                    if alone.routes().is_empty() && !alone.notes.is_empty() {
-                        router.action = Action::Closed;
-                    }
                     screened.push((router, reach));
                 }
                 Err(why) => {
@@ -196,16 +193,16 @@ impl Builder<'_> {
         if count("(") + count(",") > MATCHERS_MAX || alternatives.min(count("&&")) > FACTORS_MAX {
             return Err(too_large());
         }
-        let action = Action::Forward { service: String::new(), declared: None, steps: Vec::new() };
+        let action = Action::Forward { service: idle_service(), declared: None, steps: Vec::new() };
         let bare = Router { listeners: vec![("", false)], priority: LAST, action, ..router.clone() };
         let translated = self.translator.translate(&[&bare]);
-        if translated.routes().len() > ROUTES_MAX {
+        if translated.document.routes.len() > ROUTES_MAX {
             return Err(too_large());
         }
         let mut reach = Reach::default();
-        for route in translated.routes() {
-            let is_closed = route["respond"]["status"] == 503;
-            reach.is_unsure |= is_closed || !route["policies"].is_null();
+        for route in &translated.document.routes {
+            let is_closed = route.respond.as_ref().is_some_and(|respond| respond.status == Some(503));
+            reach.is_unsure |= is_closed || !route.policies.is_empty();
             match exact_host_of(route) {
                 Some(host) => reach.hosts.extend([host.to_owned()]),
                 // Closed, it would take requests that are not its own.
@@ -219,25 +216,26 @@ impl Builder<'_> {
                 return Err(format!("the part `{part}` has this host: {wildcard}, or one below it"));
             }
         }
-        if translated.routes().is_empty() {
+        if translated.document.routes.is_empty() {
             return Err(format!("no request fits its rule: {rule}"));
         }
         Ok(reach)
     }
 
     /// Says what is closed only because routers meet on a host.
-    fn note_together(&mut self, together: &Translated, routers: &[&Router<'_>]) {
+    fn note_together(&mut self, together: &Translation, routers: &[&Router<'_>]) {
         let [_, .., newest] = routers else { return };
         let last = routers.iter().filter(|router| router.priority == LAST);
         self.notices.extend(last.map(|router| {
             router
                 .notice("comes after the other routers of its host: gogate cannot select by all of its rule")
         }));
-        if together.notes.is_empty() {
+        if close_reasons(together).next().is_none() {
             return;
         }
         let alone: Vec<_> = routers.iter().map(|router| self.translator.translate(&[*router])).collect();
-        for note in together.notes.iter().filter(|note| !alone.iter().any(|one| one.notes.contains(note))) {
+        let reported: BTreeSet<String> = alone.iter().flat_map(|one| close_reasons(one)).collect();
+        for note in close_reasons(together).filter(|note| !reported.contains(note)) {
             let text =
                 format!("and the others of its host are closed where they cannot be told apart: {note}");
             self.notices.insert(newest.notice(&text));
@@ -248,93 +246,84 @@ impl Builder<'_> {
 // === impl Part ===
 
 impl Part {
-    fn add(&mut self, translated_route: &Value, translated: &Translated, routers: &[&Router<'_>]) {
-        let mut route = translated_route.clone();
-        let router = Translated::router_of(translated_route, routers);
-        let host = host_of(translated_route).unwrap_or("any");
-        let name = router.map_or("others", |router| router.name);
-        route["name"] = names(name, host).find(|name| self.route_names.insert(name.clone())).into();
-        route["listeners"] = Translated::listeners_of(translated_route, routers).into();
-        let Some(router @ Router { action: Action::Forward { service, declared, .. }, .. }) = router else {
-            return self.routes.push(route);
-        };
-        if !route["service"].is_null() && *service == idle_service() {
-            // Not by `import`, which puts no login before a refusal: that of `forwardAuth` may be all the router is for.
-            route.as_object_mut().map(|fields| fields.remove("service"));
-            route["respond"] = json!({ "status": 418 });
-        } else if !route["service"].is_null() {
-            if let Some(declared) = declared {
-                self.declare(service, translated.entry("services", &route["service"]), Some(declared));
-            }
-            route["service"] = service.as_str().into();
-        }
-        for name in route.get_mut("policies").and_then(Value::as_array_mut).into_iter().flatten() {
-            let policy = translated.entry("policies", name);
-            *name = match Translated::marked(policy, router) {
-                Some(theirs) => theirs.into(),
-                None => self.policy(name, policy.clone(), translated, router).into(),
-            };
-        }
-        self.routes.push(route);
-    }
-
-    /// Its endpoints are the instances of its name.
-    fn declare(&mut self, name: &str, translated: &Value, declared: Option<&Service>) {
-        let mut service = translated.clone();
-        service.as_object_mut().map(|fields| fields.remove("endpoints"));
-        let option = |key: &str| declared?.options.get(key).map(String::as_str);
-        if let Some(path) = option("healthcheck.path").filter(|_| option("healthcheck.elsewhere").is_none()) {
-            // As in Traefik, the first probe decides.
-            let interval = option("healthcheck.interval").and_then(|text| parse_duration(text).ok());
-            let interval = interval.map_or(30, |interval| interval.as_secs().clamp(1, 3600));
-            let check = &mut service["health_check"];
-            *check = json!({ "path": path, "expect": ["200-399"], "unhealthy_after": 1, "healthy_after": 1 });
-            check["interval"] = format!("{interval}s").into();
-            check["timeout"] = format!("{}s", interval.min(5)).into();
-            if let Some(host) = option("healthcheck.hostname") {
-                check["host"] = host.into();
-            }
-        }
-        self.entries.insert(("services", name.to_owned()), service);
-    }
-
-    /// Adds a policy with what it names; returns its name.
-    fn policy(
+    /// Adds a translated route, and copies the services, policies and budgets that it uses from `source`.
+    fn add_route(
         &mut self,
-        name: &Value,
-        mut policy: Value,
-        translated: &Translated,
-        router: &Router<'_>,
-    ) -> String {
-        if let Some(budget) = policy.pointer_mut("/rate_limit/budget") {
+        mut route: RouteSpec,
+        origin: &RouteOrigin,
+        router: Option<&Router<'_>>,
+        source: &DocumentSpec,
+    ) {
+        let router_name = router.map_or("others", |router| router.name);
+        let name = names(router_name, host_of(&route).unwrap_or("any"))
+            .find(|name| self.route_names.insert(name.clone()));
+        route.name = name;
+        if route.service.take_if(|service| *service == idle_service()).is_some() {
+            // The 418 is set only now because `import` drops the policies of error responses, and the router may exist solely for its
+            // `forwardAuth`.
+            route.respond = Some(RespondSpec { status: Some(418), ..Default::default() });
+        } else if let Some(service) = &route.service
+            && let Some(Router { action: Action::Forward { declared: Some(declared), .. }, .. }) = router
+        {
+            let mut spec = source.services[service].clone();
+            spec.health_check = health_check(declared);
+            self.document.services.insert(service.clone(), spec);
+        }
+        for (index, name) in route.policies.iter_mut().enumerate() {
+            if !origin.external_policies.contains(&index) {
+                *name = self.copy_policy(name, router_name, source);
+            }
+        }
+        self.document.routes.push(route);
+    }
+
+    /// Copies a policy with its budget and authentication service from `source`, and returns the policy's name in this part.
+    fn copy_policy(&mut self, name: &str, router: &str, source: &DocumentSpec) -> String {
+        let mut policy = source.policies[name].clone();
+        if let Some(budget) = policy.rate_limit.as_mut().and_then(|limit| limit.budget.as_mut()) {
             *budget =
-                self.named("budgets", budget, translated.entry("budgets", budget).clone(), router).into();
+                insert_entry(&mut self.document.budgets, budget, router, source.budgets[&*budget].clone());
         }
-        if let Some(login) = policy.pointer_mut("/forward_auth/service") {
-            let service = translated.entry("services", login);
-            let name = service["endpoints"][0].as_str().unwrap_or_default().trim_end_matches(":1");
-            self.declare(name, service, None);
-            *login = name.into();
+        if let Some(service) = policy.forward_auth.as_ref().and_then(|auth| auth.service.as_ref()) {
+            self.document.services.insert(service.clone(), source.services[service].clone());
         }
-        self.named("policies", name, policy, router)
+        insert_entry(&mut self.document.policies, name, router, policy)
     }
 
-    fn named(&mut self, section: &'static str, hint: &Value, value: Value, router: &Router<'_>) -> String {
-        let fits =
-            |name: &String| self.entries.get(&(section, name.clone())).is_none_or(|known| *known == value);
-        let name = names(hint.as_str().unwrap_or_default(), router.name).find(fits).unwrap_or_default();
-        self.entries.insert((section, name.clone()), value);
-        name
-    }
-
+    /// Serializes the part for storage, retaining earlier entries that other parts still refer to.
     fn text(self, surroundings: &Surroundings) -> String {
-        let mut part = json!({});
-        for ((section, name), value) in surroundings.used.clone().into_iter().chain(self.entries) {
-            part[section][name] = value;
-        }
-        if !self.routes.is_empty() {
-            part["routes"] = self.routes.into();
+        let mut part = self.document.to_json();
+        for ((section, name), value) in &surroundings.used {
+            if part[section][name].is_null() {
+                part[section][name] = value.clone();
+            }
         }
         format!("{part:#}")
     }
+}
+
+/// Inserts a value under the first candidate name that is unused or already holds an equal value, and returns that name.
+fn insert_entry<T: PartialEq>(section: &mut Map<T>, hint: &str, router: &str, value: T) -> String {
+    let fits = |name: &String| section.get(name).is_none_or(|existing| *existing == value);
+    let name = names(hint, router).find(fits).unwrap_or_default();
+    section.insert(name.clone(), value);
+    name
+}
+
+fn health_check(service: &Service) -> Option<HealthCheckSpec> {
+    let option = |key: &str| service.options.get(key).cloned();
+    let path = option("healthcheck.path").filter(|_| option("healthcheck.elsewhere").is_none())?;
+    let interval = option("healthcheck.interval").and_then(|text| parse_duration(&text).ok());
+    let seconds = interval.map_or(30, |interval| interval.as_secs().clamp(1, 3600));
+    Some(HealthCheckSpec {
+        path: Some(path),
+        host: option("healthcheck.hostname"),
+        expect: vec!["200-399".into()],
+        interval: Some(format!("{seconds}s")),
+        timeout: Some(format!("{}s", seconds.min(5))),
+        // As in Traefik, a single probe changes the health state.
+        unhealthy_after: Some(1),
+        healthy_after: Some(1),
+        ..Default::default()
+    })
 }
