@@ -440,6 +440,11 @@ fn other_origins_may_send_no_more_than_traefik_allowed() {
 }
 
 #[test]
+fn header_down_without_arguments_gets_a_note() {
+    check(Format::Caddy, ":80 {\nreverse_proxy a:1 {\nheader_down\n}\n}", &["not translated: header_down"]);
+}
+
+#[test]
 fn caddys_sizes_and_transports_keep_their_meaning() {
     for (size, expected) in
         [("2KB", "body_limit: 2kB"), ("2MB", "body_limit: 2MB"), ("2MiB", "body_limit: 2MiB")]

@@ -142,7 +142,8 @@ impl<'a> Caddy<'a> {
 
 /// `+Name value`, `-Name`, `Name value`; false: gogate cannot do it.
 pub(super) fn change_header(edit: &mut Edit, line: &[String]) -> bool {
-    let (name, value) = (&line[0], line.get(1).map_or("", String::as_str));
+    let Some(name) = line.first() else { return false };
+    let value = line.get(1).map_or("", String::as_str);
     let bare = name.trim_start_matches(['+', '-', '>']);
     if line.len() > 2 || value.contains('{') || value.contains('\n') || name.contains(['*', '?']) {
         return false;
