@@ -1,6 +1,5 @@
-//! `gogate import FORMAT FILE...`: the configuration of another program as a gateway document.
-//!
-//! Reads the files, and those that they name; `crate::import` translates them.
+//! `gogate import FORMAT FILE...` reads another proxy's configuration, with its included files, and prints a
+//! gateway document.
 
 use std::{
     fs,
@@ -15,20 +14,18 @@ use crate::{
     import::{Format, Source, translate},
 };
 
-/// Files of one pattern.
+/// The maximum number of files that one glob pattern expands to.
 const FILES_MAX: usize = 1000;
 
 #[derive(Args)]
 pub(super) struct Import {
-    /// Whose configuration it is
+    /// The format of the configuration files
     #[arg(value_enum)]
     format: Format,
-    /// The files, for one document; `-` reads standard input
+    /// The files to combine into one document; `-` reads standard input
     #[arg(required = true)]
     files: Vec<PathBuf>,
 }
-
-// === impl Import ===
 
 impl Import {
     pub(super) fn run(&self) -> Result<(), CliError> {
@@ -36,7 +33,7 @@ impl Import {
             let name = file.display().to_string();
             let text =
                 config::read_argument(file).map_err(|problem| CliError::Failed(problem.in_file(&name)))?;
-            // Variables have defaults, so that it would go unnoticed.
+            // Report an unreadable `.env` here, because the translation would silently use default values.
             if matches!(self.format, Format::Caddy | Format::Compose) && file.with_file_name(".env").is_file()
             {
                 read(&name, ".env").map_err(CliError::Failed)?;
@@ -47,7 +44,7 @@ impl Import {
         let document = translate(self.format, &sources, &read).map_err(CliError::Failed)?;
         output::print(&document)?;
         if let Err(problems) = config::check::document(&document) {
-            // Exit code 0: this is what is left to do, and the document's comments say so, too.
+            // The exit code stays 0, because an imported document may need manual completion.
             let problems = problems.iter().map(|problem| problem.in_file("the document"));
             eprintln!("To be completed:\n{}", problems.collect::<Vec<_>>().join("\n"));
         }
@@ -55,20 +52,21 @@ impl Import {
     }
 }
 
-/// The files that `pattern` names in the file `from`. They are looked for beside it and above it first, also those below
-/// /etc/nginx and the like, so that a copy of that folder is imported and not what runs on this machine.
+/// Reads the files that `pattern` includes from the file `from`. The directory of `from` and its parent are
+/// searched first, even for paths such as `/etc/nginx/…`, so that importing a copy does not read this
+/// machine's live configuration.
 fn read(from: &str, pattern: &str) -> Result<Vec<Source>, String> {
     if pattern.contains('[') {
         return Err("patterns with `[` are not read: use `*`".to_owned());
     }
-    let folder = Path::new(from).parent().unwrap_or(Path::new("."));
+    let directory = Path::new(from).parent().unwrap_or(Path::new("."));
     let own = ["/etc/nginx/", "/etc/traefik/", "/etc/caddy/"];
     let relative = own.iter().find_map(|own| pattern.strip_prefix(own)).unwrap_or(pattern);
-    // An absolute path replaces what it is joined to.
-    let candidates = [folder.join(relative), folder.join("..").join(relative), folder.join(pattern)];
+    // If the pattern is absolute, `join` returns it unchanged.
+    let candidates = [directory.join(relative), directory.join("..").join(relative), directory.join(pattern)];
     let is_pattern = |path: &Path| path.to_string_lossy().contains(['*', '?']);
     for candidate in candidates {
-        let paths = expand(&candidate);
+        let paths = expand_glob(&candidate);
         if paths.is_empty() {
             let known = candidate.ancestors().find(|path| !is_pattern(path));
             if is_pattern(&candidate) && known.is_some_and(Path::is_dir) {
@@ -86,8 +84,8 @@ fn read(from: &str, pattern: &str) -> Result<Vec<Source>, String> {
     Err("no such file".to_owned())
 }
 
-/// The files whose paths fit, in order.
-fn expand(pattern: &Path) -> Vec<PathBuf> {
+/// Returns the files that match a glob pattern, sorted by path.
+fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
     let mut paths = vec![PathBuf::new()];
     for component in pattern.components() {
         let text = component.as_os_str().to_string_lossy();
@@ -96,13 +94,13 @@ fn expand(pattern: &Path) -> Vec<PathBuf> {
             continue;
         }
         let mut next = Vec::new();
-        for folder in &paths {
-            let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(FILES_MAX) {
+        for directory in &paths {
+            let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+            for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(FILES_MAX) {
                 let name = entry.file_name();
                 let is_hidden = name.as_encoded_bytes().starts_with(b".");
-                if !is_hidden && fits(text.as_bytes(), name.as_encoded_bytes()) {
-                    next.push(folder.join(name));
+                if !is_hidden && glob_matches(text.as_bytes(), name.as_encoded_bytes()) {
+                    next.push(directory.join(name));
                 }
             }
         }
@@ -114,8 +112,8 @@ fn expand(pattern: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Whether a name fits a pattern with `*` and `?`.
-fn fits(pattern: &[u8], name: &[u8]) -> bool {
+/// Returns whether a file name matches a glob pattern with `*` and `?`.
+fn glob_matches(pattern: &[u8], name: &[u8]) -> bool {
     let (mut p, mut n) = (0, 0);
     let mut star = None;
     while n < name.len() {
@@ -144,15 +142,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_read_and_a_missing_folder_is_not_an_empty_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let copy = folder.path().join("copy");
+    fn includes_resolve_inside_a_copied_directory_and_fail_if_it_is_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let copy = directory.path().join("copy");
         for name in ["empty", "sites", "deep"] {
             fs::create_dir_all(copy.join(name)).unwrap();
         }
         fs::write(copy.join("sites/a.conf"), "a;").unwrap();
-        let names = |folder: &Path, pattern: &str| -> Result<Vec<String>, String> {
-            let files = read(&folder.join("nginx.conf").to_string_lossy(), pattern)?;
+        let names = |directory: &Path, pattern: &str| -> Result<Vec<String>, String> {
+            let files = read(&directory.join("nginx.conf").to_string_lossy(), pattern)?;
             Ok(files.into_iter().map(|file| file.name.rsplit('/').next().unwrap().to_owned()).collect())
         };
         let missing = Err("no such file".to_owned());
@@ -161,11 +159,11 @@ mod tests {
         assert_eq!(names(&copy, "empty/*"), Ok(Vec::new()));
         assert_eq!(names(&copy, "none/*"), missing);
         assert!(names(&copy, "sites/[a-z].conf").is_err());
-        assert_eq!(names(&copy, &folder.path().join("none/*.conf").to_string_lossy()), missing);
+        assert_eq!(names(&copy, &directory.path().join("none/*.conf").to_string_lossy()), missing);
     }
 
     #[test]
-    fn patterns_fit_names() {
+    fn glob_patterns_match_file_names() {
         for (pattern, name, expected) in [
             ("*.conf", "a.conf", true),
             ("*.conf", "a.conf.old", false),
@@ -173,7 +171,7 @@ mod tests {
             ("*", "", true),
             ("a", "", false),
         ] {
-            assert_eq!(fits(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
+            assert_eq!(glob_matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `gogate::import`: what becomes of the configuration of nginx, Caddy and Traefik. That routes do what they did there,
-//! `.ci/import` compares with the programs themselves.
+//! Tests of the translation of nginx, Caddy and Traefik configurations. `.ci/import` also compares the
+//! resulting routes with the real programs.
 
 use std::{fs, path::Path};
 
@@ -16,7 +16,7 @@ fn source(name: &str, text: &str) -> Source {
     Source { name: name.to_owned(), text: text.to_owned() }
 }
 
-/// The document, or why there is none.
+/// Returns the translated YAML document, or the error message.
 fn import(format: Format, text: &str) -> String {
     let files = |_: &str, pattern: &str| match pattern {
         "self" => Ok(vec![source("self", "include self;")]),
@@ -30,7 +30,8 @@ fn import(format: Format, text: &str) -> String {
 const ENV: &str =
     "# a\nDOMAIN=example.com # ours\nexport HOST = a.$DOMAIN\nEMPTY=\nTEXT=\"b c\"\nRAW='$DOMAIN'\nLAST=x";
 
-/// What is wrong with a document. Files of certificates are for the operator to name; a text that is none says why.
+/// Returns the validation problems of an imported document, except for certificates, which the operator
+/// completes. An error message yields no problems.
 fn problems(document: &str) -> Vec<String> {
     if !document.starts_with("# A gateway document") {
         return Vec::new();
@@ -39,7 +40,8 @@ fn problems(document: &str) -> Vec<String> {
     problems.iter().map(ToString::to_string).filter(|one| !one.contains("certificates.")).collect()
 }
 
-/// `!`: not in the document.
+/// Asserts that the translation is valid and contains each `expected` string. A string that starts with `!`
+/// must be absent.
 #[track_caller]
 fn check(format: Format, text: &str, expected: &[&str]) {
     let document = import(format, text);
@@ -65,7 +67,7 @@ fn traefik(rest: &str) -> String {
 }
 
 #[test]
-fn what_is_not_understood_closes_its_route() {
+fn unsupported_access_rules_fail_closed() {
     for guard in [
         "if ($cookie_session = \"\") { return 401; }",
         "if ($http_user_agent ~ bot) { return 403; }",
@@ -117,7 +119,7 @@ fn what_is_not_understood_closes_its_route() {
 }
 
 #[test]
-fn what_gogate_would_refuse_closes_its_route_and_no_other() {
+fn an_invalid_value_closes_only_its_own_route() {
     let closed = ["# by hand: ", "respond: { status: 503 }", "service: "];
     for inner in [
         "location /a { return 301 other; }",
@@ -135,7 +137,7 @@ fn what_gogate_would_refuse_closes_its_route_and_no_other() {
 }
 
 #[test]
-fn what_gogate_would_refuse_and_keeps_nobody_out_is_left_out() {
+fn invalid_values_are_dropped_if_they_do_not_restrict_access() {
     check(Format::Caddy, "server\ntls @m \\ $", &["`@m` is not an email address", "acme: {}"]);
     check(Format::Caddy, &caddy("request_header Connection close"), &["!by hand", "service: a-1"]);
     let login = "auth_basic 'Shop — \"staff\"'; auth_basic_user_file /a;";
@@ -145,7 +147,7 @@ fn what_gogate_would_refuse_and_keeps_nobody_out_is_left_out() {
 }
 
 #[test]
-fn what_no_request_can_have_gets_no_route() {
+fn unsatisfiable_matchers_produce_no_route() {
     for inner in ["location = a { deny all; }", "location a/ { deny all; }", "location ~ ^a { deny all; }"] {
         check(Format::Nginx, &nginx(inner), &["!403", "service: "]);
     }
@@ -215,7 +217,7 @@ fn import_returns_a_typed_document_with_the_note_of_each_route() {
     assert_eq!(translation.document.validate(), config::check::document(&import(Format::Nginx, &text)));
     let [closed, open] = &translation.origins[..] else { panic!("expected two routes: {translation:?}") };
     let note = closed.note.as_ref().unwrap();
-    assert_eq!((&*note.place, &*note.original, &open.note), ("line 2", "auth_jwt on", &None));
+    assert_eq!((&*note.position, &*note.original, &open.note), ("line 2", "auth_jwt on", &None));
 }
 
 #[test]
@@ -226,7 +228,7 @@ fn a_location_does_not_inherit_try_files() {
 }
 
 #[test]
-fn the_usual_ways_to_take_a_prefix_off_need_no_work() {
+fn common_prefix_stripping_rewrites_translate_without_notes() {
     for regex in ["^/a/(.*)$", "^/a(/.*)$", "^/a/?(.*)$"] {
         let inner = format!("location /a/ {{ rewrite {regex} /$1 break; proxy_pass http://a; }}");
         check(Format::Nginx, &nginx(&inner), &["!by hand", "replace_path"]);
@@ -234,7 +236,7 @@ fn the_usual_ways_to_take_a_prefix_off_need_no_work() {
 }
 
 #[test]
-fn a_file_of_traefik_may_name_itself() {
+fn a_traefik_file_that_includes_itself_is_merged_once() {
     let rest = "middlewares: { a: { addPrefix: { prefix: /a } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a] } }";
     let own = source("f", &format!("providers: {{ file: {{ filename: f }} }}\n{}", traefik(rest)));
@@ -244,7 +246,7 @@ fn a_file_of_traefik_may_name_itself() {
 }
 
 #[test]
-fn what_only_tunes_needs_no_comment() {
+fn tuning_directives_are_dropped_without_a_note() {
     for harmless in [
         "proxy_buffering off; access_log off; ssl_ciphers HIGH; sendfile on;",
         "if ($host !~* ^(www\\.)?a\\.b$) { return 444; } server_name a.b;",
@@ -264,7 +266,7 @@ fn what_only_tunes_needs_no_comment() {
 }
 
 #[test]
-fn clients_are_told_apart_as_before() {
+fn client_ip_conditions_become_ip_filters_or_fail_closed() {
     let near = "@near remote_ip 10.0.0.0/8\nhandle @near {\nreverse_proxy b:1\n}\nhandle {\nabort\n}";
     check(
         Format::Caddy,
@@ -278,7 +280,7 @@ fn clients_are_told_apart_as_before() {
 }
 
 #[test]
-fn a_rule_is_a_route_for_each_way_to_satisfy_it() {
+fn each_alternative_of_a_traefik_rule_becomes_a_route() {
     for (rule, expected) in [
         ("Host(`a`) && (Path(`/b`) || Path(`/c`))", ["host: a, path: /b }", "host: a, path: /c }"]),
         ("HostRegexp(`^(www|blog)\\.a\\.b$`)", ["host: www.a.b }", "host: blog.a.b }"]),
@@ -300,7 +302,7 @@ fn a_rule_is_a_route_for_each_way_to_satisfy_it() {
 }
 
 #[test]
-fn a_compose_file_has_the_values_that_compose_gives_it() {
+fn compose_variables_are_expanded_from_the_env_file() {
     for (text, expected) in [
         ("${HOST}", "host: a.example.com"),
         ("${NONE:-$LAST}${EMPTY:-y}${EMPTY-z}.b", "host: xy.b"),
@@ -312,7 +314,7 @@ fn a_compose_file_has_the_values_that_compose_gives_it() {
 }
 
 #[test]
-fn traefiks_own_files_stand_beside_those_of_compose() {
+fn traefik_files_are_merged_with_compose_labels() {
     let labels =
         "labels: [traefik.http.routers.a.middlewares=office@file, traefik.http.routers.a.entrypoints=in]";
     let compose = format!("services: {{ a: {{ image: a, container_name: shop, {labels} }} }}");
@@ -325,7 +327,7 @@ http: { middlewares: { office: { ipAllowList: { sourceRange: [10.0.0.0/8] } } } 
         assert!(document.contains(expected), "{document}");
     }
     assert!(!document.contains("by hand"), "{document}");
-    // Each provider has its own names.
+    // The file provider and the Docker provider have separate namespaces for middlewares.
     let both =
         compose.replace("entrypoints=in", "entrypoints=in, traefik.http.middlewares.office.compress=true");
     for (compose, expected, absent) in [
@@ -340,7 +342,7 @@ http: { middlewares: { office: { ipAllowList: { sourceRange: [10.0.0.0/8] } } } 
 }
 
 #[test]
-fn a_router_may_stand_at_another_container_than_its_service() {
+fn a_router_may_use_the_service_of_another_container() {
     let compose = "services:
   a: { labels: ['traefik.http.routers.r.rule=Host(`a.b`)', traefik.http.routers.r.service=s] }
   b: { labels: [traefik.http.services.s.loadbalancer.server.port=81] }";
@@ -358,7 +360,7 @@ fn a_router_that_names_none_of_two_services_gets_404() {
 }
 
 #[test]
-fn a_guard_that_stands_elsewhere_closes_routes_too() {
+fn inherited_or_missing_access_settings_fail_closed() {
     check(Format::Nginx, &format!("auth_request /check; {}", nginx("")), &["auth_request", "!service:"]);
     check(Format::Nginx, &format!("user a; events {{}} http {{ {} }}", nginx("")), &["!by hand"]);
     let routers =
@@ -417,7 +419,7 @@ fn a_redirect_for_some_paths_is_translated_or_closed() {
 }
 
 #[test]
-fn a_prefix_is_removed_by_an_expression() {
+fn strip_prefix_regex_becomes_replace_path() {
     let rest = "middlewares: { m: { stripPrefixRegex: { regex: ['/v[0-9]+/'] } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
     check(Format::Traefik, &traefik(rest), &["replace_path", "^/(?:v[0-9]+/)", "service: s"]);
@@ -432,7 +434,7 @@ fn a_router_without_a_service_of_its_own_still_redirects() {
 }
 
 #[test]
-fn other_origins_may_send_no_more_than_traefik_allowed() {
+fn cors_defaults_are_as_strict_as_in_traefik() {
     let rest = "middlewares: { a: { headers: { accessControlAllowOriginList: ['https://a.b'] } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a] } }";
     let expected = ["allowed_methods: [GET, HEAD, POST]", "allowed_headers: [Accept]"];
@@ -455,7 +457,7 @@ fn caddys_sizes_and_transports_keep_their_meaning() {
 }
 
 #[test]
-fn a_caddyfile_has_the_values_that_caddy_gives_it() {
+fn caddy_variables_placeholders_and_encoded_hashes_are_resolved() {
     let site = |address: &str, inner: &str| format!("{address} {{\n{inner}\nreverse_proxy a:1\n}}");
     check(Format::Caddy, &site("http://{$DOMAIN}", ""), &["host: example.com", "!by hand"]);
     check(Format::Caddy, &site("http://{$NONE:b.c}", ""), &["host: b.c", "!by hand"]);
@@ -470,7 +472,7 @@ fn a_caddyfile_has_the_values_that_caddy_gives_it() {
 }
 
 #[test]
-fn mistakes_have_a_place() {
+fn syntax_errors_report_file_and_line() {
     for (text, expected) in [
         ("a;\nb", "f:2: `b` does not end with `;`"),
         ("a;\nb 5s\n  deny all;", "f:2: `b` does not end with `;`"),
@@ -497,7 +499,7 @@ fn mistakes_have_a_place() {
 }
 
 #[test]
-fn certificates_that_nobody_orders_are_left_to_the_operator() {
+fn certificates_without_acme_are_left_for_the_operator_to_complete() {
     let text = "{\nauto_https disable_certs\n}\na.b {\nreverse_proxy a:1\n}";
     let document = import(Format::Caddy, text);
     assert!(document.lines().nth(1).unwrap().starts_with("# Certificates: "), "{document}");
@@ -505,8 +507,8 @@ fn certificates_that_nobody_orders_are_left_to_the_operator() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("Caddyfile");
     fs::write(&file, text).unwrap();
-    let (code, _, said) = run(gogate().args(["import", "caddy"]).arg(&file));
-    assert!(code == Some(0) && said.contains("certificates.a.b"), "{code:?} {said}");
+    let (code, _, stderr) = run(gogate().args(["import", "caddy"]).arg(&file));
+    assert!(code == Some(0) && stderr.contains("certificates.a.b"), "{code:?} {stderr}");
 }
 
 #[test]
@@ -528,7 +530,7 @@ fn the_automatic_https_of_caddy_becomes_acme() {
     let by_dns =
         ["wildcard.a.b: { acme: { domains: [\"*.a.b\"], challenge: dns-01 } }", "write `dns`", "!TOKEN"];
     check(Format::Caddy, &site("*.a.b", "tls {\ndns cloudflare TOKEN\n}"), &by_dns);
-    // Without the name of the listener in clear text, its requests would be redirected.
+    // The route must name the plaintext listener; otherwise its requests would be redirected to HTTPS.
     check(Format::Caddy, &site("http://a.b, https://a.b", ""), &["listeners: [web, secure]"]);
     check(Format::Caddy, &site("https://10.0.0.1", ""), &["!acme"]);
 }
@@ -575,11 +577,12 @@ fn samples() -> Vec<(Format, String, String)> {
             (format, path.display().to_string(), fs::read_to_string(&path).unwrap())
         })
         .collect();
-    assert!(samples.len() > 15, "the samples are there");
+    assert!(samples.len() > 15, "too few sample files in tests/imports");
     samples
 }
 
-/// Each line less is another file, some of which cannot be read.
+/// Removing one line at a time produces many variants of each sample. A variant may fail to parse, but must
+/// not yield an invalid document.
 #[test]
 fn every_sample_becomes_a_valid_document_with_and_without_each_line() {
     let read = |from: &str, pattern: &str| {
@@ -603,7 +606,7 @@ fn every_sample_becomes_a_valid_document_with_and_without_each_line() {
 }
 
 #[test]
-fn a_small_file_does_not_take_long() {
+fn pathological_inputs_translate_in_bounded_cpu_time() {
     let redirects: String =
         (0..1000).map(|number| format!("rewrite ^/{number}$ /to/{number} permanent;")).collect();
     let sets: String = (1..9)
@@ -627,7 +630,7 @@ fn a_small_file_does_not_take_long() {
         (Format::Caddy, caddy(&wide)),
     ];
     for (format, text) in files {
-        // Of this thread: other tests do not count.
+        // Measure the CPU time of this thread, so that concurrent tests do not count.
         let used = || clock_gettime(ClockId::ThreadCPUTime).tv_sec;
         let began = used();
         import(format, &text);
@@ -635,7 +638,7 @@ fn a_small_file_does_not_take_long() {
     }
 }
 
-/// Words that mean something to one of the formats.
+/// Keywords and punctuation of all source formats, from which random inputs are assembled.
 const WORDS: &str = "; { } { } ' ` \\ # $ ${ : - [ ] , ( ) ~ = ^~ * / /a/ /a ^/(.*)$ $1 server location http upstream stream \
     listen 80 443 ssl [::]:80 server_name a.b *.b proxy_pass http://a https://b/c return 301 rewrite permanent break if limit_req \
     zone=a burst=99999999999999999999 include map default reverse_proxy handle handle_path @m path redir respond import (s) {args[0]} \

@@ -1,16 +1,17 @@
-//! Which requests get what, as an ordered list of cases: the first that fits counts.
+//! The intermediate form of an import: an ordered list of cases, in which the first case that matches a
+//! request decides its outcome.
 //!
-//! nginx, Caddy and Traefik each select in an order of their own. An import says so by [`choose`], and `routes` writes the
-//! list as routes, which gogate selects by its own order.
+//! nginx, Caddy and Traefik each have their own matching order, which the translators express with
+//! [`choose`]. `routes` then converts the list to routes.
 //!
-//! Invariant: *nothing is opened.* Where it cannot be told which requests a condition takes, or a route cannot have two
-//! conditions at once, all requests that it could concern are refused, with the line of the original beside them.
+//! If a condition is unsupported, or one route cannot combine two conditions, every request that could be
+//! affected gets a 503, with a note that quotes the original.
 
 use http::{HeaderName, Method};
 
 use super::{
     output::Note,
-    paths::{Common, Path},
+    paths::{Intersection, Path},
     policies::Policy,
 };
 use gogate_config::{
@@ -18,21 +19,22 @@ use gogate_config::{
     spec::{RedirectSpec, RespondSpec},
 };
 
-/// Cases of one list; more are not written.
+/// The maximum length of a list of cases. A longer list fails closed as a whole.
 const CASES_MAX: usize = 2000;
 
-/// What a route can ask of a request; all of it must hold.
+/// The conditions of a single route, all of which a request must meet.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Match {
-    /// Empty: any. `*.example.com`: every name below this one. `?.example.com`: those with one more label.
+    /// The host pattern, or an empty string for any host. `*.example.com` matches subdomains at any depth,
+    /// `?.example.com` only direct subdomains.
     pub(super) host: String,
     pub(super) path: Path,
-    /// Empty: any.
+    /// The allowed methods. An empty list matches any method.
     pub(super) methods: Vec<String>,
     pub(super) fields: Vec<Field>,
 }
 
-/// `headers` or `query`, a name, and a value or `*`.
+/// A condition on a header or query parameter: its kind, its name, and a value or `*` for any value.
 type Field = (FieldKind, String, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,18 +43,19 @@ pub(super) enum FieldKind {
     Query,
 }
 
-/// What the original asks of a request.
+/// A boolean condition on a request, as the original configuration states it.
 #[derive(Debug, Clone)]
 pub(super) enum Condition {
     Is(Match),
     Not(Box<Self>),
-    /// Of none: always.
+    /// True if all conditions are true, including when the list is empty.
     All(Vec<Self>),
-    /// Of none: never.
+    /// True if at least one condition is true, so an empty list is false.
     Any(Vec<Self>),
-    /// Clients in these networks. Where the others are refused, or they are, that is a policy.
+    /// True if the client is in one of the networks. This becomes an IP filter policy if one branch rejects
+    /// all requests, and fails closed otherwise.
     Client(Vec<String>, Note),
-    /// gogate cannot ask this.
+    /// A condition that gogate cannot evaluate.
     Unknown(Note),
 }
 
@@ -71,7 +74,7 @@ pub(super) struct Outcome {
     /// The index of the router in the argument of `translate_routers`.
     pub(super) router: Option<usize>,
     pub(super) policies: Vec<Policy>,
-    /// Why it is closed.
+    /// The reason why this outcome fails closed, if it does.
     pub(super) note: Option<Note>,
 }
 
@@ -83,75 +86,79 @@ pub(super) struct Case {
     pub(super) then: Outcome,
 }
 
-/// `then` for the requests of the condition, and `other` for the rest. Each list takes every request.
+/// Combines two lists of cases like an if/else: `then` applies if `condition` holds, and `other` if not. Each
+/// list must cover every request.
 pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases {
     match condition {
         _ if then == other => then,
-        Condition::Is(matches) => by_match(matches, then, other),
+        Condition::Is(matches) => choose_by_match(matches, then, other),
         Condition::Not(inner) => choose(inner, other, then),
         Condition::All(all) => all.iter().rev().fold(then, |then, one| choose(one, then, other.clone())),
         Condition::Any(any) => any.iter().rev().fold(other, |other, one| choose(one, then.clone(), other)),
         Condition::Client(networks, _) if networks.is_empty() => other,
         Condition::Client(networks, note) => {
-            let is_refused = |cases: &[Case]| cases.iter().all(|case| case.then.refuses());
+            let is_refused = |cases: &[Case]| cases.iter().all(|case| case.then.is_rejection());
             match (is_refused(&then), is_refused(&other)) {
-                (_, true) => behind(&Policy::ip_filter(Some(networks.clone()), None), then),
-                (true, _) => behind(&Policy::ip_filter(None, Some(networks.clone())), other),
+                (_, true) => prepend_policy(&Policy::ip_filter(Some(networks.clone()), None), then),
+                (true, _) => prepend_policy(&Policy::ip_filter(None, Some(networks.clone())), other),
                 _ => choose(&Condition::Unknown(note.clone()), then, other),
             }
         }
         Condition::Unknown(note) => {
             let same = then.iter().zip(&other).take_while(|(one, other)| one == other).count();
-            other.into_iter().take(same).chain(closed(note.clone())).collect()
+            other.into_iter().take(same).chain(fail_closed(note.clone())).collect()
         }
     }
 }
 
-fn by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
-    let (mut cases, mut apart) = (Vec::new(), Vec::new());
+fn choose_by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
+    let (mut cases, mut disjoint) = (Vec::new(), Vec::new());
     let (mut then, mut other) = (then.into_iter().peekable(), other.into_iter().peekable());
-    // What both begin with needs no further condition, whatever there is for other requests before it.
+    // Cases at the start of both lists apply regardless of the condition. Cases that are disjoint from the
+    // condition do not end that common prefix.
     loop {
         if then.peek().is_some() && then.peek() == other.peek() {
             then.next();
-            cases.append(&mut apart);
+            cases.append(&mut disjoint);
             cases.extend(other.next());
-        } else if then.next_if(|case| case.when.is_apart(matches)).is_some() {
-        } else if let Some(case) = other.next_if(|case| case.when.is_apart(matches)) {
-            apart.push(case);
+        } else if then.next_if(|case| case.when.is_disjoint(matches)).is_some() {
+        } else if let Some(case) = other.next_if(|case| case.when.is_disjoint(matches)) {
+            disjoint.push(case);
         } else {
             break;
         }
     }
     for Case { when, then } in then {
-        match when.common(matches) {
-            Common::Nothing => {}
-            Common::Both(when) => cases.push(Case { when, then }),
-            Common::Unknown => {
+        match when.intersect(matches) {
+            Intersection::Empty => {}
+            Intersection::Overlap(when) => cases.push(Case { when, then }),
+            Intersection::Unknown => {
                 let text = format!("for {} and for {}, at once", matches.path.regex(), when.path.regex());
-                let then = Outcome::closed(Note::new("conditions", &text, "a route has one path"));
+                let then = Outcome::fail_closed(Note::new("conditions", &text, "a route has one path"));
                 cases.push(Case { when: matches.clone(), then });
                 break;
             }
         }
     }
-    cases.extend(apart.into_iter().chain(other).filter(|case| !matches.covers(&case.when)));
+    cases.extend(disjoint.into_iter().chain(other).filter(|case| !matches.covers(&case.when)));
     if cases.len() > CASES_MAX {
-        cases = closed(Note::new("conditions", "all", "they have too many combinations"));
+        cases = fail_closed(Note::new("conditions", "all", "they have too many combinations"));
     }
     cases
 }
 
-/// The same cases, each with a policy in front of its own.
-pub(super) fn behind(policy: &Policy, mut cases: Cases) -> Cases {
-    for case in cases.iter_mut().filter(|case| !case.then.refuses() && !case.then.policies.contains(policy)) {
+/// Prepends a policy to every case that does not already have it or reject its requests.
+pub(super) fn prepend_policy(policy: &Policy, mut cases: Cases) -> Cases {
+    for case in
+        cases.iter_mut().filter(|case| !case.then.is_rejection() && !case.then.policies.contains(policy))
+    {
         case.then.policies.insert(0, policy.clone());
     }
     cases
 }
 
-pub(super) fn closed(note: Note) -> Cases {
-    always(Outcome::closed(note))
+pub(super) fn fail_closed(note: Note) -> Cases {
+    always(Outcome::fail_closed(note))
 }
 
 pub(super) fn always(then: Outcome) -> Cases {
@@ -167,40 +174,42 @@ impl Condition {
         Self::Not(Box::new(self))
     }
 
-    /// What cannot be asked comes last: it closes the requests of the others only.
+    /// Builds a conjunction. Unsupported conditions are sorted last, so that only requests that meet the
+    /// supported conditions fail closed.
     pub(super) fn all(mut all: Vec<Self>) -> Self {
-        all.sort_by_key(Self::is_unsure);
+        all.sort_by_key(Self::may_fail_closed);
         Self::All(all)
     }
 
-    fn is_unsure(&self) -> bool {
+    fn may_fail_closed(&self) -> bool {
         match self {
             Self::Is(_) => false,
-            Self::Not(inner) => inner.is_unsure(),
-            Self::All(all) | Self::Any(all) => all.iter().any(Self::is_unsure),
+            Self::Not(inner) => inner.may_fail_closed(),
+            Self::All(all) | Self::Any(all) => all.iter().any(Self::may_fail_closed),
             Self::Client(..) | Self::Unknown(_) => true,
         }
     }
 
-    /// What no request can have is never requested, and gogate would refuse a route for it.
-    fn possible(is_possible: bool, matches: Match) -> Self {
+    /// Replaces an unsatisfiable match with constant false, because validation would reject a route with that
+    /// match.
+    fn if_satisfiable(is_possible: bool, matches: Match) -> Self {
         if is_possible { Self::Is(matches) } else { Self::constant(false) }
     }
 
     pub(super) fn path(path: Path) -> Self {
-        Self::possible(!path_regex::matches_no_path(&path.regex()), Match { path, ..Match::default() })
+        Self::if_satisfiable(!path_regex::matches_no_path(&path.regex()), Match { path, ..Match::default() })
     }
 
-    /// A host of Traefik or Caddy, whose `*` stands for one label.
+    /// Matches a host pattern of Traefik or Caddy, in which `*` represents exactly one label.
     pub(super) fn host_of_one_level(name: &str) -> Self {
         Self::host(&name.replacen("*.", "?.", 1))
     }
 
-    /// As [`Match::host`].
+    /// Matches a host pattern in the syntax of [`Match::host`].
     pub(super) fn host(name: &str) -> Self {
         let domain = name.strip_prefix("*.").or(name.strip_prefix("?.")).unwrap_or(name);
         let is_name = reach(&format!("{domain}:1")).is_ok();
-        Self::possible(is_name, Match { host: name.to_ascii_lowercase(), ..Match::default() })
+        Self::if_satisfiable(is_name, Match { host: name.to_ascii_lowercase(), ..Match::default() })
     }
 
     pub(super) fn any(texts: &[String], one: impl Fn(&str) -> Self) -> Self {
@@ -210,14 +219,14 @@ impl Condition {
     pub(super) fn methods(methods: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let methods = methods.into_iter().map(|method| method.as_ref().to_ascii_uppercase());
         let methods: Vec<_> = methods.filter(|method| method.parse::<Method>().is_ok()).collect();
-        Self::possible(!methods.is_empty(), Match { methods, ..Match::default() })
+        Self::if_satisfiable(!methods.is_empty(), Match { methods, ..Match::default() })
     }
 
-    /// A header (`headers`) or parameter (`query`) with this value, or with any for `*`.
+    /// Matches a header or query parameter that has `value`, or any value if `value` is `*`.
     pub(super) fn field(kind: FieldKind, name: &str, value: &str) -> Self {
         let fields = vec![(kind, name.to_owned(), value.to_owned())];
         let is_name = kind == FieldKind::Query || name.parse::<HeaderName>().is_ok();
-        Self::possible(is_name, Match { fields, ..Match::default() })
+        Self::if_satisfiable(is_name, Match { fields, ..Match::default() })
     }
 }
 
@@ -226,8 +235,8 @@ impl Outcome {
         Self { action, name: None, router: None, policies: Vec::new(), note: None }
     }
 
-    /// Refuses every request, because of a line that somebody has to translate.
-    pub(super) fn closed(note: Note) -> Self {
+    /// Returns a 503 response for requests that depend on the untranslated setting in `note`.
+    pub(super) fn fail_closed(note: Note) -> Self {
         Self { note: Some(note), ..Self::status(503) }
     }
 
@@ -248,53 +257,55 @@ impl Outcome {
         Self::new(Action::Redirect(RedirectSpec { to: Some(to.into()), status: Some(status) }))
     }
 
-    /// Whether it lets nobody in.
-    pub(super) fn refuses(&self) -> bool {
+    /// Returns whether the outcome is a fixed response with an error status.
+    pub(super) fn is_rejection(&self) -> bool {
         matches!(self.action, Action::Respond(RespondSpec { status: Some(400..), .. }))
     }
 }
 
 impl Match {
-    fn common(&self, other: &Self) -> Common<Self> {
+    fn intersect(&self, other: &Self) -> Intersection<Self> {
         let methods: Vec<String> = match (self.methods.as_slice(), other.methods.as_slice()) {
             ([], methods) | (methods, []) => methods.to_vec(),
             (one, other) => one.iter().filter(|method| other.contains(method)).cloned().collect(),
         };
         let has_methods = !methods.is_empty() || self.methods.is_empty() && other.methods.is_empty();
-        let host = if is_within(&self.host, &other.host) { &self.host } else { &other.host };
-        let path = match (has_methods && is_within(host, &self.host)).then(|| self.path.common(&other.path)) {
-            Some(Common::Both(path)) => path,
-            Some(Common::Unknown) => return Common::Unknown,
-            _ => return Common::Nothing,
+        let host = if is_host_subset(&self.host, &other.host) { &self.host } else { &other.host };
+        let path = match (has_methods && is_host_subset(host, &self.host))
+            .then(|| self.path.intersect(&other.path))
+        {
+            Some(Intersection::Overlap(path)) => path,
+            Some(Intersection::Unknown) => return Intersection::Unknown,
+            _ => return Intersection::Empty,
         };
         let mut fields = self.fields.clone();
         for (kind, name, value) in &other.fields {
             let is_it = |own: &&mut Field| own.0 == *kind && own.1.eq_ignore_ascii_case(name);
             match fields.iter_mut().find(is_it).map(|(.., value)| value) {
                 None => fields.push((*kind, name.clone(), value.clone())),
-                Some(known) if known == value || value == "*" => {}
-                Some(known) if known == "*" => known.clone_from(value),
-                // It can be sent several times.
-                Some(_) => return Common::Unknown,
+                Some(existing) if existing == value || value == "*" => {}
+                Some(existing) if existing == "*" => existing.clone_from(value),
+                // Two different values can both match, because a header or parameter may be repeated.
+                Some(_) => return Intersection::Unknown,
             }
         }
         fields.sort();
-        Common::Both(Self { host: host.clone(), path, methods, fields })
+        Intersection::Overlap(Self { host: host.clone(), path, methods, fields })
     }
 
-    /// Whether it takes all requests of the other one.
+    /// Returns whether this match includes every request that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        self.common(other) == Common::Both(other.clone())
+        self.intersect(other) == Intersection::Overlap(other.clone())
     }
 
-    /// Whether no request fits both.
-    pub(super) fn is_apart(&self, other: &Self) -> bool {
-        self.common(other) == Common::Nothing
+    /// Returns whether no request can satisfy both matches.
+    pub(super) fn is_disjoint(&self, other: &Self) -> bool {
+        self.intersect(other) == Intersection::Empty
     }
 }
 
-/// Whether all names of a host are names of the other one.
-pub(super) fn is_within(host: &str, other: &str) -> bool {
+/// Returns whether the host pattern `other` includes every name that `host` matches.
+pub(super) fn is_host_subset(host: &str, other: &str) -> bool {
     let is_child = |end| host.strip_suffix(end).is_some_and(|label| !label.contains(['.', '*']));
     other.is_empty()
         || host == other

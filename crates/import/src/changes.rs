@@ -1,46 +1,48 @@
-//! Routes that change the path, and what becomes of conditions on it.
+//! Path rewrites, and their effect on the path conditions that are evaluated after them.
 
 use super::{
-    cases::{Action, Case, Cases, Match, Outcome, closed},
+    cases::{Action, Case, Cases, Match, Outcome, fail_closed},
     output::Note,
     paths::Path,
     policies::Policy,
 };
 use gogate_config::spec::{PolicySpec, ReplacePathSpec};
 
-pub(super) enum Change {
+pub(super) enum PathRewrite {
     StripPrefix(String),
     AddPrefix(String),
     Replace(ReplacePathSpec),
 }
 
-pub(super) fn replace_path(regex: &str, with: &str) -> Change {
-    Change::Replace(ReplacePathSpec { regex: Some(regex.into()), with: Some(with.into()) })
+pub(super) fn replace_path(regex: &str, with: &str) -> PathRewrite {
+    PathRewrite::Replace(ReplacePathSpec { regex: Some(regex.into()), with: Some(with.into()) })
 }
 
-/// Cases whose conditions are on a changed path, with conditions on the path as it came.
-pub(super) fn moved(cases: Cases, change: &Change, note: &Note) -> Cases {
+/// Puts a path rewrite in front of `cases`, and restates their conditions in terms of the original path.
+/// Fails closed where that is impossible.
+pub(super) fn rewrite_cases(cases: Cases, change: &PathRewrite, note: &Note) -> Cases {
     let mut result = Vec::new();
     let prefix =
-        if let Change::StripPrefix(prefix) = change { Some(prefix.to_ascii_lowercase()) } else { None };
+        if let PathRewrite::StripPrefix(prefix) = change { Some(prefix.to_ascii_lowercase()) } else { None };
     for Case { when, then } in cases {
         let path = match (&prefix, &when.path) {
             (_, Path::Any) => Some(Path::Any),
             (Some(prefix), Path::Exact(path)) => Some(Path::Exact(format!("{prefix}{path}"))),
-            (Some(prefix), Path::Folder(path)) => Some(Path::Folder(format!("{prefix}{path}"))),
+            (Some(prefix), Path::Subtree(path)) => Some(Path::Subtree(format!("{prefix}{path}"))),
             (Some(prefix), Path::Prefix(path)) => Some(Path::Prefix(format!("{prefix}{path}"))),
             _ => None,
         };
-        let Some((path, then)) = path.zip(changed(then, change)) else {
-            return [result, closed(note.clone())].concat();
+        let Some((path, then)) = path.zip(rewrite_outcome(then, change)) else {
+            return [result, fail_closed(note.clone())].concat();
         };
         result.push(Case { when: Match { path, ..when }, then });
     }
     result
 }
 
-/// A route whose path is changed before what it does itself; none: one route cannot do both.
-pub(super) fn changed(mut outcome: Outcome, change: &Change) -> Option<Outcome> {
+/// Puts a path rewrite in front of an outcome. Returns `None` if it cannot be combined with the outcome's
+/// existing rewrite.
+pub(super) fn rewrite_outcome(mut outcome: Outcome, change: &PathRewrite) -> Option<Outcome> {
     if let Action::Respond(_) = outcome.action {
         return Some(outcome);
     }
@@ -50,9 +52,11 @@ pub(super) fn changed(mut outcome: Outcome, change: &Change) -> Option<Outcome> 
         _ => PolicySpec::default(),
     };
     match (change, &mut spec.strip_prefix, &mut spec.add_prefix, &mut spec.replace_path) {
-        (Change::StripPrefix(prefix), strip, _, None) => strip.get_or_insert_default().insert_str(0, prefix),
-        (Change::AddPrefix(prefix), None, add, None) => add.get_or_insert_default().push_str(prefix),
-        (Change::Replace(new), None, None, replace @ None) => *replace = Some(new.clone()),
+        (PathRewrite::StripPrefix(prefix), strip, _, None) => {
+            strip.get_or_insert_default().insert_str(0, prefix);
+        }
+        (PathRewrite::AddPrefix(prefix), None, add, None) => add.get_or_insert_default().push_str(prefix),
+        (PathRewrite::Replace(new), None, None, replace @ None) => *replace = Some(new.clone()),
         _ => return None,
     }
     outcome.policies.insert(0, Policy::new("path", spec));

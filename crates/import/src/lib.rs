@@ -36,19 +36,19 @@ mod variables;
 pub use output::{Note, RouteOrigin, Translation};
 pub use traefik::routers;
 
-/// A file of the original.
+/// A configuration file to translate.
 #[derive(Debug, Clone)]
 pub struct Source {
-    /// As it was named.
+    /// The file name, used in messages and for resolving includes.
     pub name: String,
-    /// All of it.
+    /// The content of the file.
     pub text: String,
 }
 
-/// Reads the files that a pattern names, as `include` has it, in the file with the first name.
+/// A callback that reads included files. It receives the name of the including file and a glob pattern.
 pub type Reader<'a> = dyn Fn(&str, &str) -> Result<Vec<Source>, String> + 'a;
 
-/// Whose configuration it is.
+/// The format of the configuration to translate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
     /// nginx.conf, or files that it includes
@@ -61,8 +61,8 @@ pub enum Format {
     Compose,
 }
 
-/// Why a route to files is closed.
-const FILES: &str = "gogate serves no files: write the `service` of a file server";
+/// The hint for routes that fail closed because the original serves static files.
+const STATIC_FILES_HINT: &str = "gogate serves no files: write the `service` of a file server";
 
 /// Translates configuration files into a typed gateway document.
 ///
@@ -85,7 +85,7 @@ pub fn translate(format: Format, sources: &[Source], files: &Reader<'_>) -> Resu
     let translation = import(format, sources, files)?;
     let names = sources.iter().map(|source| source.name.as_str()).collect::<Vec<_>>().join(", ");
     if translation.document.listeners.is_empty() {
-        let line = |note: &Note| format!("\n{}: {}", note.place, note.message());
+        let line = |note: &Note| format!("\n{}: {}", note.position, note.message());
         let lines: String = translation.notes.iter().map(line).collect();
         return Err(format!("{names}: nothing in it says what to serve{lines}"));
     }

@@ -40,7 +40,7 @@ pub struct RouteOrigin {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
     /// The source position, such as `line 3`. The file name comes first if there are several files.
-    pub place: String,
+    pub position: String,
     /// The original setting, truncated if it is long.
     pub original: String,
     /// The reason or a suggested replacement; may be empty.
@@ -49,21 +49,21 @@ pub struct Note {
 
 /// Returns the name of an entry that equals `value`, inserting one if necessary.
 ///
-/// Use [`added`] for budgets, because two equal budgets must count separately.
-pub(super) fn named<T: PartialEq>(section: &mut Map<T>, hint: &str, value: T) -> String {
+/// Use [`insert_new`] for budgets, because two equal budgets must count separately.
+pub(super) fn find_or_insert<T: PartialEq>(section: &mut Map<T>, hint: &str, value: T) -> String {
     let existing = section.iter().find(|(_, entry)| **entry == value).map(|(name, _)| name.clone());
-    existing.unwrap_or_else(|| added(section, hint, value))
+    existing.unwrap_or_else(|| insert_new(section, hint, value))
 }
 
 /// Inserts `value` under an unused name derived from `hint`, and returns that name.
-pub(super) fn added<T>(section: &mut Map<T>, hint: &str, value: T) -> String {
-    let name = unique(hint, section.keys().map(String::as_str));
+pub(super) fn insert_new<T>(section: &mut Map<T>, hint: &str, value: T) -> String {
+    let name = unique_name(hint, section.keys().map(String::as_str));
     section.insert(name.clone(), value);
     name
 }
 
 /// Derives a valid name from `hint`, and appends a number if that name is taken.
-pub(super) fn unique<'a>(hint: &str, taken: impl Iterator<Item = &'a str>) -> String {
+pub(super) fn unique_name<'a>(hint: &str, taken: impl Iterator<Item = &'a str>) -> String {
     let words = hint.split(|c: char| !(c.is_ascii_alphanumeric() || "_.".contains(c)));
     let words = words.map(|word| word.trim_matches(['.', '_'])).filter(|word| !word.is_empty());
     let base = words.take(12).collect::<Vec<_>>().join("-");
@@ -80,10 +80,10 @@ pub(super) fn first_problem(fragment: &DocumentSpec) -> Option<Problem> {
 }
 
 impl Note {
-    pub(super) fn new(place: &str, original: &str, hint: &str) -> Self {
+    pub(super) fn new(position: &str, original: &str, hint: &str) -> Self {
         let end = original.char_indices().nth(QUOTE_MAX).map(|(end, _)| end);
         let original = end.map_or_else(|| original.to_owned(), |end| format!("{}…", &original[..end]));
-        Self { place: place.to_owned(), original, hint: hint.to_owned() }
+        Self { position: position.to_owned(), original, hint: hint.to_owned() }
     }
 
     /// Formats the setting and the hint as a single line without control characters.
@@ -110,7 +110,7 @@ impl Translation {
 
     /// Writes the document as YAML, with the advice and the notes as comments.
     pub(super) fn to_yaml(&self, file_names: &str) -> String {
-        let comment = |note: &Note| format!("by hand: {}: not translated: {}", note.place, note.message());
+        let comment = |note: &Note| format!("by hand: {}: not translated: {}", note.position, note.message());
         let mut header = vec![format!("A gateway document, made of {file_names} by `gogate import`.")];
         header.extend(self.advice.iter().map(ToString::to_string));
         if self.origins.iter().any(|origin| origin.note.is_some()) {

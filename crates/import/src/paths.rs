@@ -1,4 +1,4 @@
-//! Conditions on paths, and what two of them have in common.
+//! Path patterns and their intersection.
 
 use regex_automata::{Anchored, Input, MatchKind, hybrid::dfa::DFA};
 
@@ -11,86 +11,90 @@ pub(super) enum Path {
     Any,
     Exact(String),
     /// This path and everything below it.
-    Folder(String),
-    /// All that begins with this text: `/a` also takes `/ab`.
+    Subtree(String),
+    /// Every path that starts with this string, so `/a` also matches `/ab`.
     Prefix(String),
-    /// Matches the whole path.
+    /// A regular expression that must match the whole path.
     Regex(String),
 }
 
-/// What two conditions have in common.
+/// The intersection of two conditions.
 #[derive(Debug, PartialEq)]
-pub(super) enum Common<T> {
-    Nothing,
-    Both(T),
-    /// Something, perhaps, that no route can ask for.
+pub(super) enum Intersection<T> {
+    Empty,
+    Overlap(T),
+    /// The conditions may overlap, but no single route can express the overlap.
     Unknown,
 }
 
 impl Path {
-    pub(super) fn folder(text: &str) -> Self {
+    pub(super) fn subtree(text: &str) -> Self {
         let folder = text.trim_end_matches('/');
-        if folder.is_empty() { Self::Any } else { Self::Folder(folder.to_owned()) }
+        if folder.is_empty() { Self::Any } else { Self::Subtree(folder.to_owned()) }
     }
 
     pub(super) fn prefix(text: &str) -> Self {
         if matches!(text, "" | "/") { Self::Any } else { Self::Prefix(text.to_owned()) }
     }
 
-    /// As an expression for the whole path.
+    /// Returns an equivalent regular expression for the whole path.
     pub(super) fn regex(&self) -> String {
         match self {
             Self::Any => "/.*".to_owned(),
             Self::Exact(path) => escaped(path),
-            Self::Folder(folder) => format!("{}(?:/.*)?", escaped(folder)),
+            Self::Subtree(folder) => format!("{}(?:/.*)?", escaped(folder)),
             Self::Prefix(prefix) => format!("{}.*", escaped(prefix)),
             Self::Regex(regex) => regex.clone(),
         }
     }
 
-    fn has(&self, path: &str) -> bool {
-        let is_in = |folder: &String| {
+    fn matches_path(&self, path: &str) -> bool {
+        let is_below = |folder: &String| {
             path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         match self {
             Self::Any => true,
             Self::Exact(own) => own == path,
-            Self::Folder(folder) => is_in(folder),
+            Self::Subtree(folder) => is_below(folder),
             Self::Prefix(prefix) => path.starts_with(prefix.as_str()),
-            Self::Regex(regex) => path.starts_with(&path_regex::start(regex)) && follow(regex, path).1,
+            Self::Regex(regex) => path.starts_with(&path_regex::start(regex)) && run_dfa(regex, path).1,
         }
     }
 
-    pub(super) fn common(&self, other: &Self) -> Common<Self> {
-        let both = |path: &Self| Common::Both(path.clone());
-        let is_near =
-            |a: &str, b: &str| reaches(a, &path_regex::start(b)) && reaches(b, &path_regex::start(a));
+    pub(super) fn intersect(&self, other: &Self) -> Intersection<Self> {
+        let both = |path: &Self| Intersection::Overlap(path.clone());
+        let may_overlap = |a: &str, b: &str| {
+            can_match_prefix(a, &path_regex::start(b)) && can_match_prefix(b, &path_regex::start(a))
+        };
         match (self, other) {
             (one, other) if one == other => both(one),
             (Self::Any, path) | (path, Self::Any) => both(path),
-            (it @ Self::Exact(path), other) | (other, it @ Self::Exact(path)) if other.has(path) => both(it),
-            (Self::Exact(_), _) | (_, Self::Exact(_)) => Common::Nothing,
-            (Self::Regex(one), Self::Regex(other)) if is_near(one, other) => Common::Unknown,
-            (Self::Regex(_), Self::Regex(_)) => Common::Nothing,
-            (Self::Regex(regex), path) | (path, Self::Regex(regex)) => within(regex, path),
-            // `/a` as a text takes more than the folder `/a`.
-            (Self::Prefix(one), Self::Folder(folder)) if one == folder => both(other),
-            (Self::Folder(one) | Self::Prefix(one), path) if path.has(one) => both(self),
-            (path, Self::Folder(one) | Self::Prefix(one)) if path.has(one) => both(other),
-            _ => Common::Nothing,
+            (it @ Self::Exact(path), other) | (other, it @ Self::Exact(path)) if other.matches_path(path) => {
+                both(it)
+            }
+            (Self::Exact(_), _) | (_, Self::Exact(_)) => Intersection::Empty,
+            (Self::Regex(one), Self::Regex(other)) if may_overlap(one, other) => Intersection::Unknown,
+            (Self::Regex(_), Self::Regex(_)) => Intersection::Empty,
+            (Self::Regex(regex), path) | (path, Self::Regex(regex)) => intersect_regex(regex, path),
+            // The string prefix `/a` includes the whole subtree `/a`, so the subtree is the intersection.
+            (Self::Prefix(one), Self::Subtree(folder)) if one == folder => both(other),
+            (Self::Subtree(one) | Self::Prefix(one), path) if path.matches_path(one) => both(self),
+            (path, Self::Subtree(one) | Self::Prefix(one)) if path.matches_path(one) => both(other),
+            _ => Intersection::Empty,
         }
     }
 }
 
-/// Whether an expression can match anything that begins with a text.
-fn reaches(regex: &str, text: &str) -> bool {
+/// Returns whether `regex` can match a path that starts with `text`.
+fn can_match_prefix(regex: &str, text: &str) -> bool {
     let start = path_regex::start(regex);
-    let is_near = start.starts_with(text) || text.starts_with(&start);
-    regex.trim_start_matches("(?i)").starts_with(".*") || is_near && follow(regex, text).0
+    let may_overlap = start.starts_with(text) || text.starts_with(&start);
+    regex.trim_start_matches("(?i)").starts_with(".*") || may_overlap && run_dfa(regex, text).0
 }
 
-/// Whether an expression can match what begins with a text, and whether it matches the text itself.
-fn follow(regex: &str, text: &str) -> (bool, bool) {
+/// Runs `regex` on `text`. Returns whether a continuation of `text` could match, and whether `text` itself
+/// matches.
+fn run_dfa(regex: &str, text: &str) -> (bool, bool) {
     let config = DFA::config().match_kind(MatchKind::All);
     let Ok(dfa) = DFA::builder().configure(config).syntax(path_regex::syntax()).build(regex) else {
         return (true, true);
@@ -104,24 +108,25 @@ fn follow(regex: &str, text: &str) -> (bool, bool) {
     (state.is_none_or(|state| !state.is_dead()), end.is_none_or(|end| end.is_match()))
 }
 
-/// What an expression matches of a folder, or of what begins with a text.
-fn within(regex: &str, path: &Path) -> Common<Path> {
-    let (Path::Folder(text) | Path::Prefix(text)) = path else { return Common::Unknown };
+/// Intersects a regular expression with a subtree or a string prefix.
+fn intersect_regex(regex: &str, path: &Path) -> Intersection<Path> {
+    let (Path::Subtree(text) | Path::Prefix(text)) = path else { return Intersection::Unknown };
     let start = path_regex::start(regex);
-    // A folder's own name may be the beginning of another one's.
+    // For a subtree, a slash must follow, because `/ab` is not below `/a`.
     let rest = start.strip_prefix(text.as_str());
     if rest.is_some_and(|rest| rest.starts_with('/') || matches!(path, Path::Prefix(_))) {
-        return Common::Both(Path::Regex(regex.to_owned()));
+        return Intersection::Overlap(Path::Regex(regex.to_owned()));
     }
-    if !reaches(regex, text) {
-        return Common::Nothing;
+    if !can_match_prefix(regex, text) {
+        return Intersection::Empty;
     }
-    // `.*X` can be told to begin with the text, as X begins after it, or within it where all of the rest fits.
+    // An expression `.*X` can be restricted to the prefix. `X` starts either after the prefix, or inside it
+    // where the prefix's tail equals the start of `X`.
     let (flags, rest) = match regex.strip_prefix("(?").and_then(|rest| rest.split_once(')')) {
         Some((flags, rest)) if !flags.contains([':', '<']) => (format!("?{flags}:"), rest),
         _ => ("?:".to_owned(), regex),
     };
-    let Some(end) = rest.strip_prefix(".*") else { return Common::Unknown };
+    let Some(end) = rest.strip_prefix(".*") else { return Intersection::Unknown };
     let first = path_regex::start(end).to_ascii_lowercase();
     let folder = text.trim_end_matches('/');
     let between = match path {
@@ -135,10 +140,10 @@ fn within(regex: &str, path: &Path) -> Common<Path> {
         match first.strip_prefix(&tail) {
             Some(rest) if rest.starts_with('/') => starts.push(escaped(&folder[..at])),
             None if !tail.starts_with(&first) => {}
-            _ => return Common::Unknown,
+            _ => return Intersection::Unknown,
         }
     }
     let start = if starts.len() > 1 { format!("(?:{})", starts.join("|")) } else { starts.remove(0) };
     let end = if flags == "?:" { end.to_owned() } else { format!("({flags}{end})") };
-    Common::Both(Path::Regex(format!("{start}{end}")))
+    Intersection::Overlap(Path::Regex(format!("{start}{end}")))
 }

@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
-use super::values::is_in;
+use super::values::list_contains;
 use gogate_config::spec::{
     BasicAuthSpec, BudgetRefSpec, CompressSpec, HeaderEditSpec, Map, PolicySpec, Size,
 };
 
 /// Framing and hop-by-hop headers, which gogate manages and policies may not edit.
-pub(super) const MANAGED: &str = "connection content-length expect keep-alive te transfer-encoding upgrade";
+pub(super) const MANAGED_HEADERS: &str =
+    "connection content-length expect keep-alive te transfer-encoding upgrade";
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Policy {
@@ -20,7 +21,7 @@ pub(super) enum Policy {
 
 /// Collects header changes for a `request_headers` or `response_headers` policy.
 #[derive(Debug, Default)]
-pub(super) struct Edit {
+pub(super) struct HeaderChanges {
     pub(super) remove: Vec<String>,
     set: Map<String>,
     add: Map<String>,
@@ -54,7 +55,7 @@ impl Policy {
     }
 }
 
-impl Edit {
+impl HeaderChanges {
     /// Sets a header, replacing an earlier value for the same name.
     pub(super) fn set(&mut self, name: &str, value: &str) {
         self.set.retain(|existing, _| !existing.eq_ignore_ascii_case(name));
@@ -73,9 +74,9 @@ impl Edit {
         let Self { mut remove, mut set, mut add } = self;
         remove.sort_by_key(|name| name.to_ascii_lowercase());
         remove.dedup_by(|one, other| one.eq_ignore_ascii_case(other));
-        remove.retain(|name| !is_in(MANAGED, name));
-        set.retain(|name, _| !is_in(MANAGED, name));
-        add.retain(|name, _| !is_in(MANAGED, name));
+        remove.retain(|name| !list_contains(MANAGED_HEADERS, name));
+        set.retain(|name, _| !list_contains(MANAGED_HEADERS, name));
+        add.retain(|name, _| !list_contains(MANAGED_HEADERS, name));
         let spec = HeaderEditSpec { set, add, remove, ..Default::default() };
         (spec != HeaderEditSpec::default()).then_some(spec)
     }

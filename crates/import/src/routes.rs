@@ -1,14 +1,15 @@
-//! Lists of cases → `routes`.
+//! Converts ordered lists of cases into listeners and routes.
 //!
-//! gogate prefers the more specific host, then the more specific path. So each host gets its own list, and whatever that
-//! order would select wrongly becomes a `path_regex`, as these are tried in the order of the document. So does
-//! what `path` and `path_prefix` cannot say: a prefix that ends within a segment, and Caddy's paths, which ignore case.
+//! gogate prefers the most specific host, then the most specific path, so each host gets its own list. Where
+//! that precedence would select the wrong case, the path becomes a `path_regex`, because regular expressions
+//! are tried in document order. Prefixes that end inside a segment and Caddy's case-insensitive paths also
+//! need a `path_regex`.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::{
-    cases::{Action, Case, Cases, Condition, FieldKind, Match, Outcome, always, choose, is_within},
-    output::{Note, RouteOrigin, Translation, added, first_problem, named, unique},
+    cases::{Action, Case, Cases, Condition, FieldKind, Match, Outcome, always, choose, is_host_subset},
+    output::{Note, RouteOrigin, Translation, find_or_insert, first_problem, insert_new, unique_name},
     paths::Path,
     policies::Policy,
 };
@@ -24,14 +25,15 @@ pub(super) type Listeners = Vec<(SocketAddr, Listener)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Listener {
-    /// None: it is named after its port.
+    /// The listener's name. If it is `None`, a name is derived from the port.
     pub(super) name: Option<String>,
     pub(super) is_tls: bool,
     certificates: Vec<String>,
-    /// How the certificates of its other hosts are ordered.
+    /// The ACME settings for hosts that have no certificate of their own.
     acme: Option<AcmeSpec>,
     pub(super) proxy_protocol: Option<bool>,
-    /// What is for whom; the highest rank is asked first, and of equal ones the first in the list.
+    /// The virtual hosts or routers of the listener. The highest rank is tried first, and list order breaks
+    /// ties.
     pub(super) sites: Sites,
 }
 
@@ -39,31 +41,44 @@ pub(super) type Sites = Vec<(Rank, Condition, Cases)>;
 
 pub(super) type Rank = (usize, usize);
 
-/// Of a challenge by a DNS provider.
-pub(super) const BY_DNS: &str = "write `dns` beside `challenge: dns-01`";
+/// The hint for ACME DNS challenges, whose provider settings are not translated.
+pub(super) const DNS_CHALLENGE_HINT: &str = "write `dns` beside `challenge: dns-01`";
 
-const CERTIFICATES: &str = "Certificates: the user `gogate` must be able to read their files on each node, and cannot read \
+const CERTIFICATE_FILES_ADVICE: &str = "Certificates: the user `gogate` must be able to read their files on each node, and cannot read \
     /etc/letsencrypt. To have gogate renew them instead, see docs/https.md.";
-const TAKE_OVER: &str =
+const CERTIFICATE_IMPORT_ADVICE: &str =
     "To keep the certificates that you have, run `gogate certificate import` before you apply this.";
 
 impl Listener {
-    /// Adds a certificate. Without files, which the other program had by itself, they are for the operator to name.
-    pub(super) fn show(&mut self, output: &mut Translation, hint: &str, files: Option<(&str, &str)>) {
-        output.advice.insert(CERTIFICATES);
+    /// Adds a certificate. If `files` is `None`, the entry is left empty for the operator to complete.
+    pub(super) fn add_certificate(
+        &mut self,
+        output: &mut Translation,
+        hint: &str,
+        files: Option<(&str, &str)>,
+    ) {
+        output.advice.insert(CERTIFICATE_FILES_ADVICE);
         let (cert_file, key_file) = files.map(|(cert, key)| (cert.into(), key.into())).unzip();
         let certificate = CertificateSpec { cert_file, key_file, ..Default::default() };
-        let insert = if files.is_some() { named } else { added };
+        let insert = if files.is_some() { find_or_insert } else { insert_new };
         let name = insert(&mut output.document.certificates, hint, certificate);
         self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
     }
 
-    /// Has a certificate ordered: by the listener, if it is for one host and no other way was the first.
-    pub(super) fn order(&mut self, output: &mut Translation, domains: &[String], mut acme: AcmeSpec) {
+    /// Adds an ACME certificate. A single host uses the listener's ACME settings, unless the listener already
+    /// has different ones.
+    pub(super) fn order_certificate(
+        &mut self,
+        output: &mut Translation,
+        domains: &[String],
+        mut acme: AcmeSpec,
+    ) {
         let Some(first) = domains.first() else { return };
-        output.advice.extend((acme.directory.as_deref() != Some("internal")).then_some(TAKE_OVER));
+        output
+            .advice
+            .extend((acme.directory.as_deref() != Some("internal")).then_some(CERTIFICATE_IMPORT_ADVICE));
         let certificate = |acme| CertificateSpec { acme: Some(acme), ..Default::default() };
-        // CAs issue certificates without an address, too.
+        // An invalid email address is dropped, because CAs issue certificates without one.
         let probe =
             AcmeSpec { domains: vec!["example.com".into()], email: acme.email.clone(), ..Default::default() };
         let certificates = [("probe".into(), certificate(probe))].into();
@@ -74,40 +89,43 @@ impl Listener {
         let is_one = domains.len() == 1 && !first.starts_with('*');
         if !is_one || *self.acme.get_or_insert_with(|| acme.clone()) != acme {
             let value = certificate(AcmeSpec { domains: domains.to_vec(), ..acme });
-            let name = named(&mut output.document.certificates, &first.replace('*', "wildcard"), value);
+            let name =
+                find_or_insert(&mut output.document.certificates, &first.replace('*', "wildcard"), value);
             self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
         }
     }
 
-    /// Its name in the document.
+    /// Adds the listener to the document and returns its name.
     fn declare(&mut self, output: &mut Translation, address: SocketAddr) -> String {
         if self.is_tls && self.certificates.is_empty() && self.acme.is_none() {
-            self.show(output, "default", None);
+            self.add_certificate(output, "default", None);
         }
         let (kind, port) = if self.is_tls { ("secure", 443) } else { ("web", 80) };
-        let usual = format!("{kind}-{}", address.port());
-        let usual = if address.port() == port { kind } else { &usual };
+        let default_name = format!("{kind}-{}", address.port());
+        let default_name = if address.port() == port { kind } else { &default_name };
         let (certificates, acme) = (self.certificates.clone(), self.acme.clone());
         let tls = self.is_tls.then(|| ListenerTlsSpec { certificates, acme, ..Default::default() });
         let address = Some(address.to_string());
         let value = ListenerSpec { address, tls, proxy_protocol: self.proxy_protocol, ..Default::default() };
-        added(&mut output.document.listeners, self.name.as_deref().unwrap_or(usual), value)
+        insert_new(&mut output.document.listeners, self.name.as_deref().unwrap_or(default_name), value)
     }
 }
 
-/// The listener at an address, or a new one; [::] takes IPv4 as well.
+/// Returns the listener at `address`, creating it if necessary. `0.0.0.0` merges into `[::]`, which accepts
+/// IPv4 too.
 pub(super) fn listener_at(listeners: &mut Listeners, address: SocketAddr) -> &mut Listener {
     let key = |at: SocketAddr| (at.port(), Some(at.ip()).filter(|ip| !ip.is_unspecified()));
-    let place = listeners.iter().position(|(own, _)| key(*own) == key(address)).unwrap_or(listeners.len());
-    listeners.extend((place == listeners.len()).then(|| (address, Listener::default())));
-    let (own, listener) = &mut listeners[place];
+    let index = listeners.iter().position(|(own, _)| key(*own) == key(address)).unwrap_or(listeners.len());
+    listeners.extend((index == listeners.len()).then(|| (address, Listener::default())));
+    let (own, listener) = &mut listeners[index];
     *own = address.max(*own);
     listener
 }
 
-/// Declares listeners, and writes their routes.
-pub(super) fn listen(output: &mut Translation, listeners: Listeners, ignore_case: bool) {
-    // Hosts with a certificate of a listener's are served in clear text only by routes that name the listener.
+/// Adds the listeners and their routes to the document.
+pub(super) fn add_listeners(output: &mut Translation, listeners: Listeners, ignore_case: bool) {
+    // gogate redirects hosts with a listener's ACME certificate to HTTPS, unless the route names the
+    // plaintext listener explicitly.
     let names_all = listeners.len() > 1 && listeners.iter().any(|(_, listener)| listener.acme.is_some());
     let declare =
         |(address, mut listener): (_, Listener)| (listener.declare(output, address), listener.sites);
@@ -123,12 +141,12 @@ pub(super) fn add_routes(
     ignore_case: bool,
 ) {
     let count = listeners.len();
-    // The routes of each host, with the listeners that have them.
+    // Listeners that have identical cases for a host share that host's routes.
     let mut groups: Vec<((String, Cases), Vec<String>)> = Vec::new();
     for (name, mut sites) in listeners {
         sites.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
         let (sites, none) = (sites.into_iter().rev(), always(Outcome::status(404)));
-        for list in by_host(&sites.fold(none, |other, (_, when, cases)| choose(&when, cases, other))) {
+        for list in split_by_host(&sites.fold(none, |other, (_, when, cases)| choose(&when, cases, other))) {
             match groups.iter_mut().find(|(known, _)| *known == list) {
                 Some((_, listeners)) => listeners.push(name.clone()),
                 None => groups.push((list, vec![name.clone()])),
@@ -137,14 +155,15 @@ pub(super) fn add_routes(
     }
     for ((_, cases), listeners) in groups {
         let listeners = if names_all || listeners.len() < count { listeners } else { Vec::new() };
-        for (path, case) in paths(&cases, ignore_case).into_iter().zip(cases) {
+        for (path, case) in path_patterns(&cases, ignore_case).into_iter().zip(cases) {
             add_route(output, &listeners, path, case);
         }
     }
 }
 
-/// What each host needs, so that nothing is left to less specific ones that is not theirs.
-fn by_host(cases: &[Case]) -> Vec<(String, Cases)> {
+/// Splits the cases into one list per host. Each list repeats the earlier cases of broader hosts, because
+/// gogate tries the specific host first.
+fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
     let mut lists: Vec<(String, Cases)> = Vec::new();
     for host in cases.iter().map(|case| &case.when.host) {
         if lists.iter().any(|(known, _)| known == host) {
@@ -152,51 +171,52 @@ fn by_host(cases: &[Case]) -> Vec<(String, Cases)> {
         }
         let last = cases.iter().rposition(|case| case.when.host == *host).unwrap_or_default();
         let mut own: Cases = Vec::new();
-        for case in cases[..=last].iter().filter(|case| is_within(host, &case.when.host)) {
+        for case in cases[..=last].iter().filter(|case| is_host_subset(host, &case.when.host)) {
             let when = Match { host: host.clone(), ..case.when.clone() };
             if !own.iter().any(|earlier| earlier.when.covers(&when)) {
                 own.push(Case { when, then: case.then.clone() });
             }
         }
-        // What happens anyway needs no route of its own.
-        for place in (0..own.len()).rev() {
-            let next = own[place + 1..].iter().find(|later| !later.when.is_apart(&own[place].when));
-            if next.is_some_and(|next| next.then == own[place].then && next.when.covers(&own[place].when)) {
-                own.remove(place);
+        // Drop a case if the next overlapping case covers it and has the same outcome.
+        for index in (0..own.len()).rev() {
+            let next = own[index + 1..].iter().find(|later| !later.when.is_disjoint(&own[index].when));
+            if next.is_some_and(|next| next.then == own[index].then && next.when.covers(&own[index].when)) {
+                own.remove(index);
             }
         }
         lists.push((host.clone(), own));
     }
-    // gogate responds with 404 itself where nobody else takes the request.
+    // A final 404 needs no route if no broader host would receive the request, because 404 is gogate's
+    // default.
     let is_404 = |case: &Case| case.when.path == Path::Any && case.then == Outcome::status(404);
-    let is_spare = |lists: &[(String, Cases)], (host, cases): &(String, Cases)| {
+    let has_redundant_404 = |lists: &[(String, Cases)], (host, cases): &(String, Cases)| {
         let mut others = lists.iter().filter(|(other, cases)| other != host && !cases.is_empty());
-        cases.last().is_some_and(is_404) && !others.any(|(other, _)| is_within(host, other))
+        cases.last().is_some_and(is_404) && !others.any(|(other, _)| is_host_subset(host, other))
     };
-    while let Some(place) = lists.iter().position(|list| is_spare(&lists, list)) {
-        lists[place].1.pop();
+    while let Some(index) = lists.iter().position(|list| has_redundant_404(&lists, list)) {
+        lists[index].1.pop();
     }
     lists
 }
 
-/// How the path of each case is written, so that gogate selects the first that fits.
-fn paths(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
+/// Chooses a path pattern for each case, such that gogate's precedence selects the first matching case.
+fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
     let folds = |text: &str| ignore_case && text.bytes().any(|b| b.is_ascii_alphabetic());
     let mut written: Vec<PathPattern> = Vec::new();
-    for (place, case) in cases.iter().enumerate() {
+    for (index, case) in cases.iter().enumerate() {
         let plain = |text: &str| (is_literal_path(text) && !folds(text)).then(|| text.to_owned());
         let own = match &case.when.path {
-            Path::Any => is_ordered(&cases[place..]).then_some(PathPattern::Any),
+            Path::Any => is_ordered(&cases[index..]).then_some(PathPattern::Any),
             Path::Exact(text) => plain(text).map(PathPattern::Exact),
-            Path::Folder(text) => plain(text).map(PathPattern::Prefix),
+            Path::Subtree(text) => plain(text).map(PathPattern::Prefix),
             Path::Prefix(_) | Path::Regex(_) => None,
         };
-        let earlier = || cases[..place].iter().zip(&written);
+        let earlier = || cases[..index].iter().zip(&written);
         let is_next = |own: &PathPattern| {
             earlier().all(|(Case { when, .. }, path)| {
                 let is_equal = when.methods == case.when.methods && when.fields == case.when.fields;
                 (path != own || !is_equal)
-                    && (when.is_apart(&case.when) || precedes((when, path), (&case.when, own)))
+                    && (when.is_disjoint(&case.when) || precedes((when, path), (&case.when, own)))
             })
         };
         let own = own.filter(is_next).unwrap_or_else(|| {
@@ -204,7 +224,8 @@ fn paths(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
             if folds(&regex) && !["(?i)", "(?-i)"].iter().any(|flag| regex.starts_with(flag)) {
                 regex.insert_str(0, "(?i)");
             }
-            // Equal expressions are one place in the order.
+            // Identical expressions share one position in the matching order, so wrap a duplicate in a group
+            // to make it distinct.
             while earlier().any(|(_, path)| pattern_text(path) == regex) {
                 regex = format!("(?:{regex})");
             }
@@ -215,14 +236,15 @@ fn paths(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
     written
 }
 
-/// Whether gogate selects among routes without a path in this order.
+/// Returns whether no case has a path condition and gogate would try the cases in list order.
 fn is_ordered(cases: &[Case]) -> bool {
     let is_next =
         |pair: &[Case]| precedes((&pair[0].when, &PathPattern::Any), (&pair[1].when, &PathPattern::Any));
     cases.iter().all(|case| case.when.path == Path::Any) && cases.windows(2).all(is_next)
 }
 
-/// Whether gogate selects the first of two routes if a request fits both (docs/configuration.md, *Which route applies*).
+/// Returns whether gogate prefers the first route when a request matches both (docs/configuration.md, *Which
+/// route applies*).
 fn precedes(first: (&Match, &PathPattern), second: (&Match, &PathPattern)) -> bool {
     let class = |path: &PathPattern| match path {
         PathPattern::Exact(_) => (3, 0),
@@ -247,9 +269,9 @@ fn pattern_text(path: &PathPattern) -> &str {
 fn add_route(output: &mut Translation, listeners: &[String], path: PathPattern, Case { when, then }: Case) {
     let label = pattern_text(&path).replace("(?i)", "").replace("(?:/.*)?", "").replace('\\', "");
     let hint = then.name.clone().unwrap_or_else(|| format!("{} {label}", when.host));
-    let name = unique(&hint, output.document.routes.iter().filter_map(|route| route.name.as_deref()));
+    let name = unique_name(&hint, output.document.routes.iter().filter_map(|route| route.name.as_deref()));
     let router = then.router;
-    let then = validate_outcome(output, &name, &then).map_or(then, Outcome::closed);
+    let then = validate_outcome(output, &name, &then).map_or(then, Outcome::fail_closed);
     let (route, external_policies) = route_spec(&name, &then, &mut output.document.policies);
     let r#match = Some(match_spec(when, path)).filter(|spec| *spec != MatchSpec::default());
     output.document.routes.push(RouteSpec { listeners: listeners.to_vec(), r#match, ..route });
@@ -289,7 +311,7 @@ fn route_spec(name: &str, outcome: &Outcome, declared: &mut Map<PolicySpec>) -> 
     for policy in &outcome.policies {
         match policy {
             Policy::Inline { hint, spec } => {
-                let name = named(declared, hint, PolicySpec::clone(spec));
+                let name = find_or_insert(declared, hint, PolicySpec::clone(spec));
                 route.policies.extend(inline.insert(name.clone()).then_some(name));
             }
             Policy::External(name) => {

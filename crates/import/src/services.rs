@@ -1,7 +1,7 @@
 //! Declares services for upstream URLs.
 
 use super::{
-    output::{Translation, first_problem, named},
+    output::{Translation, find_or_insert, first_problem},
     values::{address, url},
 };
 use gogate_config::spec::{
@@ -23,7 +23,7 @@ pub(super) fn service_for_urls(
         let endpoint = Shorthand::Short(address);
         service.endpoints.extend((!service.endpoints.contains(&endpoint)).then_some(endpoint));
     }
-    Some(named(&mut output.document.services, hint, with_scheme(service, scheme)?))
+    Some(find_or_insert(&mut output.document.services, hint, with_scheme(service, scheme)?))
 }
 
 /// Configures a service for a URL scheme. Returns `None` if the scheme is unsupported or the service is invalid.

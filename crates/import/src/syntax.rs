@@ -1,7 +1,7 @@
-//! Files of nginx and Caddy → directives with their places: words, and perhaps a block. What they include is put in.
+//! Parses nginx and Caddy files into directives with source positions, and expands includes.
 //!
-//! Caddy ends a directive with its line where nginx has `;`: here, its lines have one, too. Invariants: no input panics,
-//! recurses without bound, reads files without end or grows out of proportion.
+//! The lexer emits a `;` at the end of each Caddy line, so that one parser handles both formats. Nesting
+//! depth and total size are bounded.
 
 use std::collections::BTreeMap;
 
@@ -10,36 +10,37 @@ use super::{
     cases::Outcome,
     output::Note,
     scripts::{Language, closing_quote},
-    values::is_in,
+    values::list_contains,
     variables::Variables,
 };
 
-/// Levels of blocks, and of files within each other.
+/// The maximum nesting depth of blocks, and of included files.
 const DEPTH_MAX: usize = 32;
-/// Bytes of all directives, repeated snippets counted again.
+/// The maximum total size of all directives. Each use of a snippet counts again.
 const BYTES_MAX: usize = 20_000_000;
-/// At the beginning of a line these are directives, which a missing `;` must not turn into arguments: they keep requests out.
-const GUARDS: &str = "allow auth_basic_ auth_request deny if include internal limit_except return rewrite satisfy ssl_verify_client";
+/// Directives that restrict access. One of these words at the start of a continuation line is reported as a
+/// missing `;`, so that the rule is not silently lost.
+const ACCESS_DIRECTIVES: &str = "allow auth_basic_ auth_request deny if include internal limit_except return rewrite satisfy ssl_verify_client";
 /// nginx blocks that contain keys and values, in which a word such as `deny` is not a directive.
 const DATA_BLOCKS: &str = "charset_map geo map split_clients types";
-const UNCLOSED: &str = "a block that begins here has no `}`";
+const UNCLOSED_BLOCK: &str = "a block that begins here has no `}`";
 
 #[derive(Debug, Clone)]
 pub(super) struct Directive {
     pub(super) name: String,
     pub(super) arguments: Vec<String>,
     pub(super) block: Option<Vec<Self>>,
-    /// `line 3`, with the file in front if there are several.
-    pub(super) place: String,
+    /// The source position, such as `line 3`. The file name comes first if there are several files.
+    pub(super) position: String,
 }
 
-type Parsed = Result<Vec<Directive>, String>;
+type ParseResult = Result<Vec<Directive>, String>;
 
-struct Word {
+struct Token {
     text: String,
     line: usize,
-    /// `;`, `{` or `}`
-    is_sign: bool,
+    /// Whether the token is an unquoted `;`, `{` or `}`.
+    is_punctuation: bool,
 }
 
 struct Parser<'a> {
@@ -50,15 +51,15 @@ struct Parser<'a> {
     bytes: usize,
 }
 
-/// The directives of files; an error says where and why not.
-pub(super) fn parse(sources: &[Source], is_caddy: bool, files: &Reader<'_>) -> Parsed {
+/// Parses files into one list of directives. An error message starts with the file name.
+pub(super) fn parse(sources: &[Source], is_caddy: bool, files: &Reader<'_>) -> ParseResult {
     let mut parser = Parser { files, is_caddy, snippets: BTreeMap::new(), depth: 0, bytes: 0 };
     let all = sources.iter().map(|source| parser.file(source, sources.len() == 1));
     Ok(all.collect::<Result<Vec<_>, _>>()?.concat())
 }
 
 impl Directive {
-    /// The directive as it is written, and what is in its block.
+    /// Formats the directive and the beginning of its block for a note.
     pub(super) fn text(&self) -> String {
         let arguments = self.arguments.iter().map(|word| if word.is_empty() { " \"\"" } else { word });
         let text = arguments.fold(self.name.clone(), |text, word| format!("{text} {}", word.trim_start()));
@@ -67,12 +68,12 @@ impl Directive {
     }
 
     pub(super) fn note(&self, hint: &str) -> Note {
-        Note::new(&self.place, &self.text(), hint)
+        Note::new(&self.position, &self.text(), hint)
     }
 
-    /// What it concerns is refused until then.
-    pub(super) fn closed(&self, hint: &str) -> Outcome {
-        Outcome::closed(self.note(hint))
+    /// Returns a 503 outcome with a note that quotes this directive.
+    pub(super) fn fail_closed(&self, hint: &str) -> Outcome {
+        Outcome::fail_closed(self.note(hint))
     }
 
     pub(super) fn argument(&self, index: usize) -> &str {
@@ -95,15 +96,15 @@ impl Directive {
         self.arguments.iter().any(|own| own == argument)
     }
 
-    /// With the arguments of an `import` in their places.
-    fn fill(&mut self, arguments: &[String]) {
+    /// Replaces the `{args[N]}` placeholders of a snippet with the arguments of its `import`.
+    fn substitute_arguments(&mut self, arguments: &[String]) {
         for (index, argument) in arguments.iter().enumerate() {
             for word in std::iter::once(&mut self.name).chain(&mut self.arguments) {
                 *word = word.replace(&format!("{{args.{index}}}"), &format!("{{args[{index}]}}"));
                 *word = word.replace(&format!("{{args[{index}]}}"), argument);
             }
         }
-        self.block.iter_mut().flatten().for_each(|inner| inner.fill(arguments));
+        self.block.iter_mut().flatten().for_each(|inner| inner.substitute_arguments(arguments));
     }
 
     fn bytes(&self) -> usize {
@@ -113,38 +114,41 @@ impl Directive {
 }
 
 impl Parser<'_> {
-    fn file(&mut self, source: &Source, is_only: bool) -> Parsed {
+    fn file(&mut self, source: &Source, is_only: bool) -> ParseResult {
         let error = |(line, problem): (usize, String)| format!("{}:{line}: {problem}", source.name);
         let text = source.text.trim_start_matches('\u{feff}');
-        let filled = self.is_caddy.then(|| Variables::beside(&source.name, self.files).fill_caddy(text));
-        let words = words(filled.as_deref().unwrap_or(text), self.is_caddy).map_err(error)?;
+        let filled =
+            self.is_caddy.then(|| Variables::load_env_file(&source.name, self.files).expand_caddy(text));
+        let words = tokenize(filled.as_deref().unwrap_or(text), self.is_caddy).map_err(error)?;
         let file = if is_only { String::new() } else { format!("{} ", source.name) };
         let mut rest = words.as_slice();
         let directives = self.block(&mut rest, source, &file, "", 0)?;
         rest.first().map_or(Ok(directives), |end| Err(error((end.line, "`}` without a `{`".to_owned()))))
     }
 
-    /// Directives up to a `}`, which is left in `rest`.
+    /// Parses directives up to the closing `}`, which is left in `rest`.
     fn block(
         &mut self,
-        rest: &mut &[Word],
+        rest: &mut &[Token],
         source: &Source,
         file: &str,
         parent: &str,
         depth: usize,
-    ) -> Parsed {
+    ) -> ParseResult {
         let mut directives = Vec::new();
-        let has_guards = !self.is_caddy && !is_in(DATA_BLOCKS, parent);
-        while let Some(first) = rest.first().filter(|word| !(word.is_sign && word.text == "}")) {
+        let has_guards = !self.is_caddy && !list_contains(DATA_BLOCKS, parent);
+        while let Some(first) = rest.first().filter(|word| !(word.is_punctuation && word.text == "}")) {
             let fail = |problem: &str| Err(format!("{}:{}: {problem}", source.name, first.line));
-            let count = rest.iter().take_while(|word| !word.is_sign).count();
+            let count = rest.iter().take_while(|word| !word.is_punctuation).count();
             let mut words = rest[..count].iter().map(|word| word.text.clone());
             let name = words.next().unwrap_or_default();
             let end = rest.get(count).map_or("", |end| &end.text);
-            let (arguments, place) = (words.collect(), format!("{file}line {}", first.line));
-            let mut directive = Directive { name, arguments, block: None, place };
-            let is_guard = |pair: &[Word]| pair[0].line < pair[1].line && is_in(GUARDS, &pair[1].text);
-            // Caddy's global options have no name.
+            let (arguments, position) = (words.collect(), format!("{file}line {}", first.line));
+            let mut directive = Directive { name, arguments, block: None, position };
+            let is_guard = |pair: &[Token]| {
+                pair[0].line < pair[1].line && list_contains(ACCESS_DIRECTIVES, &pair[1].text)
+            };
+            // Caddy's block of global options is the only directive without a name.
             if count == 0 && !(self.is_caddy && depth == 0 && end == "{") {
                 return fail("expected a directive");
             } else if !matches!(end, ";" | "{") || (has_guards && rest[..count].windows(2).any(is_guard)) {
@@ -156,7 +160,7 @@ impl Parser<'_> {
                     return fail(&format!("more than {DEPTH_MAX} levels of blocks"));
                 }
                 directive.block = Some(self.block(rest, source, file, &directive.name, depth + 1)?);
-                let Some(after) = rest.get(1..) else { return fail(UNCLOSED) };
+                let Some(after) = rest.get(1..) else { return fail(UNCLOSED_BLOCK) };
                 *rest = after;
             }
             let snippet = directive.name.strip_prefix('(').and_then(|name| name.strip_suffix(')'));
@@ -174,12 +178,13 @@ impl Parser<'_> {
         Ok(directives)
     }
 
-    /// The directives that are named; the directive itself, with a reason, if they cannot be read.
-    fn include(&mut self, mut directive: Directive, source: &Source) -> Parsed {
+    /// Expands an `include` or `import`. If the file cannot be read, the directive remains, with the error
+    /// appended, and later fails closed.
+    fn include(&mut self, mut directive: Directive, source: &Source) -> ParseResult {
         if let Some(mut snippet) = self.snippets.get(directive.argument(0)).cloned() {
             self.bytes += snippet.iter().map(Directive::bytes).sum::<usize>() * (1 + directive.bytes() / 64);
             if self.bytes < BYTES_MAX {
-                snippet.iter_mut().for_each(|inner| inner.fill(&directive.arguments[1..]));
+                snippet.iter_mut().for_each(|inner| inner.substitute_arguments(&directive.arguments[1..]));
             }
             return Ok(snippet);
         }
@@ -199,30 +204,34 @@ impl Parser<'_> {
     }
 }
 
-fn words(text: &str, is_caddy: bool) -> Result<Vec<Word>, (usize, String)> {
-    let mut words: Vec<Word> = Vec::new();
+fn tokenize(text: &str, is_caddy: bool) -> Result<Vec<Token>, (usize, String)> {
+    let mut words: Vec<Token> = Vec::new();
     let (mut rest, mut line) = (text, 1);
     while let Some(first) = rest.chars().next() {
-        let is_open = words.last().is_some_and(|word| !word.is_sign && !word.text.ends_with(','));
+        let is_open = words.last().is_some_and(|word| !word.is_punctuation && !word.text.ends_with(','));
         let ends_line = is_caddy && first == '\n' && is_open;
         let heredoc = heredoc(rest).filter(|_| is_caddy);
         // nginx needs no space in `location =/a`.
         let is_location = words.last().is_some_and(|word| word.text == "location");
         let modifier = ["=", "^~", "~*", "~"].into_iter().find(|sign| rest.starts_with(sign));
-        let name = || words.iter().rev().take_while(|word| !word.is_sign).last();
+        let name = || words.iter().rev().take_while(|word| !word.is_punctuation).last();
         let script = (!is_caddy && first == '{').then(|| Language::of_block(&name()?.text)).flatten();
-        // The word, if there is one, and how much of the text it is.
+        // Determine the next word, if any, and the number of bytes to consume.
         let (word, length) = if let Some(language) = script {
-            let end = language.block_end(&rest[1..]).ok_or_else(|| (line, UNCLOSED.to_owned()))?;
+            let end = language.block_end(&rest[1..]).ok_or_else(|| (line, UNCLOSED_BLOCK.to_owned()))?;
             // The code becomes the last argument of the directive, so that notes can quote it.
             let text = rest[..end + 2].split_whitespace().collect::<Vec<_>>().join(" ");
             words.extend([
-                Word { text, line, is_sign: false },
-                Word { text: ";".into(), line, is_sign: true },
+                Token { text, line, is_punctuation: false },
+                Token { text: ";".into(), line, is_punctuation: true },
             ]);
             (None, end + 2)
         } else if ends_line || !is_caddy && ";{}".contains(first) {
-            words.push(Word { text: if ends_line { ';' } else { first }.to_string(), line, is_sign: true });
+            words.push(Token {
+                text: if ends_line { ';' } else { first }.to_string(),
+                line,
+                is_punctuation: true,
+            });
             (None, 1)
         } else if first.is_whitespace() {
             (None, first.len_utf8())
@@ -238,7 +247,7 @@ fn words(text: &str, is_caddy: bool) -> Result<Vec<Word>, (usize, String)> {
             };
             (Some(rest[1..end].to_owned()), end + 1)
         } else {
-            // `${name}` belongs to the word.
+            // The brace in `${name}` is part of the word and does not open a block.
             let mut before = ' ';
             let end = rest.find(|c: char| {
                 let is_end = c == ';' || c == '{' && before != '$';
@@ -249,29 +258,30 @@ fn words(text: &str, is_caddy: bool) -> Result<Vec<Word>, (usize, String)> {
             (Some(rest[..length].to_owned()), length)
         };
         if let Some(text) = word {
-            let is_sign = is_caddy && matches!(&rest[..length], "{" | "}");
+            let is_punctuation = is_caddy && matches!(&rest[..length], "{" | "}");
             let text = if is_caddy { text.replace("\\\"", "\"") } else { unescaped(&text) };
-            words.push(Word { text, line, is_sign });
+            words.push(Token { text, line, is_punctuation });
         }
         line += rest[..length].matches('\n').count();
         rest = &rest[length..];
-        // A line that ends with a backslash goes on.
+        // A trailing backslash continues the directive on the next line.
         if is_caddy && rest.starts_with("\\\n") {
             (rest, line) = (&rest[2..], line + 1);
         }
     }
-    let is_open = is_caddy && words.last().is_some_and(|word| !word.is_sign);
-    words.extend(is_open.then(|| Word { text: ";".to_owned(), line, is_sign: true }));
+    let is_open = is_caddy && words.last().is_some_and(|word| !word.is_punctuation);
+    words.extend(is_open.then(|| Token { text: ";".to_owned(), line, is_punctuation: true }));
     Ok(words)
 }
 
-/// Quotes and backslashes without the backslash before them, and `\n` as a line end.
+/// Resolves nginx's escape sequences for quotes, backslashes and newlines.
 fn unescaped(text: &str) -> String {
     let text = text.replace("\\\\", "\u{1}").replace("\\\"", "\"").replace("\\'", "'");
     text.replace("\\n", "\n").replace('\u{1}', "\\")
 }
 
-/// The text between `<<MARKER` and a line with `MARKER`, whose indentation no line has, and the length of all of it.
+/// Parses a Caddy heredoc (`<<MARKER`). Returns its content without the closing marker's indentation, and the
+/// number of bytes consumed.
 fn heredoc(text: &str) -> Option<(String, usize)> {
     let (marker, body) = text.strip_prefix("<<")?.split_once('\n')?;
     let is_letter = |b: u8| b.is_ascii_alphanumeric() || b"_-".contains(&b);

@@ -1,4 +1,4 @@
-//! Values of other programs → gogate's: addresses, times, sizes, regular expressions, variables.
+//! Converts addresses, durations, sizes, regular expressions and variables to gogate's syntax.
 
 use std::net::SocketAddr;
 
@@ -7,14 +7,14 @@ use gogate_config::{
     path_regex::{self, is_grouped},
 };
 
-/// `HOST:PORT`, with `port` where none is given.
+/// Validates an upstream address and returns it as `HOST:PORT`, with `port` as the default.
 pub(super) fn address(text: &str, port: u16) -> Option<String> {
     let is_port = |port: &str| port.parse::<u16>().is_ok();
     let has_port = text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && is_port(port));
     gogate_config::reach(&if has_port { text.to_owned() } else { format!("{text}:{port}") }).ok()
 }
 
-/// Where a program listens: `80`, `:80`, `*:80`, `IP`, `IP:PORT`; none: gogate cannot.
+/// Parses a listen address: `80`, `:80`, `*:80`, `IP` or `IP:PORT`.
 pub(super) fn listen(text: &str) -> Option<SocketAddr> {
     let (host, port) = match text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((host, port)) => (host, port.parse().ok()?),
@@ -24,34 +24,35 @@ pub(super) fn listen(text: &str) -> Option<SocketAddr> {
     format!("{}:{port}", host.replace("localhost", "127.0.0.1")).parse().ok()
 }
 
-/// The scheme, `HOST[:PORT]` and path of a URL; without a scheme, it is `http`. The path may be empty.
+/// Splits a URL into scheme, authority and path. The scheme defaults to `http`, and the path may be empty.
 pub(super) fn url(text: &str) -> (&str, &str, &str) {
-    // A query may have another one.
+    // Ignore a `://` that is part of the path or query.
     let (scheme, rest) =
         text.split_once("://").filter(|(scheme, _)| !scheme.contains('/')).unwrap_or(("http", text));
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     (scheme, authority, path)
 }
 
-/// None: one of them is no network.
+/// Normalizes IP addresses and CIDR ranges. Returns `None` if any of them is invalid.
 pub(super) fn networks<T: AsRef<str>>(texts: &[T]) -> Option<Vec<String>> {
     texts.iter().map(|text| masked_network(text.as_ref())).collect()
 }
 
-/// A path as requests have it: what is not allowed there is percent-encoded.
+/// Percent-encodes the characters that cannot appear literally in a request path.
 pub(super) fn path(text: &str) -> String {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}?#".contains(&byte);
     let encode = |byte| if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     text.bytes().map(encode).collect()
 }
 
-/// A number that is not 0, and its unit.
+/// Splits a string into a positive number and its unit.
 fn number(text: &str) -> Option<(u64, &str)> {
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     digits.parse().ok().filter(|number| *number > 0).map(|number| (number, unit))
 }
 
-/// `60`, `60s`, `5m`, `500ms`, `1d`; a number alone is seconds.
+/// Converts a duration such as `60`, `5m` or `500ms`. A bare number means seconds; seconds and days are
+/// capped at 24 hours.
 pub(super) fn duration(text: &str) -> Option<String> {
     let (number, unit) = number(text)?;
     match unit {
@@ -63,7 +64,7 @@ pub(super) fn duration(text: &str) -> Option<String> {
     }
 }
 
-/// `8k`, `1m`, `1g`, `10MB`; none: it is not one, or 0.
+/// Converts a size such as `8k`, `1m` or `10MB`. Returns `None` if the size is invalid or 0.
 pub(super) fn size(text: &str) -> Option<String> {
     let (number, unit) = number(text)?;
     match unit.trim().to_ascii_uppercase().trim_end_matches("IB") {
@@ -74,16 +75,18 @@ pub(super) fn size(text: &str) -> Option<String> {
     }
 }
 
-/// Whether a list of words has one. `gzip_` stands for `gzip` and all that begin with `gzip_`.
-pub(super) fn is_in(list: &str, name: &str) -> bool {
+/// Returns whether a space-separated list contains `name`. An entry such as `gzip_` matches `gzip` and every
+/// name that starts with `gzip_`.
+pub(super) fn list_contains(list: &str, name: &str) -> bool {
     let begins = |known: &str| known.ends_with('_') && name.starts_with(known);
     list.split_whitespace()
         .any(|known| known.trim_end_matches('_').eq_ignore_ascii_case(name) || begins(known))
 }
 
-/// An expression that is searched for in a path, as one that matches the whole path; none: gogate cannot read it.
-pub(super) fn whole_path(regex: &str, ignore_case: bool) -> Option<String> {
-    // Requests have what is not ASCII, and spaces, percent-encoded.
+/// Converts an unanchored regular expression to one that matches the whole path. Returns `None` if its syntax
+/// is unsupported.
+pub(super) fn whole_path_regex(regex: &str, ignore_case: bool) -> Option<String> {
+    // Spaces and non-ASCII characters are percent-encoded in request paths.
     let encode = |c: char| if c.is_ascii() && c != ' ' { c.to_string() } else { path(&c.to_string()) };
     let encoded: String = regex.chars().map(encode).collect();
     if encoded != regex && encoded.contains('[') || regex.contains("\\s") {
@@ -103,8 +106,8 @@ pub(super) fn whole_path(regex: &str, ignore_case: bool) -> Option<String> {
     path_regex::check(&whole).is_ok().then_some(whole)
 }
 
-/// An expression that is replaced, as one that replaces the whole path wherever it matches.
-pub(super) fn replacing(regex: &str) -> Option<String> {
+/// Extends a regular expression to span the whole path, because nginx's `rewrite` replaces the whole path.
+pub(super) fn rewrite_regex(regex: &str) -> Option<String> {
     let before = if regex.starts_with('^') { "" } else { "^.*?" };
     let ends = regex.ends_with('$') && !regex.ends_with("\\$") || regex.ends_with("(.*)");
     let regex = match is_grouped(regex) {
@@ -114,13 +117,14 @@ pub(super) fn replacing(regex: &str) -> Option<String> {
     path_regex::check(&regex).is_ok().then_some(regex)
 }
 
-/// A text as an expression that matches it. `regex::escape` also escapes `-`, which many paths have.
+/// Escapes a string for use in a regular expression. Unlike `regex::escape`, this leaves `-` readable, which
+/// is common in paths.
 pub(super) fn escaped(text: &str) -> String {
     let escape = |c: char| if "\\.+*?()|[]{}^$#&~".contains(c) { format!("\\{c}") } else { c.to_string() };
     text.chars().map(escape).collect()
 }
 
-/// A text with the values of its variables, `$name` and `${name}`; none: one has no value.
+/// Expands `$name` and `${name}` with the callback `value`. Returns `None` if a variable has no value.
 pub(super) fn substitute(text: &str, value: &mut dyn FnMut(&str) -> Option<String>) -> Option<String> {
     let mut result = String::new();
     let mut rest = text;
@@ -130,7 +134,7 @@ pub(super) fn substitute(text: &str, value: &mut dyn FnMut(&str) -> Option<Strin
         let name_end = after.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(after.len());
         let (name, next) = match after.strip_prefix('{') {
             Some(braced) => braced.split_once('}')?,
-            // Groups have one digit.
+            // A reference to a capture group has only one digit.
             None => after.split_at(if is_group { 1 } else { name_end }),
         };
         result.push_str(&if name.is_empty() { "$".to_owned() } else { value(name)? });
@@ -139,17 +143,19 @@ pub(super) fn substitute(text: &str, value: &mut dyn FnMut(&str) -> Option<Strin
     Some(result + rest)
 }
 
-/// The replacement of a path as `replace_path` has it; none: it has more than groups, or changes the query.
+/// Converts a rewrite target for `replace_path`. Returns `None` if it has a query, or variables other than
+/// capture groups.
 pub(super) fn replacement(text: &str) -> Option<String> {
     let group = |name: &str| name.parse::<u8>().ok().map(|number| format!("${{{number}}}"));
     substitute(text, &mut |name| group(name)).filter(|with| !with.contains('?'))
 }
 
-/// The hosts of a simple expression: `^(www\.)?a\.b$` is a.b and www.a.b, `^.+\.a\.b$` is *.a.b.
+/// Expands a simple host expression: `^(www\.)?a\.b$` yields `a.b` and `www.a.b`, and `^.+\.a\.b$` yields
+/// `*.a.b`.
 pub(super) fn hosts(regex: &str) -> Option<Vec<String>> {
     let inner = regex.strip_prefix('^')?.strip_suffix('$')?;
     let (first, rest) = inner.split_once("\\.").unwrap_or_default();
-    // Of a group, also with a name.
+    // Remove the parentheses and the name of a capture group around the first label.
     let first = first.trim_matches(['(', ')']).rsplit(['>', ':']).next()?;
     let wildcard = match first {
         ".+" | ".*" => "*.",

@@ -1,4 +1,4 @@
-//! Variables of compose files and Caddyfiles, with their values in `.env`.
+//! Expands the environment variables in Compose files and Caddyfiles with values from `.env`.
 
 use std::{
     cell::RefCell,
@@ -7,18 +7,19 @@ use std::{
 
 use super::{Reader, values::substitute};
 
-pub(super) const NO_VALUE: &str = "it has no value in .env: replace it below";
+pub(super) const UNSET_VARIABLE_HINT: &str = "it has no value in .env: replace it below";
 
 #[derive(Default)]
 pub(super) struct Variables {
     known: BTreeMap<String, String>,
-    /// Those that are used and have none.
+    /// The names of variables that were referenced but have no value.
     pub(super) missing: RefCell<BTreeSet<String>>,
 }
 
 impl Variables {
-    /// Those of the `.env` beside a file, as compose reads it: a comment begins after a space, and text in single quotes stays as it is.
-    pub(super) fn beside(file: &str, files: &Reader<'_>) -> Self {
+    /// Loads the `.env` next to `file` by Compose's rules: an inline comment starts after a space, and
+    /// single-quoted values are literal.
+    pub(super) fn load_env_file(file: &str, files: &Reader<'_>) -> Self {
         let text = files(file, ".env").unwrap_or_default().pop().map(|file| file.text).unwrap_or_default();
         let mut variables = Self::default();
         let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim().starts_with('#'));
@@ -28,7 +29,7 @@ impl Variables {
             let plain = value.split(" #").next().unwrap_or_default().trim();
             let value = match quoted('\'') {
                 Some(value) => value.to_owned(),
-                None => variables.fill(quoted('"').unwrap_or(plain)),
+                None => variables.expand(quoted('"').unwrap_or(plain)),
             };
             variables.known.insert(name.trim().trim_start_matches("export ").trim().to_owned(), value);
         }
@@ -36,14 +37,15 @@ impl Variables {
         variables
     }
 
-    /// `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME:+other}`; `$$` is a dollar. What has no value leaves its name.
-    pub(super) fn fill(&self, text: &str) -> String {
+    /// Expands `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME:+other}` and `$$`. An unset variable is
+    /// replaced with its name.
+    pub(super) fn expand(&self, text: &str) -> String {
         let value = |inner: &str| {
             let (name, operator) = inner.split_at(inner.find([':', '-', '?', '+']).unwrap_or(inner.len()));
             let known = self.known.get(name).filter(|value| !operator.starts_with(':') || !value.is_empty());
             let operator = operator.trim_start_matches(':');
             match (known, operator.get(..1).unwrap_or_default()) {
-                (Some(_), "+") | (None, "-") => self.fill(&operator[1..]),
+                (Some(_), "+") | (None, "-") => self.expand(&operator[1..]),
                 (None, "+") => String::new(),
                 (Some(value), _) => value.clone(),
                 (None, _) => {
@@ -56,8 +58,9 @@ impl Variables {
         parts.map(|part| part.unwrap_or_default()).collect::<Vec<_>>().join("$")
     }
 
-    /// `{$NAME:default}`, as Caddy has it. What has no value stays, and closes what it concerns.
-    pub(super) fn fill_caddy(&self, text: &str) -> String {
+    /// Expands Caddy's `{$NAME:default}`. An unset variable stays in the text, so that the directive using it
+    /// fails closed.
+    pub(super) fn expand_caddy(&self, text: &str) -> String {
         let mut parts = text.split("{$");
         let mut filled = parts.next().unwrap_or_default().to_owned();
         for part in parts {

@@ -1,73 +1,86 @@
-//! Caddy's matchers → conditions.
+//! Translates Caddy's request matchers into conditions.
 //!
-//! Caddy compares paths without regard to case: here, they are in lower case, and `routes` writes them so.
+//! Caddy matches paths case-insensitively. Paths are lowercased here, and `routes` turns them into
+//! case-insensitive expressions.
 
 use crate::{
     cases::{Condition, FieldKind},
     output::Note,
     paths::Path,
     syntax::Directive,
-    values::{self, escaped, whole_path},
+    values::{self, escaped, whole_path_regex},
 };
 
-const PRIVATE: &str = "192.168.0.0/16 172.16.0.0/12 10.0.0.0/8 127.0.0.0/8 fd00::/8 ::1";
+const PRIVATE_RANGES: &str = "192.168.0.0/16 172.16.0.0/12 10.0.0.0/8 127.0.0.0/8 fd00::/8 ::1";
 
 pub(super) struct Step<'a> {
     pub(super) directive: &'a Directive,
     pub(super) condition: Condition,
-    /// Without the matcher.
+    /// The arguments of the directive that follow its matcher.
     pub(super) arguments: &'a [String],
-    /// Whether it is for some requests only, and the only path, by which Caddy sorts directives.
-    pub(super) is_some: bool,
+    /// Whether the directive has a matcher. Caddy sorts directives by this flag and by the matcher's single
+    /// `path`.
+    pub(super) has_matcher: bool,
     pub(super) path: Option<&'a str>,
 }
 
-/// `blocks`: where matchers are defined.
+/// Splits a directive into its matcher and arguments. Named matchers are looked up in the enclosing `blocks`.
 pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]]) -> Step<'a> {
     let arguments = directive.arguments.as_slice();
     let first = directive.argument(0);
     let rest = arguments.get(1..).unwrap_or_default();
-    let every =
-        Step { directive, condition: Condition::constant(true), arguments: rest, is_some: false, path: None };
+    let unconditional = Step {
+        directive,
+        condition: Condition::constant(true),
+        arguments: rest,
+        has_matcher: false,
+        path: None,
+    };
     match first.get(..1) {
-        _ if first == "*" => every,
-        // `rewrite /to`
-        Some("/") if directive.name != "rewrite" || !rest.is_empty() => {
-            Step { condition: path(first, &directive.note("")), is_some: true, path: Some(first), ..every }
-        }
+        _ if first == "*" => unconditional,
+        // The only argument of `rewrite /to` is the new path, not a matcher.
+        Some("/") if directive.name != "rewrite" || !rest.is_empty() => Step {
+            condition: path(first, &directive.note("")),
+            has_matcher: true,
+            path: Some(first),
+            ..unconditional
+        },
         Some("@") => {
             let definition = blocks.iter().rev().copied().flatten().find(|other| other.name == first);
-            let condition = definition.map(|one| set(&one.arguments, one));
+            let condition = definition.map(|one| matcher_set(&one.arguments, one));
             let paths = definition.map(|one| match one.arguments.as_slice() {
                 [kind, path] if kind == "path" => vec![path],
                 _ => one.all("path").flat_map(|line| &line.arguments).filter(|_| !one.has("not")).collect(),
             });
             let path = paths.filter(|paths| paths.len() == 1).map(|paths| paths[0].as_str());
             let condition = condition.unwrap_or_else(|| Condition::Unknown(directive.note("")));
-            Step { condition, is_some: true, path, ..every }
+            Step { condition, has_matcher: true, path, ..unconditional }
         }
-        _ => Step { arguments, ..every },
+        _ => Step { arguments, ..unconditional },
     }
 }
 
-/// A set of matchers: one in a line, or several in a block, which must all hold.
-fn set(words: &[String], definition: &Directive) -> Condition {
+/// Translates a matcher definition: either a single matcher on one line, or a block of matchers that must all
+/// match.
+fn matcher_set(words: &[String], definition: &Directive) -> Condition {
     if let Some((name, arguments)) = words.split_first() {
-        return one(name, arguments, definition);
+        return single_matcher(name, arguments, definition);
     }
-    // Equal ones are alternatives; of headers, those with the same name.
+    // Matchers of the same type are alternatives. Header matchers are alternatives only if they name the same
+    // header.
     let mut groups: Vec<(String, Vec<Condition>)> = Vec::new();
     let is = |line: &Directive, name| line.name == "header" && line.argument(0).eq_ignore_ascii_case(name);
     let is_upgrade = definition.children().iter().any(|line| is(line, "upgrade"));
-    for (place, line) in definition.children().iter().enumerate() {
+    for (index, line) in definition.children().iter().enumerate() {
         let key = match line.name.as_str() {
-            // `Upgrade` counts only with `Connection: Upgrade`, which is often one of several values.
+            // Skip the `Connection` matcher, because `Upgrade` implies it and an exact match would fail when
+            // the header has several values.
             _ if is_upgrade && is(line, "connection") => continue,
             "header" => line.argument(0).to_ascii_lowercase(),
-            "not" | "expression" => place.to_string(),
+            "not" | "expression" => index.to_string(),
             name => name.to_owned(),
         };
-        let condition = one(&line.name, &line.arguments, line);
+        let condition = single_matcher(&line.name, &line.arguments, line);
         match groups.iter_mut().find(|(known, _)| *known == key) {
             Some((_, group)) => group.push(condition),
             None => groups.push((key, vec![condition])),
@@ -76,17 +89,17 @@ fn set(words: &[String], definition: &Directive) -> Condition {
     Condition::all(groups.into_iter().map(|(_, group)| Condition::Any(group)).collect())
 }
 
-fn one(name: &str, arguments: &[String], line: &Directive) -> Condition {
+fn single_matcher(name: &str, arguments: &[String], line: &Directive) -> Condition {
     let unknown = || Condition::Unknown(line.note(""));
     match (name, arguments) {
-        ("not", _) => set(arguments, line).not(),
+        ("not", _) => matcher_set(arguments, line).not(),
         ("vars", [placeholder, values @ ..]) if header(placeholder).is_some() => {
             Condition::any(values, |value| {
                 Condition::field(FieldKind::Header, header(placeholder).unwrap_or_default(), value)
             })
         }
         ("path_regexp", [.., regex]) => {
-            let regex = whole_path(regex, false).map(|regex| Path::Regex(format!("(?-i){regex}")));
+            let regex = whole_path_regex(regex, false).map(|regex| Path::Regex(format!("(?-i){regex}")));
             regex.map_or_else(unknown, Condition::path)
         }
         _ if arguments.iter().any(|text| text.contains('{')) => unknown(),
@@ -109,28 +122,29 @@ fn one(name: &str, arguments: &[String], line: &Directive) -> Condition {
     }
 }
 
-/// The name in `{header.NAME}`.
+/// Returns the header name in a `{header.NAME}` placeholder.
 pub(super) fn header(placeholder: &str) -> Option<&str> {
     let inner = placeholder.strip_prefix('{')?.strip_suffix('}')?;
     inner.strip_prefix("header.").or_else(|| inner.strip_prefix("http.request.header."))
 }
 
 pub(super) fn networks(ranges: &[String]) -> Option<Vec<String>> {
-    let ranges = ranges.iter().map(|range| if range == "private_ranges" { PRIVATE } else { range });
+    let ranges = ranges.iter().map(|range| if range == "private_ranges" { PRIVATE_RANGES } else { range });
     values::networks(&ranges.flat_map(|range| range.split(' ')).collect::<Vec<_>>())
 }
 
-/// `/api/*` is what begins with `/api/`, `/api` one path; an asterisk elsewhere may stand for less.
+/// Translates a Caddy path pattern. `/api` is exact, `/api/*` is a prefix, and a `*` in the middle matches
+/// within one segment.
 pub(super) fn path(pattern: &str, note: &Note) -> Condition {
     let pattern = values::path(&pattern.to_ascii_lowercase());
     let plain = pattern.trim_matches('*');
     let path = match (pattern.starts_with('*'), pattern.ends_with('*')) {
-        // No request has such a path here. The last three: `?`, `\` and `{`
+        // Relative patterns are unsupported, as are patterns that contain `[`, `//`, `?`, `\` or `{`.
         _ if !pattern.starts_with(['/', '*']) => None,
         _ if ["[", "//", "%3F", "%5C", "%7B"].iter().any(|sign| pattern.contains(sign)) => None,
         _ if plain.contains('*') => {
             let parts: Vec<String> = pattern.split('*').map(escaped).collect();
-            whole_path(&format!("^{}$", parts.join("[^/]*")), true).map(Path::Regex)
+            whole_path_regex(&format!("^{}$", parts.join("[^/]*")), true).map(Path::Regex)
         }
         (false, false) => Some(Path::Exact(plain.to_owned())),
         (false, true) => Some(Path::prefix(plain)),

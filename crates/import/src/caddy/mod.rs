@@ -1,7 +1,8 @@
-//! Caddyfile → gateway document.
+//! Translates a Caddyfile.
 //!
-//! `matchers` says for which requests a directive is, `steps` what it does with them, `proxy` where it sends them, `tls` how its
-//! certificate is ordered. A directive that is not known closes what it is for.
+//! `matchers` decides which requests a directive applies to, `steps` evaluates the directives, `proxy`
+//! creates services, and `tls` configures certificates. An unknown directive makes the requests that it
+//! matches fail closed.
 
 mod matchers;
 mod proxy;
@@ -12,30 +13,29 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{
     Reader, Source,
-    cases::{Cases, Condition, Outcome, always, closed},
+    cases::{Cases, Condition, Outcome, always, fail_closed},
     output::{Note, Translation},
     routes::{self, Rank, listener_at},
     syntax::{Directive, parse},
-    values::is_in,
-    variables::NO_VALUE,
+    values::list_contains,
+    variables::UNSET_VARIABLE_HINT,
 };
 
-struct Caddy<'a> {
+struct CaddyTranslator<'a> {
     output: Translation,
     /// Blocks of global options.
     options: Vec<&'a Directive>,
     steps: usize,
 }
 
-struct Address<'a> {
-    /// Empty: every host.
+struct SiteAddress<'a> {
+    /// The host name, or an empty string for every host.
     host: &'a str,
     path: &'a str,
     port: u16,
     tls: bool,
 }
 
-/// Translates files; an error says where and why not.
 pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let mut all = parse(sources, true, files)?;
     // Without braces, the whole file is one site.
@@ -44,13 +44,13 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
         all[first].block = Some(all.split_off(first + 1));
     }
     let (options, sites): (Vec<_>, Vec<_>) = all.iter().partition(|site| site.name.is_empty());
-    let mut caddy = Caddy { output: Translation::default(), options, steps: 0 };
+    let mut caddy = CaddyTranslator { output: Translation::default(), options, steps: 0 };
     caddy.trusted_proxies();
-    caddy.sites(&sites);
+    caddy.add_sites(&sites);
     Ok(caddy.output)
 }
 
-impl<'a> Caddy<'a> {
+impl<'a> CaddyTranslator<'a> {
     fn options(&self, name: &'static str) -> impl Iterator<Item = &'a Directive> + use<'a> {
         self.options.clone().into_iter().flat_map(move |options| options.all(name))
     }
@@ -63,40 +63,40 @@ impl<'a> Caddy<'a> {
         }
     }
 
-    fn sites(&mut self, sites: &[&'a Directive]) {
+    fn add_sites(&mut self, sites: &[&'a Directive]) {
         let port = |name, default| {
             self.options(name).find_map(|option| option.argument(0).parse().ok()).unwrap_or(default)
         };
         let (http, https): (u16, u16) = (port("http_port", 80), port("https_port", 443));
         let mut automatic = self.options("auto_https");
-        let is_off = automatic.any(|option| is_in("off disable_redirects", option.argument(0)));
+        let is_off = automatic.any(|option| list_contains("off disable_redirects", option.argument(0)));
         let mut listeners = Vec::new();
         for site in sites {
             let words = std::iter::once(&site.name).chain(&site.arguments).flat_map(|word| word.split(','));
             for text in words.filter(|text| !text.is_empty()) {
                 let named = text.replace("{$", "").replace('}', "");
                 if named != text {
-                    self.output.add_note(Note::new(&site.place, text, NO_VALUE));
+                    self.output.add_note(Note::new(&site.position, text, UNSET_VARIABLE_HINT));
                 }
-                let address = Address::new(&named, http, https, site);
-                let Some((address, ip)) = address.zip(self.ip(site)) else {
+                let address = SiteAddress::new(&named, http, https, site);
+                let Some((address, ip)) = address.zip(self.bind_ip(site)) else {
                     self.output.add_note(site.note("gogate listens at IP:PORT"));
                     continue;
                 };
-                let cases = self.site(site);
+                let cases = self.site_cases(site);
                 let files = site.all("tls").find(|tls| tls.arguments.len() == 2);
                 let files = files.map(|tls| (tls.argument(0), tls.argument(1)));
                 let listener = listener_at(&mut listeners, SocketAddr::new(ip, address.port));
                 listener.is_tls |= address.tls;
                 let is_automatic = address.tls && files.is_none();
                 if is_automatic && let Some(acme) = self.acme(site, address.host) {
-                    listener.order(&mut self.output, &[address.host.to_owned()], acme);
+                    listener.order_certificate(&mut self.output, &[address.host.to_owned()], acme);
                 } else if address.tls {
-                    listener.show(&mut self.output, address.host, files);
+                    listener.add_certificate(&mut self.output, address.host, files);
                 }
                 let condition = address.condition(site);
                 listener.sites.push((address.rank(), condition.clone(), cases));
-                // Caddy redirects to HTTPS what arrives at port 80, unless a site is there.
+                // Caddy redirects HTTP requests to HTTPS, unless a site is defined for the HTTP port.
                 if !is_off && address.port == https && !address.host.is_empty() {
                     let redirect = always(Outcome::redirect("https://{host}{uri}", 308));
                     let plain = listener_at(&mut listeners, SocketAddr::new(ip, http));
@@ -104,31 +104,33 @@ impl<'a> Caddy<'a> {
                 }
             }
         }
-        routes::listen(&mut self.output, listeners, true);
+        routes::add_listeners(&mut self.output, listeners, true);
     }
 
-    fn site(&mut self, site: &'a Directive) -> Cases {
-        // Of plugins' directives, whose sites are closed anyway, the order is not important.
-        let order = self.options("order").find(|option| is_in(steps::ORDER, option.argument(0)));
+    fn site_cases(&mut self, site: &'a Directive) -> Cases {
+        // Reordering built-in directives is unsupported. The order of plugin directives is irrelevant,
+        // because they fail closed anyway.
+        let order =
+            self.options("order").find(|option| list_contains(steps::DIRECTIVE_ORDER, option.argument(0)));
         let own = site.all("tls").find_map(|tls| tls.all("client_auth").next());
         match own.or(order) {
-            Some(option) => closed(option.note("")),
-            // Caddy responds like this where nothing else does.
-            None => self.run(&[site.children()], true, always(Outcome::status(200))),
+            Some(option) => fail_closed(option.note("")),
+            // Caddy responds with an empty 200 if no directive handles the request.
+            None => self.evaluate_block(&[site.children()], true, always(Outcome::status(200))),
         }
     }
 
-    /// Where a site listens; none: gogate cannot listen there.
-    fn ip(&self, site: &'a Directive) -> Option<IpAddr> {
+    /// Returns the IP address that a site binds to, or `None` if `bind` is not a single IP address.
+    fn bind_ip(&self, site: &'a Directive) -> Option<IpAddr> {
         let bind = site.all("bind").chain(self.options("default_bind")).next();
         let ip = bind.map_or("0.0.0.0", |bind| bind.argument(0)).trim_matches(['[', ']']);
         ip.parse().ok().filter(|_| bind.is_none_or(|bind| bind.arguments.len() == 1))
     }
 }
 
-impl<'a> Address<'a> {
-    /// `example.com`, `http://example.com:8080`, `:80`, `example.com/path/*`; names without a scheme or port are served by
-    /// HTTPS. None: it is not one.
+impl<'a> SiteAddress<'a> {
+    /// Parses a site address such as `example.com`, `http://example.com:8080`, `:80` or `example.com/path/*`.
+    /// A host without a scheme or port uses HTTPS.
     fn new(text: &'a str, http: u16, https: u16, site: &Directive) -> Option<Self> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
         let (rest, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -154,7 +156,7 @@ impl<'a> Address<'a> {
         Condition::All(host.into_iter().chain(path).collect())
     }
 
-    /// The most specific host and path are asked first.
+    /// Ranks the address so that the most specific host and path are matched first.
     fn rank(&self) -> Rank {
         let is_name = !self.host.is_empty() && !self.host.starts_with('*');
         (if is_name { usize::MAX } else { self.host.len() }, 1 + self.path.len())

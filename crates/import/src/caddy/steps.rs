@@ -1,49 +1,58 @@
-//! What Caddy does with a request, directive by directive, from the last one back: each turns the cases of those after it
-//! into its own.
+//! Evaluates Caddy's directives from last to first. Each directive wraps or replaces the cases of the
+//! directives that follow it.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::{
-    Caddy,
+    CaddyTranslator,
     matchers::{Step, step},
 };
 use crate::{
-    cases::{Cases, Condition, Outcome, always, behind, choose, closed},
-    changes::{Change, moved, replace_path},
+    cases::{Cases, Condition, Outcome, always, choose, fail_closed, prepend_policy},
+    changes::{PathRewrite, replace_path, rewrite_cases},
     paths::Path,
-    policies::{Edit, Policy, basic_auth_for_realm, body_limit, compression},
+    policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit, compression},
     syntax::Directive,
-    values::{is_in, size},
+    values::{list_contains, size},
 };
 use gogate_config::spec::{PolicySpec, Size};
 
-/// The order in which Caddy runs directives; others, such as those of plugins, come before.
-pub(super) const ORDER: &str = "header copy_response_headers request_body redir method rewrite uri try_files \
+/// The order in which Caddy runs its built-in directives. Unlisted directives, such as those of plugins, are
+/// sorted first.
+pub(super) const DIRECTIVE_ORDER: &str = "header copy_response_headers request_body redir method rewrite uri try_files \
     basicauth basic_auth forward_auth request_header encode intercept templates invoke handle route abort error \
     copy_response respond metrics reverse_proxy php_fastcgi file_server acme_server";
-/// They change nothing of requests and responses.
-const TUNING: &str = "bind fs log log_ map push root skip_log timeouts tls tracing vars";
-/// Cases that are made for one file; nested conditions double them.
+/// Directives that are skipped, because they change neither requests nor responses.
+const IGNORED_DIRECTIVES: &str = "bind fs log log_ map push root skip_log timeouts tls tracing vars";
+/// The maximum number of directives evaluated per import, because nested conditions multiply the work.
 const STEPS_MAX: usize = 20_000;
 
-/// `handle_path` is sorted as `handle`.
+/// Returns the name by which a directive is sorted; `handle_path` counts as `handle`.
 fn name<'a>(step: &Step<'a>) -> &'a str {
     if step.directive.name == "handle_path" { "handle" } else { &step.directive.name }
 }
 
-impl<'a> Caddy<'a> {
-    /// The cases of a block, with those that come after it; `is_sorted`: Caddy has its own order there.
-    pub(super) fn run(&mut self, blocks: &[&'a [Directive]], is_sorted: bool, mut cases: Cases) -> Cases {
+impl<'a> CaddyTranslator<'a> {
+    /// Evaluates the innermost of `blocks`; unhandled requests fall through to `cases`. With `is_sorted`,
+    /// directives run in Caddy's standard order instead of file order.
+    pub(super) fn evaluate_block(
+        &mut self,
+        blocks: &[&'a [Directive]],
+        is_sorted: bool,
+        mut cases: Cases,
+    ) -> Cases {
         let own = blocks.last().copied().unwrap_or_default();
-        let is_step = |one: &&Directive| !one.name.starts_with('@') && !is_in(TUNING, &one.name);
+        let is_step =
+            |one: &&Directive| !one.name.starts_with('@') && !list_contains(IGNORED_DIRECTIVES, &one.name);
         let mut steps: Vec<_> = own.iter().filter(is_step).map(|one| step(one, blocks)).collect();
         self.steps += 1 + steps.len();
         if let Some(first) = own.first().filter(|_| self.steps > STEPS_MAX) {
-            return closed(first.note("there are too many conditions"));
+            return fail_closed(first.note("there are too many conditions"));
         }
         if is_sorted {
-            let place = |step: &Step<'_>| ORDER.split_whitespace().position(|known| known == name(step));
-            steps.sort_by_key(|step| (place(step), !step.is_some));
+            let position =
+                |step: &Step<'_>| DIRECTIVE_ORDER.split_whitespace().position(|known| known == name(step));
+            steps.sort_by_key(|step| (position(step), !step.has_matcher));
             // The longest path comes first, but does not overtake a matcher of another kind.
             let length = |path: &str| (path.trim_end_matches('*').len(), !path.ends_with('*'));
             for run in steps.chunk_by_mut(|a, b| name(a) == name(b) && a.path.and(b.path).is_some()) {
@@ -51,32 +60,33 @@ impl<'a> Caddy<'a> {
             }
         }
         while let Some(last) = steps.last() {
-            // Of these, only the first one that fits applies.
+            // Among consecutive `handle` or `rewrite` directives, only the first match applies.
             let kind = name(last);
             let is_other = |step: &Step<'_>| name(step) != kind || !matches!(kind, "handle" | "rewrite");
             let others = steps[..steps.len() - 1].iter().rposition(is_other).map_or(0, |other| other + 1);
             let begin = if is_other(last) { steps.len() - 1 } else { others };
             let after = cases.clone();
             for step in steps.split_off(begin).iter().rev() {
-                let inside = self.step(step, blocks, after.clone());
+                let inside = self.evaluate_step(step, blocks, after.clone());
                 cases = choose(&step.condition, inside, cases);
             }
         }
         cases
     }
 
-    /// What happens to the requests of a directive; `after`: unless it responds.
-    fn step(&mut self, step: &Step<'a>, blocks: &[&'a [Directive]], after: Cases) -> Cases {
+    /// Evaluates one directive. Requests that the directive does not respond to continue with `after`.
+    fn evaluate_step(&mut self, step: &Step<'a>, blocks: &[&'a [Directive]], after: Cases) -> Cases {
         let (directive, arguments) = (step.directive, step.arguments);
         let value = arguments.first().map_or("", String::as_str);
         let changing = directive.note("a later condition or change is on the new path");
         let policy = match directive.name.as_str() {
             "handle" | "route" | "handle_path" => {
                 let blocks: Vec<_> = blocks.iter().copied().chain([directive.children()]).collect();
-                let cases = self.run(&blocks, directive.name != "route", after);
+                let cases = self.evaluate_block(&blocks, directive.name != "route", after);
                 let prefix = step.path.filter(|_| directive.name == "handle_path");
-                let strip = prefix.map(|path| Change::StripPrefix(path.trim_end_matches(['*', '/']).into()));
-                return if let Some(strip) = strip { moved(cases, &strip, &changing) } else { cases };
+                let strip =
+                    prefix.map(|path| PathRewrite::StripPrefix(path.trim_end_matches(['*', '/']).into()));
+                return if let Some(strip) = strip { rewrite_cases(cases, &strip, &changing) } else { cases };
             }
             "reverse_proxy" => return always(self.reverse_proxy(directive, arguments)),
             "respond" => return always(respond(directive, arguments)),
@@ -85,20 +95,21 @@ impl<'a> Caddy<'a> {
                 let code = arguments.iter().find_map(|code| code.parse().ok());
                 return always(Outcome::status(code.filter(|code| (400..600).contains(code)).unwrap_or(403)));
             }
-            "file_server" | "php_fastcgi" => return closed(directive.note(crate::FILES)),
-            // Of files, it finds those that are there.
-            "try_files" if after.iter().all(|case| case.then.refuses()) => return after,
+            "file_server" | "php_fastcgi" => return fail_closed(directive.note(crate::STATIC_FILES_HINT)),
+            // `try_files` needs no translation if every request is rejected afterwards anyway.
+            "try_files" if after.iter().all(|case| case.then.is_rejection()) => return after,
             "uri" if value == "strip_prefix" => {
                 let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
-                let inside = moved(after.clone(), &Change::StripPrefix(prefix.clone()), &changing);
-                return choose(&Condition::path(Path::folder(&prefix.to_ascii_lowercase())), inside, after);
+                let inside =
+                    rewrite_cases(after.clone(), &PathRewrite::StripPrefix(prefix.clone()), &changing);
+                return choose(&Condition::path(Path::subtree(&prefix.to_ascii_lowercase())), inside, after);
             }
-            "rewrite" => match rewritten(value) {
-                Some(change) => return moved(after, &change, &changing),
+            "rewrite" => match parse_rewrite(value) {
+                Some(change) => return rewrite_cases(after, &change, &changing),
                 None => None,
             },
             "header" | "request_header" => return self.headers(step, after),
-            "basic_auth" | "basicauth" => Some(passwords(directive, arguments)),
+            "basic_auth" | "basicauth" => Some(basic_auth_policy(directive, arguments)),
             "forward_auth" => self.forward_auth(directive, value),
             "encode" => Some(compression()),
             "request_body" => {
@@ -112,8 +123,8 @@ impl<'a> Caddy<'a> {
             _ => None,
         };
         match policy {
-            Some(policy) => behind(&Policy::new(&directive.name.replace('_', "-"), policy), after),
-            None => closed(directive.note("")),
+            Some(policy) => prepend_policy(&Policy::new(&directive.name.replace('_', "-"), policy), after),
+            None => fail_closed(directive.note("")),
         }
     }
 
@@ -122,12 +133,12 @@ impl<'a> Caddy<'a> {
         let words = |line: &Directive| std::iter::once(&line.name).chain(&line.arguments).cloned().collect();
         let mut lines: Vec<Vec<String>> = step.directive.children().iter().map(words).collect();
         lines.extend((!step.arguments.is_empty()).then(|| step.arguments.to_vec()));
-        let mut edit = Edit::default();
+        let mut edit = HeaderChanges::default();
         for line in lines.iter().filter(|line| line[0] != "defer") {
             let name = line[0].trim_start_matches(['+', '-', '>', '?']);
-            let mut asked = after.iter().flat_map(|case| &case.when.fields);
-            if is_request && asked.any(|(_, asked, _)| asked.eq_ignore_ascii_case(name)) {
-                return closed(step.directive.note("a later condition is on this header"));
+            let mut matched = after.iter().flat_map(|case| &case.when.fields);
+            if is_request && matched.any(|(_, matched, _)| matched.eq_ignore_ascii_case(name)) {
+                return fail_closed(step.directive.note("a later condition is on this header"));
             }
             if !change_header(&mut edit, line) {
                 let hint = "headers have no placeholders, defaults or replacements";
@@ -136,12 +147,13 @@ impl<'a> Caddy<'a> {
             }
         }
         let policy = if is_request { edit.request_policy() } else { edit.response_policy() };
-        policy.iter().fold(after, |after, policy| behind(policy, after))
+        policy.iter().fold(after, |after, policy| prepend_policy(policy, after))
     }
 }
 
-/// `+Name value`, `-Name`, `Name value`; false: gogate cannot do it.
-pub(super) fn change_header(edit: &mut Edit, line: &[String]) -> bool {
+/// Records a header operation: `+Name value`, `-Name` or `Name value`. Returns `false` if gogate has no
+/// equivalent.
+pub(super) fn change_header(edit: &mut HeaderChanges, line: &[String]) -> bool {
     let Some(name) = line.first() else { return false };
     let value = line.get(1).map_or("", String::as_str);
     let bare = name.trim_start_matches(['+', '-', '>']);
@@ -157,12 +169,13 @@ pub(super) fn change_header(edit: &mut Edit, line: &[String]) -> bool {
     true
 }
 
-/// What `rewrite` makes of a path; the query stays as it is.
-pub(super) fn rewritten(to: &str) -> Option<Change> {
+/// Translates the target of a `rewrite` into a path change. Returns `None` if it changes the query or has
+/// unsupported placeholders.
+pub(super) fn parse_rewrite(to: &str) -> Option<PathRewrite> {
     let to = to.strip_suffix("?{query}").unwrap_or(to);
     let prefix = to.strip_suffix("{uri}").or_else(|| to.strip_suffix("{path}"));
     let is_plain = to.starts_with('/') && !prefix.unwrap_or(to).contains(['{', '?', '$']);
-    let add = prefix.map(|prefix| Change::AddPrefix(prefix.trim_end_matches('/').into()));
+    let add = prefix.map(|prefix| PathRewrite::AddPrefix(prefix.trim_end_matches('/').into()));
     is_plain.then(|| add.unwrap_or_else(|| replace_path("^.*$", to)))
 }
 
@@ -170,7 +183,7 @@ fn redirect(to: &str, status: &str) -> Outcome {
     Outcome::redirect(to, if status == "permanent" { 301 } else { status.parse().unwrap_or(302) })
 }
 
-/// `respond [BODY] [STATUS]`, with the body in the block or in the line.
+/// Translates `respond [BODY] [STATUS]`. The body may also be given in the directive's block.
 fn respond(directive: &Directive, arguments: &[String]) -> Outcome {
     let status = |text: &String| text.parse::<u16>().ok().filter(|status| (200..=599).contains(status));
     let (body, code) = match arguments {
@@ -182,17 +195,17 @@ fn respond(directive: &Directive, arguments: &[String]) -> Outcome {
     let is_letter = |b: u8| b.is_ascii_alphanumeric() || b"_.-$".contains(&b);
     let is_name = |(name, _): (&str, &str)| !name.is_empty() && name.bytes().all(is_letter);
     if body.split('{').skip(1).filter_map(|after| after.split_once('}')).any(is_name) {
-        return directive.closed("`respond.body` has no placeholders");
+        return directive.fail_closed("`respond.body` has no placeholders");
     }
     // Even an empty body is `Some`, so that an explicit `respond 404` is not mistaken for the default response and dropped.
     let body = if matches!(code, Some(204 | 205 | 304)) { "" } else { body };
     Outcome::respond(code.unwrap_or(200), Some(body.into()), None)
 }
 
-fn passwords(directive: &Directive, arguments: &[String]) -> PolicySpec {
+fn basic_auth_policy(directive: &Directive, arguments: &[String]) -> PolicySpec {
     let mut auth = basic_auth_for_realm(arguments.get(1).map_or("restricted", String::as_str));
     for user in directive.children() {
-        // Older versions had it in base64, which has no `$`.
+        // Older Caddy versions encode the hash in base64. A plain hash contains `$`, so it never decodes.
         let hash =
             BASE64_STANDARD.decode(user.argument(0)).ok().and_then(|text| String::from_utf8(text).ok());
         auth.users.insert(user.name.clone(), hash.unwrap_or_else(|| user.argument(0).into()));

@@ -1,19 +1,21 @@
-//! Caddy's automatic HTTPS → `acme`.
+//! Translates Caddy's automatic HTTPS into ACME settings.
 
 use std::net::IpAddr;
 
-use super::Caddy;
-use crate::{output::Note, routes::BY_DNS, syntax::Directive, values::is_in};
+use super::CaddyTranslator;
+use crate::{output::Note, routes::DNS_CHALLENGE_HINT, syntax::Directive, values::list_contains};
 use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
 
-impl<'a> Caddy<'a> {
-    /// How the certificate of a site's host is ordered; none: Caddy does not order it, or in a way that gogate cannot.
+impl<'a> CaddyTranslator<'a> {
+    /// Returns the ACME settings for a site's host, or `None` if Caddy orders no certificate or uses an
+    /// unsupported issuer.
     pub(super) fn acme(&mut self, site: &'a Directive, host: &str) -> Option<AcmeSpec> {
         let own = |name| site.all("tls").flat_map(move |tls| tls.all(name)).next();
         let setting = |name, global| own(name).or_else(|| self.options(global).next());
         let word = site.all("tls").map(|tls| tls.argument(0)).find(|word| !word.is_empty());
         let issuer = setting("issuer", "cert_issuer").map(|issuer| issuer.argument(0));
-        let is_off = self.options("auto_https").any(|option| is_in("off disable_certs", option.argument(0)));
+        let is_off =
+            self.options("auto_https").any(|option| list_contains("off disable_certs", option.argument(0)));
         let is_name = !host.is_empty() && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
         if is_off || !is_name || own("load").or(own("get_certificate")).is_some() {
             return None;
@@ -26,7 +28,7 @@ impl<'a> Caddy<'a> {
         let text = |name, global| setting(name, global).map(|found| found.argument(0).to_owned());
         let account = setting("eab", "acme_eab").map(|eab| {
             let part =
-                |name, place| eab.all(name).next().map_or(eab.argument(place), |part| part.argument(0));
+                |name, position| eab.all(name).next().map_or(eab.argument(position), |part| part.argument(0));
             ExternalAccountSpec {
                 key_id: Some(part("key_id", 0).into()),
                 hmac: Some(part("mac_key", 1).into()),
@@ -42,8 +44,8 @@ impl<'a> Caddy<'a> {
             ..Default::default()
         };
         if let Some(dns) = dns {
-            // Its arguments are credentials.
-            self.output.add_note(Note::new(&dns.place, &dns.name, BY_DNS));
+            // The note omits the arguments of the DNS directive, because they are credentials.
+            self.output.add_note(Note::new(&dns.position, &dns.name, DNS_CHALLENGE_HINT));
         }
         Some(acme)
     }

@@ -1,18 +1,19 @@
-//! What `if`, `map` and expressions ask of a request → conditions.
+//! Translates nginx's `if` tests, `map` keys and location expressions into conditions.
 
 use super::scope::Scope;
 use crate::{
     cases::{Condition, FieldKind},
     paths::Path,
     syntax::Directive,
-    values::{self, whole_path},
+    values::{self, whole_path_regex},
 };
 use gogate_config::path_regex;
 
-/// The paths in which an expression is found; none: gogate cannot read it.
-pub(super) fn matched(regex: &str, ignore_case: bool) -> Option<Path> {
-    let whole = whole_path(regex, ignore_case)?;
-    // `/a(/.*)` takes what `/a/.*` does, and `/a/?(.*)` what `/a.*` does.
+/// Converts an nginx regular expression to the simplest equivalent path pattern. Returns `None` if its syntax
+/// is unsupported.
+pub(super) fn regex_to_path(regex: &str, ignore_case: bool) -> Option<Path> {
+    let whole = whole_path_regex(regex, ignore_case)?;
+    // `/a(/.*)` matches the same paths as `/a/.*`, and `/a/?(.*)` the same as `/a.*`.
     let same = whole.replace("(/.*)", "/.*").replace("/?(.*)", ".*");
     let start = ["(.*).*", "(.*)", ".*.*", ".*"].iter().find_map(|end| same.strip_suffix(end));
     Some(match path_regex::texts(start.unwrap_or(&whole)).as_deref() {
@@ -22,23 +23,24 @@ pub(super) fn matched(regex: &str, ignore_case: bool) -> Option<Path> {
     })
 }
 
-/// The same as a condition, also of `/\.(?!well-known)`, by which many servers refuse hidden files but for one folder.
-pub(super) fn found(regex: &str, ignore_case: bool, unknown: Condition) -> Condition {
+/// Translates the regular expression of a location. The only supported look-ahead is `/\.(?!well-known)`,
+/// which many servers use to deny hidden files.
+pub(super) fn location_condition(regex: &str, ignore_case: bool, unknown: Condition) -> Condition {
     let open = regex.strip_prefix("/\\.(?!").and_then(|rest| rest.trim_end_matches(".*").strip_suffix(')'));
     let open = open.map(|name| name.trim_end_matches(['/', '\\'])).filter(|name| *name == "well-known");
     let Some(open) = open else {
         let start = regex.strip_prefix('^').and_then(|regex| regex.split("(?").next());
         let start = Path::prefix(&path_regex::start(start.unwrap_or_default()));
         let unknown = || Condition::All(vec![Condition::path(start), unknown]);
-        return matched(regex, ignore_case).map_or_else(unknown, Condition::path);
+        return regex_to_path(regex, ignore_case).map_or_else(unknown, Condition::path);
     };
-    // Only at the top, and with no hidden file in it.
+    // Exempt only the top-level `.well-known` directory, and no hidden file inside it.
     let open = Path::Regex(format!("/\\.{open}(?:/(?:[^./][^/]*)?)*"));
     let hidden = Condition::path(Path::Regex(".*/\\..*".to_owned()));
     Condition::All(vec![Condition::path(open).not(), hidden])
 }
 
-/// What an `if` asks.
+/// Translates the test of an `if` directive.
 pub(super) fn condition(directive: &Directive, scope: &Scope<'_>) -> Condition {
     let text = directive.arguments.join("\u{1}");
     let text = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')).unwrap_or(&text);
@@ -47,25 +49,25 @@ pub(super) fn condition(directive: &Directive, scope: &Scope<'_>) -> Condition {
         [variable] => {
             scope.constant(variable).map(|value| Condition::constant(!matches!(value.as_str(), "" | "0")))
         }
-        [variable, sign, rest @ ..] => compare(scope, variable, sign, rest.first().unwrap_or(&"")),
+        [variable, operator, rest @ ..] => compare(scope, variable, operator, rest.first().unwrap_or(&"")),
         [] => None,
     };
     known.unwrap_or_else(|| Condition::Unknown(directive.note("")))
 }
 
-/// `$variable = value` and the like; none: gogate cannot ask it.
-pub(super) fn compare(scope: &Scope<'_>, variable: &str, sign: &str, value: &str) -> Option<Condition> {
-    if let Some(sign) = sign.strip_prefix('!') {
-        return compare(scope, variable, sign, value).map(Condition::not);
+/// Translates a comparison such as `$variable = value`. Returns `None` if gogate cannot evaluate it.
+pub(super) fn compare(scope: &Scope<'_>, variable: &str, operator: &str, value: &str) -> Option<Condition> {
+    if let Some(operator) = operator.strip_prefix('!') {
+        return compare(scope, variable, operator, value).map(Condition::not);
     }
-    let name = variable.strip_prefix('$').filter(|_| matches!(sign, "=" | "~" | "~*"))?;
+    let name = variable.strip_prefix('$').filter(|_| matches!(operator, "=" | "~" | "~*"))?;
     if let Some(known) = scope.constant(variable) {
         let regex =
-            regex::RegexBuilder::new(value).case_insensitive(sign == "~*").size_limit(1 << 20).build();
-        let holds = if sign == "=" { known == value } else { regex.ok()?.is_match(&known) };
+            regex::RegexBuilder::new(value).case_insensitive(operator == "~*").size_limit(1 << 20).build();
+        let holds = if operator == "=" { known == value } else { regex.ok()?.is_match(&known) };
         return Some(Condition::constant(holds));
     }
-    match (name, sign) {
+    match (name, operator) {
         ("host" | "http_host", "=") => Some(Condition::host(value)),
         ("host" | "http_host", _) => {
             values::hosts(value).map(|names| Condition::any(&names, Condition::host))
@@ -75,12 +77,14 @@ pub(super) fn compare(scope: &Scope<'_>, variable: &str, sign: &str, value: &str
             let is_method = |name: &&str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase());
             methods.iter().all(is_method).then(|| Condition::methods(methods))
         }
-        // `$request_uri` has the query, too.
+        // `$request_uri` includes the query, so a value that may refer to the query is unsupported.
         ("uri" | "document_uri" | "request_uri", "=") => {
             (!value.contains(['?', '$'])).then(|| Condition::path(Path::Exact(values::path(value))))
         }
         ("request_uri", _) if !value.starts_with("^/") || value.contains(['?', '=', '&']) => None,
-        ("uri" | "document_uri" | "request_uri", _) => matched(value, sign == "~*").map(Condition::path),
+        ("uri" | "document_uri" | "request_uri", _) => {
+            regex_to_path(value, operator == "~*").map(Condition::path)
+        }
         (_, "=") if !value.is_empty() && !value.contains('$') => match name.split_once('_')? {
             ("http", name) => Some(Condition::field(FieldKind::Header, &name.replace('_', "-"), value)),
             ("arg", name) => Some(Condition::field(FieldKind::Query, name, value)),

@@ -1,14 +1,16 @@
-//! `proxy_pass`, with what a request must pass before it, and what changes on the way.
+//! Translates `proxy_pass`, together with the access rules, limits and header changes that apply to it.
 
-use super::{Nginx, locations::path, scope::Scope};
+use super::{NginxTranslator, locations::path, scope::Scope};
 use crate::{
     cases::{Action, Outcome},
-    changes::{Change, changed, replace_path},
-    output::{named, unique},
-    policies::{Edit, MANAGED, Policy, basic_auth_for_realm, body_limit, compression, rate_limit},
+    changes::{PathRewrite, replace_path, rewrite_outcome},
+    output::{find_or_insert, unique_name},
+    policies::{
+        HeaderChanges, MANAGED_HEADERS, Policy, basic_auth_for_realm, body_limit, compression, rate_limit,
+    },
     services::{service_for_urls, with_scheme},
     syntax::Directive,
-    values::{address, duration, escaped, is_in, size, url},
+    values::{address, duration, escaped, list_contains, size, url},
 };
 use gogate_config::{
     masked_network,
@@ -18,31 +20,37 @@ use gogate_config::{
     },
 };
 
-/// Headers that gogate sends to services.
-const GIVEN: &str = "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip \
+/// Headers that gogate sets on upstream requests by itself.
+const GATEWAY_HEADERS: &str = "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip \
                      x-request-id";
-/// Variables whose values these have.
-const USUAL: &str = "$host $http_host $host:$server_port $remote_addr $proxy_add_x_forwarded_for $scheme $server_port \
+/// nginx variables whose values match those that gogate already sends in `Host` and the forwarding headers.
+const FORWARDED_VARIABLES: &str = "$host $http_host $host:$server_port $remote_addr $proxy_add_x_forwarded_for $scheme $server_port \
                      $request_id $http_x_forwarded_for $http_x_forwarded_proto $http_x_real_ip $http_x_forwarded_host";
 
-/// What a request must pass, or the response to all of them.
-type Access = Result<Vec<Policy>, Box<Outcome>>;
+/// The access policies of a location, or the response if the location rejects every request.
+type AccessPolicies = Result<Vec<Policy>, Box<Outcome>>;
 
-impl<'a> Nginx<'a> {
-    pub(super) fn pass(&mut self, location: &Directive, scope: &Scope<'a>, pass: &Directive) -> Outcome {
+impl<'a> NginxTranslator<'a> {
+    pub(super) fn proxy_pass(
+        &mut self,
+        location: &Directive,
+        scope: &Scope<'a>,
+        pass: &Directive,
+    ) -> Outcome {
         let text = pass.argument(0);
-        // Variables at the end that are the request's own path.
+        // A trailing variable such as `$request_uri` only passes on the request's path.
         let own = ["$request_uri", "$uri$is_args$args", "$uri"].iter().find_map(|own| text.strip_suffix(own));
         let Some(target) = scope.constant(own.unwrap_or(text)) else {
-            return pass.closed("a route leads to a service that is known beforehand");
+            return pass.fail_closed("a route leads to a service that is known beforehand");
         };
         let (scheme, authority, uri) = url(&target);
         let upstream = self.find("upstream", authority).map_or(&[][..], Directive::children);
         if let Some(script) = upstream.iter().find(|one| one.name.starts_with("balancer_by_")) {
-            return script.closed("");
+            return script.fail_closed("");
         }
-        let Some(service) = self.service(scope, scheme, authority).filter(|_| !uri.contains('?')) else {
-            return pass.closed("gogate connects to HOST:PORT by TCP, and changes no query");
+        let Some(service) = self.declare_service(scope, scheme, authority).filter(|_| !uri.contains('?'))
+        else {
+            return pass.fail_closed("gogate connects to HOST:PORT by TCP, and changes no query");
         };
         let mut policies = match self.access(scope) {
             Ok(policies) => policies,
@@ -55,20 +63,26 @@ impl<'a> Nginx<'a> {
         let uri = crate::values::path(uri);
         let changes = match (&scope.rewrite, own) {
             (Some((regex, with)), _) => vec![replace_path(regex, with)],
-            (None, Some(_)) if uri.len() > 1 => vec![Change::AddPrefix(uri.trim_end_matches('/').into())],
+            (None, Some(_)) if uri.len() > 1 => {
+                vec![PathRewrite::AddPrefix(uri.trim_end_matches('/').into())]
+            }
             (None, Some(_)) => Vec::new(),
-            // With a variable, it is the whole URI.
+            // If `proxy_pass` contains a variable, its URI replaces the whole request path.
             (None, None) if text.contains('$') && !uri.is_empty() => vec![replace_path("^.*$", &uri)],
-            (None, None) => new_path(location, &uri),
+            (None, None) => prefix_rewrites(location, &uri),
         };
         let outcome = Outcome { policies, ..Outcome::new(Action::Service(service)) };
-        changes.iter().try_fold(outcome, changed).unwrap_or_else(|| pass.closed("write `replace_path`"))
+        changes
+            .iter()
+            .try_fold(outcome, rewrite_outcome)
+            .unwrap_or_else(|| pass.fail_closed("write `replace_path`"))
     }
 
-    /// The name of the service; none: gogate cannot connect to it.
-    fn service(&mut self, scope: &Scope<'a>, scheme: &str, authority: &str) -> Option<String> {
+    /// Declares the service for a `proxy_pass` target and returns its name, or `None` if gogate cannot
+    /// connect to the target.
+    fn declare_service(&mut self, scope: &Scope<'a>, scheme: &str, authority: &str) -> Option<String> {
         let upstream = self.find("upstream", authority);
-        let mut service = upstream.map_or(Some(ServiceSpec::default()), endpoints)?;
+        let mut service = upstream.map_or(Some(ServiceSpec::default()), upstream_service)?;
         if scheme == "https" {
             let verify = scope.text("proxy_ssl_verify") == Some("on");
             let server_name = scope.text("proxy_ssl_name").and_then(|name| scope.constant(name));
@@ -77,25 +91,27 @@ impl<'a> Nginx<'a> {
                 Some(ServiceTlsSpec { verify: Some(verify), server_name, ca_file, ..Default::default() });
         }
         let wait = scope.text("proxy_read_timeout").and_then(duration);
-        // By default, both wait as long for what follows.
+        // The idle timeout needs no fallback, because nginx and gogate both default to 60 seconds.
         let request = Some(wait.as_deref().unwrap_or("60s").into());
         service.timeouts = Some(TimeoutsSpec { request, idle: wait, connect: None });
         match upstream {
-            Some(_) => {
-                Some(named(&mut self.output.document.services, authority, with_scheme(service, scheme)?))
-            }
+            Some(_) => Some(find_or_insert(
+                &mut self.output.document.services,
+                authority,
+                with_scheme(service, scheme)?,
+            )),
             None => {
                 service_for_urls(&mut self.output, authority, &[&format!("{scheme}://{authority}")], service)
             }
         }
     }
 
-    pub(super) fn access(&mut self, scope: &Scope<'a>) -> Access {
-        let closed = |directive: &Directive, hint: &str| Err(Box::new(directive.closed(hint)));
-        let mut policies = addresses(scope)?;
-        if let Some(basic) = scope.one("auth_basic").filter(|basic| basic.argument(0) != "off") {
+    pub(super) fn access(&mut self, scope: &Scope<'a>) -> AccessPolicies {
+        let fail_closed = |directive: &Directive, hint: &str| Err(Box::new(directive.fail_closed(hint)));
+        let mut policies = ip_rules(scope)?;
+        if let Some(basic) = scope.last("auth_basic").filter(|basic| basic.argument(0) != "off") {
             let Some(file) = scope.text("auth_basic_user_file") else {
-                return closed(basic, "it has no file");
+                return fail_closed(basic, "it has no file");
             };
             let auth =
                 BasicAuthSpec { users_file: Some(file.into()), ..basic_auth_for_realm(basic.argument(0)) };
@@ -103,10 +119,10 @@ impl<'a> Nginx<'a> {
             self.output.advice.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
         }
         for limit in scope.all("limit_req") {
-            let Some(budget) = self.budget(limit) else { return closed(limit, "see `budgets`") };
+            let Some(budget) = self.declare_budget(limit) else { return fail_closed(limit, "see `budgets`") };
             policies.push(Policy::new(&format!("limit-{budget}"), rate_limit(budget)));
         }
-        // 0 is no limit.
+        // A `client_max_body_size` of 0 means unlimited.
         let limit = size(scope.text("client_max_body_size").unwrap_or("1m"));
         let limit = limit.unwrap_or_else(|| "1024GiB".to_owned());
         if Some(&limit) != self.body_bytes.as_ref() {
@@ -115,8 +131,9 @@ impl<'a> Nginx<'a> {
         Ok(policies)
     }
 
-    /// The budget of a zone, which all that names it shares, with the smallest `burst`.
-    fn budget(&mut self, limit: &Directive) -> Option<String> {
+    /// Declares the budget for a `limit_req` zone and returns its name. All users of the zone share the
+    /// budget, which gets their smallest `burst`.
+    fn declare_budget(&mut self, limit: &Directive) -> Option<String> {
         let name = limit.option("zone")?;
         let start = format!("{name}:");
         let mut zones = self.http.iter().filter(|zone| zone.name == "limit_req_zone");
@@ -127,7 +144,7 @@ impl<'a> Nginx<'a> {
             header => format!("header:{}", header.strip_prefix("$http_")?.replace('_', "-")),
         };
         let (rate, per) = zone.option("rate")?.split_once("r/")?;
-        let (name, rate) = (unique(name, std::iter::empty()), rate.parse::<u64>().ok()?);
+        let (name, rate) = (unique_name(name, std::iter::empty()), rate.parse::<u64>().ok()?);
         let burst = u64::from(limit.option("burst").unwrap_or("0").parse::<u32>().ok()?) + 1;
         let (rate, per, burst, key) = (Some(rate), Some(format!("1{per}")), Some(burst), Some(key));
         let new = BudgetSpec { rate, per, burst, key, ..Default::default() };
@@ -137,13 +154,16 @@ impl<'a> Nginx<'a> {
     }
 
     fn request_headers(&mut self, scope: &Scope<'a>, authority: &str) -> Option<Policy> {
-        let mut edit = Edit::default();
+        let mut edit = HeaderChanges::default();
         let headers = scope.all("proxy_set_header");
         for header in &headers {
             let (name, value) = (header.argument(0), header.argument(1));
             let own = value.strip_prefix("$http_").map(|own| own.replace('_', "-")).unwrap_or_default();
-            let is_given = is_in(GIVEN, name);
-            if own.eq_ignore_ascii_case(name) || is_in(MANAGED, name) || is_given && is_in(USUAL, value) {
+            let is_set_by_gateway = list_contains(GATEWAY_HEADERS, name);
+            if own.eq_ignore_ascii_case(name)
+                || list_contains(MANAGED_HEADERS, name)
+                || is_set_by_gateway && list_contains(FORWARDED_VARIABLES, value)
+            {
                 continue;
             }
             match scope.constant(value) {
@@ -151,11 +171,12 @@ impl<'a> Nginx<'a> {
                 Some(value) => edit.set(name, &value),
                 None => {
                     self.output.add_note(header.note("services do not get it, from clients neither"));
-                    edit.remove.extend((!is_given).then(|| name.to_owned()));
+                    edit.remove.extend((!is_set_by_gateway).then(|| name.to_owned()));
                 }
             }
         }
-        // Without `Host`, nginx sends the upstream's name. Only what is beyond this network selects by it.
+        // By default nginx sends the upstream's name as `Host`. Imitate that only for domain names, which are
+        // likely to be virtual hosts.
         let host = authority.split(':').next().unwrap_or(authority);
         let is_domain = host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
         let has_host = headers.iter().any(|header| header.argument(0).eq_ignore_ascii_case("host"));
@@ -166,7 +187,7 @@ impl<'a> Nginx<'a> {
     }
 
     pub(super) fn response_headers(&mut self, scope: &Scope<'a>) -> Option<Policy> {
-        let mut edit = Edit::default();
+        let mut edit = HeaderChanges::default();
         let is_type = |header: &&Directive| header.argument(0).eq_ignore_ascii_case("content-type");
         for header in scope.all("add_header").into_iter().filter(|header| !is_type(header)) {
             let value = scope.constant(header.argument(1)).filter(|value| !value.contains('\n'));
@@ -180,8 +201,8 @@ impl<'a> Nginx<'a> {
     }
 }
 
-/// `allow` and `deny`, of which the first that fits counts.
-fn addresses(scope: &Scope<'_>) -> Access {
+/// Translates `allow` and `deny` rules, of which nginx applies the first match.
+fn ip_rules(scope: &Scope<'_>) -> AccessPolicies {
     let is_rule = |rule: &&Directive| matches!(rule.name.as_str(), "allow" | "deny");
     let block = scope.blocks.iter().rev().find(|block| block.iter().any(|rule| is_rule(&rule)));
     let (mut allowed, mut denied) = (Vec::new(), None::<Vec<String>>);
@@ -191,16 +212,17 @@ fn addresses(scope: &Scope<'_>) -> Access {
             (_, "all", _) if allowed.is_empty() => return Err(Box::new(Outcome::status(403))),
             (_, "all", _) => return Ok(vec![Policy::ip_filter(Some(allowed), denied)]),
             ("allow", _, Some(network)) => allowed.push(network),
-            // gogate refuses first.
+            // gogate checks `ip_deny` before `ip_allow`, so a `deny` is translatable only before the first
+            // `allow`.
             (_, _, Some(network)) if allowed.is_empty() => denied.get_or_insert_default().push(network),
-            _ => return Err(Box::new(rule.closed("`ip_deny` comes before `ip_allow`"))),
+            _ => return Err(Box::new(rule.fail_closed("`ip_deny` comes before `ip_allow`"))),
         }
     }
     Ok(if denied.is_none() { Vec::new() } else { vec![Policy::ip_filter(None, denied)] })
 }
 
-/// An `upstream`; none: a server of it cannot be reached.
-fn endpoints(upstream: &Directive) -> Option<ServiceSpec> {
+/// Translates an `upstream` block. Returns `None` if a server address is unsupported.
+fn upstream_service(upstream: &Directive) -> Option<ServiceSpec> {
     let mut endpoints: Vec<EndpointSpec> = Vec::new();
     for server in upstream.all("server").filter(|server| !server.has("down")) {
         let address = Some(address(server.argument(0), 80)?);
@@ -210,7 +232,7 @@ fn endpoints(upstream: &Directive) -> Option<ServiceSpec> {
             endpoints.push(EndpointSpec { address, weight, priority });
         }
     }
-    let is_one_of = |names: &str| upstream.children().iter().any(|one| is_in(names, &one.name));
+    let is_one_of = |names: &str| upstream.children().iter().any(|one| list_contains(names, &one.name));
     let weighted =
         endpoints.iter().any(|endpoint| endpoint.weight.is_some()).then_some("weighted_round_robin");
     let counted = is_one_of("least_conn random").then_some("least_connections");
@@ -230,15 +252,15 @@ fn endpoints(upstream: &Directive) -> Option<ServiceSpec> {
     })
 }
 
-/// What replaces the location's part of the path.
-fn new_path(location: &Directive, uri: &str) -> Vec<Change> {
+/// Returns the rewrites that replace the location's prefix with the URI of `proxy_pass`.
+fn prefix_rewrites(location: &Directive, uri: &str) -> Vec<PathRewrite> {
     let path = path(location);
     match (path.strip_suffix('/'), uri.strip_suffix('/')) {
         _ if uri.is_empty() || path == uri || location.argument(0).starts_with('~') => Vec::new(),
         _ if location.argument(0) == "=" => vec![replace_path("^.*$", uri)],
         (Some(from), Some(to)) => {
-            let add = (!to.is_empty()).then(|| Change::AddPrefix(to.into()));
-            add.into_iter().chain((!from.is_empty()).then(|| Change::StripPrefix(from.into()))).collect()
+            let add = (!to.is_empty()).then(|| PathRewrite::AddPrefix(to.into()));
+            add.into_iter().chain((!from.is_empty()).then(|| PathRewrite::StripPrefix(from.into()))).collect()
         }
         _ => vec![replace_path(&format!("^{}", escaped(&path)), uri)],
     }

@@ -1,26 +1,26 @@
-//! nginx's configuration → gateway document.
+//! Translates an nginx configuration.
 //!
-//! `locations` follows a request through a server, as nginx does; `content` says what a location does with it. `known` lists
-//! the directives that need no translation: any other one closes the locations in which it stands.
+//! `locations` follows a request through a server as nginx does, and `content` translates `proxy_pass`. A
+//! directive that `directives` does not list makes the locations in its scope fail closed.
 
 mod conditions;
 mod content;
-mod known;
+mod directives;
 mod locations;
 mod scope;
 
 use self::scope::Scope;
 use super::{
     Reader, Source,
-    cases::{Condition, closed},
+    cases::{Condition, fail_closed},
     output::Translation,
     routes::{self, Listener, listener_at},
     syntax::{Directive, parse},
-    values::{self, hosts, is_in, networks, size},
+    values::{self, hosts, list_contains, networks, size},
 };
 use gogate_config::spec::{LimitsSpec, Size};
 
-struct Nginx<'a> {
+struct NginxTranslator<'a> {
     output: Translation,
     http: &'a [Directive],
     /// The `client_max_body_size` of the `http` block, or `None` if it is unlimited.
@@ -28,37 +28,37 @@ struct Nginx<'a> {
     steps: usize,
 }
 
-/// Translates files; an error says where and why not.
 pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let (mut http, mut streams) = (Vec::new(), Vec::new());
     for directive in parse(sources, false, files)? {
         match directive.name.as_str() {
             "http" => http.extend(directive.block.unwrap_or_default()),
             "stream" | "mail" => streams.push(directive),
-            name if is_in(known::PROCESS, name) => {}
-            // A file of sites-enabled stands in `http`.
+            name if list_contains(directives::PROCESS_DIRECTIVES, name) => {}
+            // A file from `sites-enabled` has no `http` block of its own, because nginx includes it there.
             _ => http.push(directive),
         }
     }
     let body_bytes = size(Scope::new(&[&http]).text("client_max_body_size").unwrap_or("1m"));
     let limit = body_bytes.clone().map(|text| text.parse().map_or(Size::Text(text), Size::Bytes));
-    let mut nginx = Nginx { output: Translation::default(), http: &http, body_bytes, steps: 0 };
+    let mut nginx = NginxTranslator { output: Translation::default(), http: &http, body_bytes, steps: 0 };
     nginx.output.document.limits =
         limit.map(|limit| LimitsSpec { body_bytes: Some(limit), ..Default::default() });
     nginx.trusted_proxies();
-    nginx.servers();
+    nginx.add_servers();
     let hint = "use a listener with `protocol: tcp`";
     streams.iter().for_each(|stream| nginx.output.add_note(stream.note(hint)));
     Ok(nginx.output)
 }
 
-impl<'a> Nginx<'a> {
-    /// The `upstream` or `map` with this name, which is its last argument.
+impl<'a> NginxTranslator<'a> {
+    /// Finds an `upstream` or `map` block by its name, which is the block's last argument.
     fn find(&self, kind: &str, name: &str) -> Option<&'a Directive> {
         self.http.iter().find(|one| one.name == kind && one.arguments.last().is_some_and(|own| own == name))
     }
 
-    /// `set_real_ip_from`: gogate has one list for all servers, and reads X-Forwarded-For.
+    /// Translates `set_real_ip_from`. Only the `http` level is supported, because gogate has one list of
+    /// trusted proxies for all servers.
     fn trusted_proxies(&mut self) {
         let scope = Scope::new(&[self.http]);
         let all = scope.all("set_real_ip_from");
@@ -74,7 +74,7 @@ impl<'a> Nginx<'a> {
         );
     }
 
-    fn servers(&mut self) {
+    fn add_servers(&mut self) {
         let mut listeners = Vec::new();
         for server in self.http.iter().filter(|directive| directive.name == "server") {
             let usual = Directive { name: String::new(), arguments: vec!["80".to_owned()], ..server.clone() };
@@ -82,42 +82,46 @@ impl<'a> Nginx<'a> {
             listens.extend(listens.is_empty().then_some(&usual));
             for listen in listens {
                 match values::listen(listen.argument(0)).filter(|_| !listen.has("udp")) {
-                    Some(at) => self.listen(server, listen, at.port(), listener_at(&mut listeners, at)),
+                    Some(at) => self.add_server(server, listen, at.port(), listener_at(&mut listeners, at)),
                     None => self.output.add_note(listen.note("gogate listens at IP:PORT, by TCP")),
                 }
             }
         }
-        routes::listen(&mut self.output, listeners, false);
+        routes::add_listeners(&mut self.output, listeners, false);
     }
 
-    /// A server at one address, by its names and, as the first one there, for all others.
-    fn listen(&mut self, server: &'a Directive, listen: &Directive, port: u16, listener: &mut Listener) {
+    /// Adds a server to a listener, under each server name and as a candidate for the default server.
+    fn add_server(&mut self, server: &'a Directive, listen: &Directive, port: u16, listener: &mut Listener) {
         listener.proxy_protocol = listen.has("proxy_protocol").then_some(true).or(listener.proxy_protocol);
         let mut scope = Scope { outer: 1, ..Scope::new(&[self.http, server.children()]) };
         let names: Vec<&String> = server.all("server_name").flat_map(|names| &names.arguments).collect();
         let is_tls = listen.has("ssl");
         listener.is_tls |= is_tls;
         let file = |name: &str| scope.text(name).filter(|file| is_tls && !file.contains('$'));
-        // Without one, that of another server is shown.
+        // A server without a certificate uses that of another server on the same listener.
         if let Some(files) = file("ssl_certificate").zip(file("ssl_certificate_key")) {
-            listener.show(&mut self.output, names.first().map_or("", |name| name), Some(files));
+            listener.add_certificate(&mut self.output, names.first().map_or("", |name| name), Some(files));
         }
         let first = names.iter().find(|name| !name.starts_with(['~', '*', '.'])).map_or("", |name| name);
         let (scheme, https) = if is_tls { ("https", "on") } else { ("http", "") };
         let port = port.to_string();
         let known = [("server_name", first), ("server_port", &port), ("scheme", scheme), ("https", https)];
-        // What gogate does not do leaves them empty.
+        // The variables of features that gogate lacks are always empty.
         let empty = [("ssl_early_data", ""), ("upstream_cache_status", "")];
         known.into_iter().chain(empty).for_each(|(name, value)| scope.set(name, value));
-        let verify = scope.one("ssl_verify_client").filter(|verify| is_tls && verify.argument(0) != "off");
-        let script =
-            self.http.iter().chain(server.children()).find(|one| known::is_server_script(&one.name, is_tls));
+        let verify = scope.last("ssl_verify_client").filter(|verify| is_tls && verify.argument(0) != "off");
+        let script = self
+            .http
+            .iter()
+            .chain(server.children())
+            .find(|one| directives::is_server_script(&one.name, is_tls));
         let cases = match (verify, script) {
-            (Some(verify), _) => closed(verify.note("write `tls.client_auth` in the listener")),
-            (None, Some(script)) => closed(script.note("")),
+            (Some(verify), _) => fail_closed(verify.note("write `tls.client_auth` in the listener")),
+            (None, Some(script)) => fail_closed(script.note("")),
             (None, None) => self.server(server, &scope),
         };
-        // nginx asks for the exact name, then the longest wildcard, then expressions, then the default.
+        // nginx tries the exact name, then the longest wildcard, then regular expressions, then the default
+        // server.
         let is_default = listen.has("default_server") || listen.has("default");
         listener.sites.push(((0, usize::from(is_default)), Condition::constant(true), cases.clone()));
         let unknown = || Condition::Unknown(server.note("gogate matches names, and *.example.com"));

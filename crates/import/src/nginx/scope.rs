@@ -1,18 +1,18 @@
-//! Which directives apply in a block: its own, or else those of the nearest block around it; and variables.
+//! Resolves inherited nginx directives and the values of variables within a block.
 
 use crate::{syntax::Directive, values::substitute};
 
 const VALUE_MAX: usize = 10_000;
 
-/// A block with those around it, the outermost first, and what is known of this request's variables.
+/// A block with its enclosing blocks, outermost first, and the variables that have been set so far.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Scope<'a> {
     pub(super) blocks: Vec<&'a [Directive]>,
-    /// How many of the blocks are around the location.
+    /// The number of `blocks` that enclose the current location.
     pub(super) outer: usize,
-    /// The last counts; none: it depends on more than can be told.
+    /// Variable assignments in order. A value is `None` if it is not known at import time.
     pub(super) variables: Vec<(String, Option<String>)>,
-    /// What a `rewrite … break` makes of the path: an expression and its replacement.
+    /// The regular expression and replacement of a `rewrite … break` that has been applied.
     pub(super) rewrite: Option<(String, String)>,
 }
 
@@ -21,29 +21,30 @@ impl<'a> Scope<'a> {
         Self { blocks: blocks.to_vec(), ..Self::default() }
     }
 
-    pub(super) fn inside(&self, block: &'a [Directive]) -> Self {
+    pub(super) fn enter(&self, block: &'a [Directive]) -> Self {
         let mut scope = self.clone();
         scope.blocks.push(block);
         scope
     }
 
-    /// As nginx inherits them: those of the nearest block that has any.
+    /// Returns the directives called `name` from the innermost block that has any, which is nginx's
+    /// inheritance rule.
     pub(super) fn all(&self, name: &str) -> Vec<&'a Directive> {
         let own = |block: &&'a [Directive]| block.iter().filter(|one| one.name == name).collect::<Vec<_>>();
         self.blocks.iter().rev().map(own).find(|found| !found.is_empty()).unwrap_or_default()
     }
 
-    pub(super) fn one(&self, name: &str) -> Option<&'a Directive> {
+    pub(super) fn last(&self, name: &str) -> Option<&'a Directive> {
         self.all(name).pop()
     }
 
     pub(super) fn text(&self, name: &str) -> Option<&'a str> {
-        self.one(name).map(|directive| directive.argument(0))
+        self.last(name).map(|directive| directive.argument(0))
     }
 
-    /// Only of the location, and of each `if` in it.
-    pub(super) fn own(&self, name: &str) -> Option<&'a Directive> {
-        Self::new(self.blocks.get(self.outer..).unwrap_or_default()).one(name)
+    /// Finds a directive in the current location or its `if` blocks, without inheritance.
+    pub(super) fn in_location(&self, name: &str) -> Option<&'a Directive> {
+        Self::new(self.blocks.get(self.outer..).unwrap_or_default()).last(name)
     }
 
     pub(super) fn set(&mut self, name: &str, text: &str) {
@@ -55,13 +56,13 @@ impl<'a> Scope<'a> {
         self.variables.iter().rev().find(|(known, _)| known == name)?.1.clone()
     }
 
-    /// The text with the values of its variables; none if one of them has none.
+    /// Expands the variables in `text`. Returns `None` if a value is not known at import time.
     pub(super) fn constant(&self, text: &str) -> Option<String> {
         substitute(text, &mut |name| self.value(name))
     }
 
-    /// Where a redirect leads, with gogate's placeholders.
-    pub(super) fn place(&self, text: &str) -> Option<String> {
+    /// Converts a redirect target, replacing nginx variables with gogate's placeholders.
+    pub(super) fn redirect_target(&self, text: &str) -> Option<String> {
         if text.replace("${", "").contains('{') {
             return None;
         }
@@ -73,7 +74,7 @@ impl<'a> Scope<'a> {
             "is_args" => Some("?".to_owned()),
             name => self.value(name),
         });
-        // The path begins with a slash already.
+        // Avoid a double slash, because `{uri}` and `{path}` already start with one.
         to.map(|to| to.replace("/{uri}", "{uri}").replace("/{path}", "{path}"))
     }
 }

@@ -1,32 +1,34 @@
-//! Compose files → gateway document, by the labels for Traefik in them.
+//! Translates the Traefik labels in Compose files.
 //!
-//! Each service becomes a [`Container`]; [`translate`] takes them with Traefik's own settings, wherever both come from.
+//! Each Compose service becomes a [`Container`], whose labels [`translate`] merges with Traefik's own
+//! settings.
 
 use super::tree::Tree;
 use crate::{
     Reader, Source,
     output::{Note, Translation},
-    values::is_in,
-    variables::{NO_VALUE, Variables},
+    values::list_contains,
+    variables::{UNSET_VARIABLE_HINT, Variables},
 };
 
-const KEYS_MAX: usize = 16;
+const KEY_DEPTH_MAX: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Container {
-    /// Under which other containers reach it.
+    /// The host name under which other containers reach this container.
     pub(super) host: String,
     pub(super) name: Option<String>,
-    pub(super) place: String,
-    /// The first port that it exposes.
+    pub(super) position: String,
+    /// The first port that the container exposes.
     pub(super) port: Option<String>,
     pub(super) labels: Vec<Label>,
 }
 
-/// The place, name and value.
+/// The source position, name and value of a label.
 type Label = (String, String, String);
 
-/// Translates files, some perhaps Traefik's own, with the variables of `.env` beside each; an error says where and why not.
+/// Translates Compose files, expanding the variables from the `.env` next to each file. A file without
+/// `services` is read as Traefik's own configuration.
 pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let (mut settings, mut containers, mut notes) = (Tree::empty("the file"), Vec::new(), Vec::new());
     for source in sources {
@@ -35,48 +37,50 @@ pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             settings.merge(file);
             continue;
         }
-        let variables = Variables::beside(&source.name, files);
+        let variables = Variables::load_env_file(&source.name, files);
         for (name, service) in file.fields_at("services") {
             let image = service.text_at("image").and_then(|image| image.rsplit('/').next());
             if image.is_some_and(|image| image.split([':', '@']).next() == Some("traefik")) {
-                flags(service, &variables, &mut settings);
+                read_flags(service, &variables, &mut settings);
             }
             let labels = [service.get("labels"), service.get("deploy.labels")].into_iter().flatten();
-            let labels: Vec<_> = labels.flat_map(|labels| pairs(labels, &variables)).collect();
+            let labels: Vec<_> = labels.flat_map(|labels| read_labels(labels, &variables)).collect();
             let is_ours = |label: &Label| label.1.to_ascii_lowercase().starts_with("traefik.");
             if service.get("extends").is_some() {
                 let hint = "`extends` may add labels: import what `docker compose config` prints";
-                notes.push(Note::new(&service.place, &format!("service {name}"), hint));
+                notes.push(Note::new(&service.position, &format!("service {name}"), hint));
             } else if labels.iter().any(is_ours) {
-                let port = first_port(service).map(|port| variables.fill(&port));
-                let (host, place) = (name.clone(), service.place.clone());
-                let name = service.text_at("container_name").map(|name| variables.fill(name));
-                containers.push(Container { host, name, place, port, labels });
+                let port = first_port(service).map(|port| variables.expand(&port));
+                let (host, position) = (name.clone(), service.position.clone());
+                let name = service.text_at("container_name").map(|name| variables.expand(name));
+                containers.push(Container { host, name, position, port, labels });
             }
         }
         let missing = variables.missing.take();
-        notes.extend(missing.iter().map(|name| Note::new(&file.place, &format!("${name}"), NO_VALUE)));
+        notes.extend(
+            missing.iter().map(|name| Note::new(&file.position, &format!("${name}"), UNSET_VARIABLE_HINT)),
+        );
     }
     Ok(translate(settings, &containers, notes))
 }
 
-/// The document for containers with labels, and Traefik's static settings.
+/// Merges the labels of the containers into Traefik's settings in `root`, and translates the result.
 fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> Translation {
     let docker = root.get("providers.docker").or(root.get("providers.swarm"));
     let is_exposed = docker.is_none_or(|docker| !docker.is_false("exposedByDefault"));
     let is_chosen = docker.is_none_or(|docker| docker.get("constraints").is_none());
-    let usual_rule = docker.and_then(|docker| docker.text_at("defaultRule")).map(str::to_owned);
+    let default_rule = docker.and_then(|docker| docker.text_at("defaultRule")).map(str::to_owned);
     let labels = || containers.iter().flat_map(|container| &container.labels);
     let is_used = |name: &String| labels().any(|(_, key, value)| key.ends_with(".service") && value == name);
     for container in containers {
-        let mut own = Tree::empty(&container.place);
-        for (place, key, value) in &container.labels {
-            own.insert(&key.splitn(KEYS_MAX, '.').collect::<Vec<_>>(), Tree::text_of(place, value));
+        let mut own = Tree::empty(&container.position);
+        for (position, key, value) in &container.labels {
+            own.insert(&key.splitn(KEY_DEPTH_MAX, '.').collect::<Vec<_>>(), Tree::scalar(position, value));
         }
         let Some(mut own) = own.get("traefik").cloned() else { continue };
-        let is_enabled = own.text_at("enable").map_or(is_exposed, |enable| is_in("true t 1", enable));
+        let is_enabled = own.text_at("enable").map_or(is_exposed, |enable| list_contains("true t 1", enable));
         let mut note = |hint: &str| {
-            notes.push(Note::new(&container.place, &format!("service {}", container.host), hint));
+            notes.push(Note::new(&container.position, &format!("service {}", container.host), hint));
         };
         let has_spare = own.fields_at("http.services").iter().any(|(name, _)| !is_used(name));
         if !is_enabled {
@@ -87,13 +91,13 @@ fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> 
         } else if own.get("http.routers").is_none() && has_spare {
             note("it has no router: write a route with `match.host`");
         }
-        complete(container, usual_rule.as_deref(), &mut own);
+        apply_defaults(container, default_rule.as_deref(), &mut own);
         for section in ["http.routers", "http.middlewares", "http.services", "tcp.routers", "udp.routers"] {
             for (name, mut value) in own.fields_at(section).to_vec() {
                 let name = format!("{name}@docker");
                 let known = root.get(section).and_then(|all| all.child(&name)?.text_at("rule"));
                 if known.zip(value.text_at("rule")).is_some_and(|(known, own)| known != own) {
-                    value.insert(&["rule"], Tree::text_of(&container.place, "?"));
+                    value.insert(&["rule"], Tree::scalar(&container.position, "?"));
                 }
                 root.insert(&section.split('.').chain([name.as_str()]).collect::<Vec<_>>(), value);
             }
@@ -104,32 +108,35 @@ fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> 
     output
 }
 
-/// `KEY=VALUE` in a list, or a mapping.
-fn pairs(labels: &Tree, variables: &Variables) -> Vec<Label> {
+/// Reads labels from a list of `KEY=VALUE` strings or from a mapping.
+fn read_labels(labels: &Tree, variables: &Variables) -> Vec<Label> {
     let items = labels.list.iter().map(|item| {
         let (key, value) = item.text.split_once('=').unwrap_or((&item.text, ""));
-        (&item.place, key, value)
+        (&item.position, key, value)
     });
-    let fields = labels.fields.iter().map(|(key, value)| (&value.place, key.as_str(), value.text.as_str()));
-    let fill = |text: &str| variables.fill(text.trim());
-    items.chain(fields).map(|(place, key, value)| (place.clone(), fill(key), fill(value))).collect()
+    let fields =
+        labels.fields.iter().map(|(key, value)| (&value.position, key.as_str(), value.text.as_str()));
+    let expand = |text: &str| variables.expand(text.trim());
+    items.chain(fields).map(|(position, key, value)| (position.clone(), expand(key), expand(value))).collect()
 }
 
-/// `--entrypoints.web.address=:80` of Traefik's own service.
-fn flags(service: &Tree, variables: &Variables, settings: &mut Tree) {
+/// Adds the command-line flags of the Traefik service, such as `--entrypoints.web.address=:80`, to
+/// `settings`.
+fn read_flags(service: &Tree, variables: &Variables, settings: &mut Tree) {
     let words = service.text_at("command").into_iter().flat_map(str::split_whitespace);
     for flag in service.list_at("command").iter().map(|word| word.text.as_str()).chain(words) {
         let (key, value) = flag.split_once('=').unwrap_or((flag, "true"));
         if let Some(key) = key.strip_prefix("--") {
-            let value = Tree::text_of(&service.place, variables.fill(value));
-            settings.insert(&key.splitn(KEYS_MAX, '.').collect::<Vec<_>>(), value);
+            let value = Tree::scalar(&service.position, variables.expand(value));
+            settings.insert(&key.splitn(KEY_DEPTH_MAX, '.').collect::<Vec<_>>(), value);
         }
     }
 }
 
-/// What Traefik concludes from the container: the service of its routers, and where it listens.
-fn complete(container: &Container, usual_rule: Option<&str>, own: &mut Tree) {
-    let text = |text: &str| Tree::text_of(&container.place, text);
+/// Adds the defaults that Traefik derives from a container: the server URL, and each router's service and
+/// rule.
+fn apply_defaults(container: &Container, default_rule: Option<&str>, own: &mut Tree) {
+    let text = |text: &str| Tree::scalar(&container.position, text);
     let services = own.fields_at("http.services").iter();
     let mut services: Vec<String> = services.map(|(name, _)| name.clone()).collect();
     services.extend(services.is_empty().then(|| container.host.clone()));
@@ -138,17 +145,17 @@ fn complete(container: &Container, usual_rule: Option<&str>, own: &mut Tree) {
         let known = |key| known?.get("loadBalancer.server")?.text_at(key);
         let port = known("port").or(container.port.as_deref()).unwrap_or("80");
         let usual = format!("{}://{}:{port}", known("scheme").unwrap_or("http"), container.host);
-        let mut server = Tree::empty(&container.place);
+        let mut server = Tree::empty(&container.position);
         server.insert(&["url"], text(known("url").unwrap_or(&usual)));
-        let servers = Tree { list: vec![server], ..Tree::empty(&container.place) };
+        let servers = Tree { list: vec![server], ..Tree::empty(&container.position) };
         own.insert(&["http", "services", name, "loadBalancer", "servers"], servers);
     }
     for (router_name, router) in own.fields_at("http.routers").to_vec() {
-        // Traefik does not choose among several.
+        // Traefik assigns no default service if the container has several.
         let service =
             router.text_at("service").unwrap_or(if services.len() == 1 { &services[0] } else { "@none" });
         own.insert(&["http", "routers", &router_name, "service"], text(service));
-        let usual = usual_rule.zip(container.name.as_deref()).filter(|_| router.text_at("rule").is_none());
+        let usual = default_rule.zip(container.name.as_deref()).filter(|_| router.text_at("rule").is_none());
         if let Some((rule, name)) = usual {
             let rule = rule.replace(' ', "").replace("{{normalize.ContainerName}}", name);
             let rule = if rule.contains("{{") { "" } else { &rule };
@@ -157,7 +164,7 @@ fn complete(container: &Container, usual_rule: Option<&str>, own: &mut Tree) {
     }
 }
 
-/// The port inside the container: of `expose`, or else of `ports`.
+/// Returns the first container port in `expose`, or else in `ports`.
 fn first_port(service: &Tree) -> Option<String> {
     let first = service.list_at("expose").first().or(service.list_at("ports").first())?;
     let port = first.text_at("target").unwrap_or(&first.text).rsplit(':').next()?;

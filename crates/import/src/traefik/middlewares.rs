@@ -1,21 +1,24 @@
-//! Traefik's middlewares, from the last one back: each turns the cases of those after it into its own.
+//! Applies Traefik middlewares from last to first. Each middleware wraps or replaces the cases of those that
+//! follow it.
 
-use super::{Traefik, qualified, redirect, rule, to_scheme, tree::Tree};
+use super::{TraefikTranslator, qualified_name, redirect, redirect_to_scheme, rule, tree::Tree};
 use crate::{
-    cases::{Cases, Condition, FieldKind, Match, Outcome, always, behind, choose, closed, is_wildcard},
-    changes::{Change, moved, replace_path},
-    output::{Note, Translation, added},
+    cases::{
+        Cases, Condition, FieldKind, Match, Outcome, always, choose, fail_closed, is_wildcard, prepend_policy,
+    },
+    changes::{PathRewrite, replace_path, rewrite_cases},
+    output::{Note, Translation, insert_new},
     paths::Path,
-    policies::{Edit, Policy, basic_auth_for_realm, body_limit, compression, rate_limit},
+    policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit, compression, rate_limit},
     services::forward_auth,
-    values::{duration, escaped, networks, substitute, whole_path},
+    values::{duration, escaped, networks, substitute, whole_path_regex},
 };
 use gogate_config::{
     path_regex::is_grouped,
     spec::{BudgetSpec, CorsSpec, ForwardAuthSpec, Map, PolicySpec, Size},
 };
 
-/// Middlewares that chains lead to.
+/// The maximum number of middlewares per router, after chains are expanded.
 pub(super) const CHAIN_MAX: usize = 64;
 
 /// The properties of a router that its redirect middlewares depend on.
@@ -25,7 +28,7 @@ pub(super) struct RouterContext<'a> {
     pub(super) is_tls: bool,
 }
 
-impl Traefik<'_> {
+impl TraefikTranslator<'_> {
     pub(super) fn middlewares(
         &mut self,
         names: &[String],
@@ -38,14 +41,14 @@ impl Traefik<'_> {
             let fields = self.find("http.middlewares", &full).map_or(&[][..], |tree| &tree.fields);
             if fields.is_empty() || found.len() > CHAIN_MAX {
                 let hint = "it is in another file, or empty";
-                return closed(Note::new(&router.place, &format!("middleware {full}"), hint));
+                return fail_closed(Note::new(&router.position, &format!("middleware {full}"), hint));
             }
             for (kind, options) in fields {
                 if kind.eq_ignore_ascii_case("chain") {
                     let inner = options.items_at("middlewares");
-                    waiting.extend(inner.iter().rev().map(|one| qualified(one, &full)));
+                    waiting.extend(inner.iter().rev().map(|one| qualified_name(one, &full)));
                 }
-                // Chains count, too: one may contain itself.
+                // Chains count towards the limit too, so that a recursive chain terminates.
                 found.push((full.split('@').next().unwrap_or(&full).to_owned(), kind, options));
             }
         }
@@ -63,31 +66,31 @@ pub(super) fn apply(
     router: RouterContext<'_>,
     mut cases: Cases,
 ) -> Cases {
-    let note = |hint: &str| Note::new(&options.place, &format!("middleware {name} ({kind})"), hint);
+    let note = |hint: &str| Note::new(&options.position, &format!("middleware {name} ({kind})"), hint);
     let text = |key: &str| options.text_at(key).unwrap_or_default();
     let kind = kind.to_ascii_lowercase();
     let change = match kind.as_str() {
         "stripprefix" => match options.items_at("prefixes").as_slice() {
-            [only] => Some(Change::StripPrefix(only.trim_end_matches('/').into())),
+            [only] => Some(PathRewrite::StripPrefix(only.trim_end_matches('/').into())),
             all => {
                 let all: Vec<_> = all.iter().map(|text| escaped(text.trim_end_matches('/'))).collect();
                 Some(replace_path(&format!("^(?:{})(/|$)", all.join("|")), "/"))
             }
         },
         "stripprefixregex" => strip_by_regex(&options.items_at("regex")),
-        "addprefix" => Some(Change::AddPrefix(text("prefix").trim_end_matches('/').into())),
+        "addprefix" => Some(PathRewrite::AddPrefix(text("prefix").trim_end_matches('/').into())),
         "replacepath" => Some(replace_path("^.*$", text("path"))),
         "replacepathregex" => Some(replace_path(text("regex"), text("replacement"))),
         _ => None,
     };
     if let Some(change) = change {
-        return moved(cases, &change, &note("a route changes a path once"));
+        return rewrite_cases(cases, &change, &note("a route changes a path once"));
     }
     let is_permanent = options.is_true("permanent");
     let policy = match kind.as_str() {
-        // What has the scheme already is for the service.
+        // A request that already has the target scheme is not redirected.
         "redirectscheme" if (text("scheme") != "http") == router.is_tls => return cases,
-        "redirectscheme" => return to_scheme(options, text("port"), is_permanent),
+        "redirectscheme" => return redirect_to_scheme(options, text("port"), is_permanent),
         "chain" => return cases,
         "redirectregex" => return redirect_regex(options, router, &note("use `redirect`"), cases),
         "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
@@ -116,12 +119,13 @@ pub(super) fn apply(
     };
     match policy {
         Some(policy) if policy == PolicySpec::default() => cases,
-        Some(policy) => behind(&Policy::new(name, policy), cases),
-        None => closed(note("")),
+        Some(policy) => prepend_policy(&Policy::new(name, policy), cases),
+        None => fail_closed(note("")),
     }
 }
 
-/// All routers with this middleware share its budget. In Traefik, each counts for itself.
+/// Declares the budget of a `rateLimit` middleware and returns its name. All routers share that budget,
+/// whereas Traefik counts per router.
 fn declare_budget(budgets: &mut Map<BudgetSpec>, name: &str, options: &Tree) -> Option<String> {
     let rate = options.number_at("average").filter(|average| *average > 0)?;
     let header = options.text_at("sourceCriterion.requestHeaderName");
@@ -130,7 +134,7 @@ fn declare_budget(budgets: &mut Map<BudgetSpec>, name: &str, options: &Tree) -> 
     let per = options.text_at("period").and_then(duration).unwrap_or_else(|| "1s".to_owned());
     let burst = Some(options.number_at("burst").unwrap_or(1).max(1));
     let budget = BudgetSpec { rate: Some(rate), per: Some(per), burst, key: Some(key), ..Default::default() };
-    Some(if budgets.get(name) == Some(&budget) { name.to_owned() } else { added(budgets, name, budget) })
+    Some(if budgets.get(name) == Some(&budget) { name.to_owned() } else { insert_new(budgets, name, budget) })
 }
 
 pub(super) fn forward_auth_headers(options: &Tree) -> ForwardAuthSpec {
@@ -141,15 +145,16 @@ pub(super) fn forward_auth_headers(options: &Tree) -> ForwardAuthSpec {
     }
 }
 
-/// None: an expression does not begin with a slash, or has alternatives that may not.
-fn strip_by_regex(all: &[String]) -> Option<Change> {
+/// Translates `stripPrefixRegex`. Returns `None` if an expression does not start with a slash or has
+/// top-level alternatives.
+fn strip_by_regex(all: &[String]) -> Option<PathRewrite> {
     let all =
         all.iter().map(|one| one.trim_start_matches('^').strip_prefix('/').filter(|rest| is_grouped(rest)));
     match all.collect::<Option<Vec<_>>>()?.as_slice() {
         [] => None,
-        // With `X-Forwarded-Prefix`.
+        // A literal prefix uses `strip_prefix`, which also sets `X-Forwarded-Prefix`.
         [only] if escaped(only) == *only && !only.ends_with('/') => {
-            Some(Change::StripPrefix(format!("/{only}")))
+            Some(PathRewrite::StripPrefix(format!("/{only}")))
         }
         all => {
             let all = all
@@ -160,15 +165,17 @@ fn strip_by_regex(all: &[String]) -> Option<Change> {
     }
 }
 
-/// The expression is for the whole URL. For each host of the router, that is one for the path.
+/// Translates `redirectRegex`. Its expression matches the whole URL, so it is reduced to a path condition for
+/// each host of the router.
 fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases: Cases) -> Cases {
-    /// The rest of a URL, to see what an expression makes of it.
-    const REST: &str = "/the-rest";
+    /// A sample path, used to test whether the replacement preserves the path.
+    const SAMPLE_PATH: &str = "/the-rest";
     let [text, with] = ["regex", "replacement"].map(|key| options.text_at(key).unwrap_or_default());
     let is_permanent = options.is_true("permanent");
     let text = &text.replace("\\/", "/");
-    if let Some(path) = gets_a_slash(text, with) {
-        // A route has one path: beside the router's own prefix, only that is redirected.
+    if let Some(path) = trailing_slash_regex(text, with) {
+        // A route has only one path condition, so if the rule names the same path, redirect exactly that
+        // path.
         let own = path.strip_prefix(".*").filter(|own| router.rule.contains(&format!("`{own}`")));
         let path = own.map_or_else(|| Path::Regex(path.clone()), |own| Path::Exact(own.to_owned()));
         return choose(&Condition::path(path), redirect("{path}/?{query}", is_permanent), cases);
@@ -182,29 +189,30 @@ fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases:
         path == "/" || matches!(path.trim_end_matches('$'), "" | "/(.*)" | "/.*" | "/?(.*)" | "(/.*)");
     let start = before.trim_start_matches('(');
     let has_start = ["^", "http", ".*", ".+"].iter().any(|known| start.starts_with(known));
-    let is_clear = !has_path
+    let is_supported = !has_path
         && (takes_all || has_start)
         && !hosts.is_empty()
         && !hosts.iter().any(|host| is_wildcard(host));
-    let both = build(text).zip(origin).filter(|_| is_clear);
-    let Some((whole, origin)) = both else { return closed(note.clone()) };
+    let both = build(text).zip(origin).filter(|_| is_supported);
+    let Some((whole, origin)) = both else { return fail_closed(note.clone()) };
     let is_one_group = path.strip_prefix('(').is_some_and(|rest| {
         rest.trim_end_matches('$').strip_suffix(')').is_some_and(|inner| !inner.contains(['(', ')']))
     });
     hosts.iter().fold(cases, |cases, host| {
         let here = format!("{}://{host}", if router.is_tls { "https" } else { "http" });
-        let url = format!("{here}{REST}");
+        let url = format!("{here}{SAMPLE_PATH}");
         let mut when = Match { host: host.clone(), ..Match::default() };
         let changed = whole.replace_all(&url, with);
         if takes_all && changed == url || !takes_all && !origin.is_match(&here) {
             return cases;
         }
         let to = if takes_all {
-            let rest = changed.strip_suffix(REST).map(|to| format!("{to}{{uri}}"));
+            let rest = changed.strip_suffix(SAMPLE_PATH).map(|to| format!("{to}{{uri}}"));
             rest.or_else(|| (!with.contains('$')).then(|| changed.to_string()))
         } else {
-            let regex = whole_path(&format!("^{path}"), false);
-            // What other groups of the path have is not known here.
+            let regex = whole_path_regex(&format!("^{path}"), false);
+            // Capture groups in the origin are known now. A group in the path is supported only if it
+            // captures the whole path.
             let mut group = |name: &str| match name.parse::<usize>().ok().filter(|number| *number > 0)? {
                 number if number < origin.captures_len() => {
                     Some(origin.captures(&here)?.get(number).map_or("", |found| found.as_str()).to_owned())
@@ -215,20 +223,22 @@ fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases:
             when.path = regex.map_or(Path::Any, Path::Regex);
             to
         };
-        let then = to.map_or_else(|| closed(note.clone()), |to| redirect(&to, is_permanent));
+        let then = to.map_or_else(|| fail_closed(note.clone()), |to| redirect(&to, is_permanent));
         choose(&Condition::Is(when), then, cases)
     })
 }
 
-/// The paths of the usual recipes that add a slash, which are for every host.
-fn gets_a_slash(text: &str, with: &str) -> Option<String> {
+/// Recognizes the common redirects that append a trailing slash on any host, and returns their path
+/// expression.
+fn trailing_slash_regex(text: &str, with: &str) -> Option<String> {
     let inner = text.trim_start_matches('^').strip_prefix('(').filter(|_| matches!(with, "${1}/" | "$1/"))?;
     let inner = inner.strip_suffix(")$").or(inner.strip_suffix("$)"))?.trim_start_matches('^');
     let path = inner.strip_prefix("https?://[^/]+").filter(|path| path.starts_with('/'));
-    whole_path(&format!("^{}$", path.or(inner.starts_with(".*/").then_some(inner))?), false)
+    whole_path_regex(&format!("^{}$", path.or(inner.starts_with(".*/").then_some(inner))?), false)
 }
 
-/// Where the path begins in an expression for a URL: at the first slash after the host that begins a group, or is within none.
+/// Returns the offset at which the path starts in a URL expression: the first slash after the host that is
+/// outside a group or opens one.
 fn path_start(text: &str) -> usize {
     let start = text.find("://").map_or(0, |start| start + 3);
     let mut depth = 0_i32;
@@ -240,7 +250,8 @@ fn path_start(text: &str) -> usize {
     slash.map_or(text.len(), |(at, _)| start + at)
 }
 
-/// With any setting for CORS, Traefik responds to preflight requests itself. With origins, so does the policy `cors`.
+/// Matches the preflight requests that need a route of their own. Traefik answers them if any CORS option is
+/// set, but a `cors` policy exists only if origins are listed.
 fn preflight(options: &Tree) -> Condition {
     let has_cors = options.fields.iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
     let applies = Condition::constant(has_cors && options.get("accessControlAllowOriginList").is_none());
@@ -249,7 +260,7 @@ fn preflight(options: &Tree) -> Condition {
 }
 
 fn headers(options: &Tree) -> PolicySpec {
-    let (mut request, mut response) = (Edit::default(), Edit::default());
+    let (mut request, mut response) = (HeaderChanges::default(), HeaderChanges::default());
     if let Some(seconds) = options.text_at("stsSeconds").filter(|seconds| *seconds != "0") {
         let domains = if options.is_true("stsIncludeSubdomains") { "; includeSubDomains" } else { "" };
         let preload = if options.is_true("stsPreload") { "; preload" } else { "" };
@@ -277,7 +288,8 @@ fn headers(options: &Tree) -> PolicySpec {
         }
     }
     let list = |key: &str| Some(options.items_at(key)).filter(|items| *items != ["*"]);
-    // Without a list, gogate allows what is requested, and Traefik only what browsers send without asking.
+    // Without a list, gogate allows whatever a preflight requests, while Traefik allows only the
+    // CORS-safelisted values.
     let allowed = |key: &str, usual: &[&str]| match list(key) {
         Some(items) if items.is_empty() => usual.iter().map(ToString::to_string).collect(),
         items => items.unwrap_or_default(),
@@ -300,7 +312,7 @@ fn basic_auth(options: &Tree) -> PolicySpec {
     let file = options.text_at("usersFile");
     let users = options.items_at("users");
     for (name, hash) in users.iter().filter_map(|user| user.split_once(':')).filter(|_| file.is_none()) {
-        // Compose needs `$$` for one `$`.
+        // Compose files escape `$` as `$$`.
         auth.users.insert(name.into(), hash.replace("$$", "$"));
     }
     auth.users_file = file.map(str::to_owned);

@@ -1,7 +1,8 @@
-//! Traefik's configuration → gateway document.
+//! Translates a Traefik configuration.
 //!
-//! `tree` holds files, labels and flags alike; `rule` says for which requests a router is, `middlewares` what comes before
-//! its service, `tls` which certificates there are. `compose` makes the tree of containers. What is not known closes its router.
+//! Files, labels and flags are merged into one `tree`. `rule` parses router rules, `middlewares` produces
+//! policies and redirects, and `tls` configures certificates. An unknown middleware or matcher makes its
+//! router fail closed.
 
 pub(super) mod compose;
 mod middlewares;
@@ -15,24 +16,24 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use self::tree::Tree;
 use super::{
     Reader, Source,
-    cases::{Action, Cases, Condition, Outcome, always, choose, closed},
+    cases::{Action, Cases, Condition, Outcome, always, choose, fail_closed},
     output::{Note, Translation},
-    policies::Edit,
+    policies::HeaderChanges,
     routes::{self, Listener},
     services::{service_for_urls, sticky, untimed_service},
-    values::{is_in, listen, networks, url},
+    values::{list_contains, listen, networks, url},
 };
 use gogate_config::spec::{ServiceSpec, Shorthand};
 
 /// The name of the session affinity cookie if the configuration specifies none.
 const STICKY_COOKIE: &str = "sid";
 
-struct Traefik<'a> {
+struct TraefikTranslator<'a> {
     output: Translation,
     root: &'a Tree,
 }
 
-/// Translates files, and those that `providers.file` names; an error says where and why not.
+/// Translates Traefik files, including the files that `providers.file` refers to.
 pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let mut root = Tree::empty("the file");
     for source in sources {
@@ -43,7 +44,7 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
         for pattern in all.into_iter().flatten().chain(one) {
             let fail = |problem| format!("{}: {pattern}: {problem}", source.name);
             let found = files(&source.name, &pattern).map_err(fail)?;
-            // One file may have both parts, and name itself.
+            // A file with both static and dynamic configuration may refer to itself; do not merge it twice.
             for other in found.iter().filter(|other| other.text != source.text) {
                 root.merge(Tree::parse(other, false)?);
             }
@@ -56,17 +57,17 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
 fn translate(root: &mut Tree) -> Translation {
     let mut output = Translation::default();
     if root.get("entryPoints").is_none() {
-        usual_points(root, &mut output);
+        guess_entry_points(root, &mut output);
     }
-    let mut traefik = Traefik { output, root };
+    let mut traefik = TraefikTranslator { output, root };
     traefik.trusted_proxies();
     let points = root.fields_at("entryPoints").iter();
     let listeners = points.filter_map(|(name, point)| traefik.listener(name, point)).collect();
     let mut output = traefik.output;
-    routes::listen(&mut output, listeners, false);
+    routes::add_listeners(&mut output, listeners, false);
     for (name, router) in root.fields_at("tcp.routers").iter().chain(root.fields_at("udp.routers")) {
         let text = format!("router {name}");
-        output.add_note(Note::new(&router.place, &text, "use a listener with `protocol: tcp`"));
+        output.add_note(Note::new(&router.position, &text, "use a listener with `protocol: tcp`"));
     }
     output
 }
@@ -75,77 +76,81 @@ fn has_tls(router: &Tree) -> bool {
     router.get("tls").is_some_and(|tls| !tls.text.eq_ignore_ascii_case("false"))
 }
 
-/// Whether a router is for an entry point; without names, it is for all.
-fn is_at(router: &Tree, point: &str) -> bool {
+/// Returns whether a router uses an entry point. A router that lists none uses all entry points.
+fn uses_entry_point(router: &Tree, point: &str) -> bool {
     let points = router.items_at("entryPoints");
     points.is_empty() || points.iter().any(|own| own.eq_ignore_ascii_case(point))
 }
 
-/// The entry points that routers name, where the static configuration is not here.
-fn usual_points(root: &mut Tree, output: &mut Translation) {
+/// Guesses the entry points from the names that routers use, for imports that lack the static configuration.
+fn guess_entry_points(root: &mut Tree, output: &mut Translation) {
     let routers = root.fields_at("http.routers").to_vec();
-    let Some((_, Tree { place, .. })) = routers.first() else { return };
+    let Some((_, Tree { position, .. })) = routers.first() else { return };
     let hint = "their addresses, and perhaps middlewares for all, are in Traefik's static configuration";
-    output.add_note(Note::new(place, "entry points", hint));
+    output.add_note(Note::new(position, "entry points", hint));
     let named = routers.iter().flat_map(|(_, router)| router.items_at("entryPoints"));
     for (number, name) in ["web", "websecure"].map(str::to_owned).into_iter().chain(named).enumerate() {
-        let is_tls = is_in("websecure https", &name);
-        let plain = if is_in("web http", &name) { 80 } else { 8080 + number };
+        let is_tls = list_contains("websecure https", &name);
+        let plain = if list_contains("web http", &name) { 80 } else { 8080 + number };
         let port = if is_tls { 443 } else { plain };
-        root.insert(&["entryPoints", &name, "address"], Tree::text_of(place, format!(":{port}")));
+        root.insert(&["entryPoints", &name, "address"], Tree::scalar(position, format!(":{port}")));
         if is_tls {
-            root.insert(&["entryPoints", &name, "http", "tls"], Tree::text_of(place, "true"));
+            root.insert(&["entryPoints", &name, "http", "tls"], Tree::scalar(position, "true"));
         }
     }
 }
 
-/// After 301 and 302, clients would repeat a POST as a GET, without its body.
+/// Redirects GET with 301 or 302, and other methods with 308 or 307, so that clients do not turn a POST into
+/// a GET.
 fn redirect(to: &str, is_permanent: bool) -> Cases {
     let statuses = if is_permanent { [301, 308] } else { [302, 307] };
     let [get, others] = statuses.map(|status| always(Outcome::redirect(to, status)));
     choose(&Condition::methods(["GET"]), get, others)
 }
 
-/// The redirect to the same place by another scheme, at the port with which `address` ends.
-fn to_scheme(options: &Tree, address: &str, is_permanent: bool) -> Cases {
+/// Redirects to the same URL with another scheme, and with the port at the end of `address`.
+fn redirect_to_scheme(options: &Tree, address: &str, is_permanent: bool) -> Cases {
     let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
     let port = port.filter(|port| ![80, 443].contains(port)).map(|port| format!(":{port}"));
     let scheme = options.text_at("scheme").unwrap_or("https");
     redirect(&format!("{scheme}://{{host}}{}{{uri}}", port.unwrap_or_default()), is_permanent)
 }
 
-/// A name as the tree has it: `NAME` of files, `NAME@docker` of labels. Without a provider, it has that of its user.
-fn qualified(name: &str, user: &str) -> String {
+/// Normalizes a reference to `NAME` for files or `NAME@docker` for labels. A reference without a provider
+/// inherits that of `user`.
+fn qualified_name(name: &str, user: &str) -> String {
     let provider = user.find('@').filter(|_| !name.contains('@')).map_or("", |at| &user[at..]);
     name.trim_end_matches("@file").replace("@swarm", "@docker") + provider
 }
 
-impl<'a> Traefik<'a> {
+impl<'a> TraefikTranslator<'a> {
     fn find(&self, section: &str, name: &str) -> Option<&'a Tree> {
         self.root.get(section)?.child(name.trim_end_matches("@file"))
     }
 
-    /// gogate has one list for all listeners: where entry points differ, a client could say which address it has.
+    /// Merges the trusted IPs of all entry points into one list. If the lists differ, IP filters fail closed,
+    /// because a client could spoof its address.
     fn trusted_proxies(&mut self) {
         let keys = ["proxyProtocol.trustedIPs", "forwardedHeaders.trustedIPs"];
         let ranges = |point: &Tree| keys.iter().flat_map(|key| point.items_at(key)).collect::<Vec<_>>();
         let points = self.root.fields_at("entryPoints").iter();
         let lists: Vec<Option<Vec<String>>> = points.map(|(_, point)| networks(&ranges(point))).collect();
-        let note = Note::new(&self.root.place, "trustedIPs", "gogate has one list for all listeners");
+        let note = Note::new(&self.root.position, "trustedIPs", "gogate has one list for all listeners");
         let differ = lists.iter().any(|list| list.is_none() || *list != lists[0]);
         self.output.client_ip_note = differ.then_some(note);
         let all: BTreeSet<String> = lists.into_iter().flatten().flatten().collect();
         self.output.document.trusted_proxies = all.into_iter().map(Shorthand::Short).collect();
     }
 
-    /// An entry point with its routers; none: it serves no HTTP.
+    /// Translates an entry point with its routers. Returns `None` if the entry point serves no HTTP.
     fn listener(&mut self, name: &str, point: &Tree) -> Option<(SocketAddr, Listener)> {
         let address = point.text_at("address").filter(|address| !address.ends_with("/udp"))?;
         let Some(address) = listen(address.trim_end_matches("/tcp")) else {
-            self.output.add_note(Note::new(&point.place, address, "gogate listens at IP:PORT"));
+            self.output.add_note(Note::new(&point.position, address, "gogate listens at IP:PORT"));
             return None;
         };
-        let routers = self.root.fields_at("http.routers").iter().filter(|(_, router)| is_at(router, name));
+        let routers =
+            self.root.fields_at("http.routers").iter().filter(|(_, router)| uses_entry_point(router, name));
         let all_tls = point.get("http").is_some_and(has_tls);
         let mut own = routers.clone().filter(|(_, router)| !router.items_at("entryPoints").is_empty());
         let is_tls = all_tls || address.port() == 443 || own.any(|(_, router)| has_tls(router));
@@ -160,7 +165,8 @@ impl<'a> Traefik<'a> {
         if let Some(redirection) = point.get("http.redirections.entryPoint") {
             let to = redirection.text_at("to").unwrap_or("websecure");
             let target = self.find("entryPoints", to).and_then(|point| point.text_at("address"));
-            let cases = to_scheme(redirection, target.unwrap_or(to), !redirection.is_false("permanent"));
+            let cases =
+                redirect_to_scheme(redirection, target.unwrap_or(to), !redirection.is_false("permanent"));
             listener.sites.push(((usize::MAX, 0), Condition::constant(true), cases));
         }
         (listener.name, listener.is_tls) = (Some(name.to_owned()), is_tls);
@@ -172,42 +178,58 @@ impl<'a> Traefik<'a> {
     }
 
     fn router(&mut self, name: &str, router: &'a Tree, is_tls: bool, point: &Tree) -> Cases {
-        // What a router says of TLS replaces what its entry point says.
+        // A router's TLS settings replace those of its entry point.
         let own = if has_tls(router) { (router, "tls.options") } else { (point, "http.tls.options") };
         let own = own.0.text_at(own.1).filter(|own| *own != "default");
         let options = self.find("tls.options", own.unwrap_or("default")).filter(|_| is_tls);
         if let Some(auth) = options.and_then(|options| options.get("clientAuth")) {
-            return closed(Note::new(&auth.place, "clientAuth", "write `tls.client_auth` in the listener"));
+            return fail_closed(Note::new(
+                &auth.position,
+                "clientAuth",
+                "write `tls.client_auth` in the listener",
+            ));
         } else if let (Some(own), None) = (own, options) {
-            return closed(Note::new(&router.place, own, "it is in another file, and may have `clientAuth`"));
+            return fail_closed(Note::new(
+                &router.position,
+                own,
+                "it is in another file, and may have `clientAuth`",
+            ));
         }
         let names = [point.items_at("http.middlewares"), router.items_at("middlewares")].concat();
-        let names: Vec<String> = names.iter().map(|one| qualified(one, name)).collect();
+        let names: Vec<String> = names.iter().map(|one| qualified_name(one, name)).collect();
         let service = router.text_at("service").unwrap_or_default();
         if service == "noop@internal" {
-            return self.named(name, &names, (router, is_tls), Outcome::status(418));
+            return self.router_cases(name, &names, (router, is_tls), Outcome::status(418));
         } else if service.ends_with("@internal") {
             self.output.advice.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
             return always(Outcome::status(404));
         } else if service == "@none" {
             let hint = "its container has several services: Traefik responds with 404, too";
-            self.output.add_note(Note::new(&router.place, &format!("router {name}"), hint));
+            self.output.add_note(Note::new(&router.position, &format!("router {name}"), hint));
             return always(Outcome::status(404));
         }
         let hint = "it is in another file, or not http://HOST:PORT";
-        let note = Note::new(&router.place, &format!("service {service} of router {name}"), hint);
-        let outcome = self.service(&qualified(service, name)).unwrap_or_else(|| Outcome::closed(note));
-        self.named(name, &names, (router, is_tls), outcome)
+        let note = Note::new(&router.position, &format!("service {service} of router {name}"), hint);
+        let outcome =
+            self.service(&qualified_name(service, name)).unwrap_or_else(|| Outcome::fail_closed(note));
+        self.router_cases(name, &names, (router, is_tls), outcome)
     }
 
-    /// What a router does behind its middlewares, under its name.
-    fn named(&mut self, name: &str, middlewares: &[String], user: (&Tree, bool), outcome: Outcome) -> Cases {
+    /// Applies a router's middlewares to `outcome`, and gives all resulting cases the router's name.
+    fn router_cases(
+        &mut self,
+        name: &str,
+        middlewares: &[String],
+        user: (&Tree, bool),
+        outcome: Outcome,
+    ) -> Cases {
         let mut cases = self.middlewares(middlewares, user, always(outcome));
         cases.iter_mut().for_each(|case| case.then.name = Some(name.replace("@docker", "")));
         cases
     }
 
-    /// None: gogate cannot connect to it.
+    /// Declares a service and returns the outcome that forwards to it, or `None` if the service is missing or
+    /// unsupported.
     fn service(&mut self, name: &str) -> Option<Outcome> {
         let balancer = self.find("http.services", name)?.get("loadBalancer")?;
         let urls = balancer.list_at("servers").iter().map(|server| server.text_at("url"));
@@ -223,7 +245,7 @@ impl<'a> Traefik<'a> {
         if trusts_all && is_https {
             service.tls.get_or_insert_default().verify = Some(false);
         }
-        let mut edit = Edit::default();
+        let mut edit = HeaderChanges::default();
         if balancer.is_false("passHostHeader") {
             edit.set("Host", url(urls.first()?).1);
         }

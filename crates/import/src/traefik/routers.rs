@@ -9,7 +9,7 @@ use super::{
     tree::Tree,
 };
 use crate::{
-    cases::{Action, Cases, Outcome, always, behind, closed},
+    cases::{Action, Cases, Outcome, always, fail_closed, prepend_policy},
     output::{Note, Translation},
     policies::Policy,
     routes::{Sites, add_routes},
@@ -85,7 +85,7 @@ pub fn translate_routers(routers: &[Router]) -> Translation {
             let context = RouterContext { rule, is_tls: *is_tls };
             let mut cases = match &router.target {
                 Target::Forward(service, steps) => {
-                    forward(&mut output, service, steps, context).unwrap_or_else(closed)
+                    forward(&mut output, service, steps, context).unwrap_or_else(fail_closed)
                 }
                 Target::NotFound => always(Outcome::status(404)),
                 Target::Unavailable => always(Outcome::status(503)),
@@ -126,9 +126,9 @@ fn forward(
                 let mut auth = forward_auth_headers(&Tree::from_options(options));
                 (auth.service, auth.path) = (Some(service.name.clone()), Some(path.clone()));
                 let policy = PolicySpec { forward_auth: Some(auth), ..Default::default() };
-                behind(&Policy::new(name, policy), cases)
+                prepend_policy(&Policy::new(name, policy), cases)
             }
-            Step::Policy(name) => behind(&Policy::External(name.clone()), cases),
+            Step::Policy(name) => prepend_policy(&Policy::External(name.clone()), cases),
         };
     }
     Ok(cases)

@@ -1,16 +1,16 @@
-//! Traefik's rules → conditions.
+//! Parses the rules of Traefik routers into conditions.
 
 use super::tree::Tree;
 use crate::{
     cases::{Condition, FieldKind},
     output::Note,
     paths::Path,
-    values::{self, hosts, networks, whole_path},
+    values::{self, hosts, networks, whole_path_regex},
 };
 
 const DEPTH_MAX: usize = 32;
 
-struct Reader<'a> {
+struct RuleParser<'a> {
     rest: &'a str,
     depth: usize,
     note: &'a Note,
@@ -18,18 +18,18 @@ struct Reader<'a> {
 
 pub(super) fn condition(router: &Tree) -> Condition {
     let rule = router.get("rule");
-    parse(rule.map_or("", |rule| &rule.text), &rule.unwrap_or(router).place)
+    parse(rule.map_or("", |rule| &rule.text), &rule.unwrap_or(router).position)
 }
 
 /// Parses a Traefik rule. A malformed rule becomes [`Condition::Unknown`], because it could be meant for any request.
-pub(super) fn parse(rule: &str, place: &str) -> Condition {
-    let note = Note::new(place, rule, "");
-    let mut reader = Reader { rest: rule, depth: 0, note: &note };
-    let condition = reader.any().filter(|_| reader.rest.trim().is_empty());
+pub(super) fn parse(rule: &str, position: &str) -> Condition {
+    let note = Note::new(position, rule, "");
+    let mut parser = RuleParser { rest: rule, depth: 0, note: &note };
+    let condition = parser.parse_expression().filter(|_| parser.rest.trim().is_empty());
     condition.unwrap_or_else(|| Condition::Unknown(note.clone()))
 }
 
-/// The hosts that a condition names.
+/// Returns the hosts that a condition mentions outside of negations.
 pub(super) fn named_hosts(condition: &Condition) -> Vec<String> {
     match condition {
         Condition::Is(matches) if !matches.host.is_empty() => vec![matches.host.clone()],
@@ -38,16 +38,16 @@ pub(super) fn named_hosts(condition: &Condition) -> Vec<String> {
     }
 }
 
-impl Reader<'_> {
+impl RuleParser<'_> {
     fn take(&mut self, token: &str) -> bool {
         let rest = self.rest.trim_start().strip_prefix(token);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
     }
 
-    /// `a && b || c`
-    fn any(&mut self) -> Option<Condition> {
-        let (mut any, mut all) = (Vec::new(), vec![self.one()?]);
+    /// Parses an expression such as `a && b || c`, in which `&&` binds more tightly.
+    fn parse_expression(&mut self) -> Option<Condition> {
+        let (mut any, mut all) = (Vec::new(), vec![self.parse_operand()?]);
         loop {
             if !self.take("&&") {
                 any.push(Condition::all(std::mem::take(&mut all)));
@@ -55,18 +55,18 @@ impl Reader<'_> {
                     return Some(Condition::Any(any));
                 }
             }
-            all.push(self.one()?);
+            all.push(self.parse_operand()?);
         }
     }
 
-    fn one(&mut self) -> Option<Condition> {
+    fn parse_operand(&mut self) -> Option<Condition> {
         self.depth += 1;
         let condition = if self.depth > DEPTH_MAX {
             return None;
         } else if self.take("!") {
-            self.one()?.not()
+            self.parse_operand()?.not()
         } else if self.take("(") {
-            self.any().filter(|_| self.take(")"))?
+            self.parse_expression().filter(|_| self.take(")"))?
         } else {
             let (name, rest) = self.rest.trim_start().split_once('(')?;
             self.rest = rest;
@@ -86,18 +86,18 @@ impl Reader<'_> {
     }
 }
 
-/// A matcher with several arguments is satisfied by each of them (version 2).
+/// Translates one matcher. As in Traefik 2, several arguments are alternatives.
 fn matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
     let unknown = || Condition::Unknown(note.clone());
     match name {
         "host" => Condition::any(arguments, Condition::host_of_one_level),
         "hostregexp" => Condition::any(arguments, |regex| host(regex, note)),
-        // `/users/{id:[0-9]+}` (version 2)
+        // Traefik 2 path templates such as `/users/{id:[0-9]+}` are unsupported.
         "path" | "pathprefix" if arguments.iter().any(|text| text.contains('{')) => unknown(),
         "path" => Condition::any(arguments, |text| Condition::path(Path::Exact(values::path(text)))),
         "pathprefix" => Condition::any(arguments, |text| Condition::path(Path::prefix(&values::path(text)))),
         "pathregexp" => Condition::any(arguments, |regex| {
-            whole_path(regex, false).map(Path::Regex).map_or_else(unknown, Condition::path)
+            whole_path_regex(regex, false).map(Path::Regex).map_or_else(unknown, Condition::path)
         }),
         "method" => Condition::methods(arguments),
         "header" | "headers" | "query" => match arguments {
@@ -113,8 +113,8 @@ fn matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
     }
 }
 
-/// An expression for hosts, also as Traefik 2 has it: `{name:.+}.example.com`. Traefik 3 takes that for characters which no
-/// host has, so whoever writes it runs 2.
+/// Translates `HostRegexp`. The Traefik 2 form `{name:.+}.example.com` is accepted too, because it could
+/// match no host in Traefik 3.
 fn host(regex: &str, note: &Note) -> Condition {
     let old = regex.strip_prefix('{').and_then(|old| old.split_once(':')?.1.split_once('}'));
     let old = old.map(|(inner, rest)| format!("^({inner}){}$", rest.replace('.', "\\.")));
@@ -124,7 +124,8 @@ fn host(regex: &str, note: &Note) -> Condition {
     } else if let Some(names) = hosts(regex) {
         return Condition::any(&names, Condition::host);
     }
-    // The domain of all names that fit is plain.
+    // If the unsupported expression ends with a literal domain, only the subdomains of that domain fail
+    // closed.
     let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-' || c == '.');
     let has_end = regex.ends_with('$') && !regex.contains('|');
     let end = regex.trim_end_matches('$').replace("\\.", ".");

@@ -1,30 +1,30 @@
-//! Traefik's certificates: files, and `certResolver` → `acme`.
+//! Translates Traefik's certificate files and certificate resolvers.
 
-use super::{Traefik, has_tls, rule, tree::Tree};
+use super::{TraefikTranslator, has_tls, rule, tree::Tree};
 use crate::{
     cases::is_wildcard,
     output::Note,
-    routes::{BY_DNS, Listener},
+    routes::{DNS_CHALLENGE_HINT, Listener},
 };
 use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
 
-impl Traefik<'_> {
-    /// Gives a listener the certificates of the files, and those that resolvers order for its routers.
+impl TraefikTranslator<'_> {
+    /// Adds the certificate files to a listener, and the ACME certificates that its routers request.
     pub(super) fn certificates(&mut self, listener: &mut Listener, point: &Tree, routers: &[&Tree]) {
         let listed = self.root.list_at("tls.certificates").iter();
         let all = self.root.get("tls.stores.default.defaultCertificate").into_iter().chain(listed);
         for files in all.filter_map(|one| one.text_at("certFile").zip(one.text_at("keyFile"))) {
             let hint = files.0.rsplit('/').next().and_then(|name| name.split('.').next());
-            listener.show(&mut self.output, hint.unwrap_or_default(), Some(files));
+            listener.add_certificate(&mut self.output, hint.unwrap_or_default(), Some(files));
         }
         for router in routers {
-            // What a router says of TLS replaces what its entry point says.
+            // A router's TLS settings replace those of its entry point.
             let tls = if has_tls(router) { router.get("tls") } else { point.get("http.tls") };
-            tls.into_iter().for_each(|tls| self.resolve(listener, router, tls));
+            tls.into_iter().for_each(|tls| self.apply_resolver(listener, router, tls));
         }
     }
 
-    fn resolve(&mut self, listener: &mut Listener, router: &Tree, tls: &Tree) {
+    fn apply_resolver(&mut self, listener: &mut Listener, router: &Tree, tls: &Tree) {
         let Some(name) = tls.text_at("certResolver") else { return };
         let resolver = self.find("certificatesResolvers", name).and_then(|resolver| resolver.get("acme"));
         let text = |key| resolver?.text_at(key).map(str::to_owned);
@@ -39,12 +39,12 @@ impl Traefik<'_> {
             ..Default::default()
         };
         if let Some(dns) = dns {
-            self.output.add_note(Note::new(&dns.place, "dnsChallenge", BY_DNS));
+            self.output.add_note(Note::new(&dns.position, "dnsChallenge", DNS_CHALLENGE_HINT));
         } else if resolver.is_none() {
             let hint = "it is in Traefik's static configuration: Let's Encrypt is assumed";
-            self.output.add_note(Note::new(&self.root.place, &format!("certResolver {name}"), hint));
+            self.output.add_note(Note::new(&self.root.position, &format!("certResolver {name}"), hint));
         }
-        // Labels number them: `domains[0]`.
+        // Labels write list items as indexed keys, such as `domains[0]`.
         let numbered = tls.fields.iter().filter(|(key, _)| key.to_ascii_lowercase().starts_with("domains["));
         let listed = tls.list_at("domains").iter().chain(numbered.map(|(_, one)| one));
         let mut named: Vec<_> =
@@ -53,6 +53,6 @@ impl Traefik<'_> {
             let hosts = rule::named_hosts(&rule::condition(router)).into_iter();
             named.extend(hosts.filter(|host| !is_wildcard(host)).map(|host| vec![host]));
         }
-        named.iter().for_each(|domains| listener.order(&mut self.output, domains, acme.clone()));
+        named.iter().for_each(|domains| listener.order_certificate(&mut self.output, domains, acme.clone()));
     }
 }

@@ -1,4 +1,4 @@
-//! YAML, labels and flags as one tree, in which every value knows its place.
+//! A tree with source positions that holds Traefik settings from YAML, labels and flags.
 
 use std::collections::BTreeMap;
 
@@ -6,52 +6,54 @@ use gogate_config::yaml;
 
 use crate::Source;
 
-/// A text, a list or a mapping. Labels may make it several: `tls=true` beside `tls.certresolver=x`.
+/// A string, a list or a mapping. Labels can make a node both a string and a mapping, as with `tls=true` and
+/// `tls.certresolver=x`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tree {
-    pub(super) place: String,
+    pub(super) position: String,
     pub(super) text: String,
     pub(super) list: Vec<Tree>,
-    /// Keys are compared without regard to case, as labels have them.
+    /// The entries of a mapping. Keys are case-insensitive, as they are in labels.
     pub(super) fields: Vec<(String, Tree)>,
 }
 
 impl Tree {
-    pub(super) fn text_of(place: &str, text: impl AsRef<str>) -> Self {
-        Self { place: place.to_owned(), text: text.as_ref().trim().to_owned(), ..Self::default() }
+    pub(super) fn scalar(position: &str, text: impl AsRef<str>) -> Self {
+        Self { position: position.to_owned(), text: text.as_ref().trim().to_owned(), ..Self::default() }
     }
 
-    pub(super) fn empty(place: &str) -> Self {
-        Self::text_of(place, "")
+    pub(super) fn empty(position: &str) -> Self {
+        Self::scalar(position, "")
     }
 
     pub(super) fn parse(source: &Source, is_only: bool) -> Result<Self, String> {
         let root = yaml::parse(&source.text).map_err(|problem| problem.in_file(&source.name))?;
         let file = if is_only { String::new() } else { format!("{} ", source.name) };
-        Ok(root.map_or_else(|| Self::empty(&source.name), |root| Self::of(&file, &root)))
+        Ok(root.map_or_else(|| Self::empty(&source.name), |root| Self::from_yaml(&file, &root)))
     }
 
     /// Builds a tree from dotted option names. Only the first dot nests, because header names may contain dots.
     pub(super) fn from_options(options: &BTreeMap<String, String>) -> Self {
         let mut tree = Self::default();
         for (key, value) in options {
-            tree.insert(&key.splitn(2, '.').map(str::trim).collect::<Vec<_>>(), Self::text_of("", value));
+            tree.insert(&key.splitn(2, '.').map(str::trim).collect::<Vec<_>>(), Self::scalar("", value));
         }
         tree
     }
 
-    fn of(file: &str, node: &yaml::Node) -> Self {
+    fn from_yaml(file: &str, node: &yaml::Node) -> Self {
         let mut tree = Self::empty(&format!("{file}line {}", node.place.line));
-        let of = |node| Self::of(file, node);
+        let from_yaml = |node| Self::from_yaml(file, node);
         match &node.value {
             yaml::Value::Scalar { text, style: yaml::Style::Plain } if text == "null" || text == "~" => {}
             yaml::Value::Scalar { text, .. } => text.trim().clone_into(&mut tree.text),
-            yaml::Value::List(items) => tree.list = items.iter().map(of).collect(),
+            yaml::Value::List(items) => tree.list = items.iter().map(from_yaml).collect(),
             yaml::Value::Map(pairs) => {
-                tree.fields = pairs.iter().map(|(key, value)| (of(key).text, of(value))).collect();
+                tree.fields =
+                    pairs.iter().map(|(key, value)| (from_yaml(key).text, from_yaml(value))).collect();
             }
         }
-        // What a mapping does not say itself comes from others, which compose files name by `<<`.
+        // Resolve YAML merge keys (`<<`), which Compose files use. The mapping's own keys take precedence.
         let merged: Vec<_> = tree.fields.extract_if(.., |(key, _)| key == "<<").collect();
         let others = merged.iter().flat_map(|(_, other)| other.list.iter().chain([other]));
         for field in others.flat_map(|other| &other.fields) {
@@ -60,12 +62,12 @@ impl Tree {
         tree
     }
 
-    /// A value, through several mappings: `a.b.c`.
+    /// Returns the value at a dotted path such as `a.b.c`.
     pub(super) fn get(&self, path: &str) -> Option<&Self> {
         path.split('.').try_fold(self, |tree, key| tree.child(key))
     }
 
-    /// The value of a key, which may have dots.
+    /// Returns the value of a single key, which may contain dots.
     pub(super) fn child(&self, key: &str) -> Option<&Self> {
         self.fields.iter().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, value)| value)
     }
@@ -74,7 +76,7 @@ impl Tree {
         self.get(path).map_or(&[], |tree| &tree.fields)
     }
 
-    /// The text at a path; none if it is empty.
+    /// Returns the string at a dotted path, or `None` if it is missing or empty.
     pub(super) fn text_at(&self, path: &str) -> Option<&str> {
         self.get(path).map(|tree| tree.text.as_str()).filter(|text| !text.is_empty())
     }
@@ -95,17 +97,17 @@ impl Tree {
         self.get(path).map_or(&[], |tree| &tree.list)
     }
 
-    /// The items of a list, or of a text that is divided by commas.
+    /// Returns the items of the list or comma-separated string at a dotted path.
     pub(super) fn items_at(&self, path: &str) -> Vec<String> {
         let texts = self.text_at(path).into_iter().flat_map(|text| text.split(','));
         let items = self.list_at(path).iter().map(|tree| tree.text.as_str()).chain(texts).map(str::trim);
         items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
     }
 
-    /// Puts a value at a path, as labels and flags do.
+    /// Merges a value into the tree at `path`, creating intermediate mappings.
     pub(super) fn insert(&mut self, path: &[&str], value: Self) {
         let within = |value: Self, key: &&str| Self {
-            place: value.place.clone(),
+            position: value.position.clone(),
             fields: vec![((*key).to_owned(), value)],
             ..Self::default()
         };

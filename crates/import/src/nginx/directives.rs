@@ -1,9 +1,10 @@
-//! What nginx's directives are to an import. One that is in none of these lists may keep requests out.
+//! Classifies nginx directives. An unlisted directive might restrict access, so it makes its locations fail
+//! closed.
 
-use crate::{syntax::Directive, values::is_in};
+use crate::{syntax::Directive, values::list_contains};
 
-/// They are translated, tune something, or say nothing of requests by themselves.
-const HARMLESS: &str = "\
+/// Directives that are translated, only tune performance, or have no effect on requests by themselves.
+const HARMLESS_DIRECTIVES: &str = "\
     add_header allow auth_basic auth_basic_user_file break client_max_body_size default_type deny if internal listen \
     location map match proxy_hide_header proxy_pass proxy_read_timeout proxy_set_header proxy_ssl_ real_ip_ return rewrite server \
     server_name set set_real_ip_from ssl_ try_files upstream auth_request_set geo geoip2 geoip_ js_import js_path js_set \
@@ -19,32 +20,34 @@ const HARMLESS: &str = "\
     server_tokens slice subrequest_output_buffer_size tcp_nodelay tcp_nopush types types_hash_ underscores_in_headers uwsgi_ \
     variables_hash_ vhost_traffic_status_zone zstd_ alias autoindex_ index root gunzip_ proxy_intercept_errors proxy_pass_header";
 
-/// They change responses, and let nobody in or out.
-pub(super) const BY_HAND: &str = "\
+/// Untranslated directives that do not restrict access. They get a note, and their locations stay open.
+pub(super) const NOTE_ONLY_DIRECTIVES: &str = "\
     add_after_body add_before_body add_trailer error_page health_check limit_rate limit_rate_after mirror \
     mirror_request_body more_clear_headers more_set_headers proxy_bind proxy_cookie_ proxy_ignore_headers \
     proxy_redirect ssi_ sub_filter_ exit_worker_by_ init_by_ init_worker_by_";
 
-/// They stand beside `http`, and do not concern it.
-pub(super) const PROCESS: &str = "daemon debug_points env events load_module lock_file master_process pcre_jit pid rtmp \
+/// Top-level directives that do not affect the `http` block.
+pub(super) const PROCESS_DIRECTIVES: &str = "daemon debug_points env events load_module lock_file master_process pcre_jit pid rtmp \
     thread_pool timer_resolution user worker_ working_directory";
 
 pub(super) fn is_harmless(name: &str) -> bool {
-    is_in(HARMLESS, name)
+    list_contains(HARMLESS_DIRECTIVES, name)
         && !matches!(name, "fastcgi_pass" | "scgi_pass" | "uwsgi_pass")
         && !name.starts_with("proxy_ssl_verify_by_")
 }
 
 /// Returns whether a directive runs a script that can reject a client before nginx selects a location.
 pub(super) fn is_server_script(name: &str, is_tls: bool) -> bool {
-    is_in("server_rewrite_by_", name) || is_tls && is_in("ssl_certificate_by_ ssl_client_hello_by_", name)
+    list_contains("server_rewrite_by_", name)
+        || is_tls && list_contains("ssl_certificate_by_ ssl_client_hello_by_", name)
 }
 
-/// Whether it only tunes: a file of a package of nginx or certbot, or redirects of services, which stay as they are.
-pub(super) fn is_tuning(directive: &Directive) -> bool {
+/// Returns whether a directive can be ignored: an `include` of a stock nginx or certbot file, or
+/// `proxy_redirect off` or `default`.
+pub(super) fn is_ignorable(directive: &Directive) -> bool {
     let ends = ["_params", "mime.types", "options-ssl-nginx.conf"];
     match directive.name.as_str() {
         "include" => ends.iter().any(|end| directive.argument(0).ends_with(end)),
-        name => name == "proxy_redirect" && is_in("off default", directive.argument(0)),
+        name => name == "proxy_redirect" && list_contains("off default", directive.argument(0)),
     }
 }
