@@ -1,4 +1,4 @@
-//! Containers that are found by their labels, at a simulated engine.
+//! Tests of container discovery by labels, against a simulated Docker engine.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -10,14 +10,14 @@ use crate::harness::{
     eventually, free_address, get,
 };
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// ada's password is `secret`.
-const ADA: &str = "ada:$2a$04$N585hVgUJhWwuMAkRGrUlOLye8j3Wv1Jd.x5D0qtXARG5xXaez7MS";
+const ADA_CREDENTIALS: &str = "ada:$2a$04$N585hVgUJhWwuMAkRGrUlOLye8j3Wv1Jd.x5D0qtXARG5xXaez7MS";
 const SHOP: &str = "traefik.http.routers.shop.rule=Host(`shop.test`)\n\
                     traefik.http.services.shop.loadbalancer.passhostheader=true";
 
-/// A node for each engine, all with this gateway file.
+/// Starts one node per engine, each with `document` as its gateway file.
 fn start(engines: &[&TestEngine], document: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(engines.len());
     let file = cluster.dir.path().join("gateway.yaml");
@@ -35,7 +35,7 @@ fn start(engines: &[&TestEngine], document: &str) -> TestCluster {
     cluster
 }
 
-/// The name of the service that responds, or the status.
+/// Requests `url` and returns the name of the responding service, or the status code if it is not 200.
 fn response(web: SocketAddr, url: &str) -> String {
     let (host, path) = url.split_at(url.find('/').unwrap());
     match call(web, "GET", path, &[("Host", host)], "") {
@@ -47,14 +47,14 @@ fn response(web: SocketAddr, url: &str) -> String {
 
 /// Waits until several requests in a row get this response, so that no other endpoint is left.
 #[track_caller]
-fn expect(cluster: &TestCluster, node: usize, url: &str, expected: &str) {
-    eventually(SOON, &format!("{url} gets {expected}"), || {
+fn expect_response(cluster: &TestCluster, node: usize, url: &str, expected: &str) {
+    eventually(TIMEOUT, &format!("{url} gets {expected}"), || {
         (0..4).map(|_| response(cluster.web(node), url)).find(|found| found != expected).map_or(Ok(()), Err)
     });
 }
 
 fn read(cluster: &TestCluster, node: usize, path: &str) -> Value {
-    eventually(SOON, path, || match get(cluster.admin(node), path) {
+    eventually(TIMEOUT, path, || match get(cluster.admin(node), path) {
         Ok(response) if response.status == 200 => Ok(response.json()),
         other => Err(format!("{other:?}")),
     })
@@ -66,7 +66,7 @@ fn version(cluster: &TestCluster) -> Value {
 
 #[track_caller]
 fn expect_notice(cluster: &TestCluster, container: &str, text: &str) {
-    eventually(SOON, &format!("a notice of {container:?} has {text:?}"), || {
+    eventually(TIMEOUT, &format!("a notice of {container:?} has {text:?}"), || {
         let notices = read(cluster, 0, "/v1/config/status")["containers"].clone();
         let is_it =
             |one: &Value| one["container"] == container && one["problem"].as_str().unwrap().contains(text);
@@ -80,7 +80,7 @@ fn expect_notice(cluster: &TestCluster, container: &str, text: &str) {
 
 #[track_caller]
 fn expect_instances(cluster: &TestCluster, node: usize, count: usize) {
-    eventually(SOON, &format!("there are {count} instances"), || {
+    eventually(TIMEOUT, &format!("there are {count} instances"), || {
         let all = cluster.instances(node)?;
         if all.len() == count { Ok(()) } else { Err(format!("{all:?}")) }
     });
@@ -92,8 +92,11 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
     engine.run(container("shop", shop.address, SHOP));
     engine.run(container("My_Blog", shop.address, ""));
     engine.run(container("hidden", shop.address, "traefik.enable=false\ngogate.host=hidden.test"));
-    let mut own =
-        container("gateway", shop.address, &format!("traefik.http.middlewares.auth.basicauth.users={ADA}"));
+    let mut own = container(
+        "gateway",
+        shop.address,
+        &format!("traefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"),
+    );
     own["Config"]["Image"] = "example.org/gogate:1".into();
     engine.run(own);
     let cluster = start(&[&engine], "policies: { office: { ip_allow: [192.0.2.0/24] } }");
@@ -117,7 +120,7 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
         ("hidden.test/", "404"),
         ("gateway/", "404"),
     ] {
-        expect(&cluster, 0, url, expected);
+        expect_response(&cluster, 0, url, expected);
     }
     let shown =
         read(&cluster, 0, "/v1/services").to_string() + &get(cluster.admin(0), "/v1/config").unwrap().text();
@@ -125,17 +128,17 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
 }
 
 #[test]
-fn a_router_for_noop_responds_with_418_behind_its_login() {
+fn a_noop_router_responds_with_418_after_authentication() {
     let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
     let labels = format!(
         "traefik.http.routers.a.rule=Host(`a.test`)\ntraefik.http.routers.a.service=noop@internal\n\
          traefik.http.routers.b.rule=Host(`b.test`)\ntraefik.http.routers.b.service=noop@internal\n\
-         traefik.http.routers.b.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA}"
+         traefik.http.routers.b.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"
     );
     engine.run(container("shop", shop.address, &labels));
     let cluster = start(&[&engine], "");
-    expect(&cluster, 0, "a.test/", "418");
-    expect(&cluster, 0, "b.test/", "401");
+    expect_response(&cluster, 0, "a.test/", "418");
+    expect_response(&cluster, 0, "b.test/", "401");
 }
 
 #[test]
@@ -144,41 +147,41 @@ fn a_middleware_does_not_replace_a_document_policy_with_the_same_name() {
     let labels = format!(
         "traefik.http.routers.a.rule=Host(`a.test`)\ntraefik.http.routers.a.middlewares=office,office@file\n\
          traefik.http.routers.b.rule=Host(`b.test`)\ntraefik.http.routers.b.middlewares=everyone@file,everyone\n\
-         traefik.http.middlewares.office.compress=true\ntraefik.http.middlewares.everyone.basicauth.users={ADA}"
+         traefik.http.middlewares.office.compress=true\ntraefik.http.middlewares.everyone.basicauth.users={ADA_CREDENTIALS}"
     );
     engine.run(container("shop", shop.address, &labels));
     let policies = "policies: { office: { ip_allow: [192.0.2.0/24] }, everyone: { ip_allow: [0.0.0.0/0] } }";
     let cluster = start(&[&engine], policies);
-    expect(&cluster, 0, "a.test/", "403");
-    expect(&cluster, 0, "b.test/", "401");
+    expect_response(&cluster, 0, "a.test/", "403");
+    expect_response(&cluster, 0, "b.test/", "401");
 }
 
 #[test]
-fn a_wildcard_stands_for_one_label_as_in_traefik() {
+fn a_host_wildcard_matches_one_dns_label_as_in_traefik() {
     let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
     engine.run(container("shop", shop.address, "traefik.http.routers.shop.rule=Host(`*.shop.test`)"));
     let cluster = start(&[&engine], "");
-    expect(&cluster, 0, "a.shop.test/", "shop");
-    expect(&cluster, 0, "b.a.shop.test/", "404");
+    expect_response(&cluster, 0, "a.shop.test/", "shop");
+    expect_response(&cluster, 0, "b.a.shop.test/", "404");
 }
 
 #[test]
-fn a_router_to_the_gateways_own_container_is_named() {
+fn a_router_to_the_gateways_own_container_gets_a_notice() {
     let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
     let mut own = container("gateway", shop.address, SHOP);
     own["Config"]["Image"] = "example.org/gogate:1".into();
     engine.run(own);
     let cluster = start(&[&engine], "");
     expect_notice(&cluster, "gateway", "gogate's own container");
-    expect(&cluster, 0, "shop.test/", "503");
+    expect_response(&cluster, 0, "shop.test/", "503");
 }
 
 #[test]
-fn a_container_gets_requests_from_healthy_until_told_to_stop_and_makes_no_version() {
+fn container_health_and_stop_signals_update_endpoints_without_a_new_config_version() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
     engine.run(container("old", old.address, SHOP));
     let cluster = start(&[&engine], "routes: [{ name: rest, respond: { body: rest } }]");
-    expect(&cluster, 0, "shop.test/", "old");
+    expect_response(&cluster, 0, "shop.test/", "old");
     let before = version(&cluster);
 
     let mut starting = container("new", new.address, SHOP);
@@ -186,29 +189,29 @@ fn a_container_gets_requests_from_healthy_until_told_to_stop_and_makes_no_versio
     engine.run(starting);
     engine.signal("old", "1");
     engine.set_health("old", "unhealthy");
-    expect(&cluster, 0, "shop.test/", "503");
+    expect_response(&cluster, 0, "shop.test/", "503");
     engine.set_health("old", "healthy");
     engine.signal("old", "1");
-    expect(&cluster, 0, "shop.test/", "old");
+    expect_response(&cluster, 0, "shop.test/", "old");
     engine.set_health("new", "healthy");
     expect_instances(&cluster, 0, 2);
     engine.signal("old", "15");
-    expect(&cluster, 0, "shop.test/", "new");
+    expect_response(&cluster, 0, "shop.test/", "new");
     engine.remove("old");
     engine.remove("new");
-    expect(&cluster, 0, "shop.test/", "503");
+    expect_response(&cluster, 0, "shop.test/", "503");
     engine.run(container("new", new.address, SHOP));
-    expect(&cluster, 0, "shop.test/", "new");
+    expect_response(&cluster, 0, "shop.test/", "new");
     assert_eq!(version(&cluster), before);
 
     engine.remove("new");
-    expect(&cluster, 0, "shop.test/", "503");
-    expect(&cluster, 0, "shop.test/", "rest");
+    expect_response(&cluster, 0, "shop.test/", "503");
+    expect_response(&cluster, 0, "shop.test/", "rest");
     expect_instances(&cluster, 0, 0);
 }
 
 #[test]
-fn labels_read_no_file_take_no_host_and_go_round_no_login() {
+fn labels_cannot_read_files_take_over_hosts_or_bypass_authentication() {
     let (engine, shop, bad) = (TestEngine::start("a"), TestService::start("shop"), TestService::start("bad"));
     let document = format!(
         "services: {{ bank: {{ endpoints: ['{0}'] }}, open: {{ endpoints: ['{0}'] }} }}\n\
@@ -219,20 +222,20 @@ fn labels_read_no_file_take_no_host_and_go_round_no_login() {
         shop.address
     );
     let login = format!(
-        "{SHOP}\ntraefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA}"
+        "{SHOP}\ntraefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"
     );
     engine.run(container("shop", shop.address, &login));
     engine.run(container("blog", shop.address, "traefik.http.routers.blog.rule=Host(`blog.test`)"));
     let cluster = start(&[&engine], &document);
-    expect(&cluster, 0, "shop.test/", "401");
-    expect(&cluster, 0, "blog.test/", "shop");
+    expect_response(&cluster, 0, "shop.test/", "401");
+    expect_response(&cluster, 0, "blog.test/", "shop");
     let users = cluster.dir.path().join("users");
-    fs::write(&users, ADA).unwrap();
+    fs::write(&users, ADA_CREDENTIALS).unwrap();
     let file = format!("R.middlewares=m\ntraefik.http.middlewares.m.basicauth.usersfile={}", users.display());
     let url = format!("traefik.http.services.url.loadbalancer.server.url=http://{}", shop.address);
     let half = "traefik.http.routers.staff.rule=PathPrefix(`/admin`) && HeaderRegexp(`a`, `b`)\n\
                 traefik.http.routers.staff.middlewares=auth";
-    // The container, its labels, a request and its response, and the notice.
+    // Each case has a container name, its labels, a URL, the expected response and the expected notice.
     let cases = [
         ("file", file.as_str(), "file.test/", "503", "usersfile"),
         ("url", url.as_str(), "url.test/", "503", "server.url"),
@@ -293,17 +296,17 @@ fn labels_read_no_file_take_no_host_and_go_round_no_login() {
         "traefik.http.routers.open.rule=Host(`open.test`)\ntraefik.http.routers.open.service=open@file";
     engine.run(container("open", bad.address, labels));
     cases.iter().for_each(|(name, .., notice)| expect_notice(&cluster, name, notice));
-    cases.iter().for_each(|(_, _, url, expected, _)| expect(&cluster, 0, url, expected));
-    expect(&cluster, 0, "own.test/", "bad");
-    expect(&cluster, 0, "open.test/", "shop");
+    cases.iter().for_each(|(_, _, url, expected, _)| expect_response(&cluster, 0, url, expected));
+    expect_response(&cluster, 0, "own.test/", "bad");
+    expect_response(&cluster, 0, "open.test/", "shop");
     assert_eq!(read(&cluster, 0, "/v1/services?name=bank"), json!([]));
-    let (_, said, _) = cluster.cli(None, &["config", "status"]);
-    assert!(said.contains("midlewares"), "{said}");
+    let (_, stdout, _) = cluster.cli(None, &["config", "status"]);
+    assert!(stdout.contains("midlewares"), "{stdout}");
     cluster.await_log(0, &["midlewares"], 1);
 }
 
 #[test]
-fn a_login_of_labels_does_not_reach_what_only_the_node_can() {
+fn forward_auth_of_an_isolated_container_cannot_reach_the_nodes_loopback() {
     let (engine, service) = (TestEngine::start("a"), TestService::start("yes"));
     let cluster = start(&[&engine], "");
     let labels = |name: &str| {
@@ -315,35 +318,38 @@ fn a_login_of_labels_does_not_reach_what_only_the_node_can() {
             cluster.admin(0)
         )
     };
-    // One that is on loopback itself could connect there anyway.
+    // A container that shares the host's loopback interface may use loopback addresses, because it can reach
+    // them anyway.
     engine.run(container("near", service.address, &labels("near")));
     let mut apart = container("apart", service.address, &labels("apart"));
     let published = json!([{ "HostIp": "127.0.0.1", "HostPort": service.address.port().to_string() }]);
     apart["NetworkSettings"] = json!({ "Ports": { "80/tcp": published } });
     engine.run(apart);
     expect_notice(&cluster, "apart", "forwardauth.address");
-    expect(&cluster, 0, "near.test/", "yes");
-    expect(&cluster, 0, "open.apart.test/", "yes");
-    expect(&cluster, 0, "apart.test/", "503");
+    expect_response(&cluster, 0, "near.test/", "yes");
+    expect_response(&cluster, 0, "open.apart.test/", "yes");
+    expect_response(&cluster, 0, "apart.test/", "503");
 }
 
 #[test]
-fn a_container_with_a_new_login_gets_no_request_without_it() {
+fn a_replacement_container_that_adds_authentication_gets_no_unauthenticated_request() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
     engine.run(container("old", old.address, SHOP));
     let cluster = start(&[&engine], "");
-    expect(&cluster, 0, "shop.test/", "old");
+    expect_response(&cluster, 0, "shop.test/", "old");
     let login = format!(
-        "traefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA}"
+        "traefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"
     );
     engine.remove("old");
     engine.run(container("new", new.address, &format!("{SHOP}\n{login}")));
-    eventually(SOON, "the login is there", || match response(cluster.web(0), "shop.test/") {
-        found if found == "401" => Ok(()),
-        found if found == "new" => panic!("it was reached by the old route"),
-        found => Err(found),
+    eventually(TIMEOUT, "the route requires authentication", || {
+        match response(cluster.web(0), "shop.test/") {
+            found if found == "401" => Ok(()),
+            found if found == "new" => panic!("the new container was reached without authentication"),
+            found => Err(found),
+        }
     });
-    eventually(SOON, "who logs in reaches it", || {
+    eventually(TIMEOUT, "an authenticated request reaches the new container", || {
         let headers = [("Host", "shop.test"), ("Authorization", "Basic YWRhOnNlY3JldA==")];
         let found = call(cluster.web(0), "GET", "/", &headers, "").map_err(|error| error.to_string())?.text();
         if found == "new" { Ok(()) } else { Err(found) }
@@ -357,23 +363,23 @@ fn a_new_version_of_a_compose_service_replaces_its_routers() {
         |more: &str| format!("{SHOP}\ncom.docker.compose.project=p\ncom.docker.compose.service=s\n{more}");
     engine.run(container("old", old.address, &labels("traefik.http.routers.open.rule=Host(`open.test`)")));
     let cluster = start(&[&engine], "");
-    expect(&cluster, 0, "open.test/", "old");
+    expect_response(&cluster, 0, "open.test/", "old");
     engine.run(container("new", new.address, &labels("traefik.http.routers.shop.rule=Host(`new.test`)")));
     expect_instances(&cluster, 0, 2);
     engine.remove("old");
-    expect(&cluster, 0, "new.test/", "new");
-    expect(&cluster, 0, "shop.test/", "404");
-    eventually(SOON, "the old router does not lead to the new container", || {
+    expect_response(&cluster, 0, "new.test/", "new");
+    expect_response(&cluster, 0, "shop.test/", "404");
+    eventually(TIMEOUT, "the old router does not lead to the new container", || {
         Some(response(cluster.web(0), "open.test/")).filter(|found| found == "new").map_or(Ok(()), Err)
     });
 }
 
 #[test]
-fn a_lost_socket_changes_nothing_and_what_happened_meanwhile_is_found() {
+fn routes_survive_an_engine_outage_and_resync_afterwards() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
     engine.run(container("old", old.address, SHOP));
     let cluster = start(&[&engine], "");
-    expect(&cluster, 0, "shop.test/", "old");
+    expect_response(&cluster, 0, "shop.test/", "old");
     let before = version(&cluster);
     engine.set_down(true);
     engine.remove("old");
@@ -381,19 +387,21 @@ fn a_lost_socket_changes_nothing_and_what_happened_meanwhile_is_found() {
     expect_notice(&cluster, "", "cannot be read");
     assert_eq!(response(cluster.web(0), "shop.test/"), "old");
     engine.set_down(false);
-    expect(&cluster, 0, "shop.test/", "new");
+    expect_response(&cluster, 0, "shop.test/", "new");
     assert_eq!(version(&cluster), before);
 
-    // Whoever removes the part or an instance gets them back.
-    let id = eventually(SOON, "it is listed", || cluster.instances(0)).pop_first().unwrap();
+    // Discovery restores an instance or the `docker` part after an operator deletes it.
+    let id = eventually(TIMEOUT, "the instance is listed", || cluster.instances(0)).pop_first().unwrap();
     for path in [format!("/v1/services/{id}"), "/v1/config/parts/docker".to_owned()] {
-        eventually(SOON, "it is removed", || match call(cluster.admin(0), "DELETE", &path, &[], "") {
-            Ok(response) if response.status < 300 => Ok(()),
-            other => Err(format!("{other:?}")),
+        eventually(TIMEOUT, "the DELETE request succeeds", || {
+            match call(cluster.admin(0), "DELETE", &path, &[], "") {
+                Ok(response) if response.status < 300 => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
     }
     expect_instances(&cluster, 0, 1);
-    expect(&cluster, 0, "shop.test/", "new");
+    expect_response(&cluster, 0, "shop.test/", "new");
 }
 
 #[test]
@@ -407,7 +415,7 @@ fn one_change_inspects_one_container() {
     expect_instances(&cluster, 0, 50);
     let before = engine.inspections();
     engine.run(labelled(50));
-    expect(&cluster, 0, "c50.test/", "service");
+    expect_response(&cluster, 0, "c50.test/", "service");
     assert_eq!(engine.inspections() - before, 1);
 }
 
@@ -421,13 +429,13 @@ fn a_listener_for_tcp_reaches_the_service_that_its_notice_names() {
         "listeners: {{ db: {{ address: '{address}', protocol: tcp, service: db.docker-tcp }} }}\nservices: {{ db.docker-tcp: {{}} }}"
     );
     fs::write(cluster.dir.path().join("gateway.yaml"), document).unwrap();
-    eventually(SOON, "it responds", || {
+    eventually(TIMEOUT, "the TCP listener reaches the container", || {
         Some(response(address, "any/")).filter(|found| found != "stream").map_or(Ok(()), Err)
     });
 }
 
 #[test]
-fn engines_share_their_routers_and_a_published_port_outlives_its_node_while_it_accepts() {
+fn a_published_port_stays_routed_after_its_node_dies_until_it_refuses_connections() {
     let (near, far) = (TestEngine::start("near"), TestEngine::start("far"));
     let (first, second) = (TestService::start("first"), TestService::start("second"));
     near.run(container("shop", first.address, SHOP));
@@ -438,17 +446,17 @@ fn engines_share_their_routers_and_a_published_port_outlives_its_node_while_it_a
     let mut cluster = start(&[&near, &near, &far], "");
     expect_instances(&cluster, 0, 2);
     near.remove("shop");
-    (0..3).for_each(|node| expect(&cluster, node, "shop.test/", "second"));
+    (0..3).for_each(|node| expect_response(&cluster, node, "shop.test/", "second"));
     let before = version(&cluster);
 
-    // Whoever leads afterwards makes the same routes.
+    // A new leader must build the same routes.
     cluster.cli(None, &["cluster", "transfer-leader"]);
     cluster.kill(2);
     near.run(container("other", first.address, "gogate.host=other.test"));
-    expect(&cluster, 1, "other.test/", "first");
+    expect_response(&cluster, 1, "other.test/", "first");
     assert_ne!(version(&cluster), before);
-    expect(&cluster, 0, "shop.test/", "second");
+    expect_response(&cluster, 0, "shop.test/", "second");
     drop(second);
     expect_instances(&cluster, 0, 1);
-    expect(&cluster, 0, "shop.test/", "503");
+    expect_response(&cluster, 0, "shop.test/", "503");
 }

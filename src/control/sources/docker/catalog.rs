@@ -1,8 +1,9 @@
-//! The labels of all engines, as this node last read their records, and whose definition of a name counts.
+//! This node's index of the label records of all engines. It decides which definition wins when several
+//! containers use one name.
 //!
-//! Equal labels are one [`Entry`]. Where entries define a name differently, one with a running container comes before one
-//! without, and then the older one: a newcomer cannot break what works. Within one service of compose it is the newer one, which
-//! replaces the other. Invariant: a change reads the records that changed, and no others.
+//! Identical labels share one [`Entry`]. An entry with a running container beats one without, and then the
+//! older entry wins, so that a new container cannot break working routes. Within one Compose service, the
+//! newer entry replaces the older. A refresh loads only the records that changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,29 +15,29 @@ use gogate_cluster::{Cluster, state::State};
 
 use super::{
     labels::Labels,
-    names::{self, plain},
+    names::{self, document_name},
     records::{self, Record},
 };
 use crate::control::secrets::Secrets;
 
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    /// Of all secrets, when they were read.
+    /// The revision of the secret store at the last refresh.
     revision: u64,
-    /// The name of each record, its revision and its size.
+    /// The revision and size of each record, by name.
     stored: BTreeMap<Arc<str>, (u64, usize)>,
     bytes: usize,
     entries: BTreeMap<String, Entry>,
-    /// The digests of those that define a name.
+    /// For each name, the digests of the entries that define it.
     holders: BTreeMap<(Kind, String), BTreeSet<String>>,
 }
 
-/// The records with one digest.
+/// A set of labels, with the records of all engines that report it.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) digest: String,
     pub(super) labels: Arc<Labels>,
-    /// By engine, with the revision; never empty.
+    /// The revision and record of each engine; never empty.
     pub(super) records: BTreeMap<String, (u64, Record)>,
 }
 
@@ -49,17 +50,18 @@ pub(super) enum Kind {
     Rule,
 }
 
-/// What [`Catalog::refresh`] found.
+/// The changes that [`Catalog::refresh`] found.
 #[derive(Debug, Default)]
 pub(super) struct Changed {
-    /// Those whose records changed, and those that share a router or a service with them.
+    /// The entries whose records changed, and the entries that share a router, rule or service with them.
     pub(super) digests: BTreeSet<String>,
-    /// Whether routes may differ. They do not when labels that concern no others stop or start again.
+    /// Whether the routes must be rebuilt. Stopping or restarting a container that shares no names does not
+    /// require that.
     pub(super) concerns_routes: bool,
     pub(super) has_removals: bool,
 }
 
-fn defined(labels: &Labels) -> impl Iterator<Item = (Kind, String)> {
+fn defined_names(labels: &Labels) -> impl Iterator<Item = (Kind, String)> {
     let routers = labels.routers.iter();
     let routers = routers.flat_map(|(name, router)| [(Kind::Router, name), (Kind::Rule, &router.rule)]);
     let middlewares = labels.middlewares.keys().map(|name| (Kind::Middleware, name));
@@ -67,19 +69,18 @@ fn defined(labels: &Labels) -> impl Iterator<Item = (Kind, String)> {
     routers.chain(middlewares).chain(services).map(|(kind, name)| (kind, name.clone()))
 }
 
-/// The name of what containers define; none: `NAME@file` and the like.
-pub(super) fn local(reference: &str) -> Option<String> {
+/// Returns the normalized name if `reference` refers to a definition in labels, and `None` for other
+/// providers such as `NAME@file`.
+pub(super) fn local_name(reference: &str) -> Option<String> {
     match reference.rsplit_once('@') {
-        None => Some(plain(reference)),
-        Some((name, "docker" | "swarm")) => Some(plain(name)),
+        None => Some(document_name(reference)),
+        Some((name, "docker" | "swarm")) => Some(document_name(name)),
         Some(_) => None,
     }
 }
 
-// === impl Catalog ===
-
 impl Catalog {
-    /// Reads what has changed, and adds that to `changed`. After an error, some records are not as the cluster has them.
+    /// Loads the changed records and adds them to `changed`. After an error, some records remain out of date.
     pub(super) fn refresh(
         &mut self,
         cluster: &Cluster,
@@ -100,7 +101,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The names of the records that came, went or changed.
+    /// Returns the names of the records that were added, removed or updated.
     fn differences(&self, state: &State) -> Vec<Arc<str>> {
         let mut names = Vec::new();
         if state.sealed().revision() == self.revision {
@@ -110,32 +111,32 @@ impl Catalog {
         let all = state.sealed().values().range::<str, _>(from);
         let mut known = self.stored.iter().peekable();
         for (name, value) in all.take_while(|(name, _)| name.starts_with(records::PREFIX)) {
-            // No two records have one revision.
+            // Revisions are unique, so an equal revision identifies the same, unchanged record.
             if known.next_if(|(_, (revision, _))| *revision == value.revision).is_some() {
                 continue;
             }
-            while let Some((gone, _)) = known.next_if(|(own, _)| *own < name) {
-                names.push(gone.clone());
+            while let Some((removed, _)) = known.next_if(|(own, _)| *own < name) {
+                names.push(removed.clone());
             }
             let same = known.next_if(|(own, _)| *own == name);
             if same.is_none_or(|(_, (revision, _))| *revision != value.revision) {
                 names.push(name.clone());
             }
         }
-        names.extend(known.map(|(gone, _)| gone.clone()));
+        names.extend(known.map(|(removed, _)| removed.clone()));
         names
     }
 
     pub(super) fn set(&mut self, name: Arc<str>, loaded: Option<(u64, Record)>, changed: &mut Changed) {
         let Some((engine, digest)) = records::split(&name) else { return };
-        let before = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.standing()));
+        let before = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.precedence()));
         let size = loaded.as_ref().map(|(revision, record)| (*revision, records::digest(&record.labels).1));
         if let Some((revision, record)) = loaded {
             let labels = record.labels.clone();
             let new = || Entry { digest: digest.to_owned(), labels, records: BTreeMap::new() };
             let entry = self.entries.entry(digest.to_owned()).or_insert_with(new);
             entry.records.insert(engine.to_owned(), (revision, record));
-            for key in defined(&entry.labels) {
+            for key in defined_names(&entry.labels) {
                 self.holders.entry(key).or_default().insert(digest.to_owned());
             }
         } else if let Some(entry) = self.entries.get_mut(digest) {
@@ -145,13 +146,13 @@ impl Catalog {
                 changed.has_removals = true;
             }
         }
-        let after = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.standing()));
+        let after = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.precedence()));
         changed.digests.insert(digest.to_owned());
-        let [was, is] = [&before, &after].map(|entry| entry.as_ref().map(|(_, standing)| *standing));
+        let [was, is] = [&before, &after].map(|entry| entry.as_ref().map(|(_, precedence)| *precedence));
         if let Some((labels, _)) = after.or(before).filter(|_| was != is) {
             let is_flip = was.map(|(since, _)| since) == is.map(|(since, _)| since);
             changed.concerns_routes |= !is_flip;
-            self.note_neighbours(digest, &labels, changed);
+            self.mark_related_entries(digest, &labels, changed);
         }
         self.bytes -= self.stored.remove(&name).map_or(0, |(_, bytes)| bytes);
         self.bytes += size.map_or(0, |(_, bytes)| bytes);
@@ -160,7 +161,7 @@ impl Catalog {
 
     fn forget(&mut self, digest: &str) {
         let Some(entry) = self.entries.remove(digest) else { return };
-        for key in defined(&entry.labels) {
+        for key in defined_names(&entry.labels) {
             let Some(holders) = self.holders.get_mut(&key) else { continue };
             holders.remove(digest);
             if holders.is_empty() {
@@ -169,8 +170,8 @@ impl Catalog {
         }
     }
 
-    fn note_neighbours(&self, digest: &str, labels: &Labels, changed: &mut Changed) {
-        for (kind, name) in defined(labels) {
+    fn mark_related_entries(&self, digest: &str, labels: &Labels, changed: &mut Changed) {
+        for (kind, name) in defined_names(labels) {
             for other in self.holders(kind, &name).filter(|other| other.digest != digest) {
                 if kind == Kind::Middleware {
                     changed.concerns_routes |=
@@ -183,13 +184,14 @@ impl Catalog {
         }
     }
 
-    /// Of all secrets, when they were last read.
+    /// Returns the revision of the secret store at the last refresh.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The revision of the last change among the entries that have a service of this one; none: it shares no service. Until the
-    /// document has that change, the routes of another entry may lead to the service, without the logins of this one.
+    /// Returns the latest revision among `entry` and the entries that share a service with it, or `None` if
+    /// no service is shared. Until the document reflects that revision, another entry's routes may reach the
+    /// service without this entry's authentication.
     pub(super) fn shared_until(&self, entry: &Entry) -> Option<u64> {
         let holders = entry.labels.services.keys().flat_map(|name| self.holders(Kind::Service, name));
         let others: Vec<&Entry> = holders.filter(|other| other.digest != entry.digest).collect();
@@ -197,7 +199,7 @@ impl Catalog {
         records.map(|(revision, _)| *revision).max()
     }
 
-    /// How many records there are, and their bytes.
+    /// Returns the number of records and their total size in bytes.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.stored.len(), self.bytes)
     }
@@ -215,32 +217,35 @@ impl Catalog {
         digests.filter_map(|digest| self.entries.get(digest))
     }
 
-    /// Whose definition of a name counts.
+    /// Returns the entry whose definition of `name` takes effect.
     pub(super) fn winner(&self, kind: Kind, name: &str) -> Option<&Entry> {
         let holders = self.holders(kind, name);
         let first = holders.clone().min_by_key(|entry| (!entry.is_present(), entry.since_ms()))?;
-        Some(first.successor(holders))
+        Some(first.newest_version(holders))
     }
 
-    /// The same for those who only use a middleware: while its container restarts, no other one takes its place.
-    pub(super) fn first_holder(&self, name: &str) -> Option<&Entry> {
+    /// Returns the entry that defines a middleware for routers that only refer to it. A stopped container
+    /// still counts, so that no other container can take over the middleware during a restart.
+    pub(super) fn middleware_owner(&self, name: &str) -> Option<&Entry> {
         let holders = self.holders(Kind::Middleware, name);
         let first = holders.clone().min_by_key(|entry| entry.since_ms())?;
-        Some(first.successor(holders))
+        Some(first.newest_version(holders))
     }
 
-    /// The services of the registry that the containers of an entry must not join: there they would get the requests of a
-    /// rival's router.
+    /// Returns the services that the entry's containers must not join, because they would receive the
+    /// requests of a conflicting router.
     pub(super) fn withheld(&self, entry: &Entry) -> BTreeSet<String> {
         let Labels { routers, services, .. } = &*entry.labels;
-        let rival = |kind, name: &str| self.winner(kind, name).filter(|winner| !winner.is_kin(entry));
+        let rival = |kind, name: &str| {
+            self.winner(kind, name).filter(|winner| !winner.is_same_compose_service(entry))
+        };
         let by_service = services.iter().filter(|(name, own)| {
             rival(Kind::Service, name).is_some_and(|rival| rival.labels.services.get(*name) != Some(*own))
         });
         let by_router = routers.iter().filter_map(|(name, own)| {
             let rival =
                 rival(Kind::Router, name).filter(|rival| rival.labels.routers.get(name) != Some(own))?;
-            local(&own.service).filter(|service| rival.labels.services.contains_key(service))
+            local_name(&own.service).filter(|service| rival.labels.services.contains_key(service))
         });
         by_service
             .map(|(name, _)| name.clone())
@@ -249,8 +254,6 @@ impl Catalog {
             .collect()
     }
 }
-
-// === impl Entry ===
 
 impl Entry {
     pub(super) fn is_present(&self) -> bool {
@@ -261,25 +264,25 @@ impl Entry {
         self.records.values().map(|(_, record)| record.since_ms).min().unwrap_or(0)
     }
 
-    fn standing(&self) -> (u64, bool) {
+    fn precedence(&self) -> (u64, bool) {
         (self.since_ms(), self.is_present())
     }
 
-    /// The name of one of its containers.
+    /// Returns the name of a container with these labels, preferring one that is running.
     pub(super) fn container(&self) -> &str {
         let records = self.records.values().map(|(_, record)| record);
         records.min_by_key(|record| !record.is_present).map_or("", |record| &record.container)
     }
 
-    /// Whether both are versions of one service of compose, or the same.
-    pub(super) fn is_kin(&self, other: &Self) -> bool {
+    /// Returns whether both entries are identical or are versions of the same Compose service.
+    pub(super) fn is_same_compose_service(&self, other: &Self) -> bool {
         self.digest == other.digest
             || self.labels.compose.is_some() && self.labels.compose == other.labels.compose
     }
 
-    /// The newest version of it.
-    fn successor<'a>(&'a self, all: impl Iterator<Item = &'a Self>) -> &'a Self {
-        let versions = all.filter(|other| other.is_kin(self));
+    /// Returns the newest version of this entry's Compose service, preferring one that is running.
+    fn newest_version<'a>(&'a self, all: impl Iterator<Item = &'a Self>) -> &'a Self {
+        let versions = all.filter(|other| other.is_same_compose_service(self));
         versions.max_by_key(|other| (other.is_present(), other.since_ms())).unwrap_or(self)
     }
 }

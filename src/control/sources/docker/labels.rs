@@ -1,7 +1,7 @@
-//! The labels of one container → its routers, middlewares and services, completed as Traefik completes them.
+//! Parses the labels of one container into routers, middlewares and services, and applies Traefik's defaults.
 //!
-//! Invariants: [`Labels`] has nothing that differs between replicas, such as addresses; what is not understood closes what it
-//! belongs to, and all routers where that cannot be told. Neighbour: `known` lists the options.
+//! [`Labels`] holds nothing that differs between replicas, such as addresses. An unknown label makes the
+//! affected routers fail closed, or all of the container's routers if its scope is unclear.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,25 +14,26 @@ use serde::{Deserialize, Serialize};
 use super::{
     container::Container,
     known::{self, Treatment},
-    names::{self, plain},
+    names::{self, document_name},
 };
 use crate::config::{docker::DockerConfig, reach};
 
-/// Notices of one container; who has more sees the next ones after mending these.
+/// The maximum number of notices per container. Further problems appear once these are fixed.
 const NOTICES_MAX: usize = 16;
 
-/// Options and their values.
+/// Option values by dotted name.
 pub(super) type Options = BTreeMap<String, String>;
 
-/// What a container says about routes. Records have it: a new field needs a default.
+/// The routing configuration in a container's labels. It is stored in the cluster, so a new field needs a
+/// serde default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Labels {
-    /// The project and the service of compose.
+    /// The Compose project and service names.
     pub(super) compose: Option<(String, String)>,
     pub(super) routers: BTreeMap<String, Router>,
     pub(super) middlewares: BTreeMap<String, Middleware>,
     pub(super) services: BTreeMap<String, Service>,
-    /// Routers for TCP.
+    /// The TCP routers, by name.
     pub(super) streams: BTreeMap<String, Router>,
     pub(super) notices: BTreeSet<String>,
 }
@@ -42,24 +43,24 @@ pub(super) struct Router {
     pub(super) rule: String,
     pub(super) entry_points: Vec<String>,
     pub(super) middlewares: Vec<String>,
-    /// Empty: it names none, and the container has several.
+    /// The service name. It is empty if the router names no service and the container has several.
     pub(super) service: String,
-    /// 0: the length of the rule.
+    /// The matching priority. As in Traefik, 0 means the length of the rule.
     pub(super) priority: i64,
     pub(super) tls: Tls,
     pub(super) is_closed: bool,
 }
 
-/// Which listeners a router is for.
+/// Whether a router applies to TLS listeners, plaintext listeners or both.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Tls {
-    /// It has no label `tls`.
+    /// The router has no `tls` label.
     #[default]
     Unsaid,
     Only,
-    /// No label has made it, so nothing says that it is meant for a listener with TLS.
+    /// Plaintext only, which is the setting for the default router of a container without router labels.
     Never,
-    /// As a route of the document without `listeners`.
+    /// The router applies like a route that lists no `listeners`.
     Either,
 }
 
@@ -75,33 +76,33 @@ pub(super) struct Service {
     pub(super) is_closed: bool,
 }
 
-/// All that labels say of a container.
+/// The result of parsing a container's labels.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
     pub(super) labels: Labels,
-    /// The services of the registry that it belongs to, and the port that a label names.
+    /// The registry services that the container joins, each with its port if a label specifies one.
     pub(super) ports: BTreeMap<String, Option<u16>>,
-    /// The services that its `forwardAuth` asks, and their addresses.
+    /// The address of each authentication service that a `forwardAuth` middleware calls, by service name.
     pub(super) logins: BTreeMap<String, String>,
     pub(super) network: Option<String>,
 }
 
 #[derive(Default)]
-struct Reader {
+struct LabelParser {
     reading: Reading,
-    /// The services for TCP.
+    /// The port of each TCP service, if a label specifies one.
     tcp_ports: BTreeMap<String, Option<u16>>,
-    /// `gogate.*`
-    short: Options,
+    /// The values of the `gogate.*` shorthand labels.
+    shorthand: Options,
     closes_http: bool,
     closes_tcp: bool,
     has_udp: bool,
     shares_loopback: bool,
 }
 
-/// None: the container is not for the gateway.
+/// Parses a container's labels. Returns `None` if the container is not exposed through the gateway.
 pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<Reading> {
-    let mut reader = Reader { shares_loopback: container.shares_loopback(), ..Reader::default() };
+    let mut parser = LabelParser { shares_loopback: container.shares_loopback(), ..LabelParser::default() };
     let (mut is_enabled, mut has_labels) = (None, false);
     for (key, value) in &container.labels {
         let (lower, value) = (key.to_ascii_lowercase(), value.trim());
@@ -109,15 +110,15 @@ pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<Readi
             Some(("traefik" | "gogate", "enable")) => {
                 is_enabled = Some(is_enabled.unwrap_or(true) && is_true(value));
             }
-            Some(("traefik", rest)) => reader.traefik(key, rest, value),
-            Some(("gogate", rest)) => reader.gogate(key, rest, value),
+            Some(("traefik", rest)) => parser.parse_traefik_label(key, rest, value),
+            Some(("gogate", rest)) => parser.parse_gogate_label(key, rest, value),
             _ => continue,
         }
         has_labels = true;
     }
-    let is_enabled = is_enabled.unwrap_or(config.exposed_by_default || !reader.short.is_empty());
+    let is_enabled = is_enabled.unwrap_or(config.exposed_by_default || !parser.shorthand.is_empty());
     let can_serve = !container.is_gateway && !container.ports.is_empty();
-    (is_enabled && (has_labels || can_serve)).then(|| reader.complete(container, config))
+    (is_enabled && (has_labels || can_serve)).then(|| parser.complete(container, config))
 }
 
 fn is_true(value: &str) -> bool {
@@ -140,13 +141,14 @@ fn port(value: &str) -> Option<u16> {
     value.parse().ok().filter(|port| *port > 0)
 }
 
-/// Traefik's `normalize`.
+/// Replaces runs of non-alphanumeric characters with `-`, like Traefik's `normalize` template function.
 fn normalized(name: &str) -> String {
     let words = name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     words.collect::<Vec<_>>().join("-")
 }
 
-/// Fills in the template of the default rule; none: it has more than names and labels.
+/// Expands the template of the default rule. Returns `None` if the template uses anything but names and
+/// labels.
 fn default_rule(template: &str, container: &Container, name: &str) -> Option<String> {
     let (mut rule, mut rest) = (String::new(), template);
     while let Some((before, after)) = rest.split_once("{{") {
@@ -166,59 +168,65 @@ fn default_rule(template: &str, container: &Container, name: &str) -> Option<Str
     Some(rule + rest)
 }
 
-// === impl Reader ===
-
-impl Reader {
-    fn say(&mut self, text: String) {
+impl LabelParser {
+    fn add_notice(&mut self, text: String) {
         let notices = &mut self.reading.labels.notices;
         if notices.len() < NOTICES_MAX {
             notices.insert(text);
         }
     }
 
-    /// Says what becomes of a label; true: it closes what it belongs to.
-    fn closes(&mut self, key: &str, treatment: Treatment, what: &str) -> bool {
+    /// Adds a notice if a label is ignored or unknown. Returns `true` if it is unknown, so that its routers
+    /// must fail closed.
+    fn report_label(&mut self, key: &str, treatment: Treatment, what: &str) -> bool {
         match treatment {
             Treatment::Translated => {}
-            Treatment::LeftOut => self.say(format!("label `{key}` is left out")),
-            Treatment::Unknown => self.say(format!("label `{key}` is not understood, and closes {what}")),
+            Treatment::LeftOut => self.add_notice(format!("label `{key}` is left out")),
+            Treatment::Unknown => {
+                self.add_notice(format!("label `{key}` is not understood, and closes {what}"));
+            }
         }
         treatment == Treatment::Unknown
     }
 
-    /// `rest`: what follows `traefik.`, in lower case.
-    fn traefik(&mut self, key: &str, rest: &str, value: &str) {
+    /// Parses a `traefik.*` label. `rest` is the lowercase key without that prefix.
+    fn parse_traefik_label(&mut self, key: &str, rest: &str, value: &str) {
         match rest.splitn(4, '.').collect::<Vec<_>>()[..] {
             ["docker", "network"] => self.reading.network = Some(value.to_owned()),
             ["http", "routers", name, option] => {
-                let router = self.reading.labels.routers.entry(plain(name)).or_default();
+                let router = self.reading.labels.routers.entry(document_name(name)).or_default();
                 let treatment = router.set(option, value);
                 router.is_closed |= treatment == Treatment::Unknown;
-                self.closes(key, treatment, "its router");
+                self.report_label(key, treatment, "its router");
             }
-            ["http", "middlewares", name, option] => self.middleware(key, &plain(name), option, value),
-            ["http", "services", name, option] => self.service(key, &plain(name), option, value),
+            ["http", "middlewares", name, option] => {
+                self.middleware(key, &document_name(name), option, value);
+            }
+            ["http", "services", name, option] => self.service(key, &document_name(name), option, value),
             ["tcp", "routers", name, option] => {
-                let router = self.reading.labels.streams.entry(plain(name)).or_default();
+                let router = self.reading.labels.streams.entry(document_name(name)).or_default();
                 let is_known = option == "tls.passthrough"
                     || option != "middlewares" && router.set(option, value) != Treatment::Unknown;
-                self.closes_tcp |= !is_known && self.closes(key, Treatment::Unknown, "the routers for TCP");
+                self.closes_tcp |=
+                    !is_known && self.report_label(key, Treatment::Unknown, "the routers for TCP");
             }
             ["tcp", "services", name, "loadbalancer.server.port"] if port(value).is_some() => {
-                self.tcp_ports.insert(plain(name), port(value));
+                self.tcp_ports.insert(document_name(name), port(value));
             }
-            ["tcp", ..] => self.closes_tcp |= self.closes(key, Treatment::Unknown, "the routers for TCP"),
-            ["http", ..] => self.closes_http |= self.closes(key, Treatment::Unknown, "all routers"),
+            ["tcp", ..] => {
+                self.closes_tcp |= self.report_label(key, Treatment::Unknown, "the routers for TCP");
+            }
+            ["http", ..] => self.closes_http |= self.report_label(key, Treatment::Unknown, "all routers"),
             ["udp", ..] => {
                 self.has_udp = true;
-                self.say("labels `traefik.udp.*` are left out: gogate has no UDP".to_owned());
+                self.add_notice("labels `traefik.udp.*` are left out: gogate has no UDP".to_owned());
             }
-            // Traefik passes over them, too: most are for its version 1.
-            _ => drop(self.closes(key, Treatment::LeftOut, "")),
+            // Traefik ignores other labels too; most are left over from version 1.
+            _ => drop(self.report_label(key, Treatment::LeftOut, "")),
         }
     }
 
-    fn gogate(&mut self, key: &str, option: &str, value: &str) {
+    fn parse_gogate_label(&mut self, key: &str, option: &str, value: &str) {
         let is_quotable = !value.is_empty() && !value.contains('`');
         let is_understood = match option {
             "network" => {
@@ -232,9 +240,9 @@ impl Reader {
             _ => false,
         };
         if is_understood {
-            self.short.insert(option.to_owned(), value.to_owned());
+            self.shorthand.insert(option.to_owned(), value.to_owned());
         } else {
-            self.closes_http |= self.closes(key, Treatment::Unknown, "all routers");
+            self.closes_http |= self.report_label(key, Treatment::Unknown, "all routers");
         }
     }
 
@@ -243,17 +251,17 @@ impl Reader {
         let mut treatment = known::of_middleware(kind, option);
         let mut value = value.to_owned();
         if (kind, option) == ("forwardauth", "address") {
-            match self.login(&value) {
+            match self.register_auth_service(&value) {
                 Some(address) => value = address,
                 None => treatment = Treatment::Unknown,
             }
         }
-        let is_closed = self.closes(key, treatment, "the routers with its middleware");
+        let is_closed = self.report_label(key, treatment, "the routers with its middleware");
         let middleware = self.reading.labels.middlewares.entry(name.to_owned()).or_default();
         middleware.is_closed |= is_closed;
         let options = middleware.kinds.entry(kind.to_owned()).or_default();
         if treatment == Treatment::Translated && !option.is_empty() {
-            // The name of a header stays as it is written.
+            // Preserve the case of header names.
             let option = match option.split_once('.').filter(|_| kind == "headers") {
                 Some((start, header)) => format!("{start}.{}", &key[key.len() - header.len()..]),
                 None => option.to_owned(),
@@ -262,21 +270,23 @@ impl Reader {
         }
     }
 
-    /// The URL with the name of a service for its host. The address becomes an instance, so that nodes check where it leads.
-    fn login(&mut self, url: &str) -> Option<String> {
+    /// Rewrites a `forwardAuth` URL to refer to a service. The real address is registered as an instance, so
+    /// that nodes check it before they connect.
+    fn register_auth_service(&mut self, url: &str) -> Option<String> {
         let url: Uri = url.parse().ok()?;
         let scheme = url.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))?;
         let port = url.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 });
         let address = reach(&format!("{}:{port}", url.host()?)).ok()?;
         let (host, _) = address.rsplit_once(':')?;
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| ip.to_canonical());
-        let is_near = host.rsplit('.').next() == Some("localhost")
+        let is_loopback = host.rsplit('.').next() == Some("localhost")
             || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
-        // Nodes permit these where only this machine can register, which a container is not.
-        if is_near && !self.shares_loopback {
+        // Reject loopback addresses here. Nodes allow them when only local callers can register, but a
+        // container is not a local caller.
+        if is_loopback && !self.shares_loopback {
             return None;
         }
-        let service = names::login_service(&format!("{scheme}://{address}"), self.shares_loopback);
+        let service = names::auth_service(&format!("{scheme}://{address}"), self.shares_loopback);
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
         let url = format!("{scheme}://{service}:1{}{query}", url.path());
         self.reading.logins.insert(service, address);
@@ -291,14 +301,15 @@ impl Reader {
             "passhostheader" if !is_true(value) => Treatment::LeftOut,
             _ => known::of_service(option),
         };
-        let is_closed = self.closes(key, treatment, "the routers with its service");
+        let is_closed = self.report_label(key, treatment, "the routers with its service");
         let service = self.reading.labels.services.entry(name.to_owned()).or_default();
         service.is_closed |= is_closed;
         match option {
-            // Replicas may differ in it.
+            // The port is not stored with the labels, because it may differ between replicas.
             "server.port" => drop(self.reading.ports.insert(names::http_service(name), port(value))),
             "passhostheader" => {}
-            // A probe of the service's own port would fail.
+            // The health check targets another port or protocol. Disable it, because probing the service's
+            // own port would fail.
             "healthcheck.port" | "healthcheck.scheme" | "healthcheck.mode" => {
                 service.options.insert("healthcheck.elsewhere".to_owned(), String::new());
             }
@@ -309,7 +320,7 @@ impl Reader {
         }
     }
 
-    /// Adds what labels need not say.
+    /// Adds the default routers, services, rule and network that the labels omit.
     fn complete(mut self, container: &Container, config: &DockerConfig) -> Reading {
         let compose = container.label("com.docker.compose.project");
         let compose = compose.zip(container.label("com.docker.compose.service"));
@@ -318,8 +329,9 @@ impl Reader {
         let labels = &mut self.reading.labels;
         labels.compose = compose.map(|(project, service)| (project.to_owned(), service.to_owned()));
         let has_streams = !labels.streams.is_empty() || !self.tcp_ports.is_empty() || self.has_udp;
-        let has_http = !(labels.routers.is_empty() && labels.services.is_empty() && self.short.is_empty());
-        let own = plain(&normalized(&name));
+        let has_http =
+            !(labels.routers.is_empty() && labels.services.is_empty() && self.shorthand.is_empty());
+        let own = document_name(&normalized(&name));
         if has_http || !(has_streams || container.is_gateway) {
             let rule = default_rule(&config.default_rule, container, &name);
             self.complete_http(&own, &rule.unwrap_or_else(|| config.default_rule.clone()), container);
@@ -327,44 +339,45 @@ impl Reader {
         self.complete_tcp(&own);
         if container.is_gateway {
             self.reading.ports.clear();
-            self.note_own_ports();
+            self.report_routers_to_gateway();
         }
         self.reading.network = self.reading.network.take().or_else(|| config.network.clone());
         self.reading
     }
 
-    /// Says which routers lead to the gateway's own container, as those for Traefik's dashboard at port 8080 do.
-    fn note_own_ports(&mut self) {
+    /// Adds a notice for each router that targets the gateway's own container, as leftover routers for
+    /// Traefik's dashboard do.
+    fn report_routers_to_gateway(&mut self) {
         let Labels { routers, middlewares, services, .. } = &self.reading.labels;
         let redirects = |name: &String| {
-            let own = middlewares.get(&plain(name.trim_end_matches("@docker")));
+            let own = middlewares.get(&document_name(name.trim_end_matches("@docker")));
             own.is_some_and(|own| own.kinds.contains_key("redirectscheme"))
         };
         let notices: Vec<String> = routers
             .iter()
-            .filter(|(_, router)| services.contains_key(&plain(&router.service)))
+            .filter(|(_, router)| services.contains_key(&document_name(&router.service)))
             .filter(|(_, router)| !router.middlewares.iter().any(redirects))
             .map(|(name, _)| format!("router `{name}` responds with 503: it leads to gogate's own container"))
             .collect();
         for text in notices {
-            self.say(text);
+            self.add_notice(text);
         }
     }
 
     fn complete_http(&mut self, own: &str, default_rule: &str, container: &Container) {
         let Reading { labels, ports, .. } = &mut self.reading;
-        if labels.services.is_empty() || self.short.contains_key("port") {
+        if labels.services.is_empty() || self.shorthand.contains_key("port") {
             labels.services.entry(own.to_owned()).or_default();
         }
-        if let Some(own_port) = self.short.get("port") {
+        if let Some(own_port) = self.shorthand.get("port") {
             ports.insert(names::http_service(own), port(own_port));
         }
-        let has_route = ["host", "path", "policies"].iter().any(|key| self.short.contains_key(*key));
+        let has_route = ["host", "path", "policies"].iter().any(|key| self.shorthand.contains_key(*key));
         if has_route {
-            let service = if self.short.contains_key("port") { own } else { "" };
-            // With a `.`, it is no name that a label of Traefik can have.
+            let service = if self.shorthand.contains_key("port") { own } else { "" };
+            // The suffix cannot collide, because router names in Traefik labels contain no dot.
             let name = if labels.routers.contains_key(own) { format!("{own}.short") } else { own.to_owned() };
-            labels.routers.insert(name, Router::short(&self.short, default_rule, service));
+            labels.routers.insert(name, Router::shorthand(&self.shorthand, default_rule, service));
         } else if labels.routers.is_empty() && labels.services.len() == 1 && !container.is_gateway {
             labels.routers.insert(own.to_owned(), Router { tls: Tls::Never, ..Router::default() });
         }
@@ -381,7 +394,8 @@ impl Reader {
         for name in labels.services.keys() {
             ports.entry(names::http_service(name)).or_default();
         }
-        // Equal routers of other containers would bring it the requests that its own labels keep out.
+        // Register no endpoints; otherwise identical routers of other containers would send this container
+        // the requests that it should deny.
         if self.closes_http {
             ports.clear();
         }
@@ -402,11 +416,9 @@ impl Reader {
     }
 }
 
-// === impl Router ===
-
 impl Router {
-    /// Whether it may be there to keep somebody out.
-    pub(super) fn may_guard(&self) -> bool {
+    /// Returns whether the router may restrict access, because it has middlewares or an unknown label.
+    pub(super) fn may_restrict_access(&self) -> bool {
         self.is_closed || !self.middlewares.is_empty()
     }
 
@@ -425,7 +437,8 @@ impl Router {
             _ if option.starts_with("observability.") => return Treatment::LeftOut,
             _ if option.split('.').next() == Some("tls") => {
                 self.tls = Tls::Only;
-                // Certificates are the listener's. Other options may ask for those of clients.
+                // Certificate options are safe to ignore, because listeners own the certificates. Other TLS
+                // options may require client certificates.
                 let is_known = matches!(option, "tls" | "tls.certresolver")
                     || option.starts_with("tls.domains[")
                     || option == "tls.options" && matches!(value, "default" | "default@file");
@@ -436,8 +449,8 @@ impl Router {
         Treatment::Translated
     }
 
-    /// The one of `gogate.*`, whose path takes whole segments, as `path_prefix` does.
-    fn short(labels: &Options, default_rule: &str, service: &str) -> Self {
+    /// Builds the router for the `gogate.*` labels. Its path matches whole segments, like `path_prefix`.
+    fn shorthand(labels: &Options, default_rule: &str, service: &str) -> Self {
         let items = |key: &str| labels.get(key).map(|value| list(value)).unwrap_or_default();
         let hosts: Vec<String> = items("host").iter().map(|host| format!("Host(`{host}`)")).collect();
         let path = labels.get("path").map(|path| path.trim_end_matches('/'));
@@ -449,7 +462,8 @@ impl Router {
             (hosts, None | Some("")) => hosts,
             (hosts, Some(path)) => format!("({hosts}) && {}", folder(path)),
         };
-        // About the length of Traefik's rule for one host, so that the longer path wins however many hosts each has.
+        // Approximate the length of a Traefik rule with one host, so that the longer path wins regardless of
+        // the number of hosts.
         let host = items("host").iter().map(|host| "Host(``)".len() + host.len()).min();
         let path = path.filter(|path| !path.is_empty()).map(|path| "PathPrefix(``)".len() + path.len());
         let priority = host.unwrap_or(0) + path.unwrap_or(0);

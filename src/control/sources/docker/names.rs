@@ -1,32 +1,33 @@
-//! What things of containers are called in the document and in the registry.
+//! Derives names in the gateway document and the registry from container labels.
 //!
-//! Invariant: each kind of service has an ending of its own, so that no label can make its container an endpoint of a service
-//! that somebody else declared, or of one that decides about logins.
+//! Each kind of service has its own suffix, so that no label can make a container an endpoint of an
+//! operator's service or of an authentication service.
 
 use crate::config::{docker::ENDING, sha256_hex};
 
-/// The part of the document that has the routes of containers.
+/// The name of the document part that holds the routes of containers.
 pub(super) const PART: &str = "docker";
 
-/// The beginning of the id of each instance.
+/// The prefix of every instance ID that Docker discovery registers.
 pub(super) const INSTANCES: &str = "docker-";
 
-/// In an instance's metadata: its engine.
+/// The metadata key for the Docker engine of an instance.
 pub(super) const ENGINE: &str = "docker_engine";
-/// In an instance's metadata: [`PUBLISHED`], [`NETWORK`] or [`LOGIN`].
+/// The metadata key for an instance's kind of address: [`PUBLISHED`], [`NETWORK`] or [`LOGIN`].
 pub(super) const REACHED_BY: &str = "docker_address";
-/// A port of the machine.
+/// Marks an address that is a published port on the host.
 pub(super) const PUBLISHED: &str = "published";
-/// An address that the engine gives to the next container.
+/// Marks an address on a container network, which the engine may reassign to another container.
 pub(super) const NETWORK: &str = "network";
-/// What a `forwardAuth` names.
+/// Marks the address of a `forwardAuth` service.
 pub(super) const LOGIN: &str = "login";
 
-/// Bytes of a name: with another one and an ending, it is still one of the document.
+/// The maximum length of a normalized name, chosen so that two names and a suffix still form a valid name in
+/// the document.
 const NAME_MAX: usize = 56;
 
-/// A name of a label as one of the document.
-pub(super) fn plain(name: &str) -> String {
+/// Normalizes a name from a label to a valid document name without dots.
+pub(super) fn document_name(name: &str) -> String {
     let words = name.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     let joined = words.join("-").to_ascii_lowercase();
@@ -45,23 +46,24 @@ pub(super) fn tcp_service(name: &str) -> String {
     format!("{name}{ENDING}-tcp")
 }
 
-/// The service that `forwardAuth` asks at `SCHEME://HOST:PORT`. A container that may not name loopback addresses does not share
-/// it with one that may.
-pub(super) fn login_service(origin: &str, shares_loopback: bool) -> String {
+/// Returns the service name for a `forwardAuth` origin, `SCHEME://HOST:PORT`. Containers that may use
+/// loopback addresses get a separate service from those that may not.
+pub(super) fn auth_service(origin: &str, shares_loopback: bool) -> String {
     format!("login-{}{ENDING}-auth", short_hash(&format!("{origin} {shares_loopback}")))
 }
 
-/// Stands for `noop@internal`; the document does not have it.
-pub(super) fn idle_service() -> String {
+/// Returns the placeholder service name for `noop@internal`, which never appears in the document.
+pub(super) fn noop_service() -> String {
     format!("noop{ENDING}-internal")
 }
 
-/// What the ids of all instances of an engine begin with.
+/// Returns the ID prefix of all instances of an engine.
 pub(super) fn instances_of(engine: &str) -> String {
     format!("{INSTANCES}{engine}-")
 }
 
-/// What the ids of all instances of a container begin with. Ids that are not as Docker makes them may begin alike.
+/// Returns the ID prefix of all instances of a container. The container ID is hashed rather than truncated,
+/// because non-Docker IDs may share a prefix.
 pub(super) fn instances_of_container(engine: &str, container: &str) -> String {
     format!("{}{}-", instances_of(engine), short_hash(container))
 }
@@ -76,13 +78,13 @@ mod tests {
     use crate::config::check_name;
 
     #[test]
-    fn every_name_of_a_label_becomes_one_of_the_document() {
-        assert_eq!(plain("My_App v2"), "my_app-v2");
+    fn any_label_name_normalizes_to_a_valid_document_name() {
+        assert_eq!(document_name("My_App v2"), "my_app-v2");
         let long = "x".repeat(300);
         for name in ["", "_", "-a", "ü", "a.docker-auth", &long] {
-            let name = plain(name);
+            let name = document_name(name);
             assert!(!name.contains('.') && check_name(&format!("{name}-{name}{ENDING}")).is_ok(), "{name}");
         }
-        assert_ne!(plain(&long), plain(&format!("{long}y")));
+        assert_ne!(document_name(&long), document_name(&format!("{long}y")));
     }
 }

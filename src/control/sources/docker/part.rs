@@ -1,14 +1,14 @@
-//! Routers → the part of the document.
+//! Builds the `docker` part of the gateway document from the routers of all containers.
 //!
-//! gogate selects by the host first, so the routers of each host are translated by themselves, with those that are for many
-//! hosts. Invariants: a change translates the hosts that it concerns, and no others; a rule that is understood only in part
-//! closes no route of another container.
+//! gogate matches the host first, so each host's routers are translated separately, together with the
+//! wildcard and hostless routers. A change therefore retranslates only the affected hosts. A partly
+//! unsupported rule normally gets the lowest priority, so that it closes no route of another container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     labels::Service,
-    names::{idle_service, plain},
+    names::{document_name, noop_service},
     routers::{Action, Router},
     status::Notice,
     surroundings::Surroundings,
@@ -20,34 +20,36 @@ use crate::config::{
     spec::{DocumentSpec, HealthCheckSpec, Map, RespondSpec, RouteSpec},
 };
 
-/// Of one rule: the time of its translation grows with their product.
+/// The maximum number of matchers in a rule. This and `FACTORS_MAX` bound the translation time, which grows
+/// with the product of the alternatives.
 const MATCHERS_MAX: usize = 64;
 const FACTORS_MAX: usize = 6;
-/// Of one rule.
+/// The maximum number of routes that one rule may expand to.
 const ROUTES_MAX: usize = 128;
-/// Routers of one container that are for a wildcard, or for any host.
-const WIDE_MAX: usize = 32;
-/// The priority of a router that takes only what no other one does.
-const LAST: u64 = 1;
+/// The maximum number of wildcard or hostless routers per container.
+const WILDCARD_ROUTERS_MAX: usize = 32;
+/// The lowest priority, for routers that receive only the requests that no other router matches.
+const LOWEST_PRIORITY: u64 = 1;
 
-/// What becomes of a router that the document cannot have as it is, and why.
+/// The treatment of a router that would make the document invalid, with the reason.
 #[derive(Debug, Clone)]
 pub(super) enum Verdict {
     Closed(String),
     LeftOut(String),
 }
 
-/// By the digest of labels and the name of a router.
+/// The verdicts on invalid routers, keyed by label digest and router name.
 pub(super) type Verdicts = BTreeMap<(String, String), Verdict>;
 
-/// Which requests a rule is for.
+/// The hosts that a router's rule matches.
 #[derive(Debug, Default)]
-struct Reach {
+struct HostCoverage {
     hosts: BTreeSet<String>,
-    /// Whether it is also for a wildcard, or for any host.
-    is_wide: bool,
-    /// Whether it would close the routes behind it, as gogate cannot tell all of their requests apart.
-    is_unsure: bool,
+    /// Whether the rule also matches a wildcard host or any host.
+    has_wildcard: bool,
+    /// Whether gogate cannot select routes by the whole rule, so that lower-priority routes would fail
+    /// closed.
+    is_partly_unsupported: bool,
 }
 
 pub(super) struct Builder<'b> {
@@ -75,42 +77,44 @@ fn exact_host_of(route: &RouteSpec) -> Option<&str> {
     host_of(route).filter(|host| !host.starts_with('*'))
 }
 
-/// Whether the requests of one could reach its container through the other.
+/// Returns whether two different routers belong to the same container, so that one could bypass the other's
+/// middlewares.
 fn are_siblings(one: &Router<'_>, other: &Router<'_>) -> bool {
     one.entry.digest == other.entry.digest && one.name != other.name
 }
 
-/// Names for an entry: the first that is free counts.
-fn names<'n>(name: &'n str, other: &'n str) -> impl Iterator<Item = String> + 'n {
+/// Returns candidate names for a document entry, in order of preference.
+fn candidate_names<'n>(name: &'n str, other: &'n str) -> impl Iterator<Item = String> + 'n {
     let longer = (1..).map(move |number| match number {
-        1 => format!("{}-{}{ENDING}", plain(name), plain(other)),
-        _ => format!("{}-{}-{number}{ENDING}", plain(name), plain(other)),
+        1 => format!("{}-{}{ENDING}", document_name(name), document_name(other)),
+        _ => format!("{}-{}-{number}{ENDING}", document_name(name), document_name(other)),
     });
-    [format!("{}{ENDING}", plain(name))].into_iter().chain(longer)
+    [format!("{}{ENDING}", document_name(name))].into_iter().chain(longer)
 }
 
-// === impl Builder ===
-
 impl Builder<'_> {
-    /// The text of the part.
+    /// Builds the part and returns it as JSON text.
     pub(super) fn build(&mut self, routers: &[Router<'_>]) -> String {
-        let routers = self.screen(routers);
+        let routers = self.check_routers(routers);
         let mut by_host: BTreeMap<Option<&str>, BTreeSet<usize>> = BTreeMap::new();
-        let wide: Vec<usize> = (0..routers.len()).filter(|place| routers[*place].1.is_wide).collect();
-        for (place, (router, reach)) in routers.iter().enumerate() {
-            for host in
-                reach.hosts.iter().map(|host| Some(host.as_str())).chain(reach.is_wide.then_some(None))
+        let wide: Vec<usize> = (0..routers.len()).filter(|index| routers[*index].1.has_wildcard).collect();
+        for (index, (router, coverage)) in routers.iter().enumerate() {
+            for host in coverage
+                .hosts
+                .iter()
+                .map(|host| Some(host.as_str()))
+                .chain(coverage.has_wildcard.then_some(None))
             {
-                if host.is_none_or(|host| self.is_free(host, router)) {
-                    by_host.entry(host).or_insert_with(|| wide.iter().copied().collect()).insert(place);
+                if host.is_none_or(|host| self.may_use_host(host, router)) {
+                    by_host.entry(host).or_insert_with(|| wide.iter().copied().collect()).insert(index);
                 }
             }
         }
         let mut part = Part::default();
-        for (host, places) in by_host {
-            let routers: Vec<&Router<'_>> = places.into_iter().map(|place| &routers[place].0).collect();
+        for (host, indexes) in by_host {
+            let routers: Vec<&Router<'_>> = indexes.into_iter().map(|index| &routers[index].0).collect();
             let translated = self.translator.translate(&routers);
-            self.note_together(&translated, &routers);
+            self.report_conflicts(&translated, &routers);
             let routes = translated.document.routes.iter().zip(&translated.origins);
             for (route, origin) in routes.filter(|(route, _)| exact_host_of(route) == host) {
                 let router = origin.router.map(|index| routers[index]);
@@ -120,37 +124,35 @@ impl Builder<'_> {
         part.text(self.surroundings)
     }
 
-    fn is_free(&mut self, host: &str, router: &Router<'_>) -> bool {
+    fn may_use_host(&mut self, host: &str, router: &Router<'_>) -> bool {
         let Some(part) = self.surroundings.owner_of(host) else { return true };
         self.notices
             .insert(router.notice(&format!("is not served for {host}: the part `{part}` has this host")));
         false
     }
 
-    /// The routers that get routes, each as it may be by itself.
-    fn screen<'a>(&mut self, routers: &[Router<'a>]) -> Vec<(Router<'a>, Reach)> {
-        let (mut screened, mut left_out) = (Vec::<(Router<'a>, Reach)>::new(), Vec::new());
+    /// Checks each router on its own, and drops it, closes it or lowers its priority where necessary.
+    fn check_routers<'a>(&mut self, routers: &[Router<'a>]) -> Vec<(Router<'a>, HostCoverage)> {
+        let (mut screened, mut left_out) = (Vec::<(Router<'a>, HostCoverage)>::new(), Vec::new());
         for router in routers {
             let verdict = self.verdicts.get(&key(router));
-            // Each of them is translated with every host.
+            // Wildcard and hostless routers are limited, because each is translated again for every host.
             let wide =
                 screened.iter().rev().take_while(|(other, _)| other.entry.digest == router.entry.digest);
-            let is_full = wide.filter(|(_, reach)| reach.is_wide).count() >= WIDE_MAX;
-            let reach = match verdict {
+            let is_full = wide.filter(|(_, coverage)| coverage.has_wildcard).count() >= WILDCARD_ROUTERS_MAX;
+            let coverage = match verdict {
                 Some(Verdict::LeftOut(why)) => Err(why.clone()),
-                Some(Verdict::Closed(_)) | None => self.reach(router),
+                Some(Verdict::Closed(_)) | None => self.coverage(router),
             };
             let mut router = router.clone();
-            match reach {
-                Ok(reach) if reach.is_wide && is_full => {
-                    self.notices.insert(
-                        router.notice(&format!(
-                            "is left out: a container has at most {WIDE_MAX} without a host"
-                        )),
-                    );
-                    left_out.extend(router.written.may_guard().then_some(router));
+            match coverage {
+                Ok(coverage) if coverage.has_wildcard && is_full => {
+                    self.notices.insert(router.notice(&format!(
+                        "is left out: a container has at most {WILDCARD_ROUTERS_MAX} without a host"
+                    )));
+                    left_out.extend(router.definition.may_restrict_access().then_some(router));
                 }
-                Ok(reach) => {
+                Ok(coverage) => {
                     if let Some(Verdict::Closed(why)) = verdict {
                         self.notices.insert(router.notice(&format!("is closed: {why}")));
                         router.action = Action::Closed;
@@ -159,15 +161,15 @@ impl Builder<'_> {
                     let closed = close_reasons(&alone)
                         .map(|note| router.notice(&format!("is closed, as this is not understood: {note}")));
                     self.notices.extend(closed);
-                    screened.push((router, reach));
+                    screened.push((router, coverage));
                 }
                 Err(why) => {
                     self.notices.insert(router.notice(&format!("is left out: {why}")));
-                    left_out.extend(router.written.may_guard().then_some(router));
+                    left_out.extend(router.definition.may_restrict_access().then_some(router));
                 }
             }
         }
-        for (router, reach) in &mut screened {
+        for (router, coverage) in &mut screened {
             if let Some(guarded) = left_out.iter().find(|other| are_siblings(other, router)) {
                 let text = format!(
                     "is closed: it would get the requests of `{}`, without its middlewares",
@@ -175,41 +177,45 @@ impl Builder<'_> {
                 );
                 self.notices.insert(router.notice(&text));
                 router.action = Action::Closed;
-            } else if reach.is_unsure
-                && !(router.written.may_guard() && routers.iter().any(|other| are_siblings(other, router)))
+            } else if coverage.is_partly_unsupported
+                && !(router.definition.may_restrict_access()
+                    && routers.iter().any(|other| are_siblings(other, router)))
             {
-                router.priority = LAST;
+                router.priority = LOWEST_PRIORITY;
             }
         }
         screened
     }
 
-    /// An error says why the rule cannot be a route.
-    fn reach(&mut self, router: &Router<'_>) -> Result<Reach, String> {
-        let rule = &router.written.rule;
+    /// Determines the hosts that a router's rule matches, or returns the reason why the rule cannot become
+    /// routes.
+    fn coverage(&mut self, router: &Router<'_>) -> Result<HostCoverage, String> {
+        let rule = &router.definition.rule;
         let count = |text: &str| rule.matches(text).count();
         let alternatives = count("||") + count("!") + count(",");
         let too_large = || "its rule has too many alternatives: divide it among several routers".to_owned();
         if count("(") + count(",") > MATCHERS_MAX || alternatives.min(count("&&")) > FACTORS_MAX {
             return Err(too_large());
         }
-        let action = Action::Forward { service: idle_service(), declared: None, steps: Vec::new() };
-        let bare = Router { listeners: vec![("", false)], priority: LAST, action, ..router.clone() };
+        let action = Action::Forward { service: noop_service(), declared: None, steps: Vec::new() };
+        let bare =
+            Router { listeners: vec![("", false)], priority: LOWEST_PRIORITY, action, ..router.clone() };
         let translated = self.translator.translate(&[&bare]);
         if translated.document.routes.len() > ROUTES_MAX {
             return Err(too_large());
         }
-        let mut reach = Reach::default();
+        let mut coverage = HostCoverage::default();
         for route in &translated.document.routes {
             let is_closed = route.respond.as_ref().is_some_and(|respond| respond.status == Some(503));
-            reach.is_unsure |= is_closed || !route.policies.is_empty();
+            coverage.is_partly_unsupported |= is_closed || !route.policies.is_empty();
             match exact_host_of(route) {
-                Some(host) => reach.hosts.extend([host.to_owned()]),
-                // Closed, it would take requests that are not its own.
+                Some(host) => coverage.hosts.extend([host.to_owned()]),
+                // Without an exact host, the 503 route would capture requests meant for other containers.
                 None if is_closed => return Err(format!("its rule is not understood: {rule}")),
-                None => reach.is_wide = true,
+                None => coverage.has_wildcard = true,
             }
-            // Without its own route, it would still keep the routers behind it from getting theirs.
+            // Drop the whole router. Removing only this route would still leave lower-priority routers
+            // shadowed.
             if let Some(wildcard) = host_of(route).filter(|host| host.starts_with('*'))
                 && let Some(part) = self.surroundings.owner_of(wildcard)
             {
@@ -219,13 +225,13 @@ impl Builder<'_> {
         if translated.document.routes.is_empty() {
             return Err(format!("no request fits its rule: {rule}"));
         }
-        Ok(reach)
+        Ok(coverage)
     }
 
-    /// Says what is closed only because routers meet on a host.
-    fn note_together(&mut self, together: &Translation, routers: &[&Router<'_>]) {
+    /// Adds notices for routers that are demoted or closed only because they share a host with other routers.
+    fn report_conflicts(&mut self, together: &Translation, routers: &[&Router<'_>]) {
         let [_, .., newest] = routers else { return };
-        let last = routers.iter().filter(|router| router.priority == LAST);
+        let last = routers.iter().filter(|router| router.priority == LOWEST_PRIORITY);
         self.notices.extend(last.map(|router| {
             router
                 .notice("comes after the other routers of its host: gogate cannot select by all of its rule")
@@ -255,10 +261,10 @@ impl Part {
         source: &DocumentSpec,
     ) {
         let router_name = router.map_or("others", |router| router.name);
-        let name = names(router_name, host_of(&route).unwrap_or("any"))
+        let name = candidate_names(router_name, host_of(&route).unwrap_or("any"))
             .find(|name| self.route_names.insert(name.clone()));
         route.name = name;
-        if route.service.take_if(|service| *service == idle_service()).is_some() {
+        if route.service.take_if(|service| *service == noop_service()).is_some() {
             // The 418 is set only now because `import` drops the policies of error responses, and the router may exist solely for its
             // `forwardAuth`.
             route.respond = Some(RespondSpec { status: Some(418), ..Default::default() });
@@ -305,7 +311,7 @@ impl Part {
 /// Inserts a value under the first candidate name that is unused or already holds an equal value, and returns that name.
 fn insert_entry<T: PartialEq>(section: &mut Map<T>, hint: &str, router: &str, value: T) -> String {
     let fits = |name: &String| section.get(name).is_none_or(|existing| *existing == value);
-    let name = names(hint, router).find(fits).unwrap_or_default();
+    let name = candidate_names(hint, router).find(fits).unwrap_or_default();
     section.insert(name.clone(), value);
     name
 }

@@ -1,4 +1,5 @@
-//! What the cluster keeps of labels: a secret `docker/ENGINE/DIGEST` for each engine and content.
+//! Stores container labels in the cluster, as one secret `docker/ENGINE/DIGEST` per engine and distinct set
+//! of labels.
 
 use std::sync::Arc;
 
@@ -9,23 +10,23 @@ use crate::{config::sha256_hex, control::secrets::Secrets};
 
 pub(super) const PREFIX: &str = "docker/";
 
-/// The secret with the revision of the records that the routes in force were made of.
-const ROUTED: &str = "docker-routed";
+/// The name of the secret that stores the record revision from which the active routes were built.
+const ROUTED_REVISION_SECRET: &str = "docker-routed";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) labels: Arc<Labels>,
-    /// One that has them, or had them last.
+    /// The name of a container that has these labels, or that had them last.
     pub(super) container: String,
-    /// When they first came, by the wall clock of some node: of rivals, the older one stays.
+    /// The wall-clock time at which a node first saw these labels. In a name conflict, the older record wins.
     pub(super) since_ms: u64,
-    /// Whether a container with them runs.
+    /// Whether a container with these labels is running.
     pub(super) is_present: bool,
 }
 
-/// The digest of labels, and their bytes.
+/// Returns the digest of the labels and their serialized size in bytes.
 pub(super) fn digest(labels: &Labels) -> (String, usize) {
-    let json = serde_json::to_vec(labels).expect("its keys are text");
+    let json = serde_json::to_vec(labels).expect("labels serialize to JSON because all map keys are strings");
     (sha256_hex(&json)[..32].to_owned(), json.len())
 }
 
@@ -33,34 +34,35 @@ pub(super) fn name(engine: &str, digest: &str) -> String {
     format!("{PREFIX}{engine}/{digest}")
 }
 
-/// The engine and the digest.
+/// Splits a record name into engine and digest.
 pub(super) fn split(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix(PREFIX)?.split_once('/')
 }
 
-/// With its revision; none: it is absent, or this node cannot read it.
+/// Loads a record with its revision. Returns `None` if the record is missing or this node cannot decode it.
 pub(super) fn load(secrets: &Secrets, name: &str) -> Option<(u64, Record)> {
     let (revision, json) = secrets.get(name)?;
     Some((revision, serde_json::from_slice(&json).ok()?))
 }
 
-/// `revision`: the one that it replaces; 0: none.
+/// Stores a record if its current revision is `revision`, where 0 means that the record must not exist yet.
 pub(super) async fn store(
     secrets: &Secrets,
     name: &str,
     record: &Record,
     revision: u64,
 ) -> Result<(), String> {
-    let json = serde_json::to_vec(record).expect("its keys are text");
+    let json = serde_json::to_vec(record).expect("labels serialize to JSON because all map keys are strings");
     secrets.put_transient(name, &json, Some(revision)).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Up to which revision the document has what the records say, as far as they share services.
+/// Returns the revision up to which the document reflects the records that share a service.
 pub(super) fn routed(secrets: &Secrets) -> u64 {
-    secrets.get(ROUTED).and_then(|(_, json)| serde_json::from_slice(&json).ok()).unwrap_or(0)
+    secrets.get(ROUTED_REVISION_SECRET).and_then(|(_, json)| serde_json::from_slice(&json).ok()).unwrap_or(0)
 }
 
-/// False: it may not be stored.
+/// Stores the record revision that the routes reflect. Returns `false` if the write failed or its outcome is
+/// unknown.
 pub(super) async fn set_routed(secrets: &Secrets, revision: u64) -> bool {
-    secrets.put_transient(ROUTED, revision.to_string().as_bytes(), None).await.is_ok()
+    secrets.put_transient(ROUTED_REVISION_SECRET, revision.to_string().as_bytes(), None).await.is_ok()
 }

@@ -49,7 +49,7 @@ fn convert_router(router: &Router<'_>) -> traefik::Router {
         ),
     };
     traefik::Router {
-        rule: router.written.rule.clone(),
+        rule: router.definition.rule.clone(),
         priority: usize::try_from(router.priority).unwrap_or(usize::MAX),
         listeners: router.listeners.iter().map(|(name, is_tls)| ((*name).to_owned(), *is_tls)).collect(),
         target,
