@@ -125,32 +125,44 @@ impl<'a> NginxTranslator<'a> {
                 self.evaluate_rewrites(rest.to_vec(), &scope, then)
             }
             "return" => always(self.respond(step, scope)),
-            "rewrite" => {
-                let Some(path) = regex_to_path(step.argument(0), false) else {
-                    return fail_closed(step.note(LOOK_AROUND_HINT));
-                };
-                let inside = self.rewrite(step, scope, then);
-                choose(&Condition::path(path), inside, self.evaluate_rewrites(rest.to_vec(), scope, then))
-            }
-            "if" => {
-                let mut condition = conditions::condition(step, scope);
-                // An unsupported `if` that only sets response headers does not restrict access, so a note is
-                // enough.
-                let has_headers =
-                    step.children().iter().all(|one| list_contains("add_header expires", &one.name));
-                if has_headers && let Condition::Unknown(note) = condition {
-                    self.output.add_note(note);
-                    condition = Condition::constant(false);
+            "rewrite" | "if" => match self.branch(step, rest, scope, then) {
+                Some((ref condition, inside)) => {
+                    choose(condition, inside, self.evaluate_rewrites(rest.to_vec(), scope, then))
                 }
-                let inner = step.children().iter().chain(rest.iter().copied()).collect();
-                // An `if` creates a configuration scope only inside a location, not at server level.
-                let own = if scope.outer > 1 { scope.enter(step.children()) } else { scope.clone() };
-                let inside = self.evaluate_rewrites(inner, &own, then);
-                choose(&condition, inside, self.evaluate_rewrites(rest.to_vec(), scope, then))
-            }
+                None => fail_closed(step.note(LOOK_AROUND_HINT)),
+            },
             "break" => then(self, scope),
             _ => fail_closed(step.note("")),
         }
+    }
+
+    /// Returns the condition of a `rewrite` or `if` and the cases for matching requests, or `None` if the
+    /// expression of a `rewrite` is unsupported.
+    ///
+    /// This is a separate function so that the deeply recursive caller has a small stack frame.
+    fn branch(
+        &mut self,
+        step: &'a Directive,
+        rest: &[&'a Directive],
+        scope: &Scope<'a>,
+        then: &NextPhase<'a, '_>,
+    ) -> Option<(Condition, Cases)> {
+        if step.name == "rewrite" {
+            let path = regex_to_path(step.argument(0), false)?;
+            return Some((Condition::path(path), self.rewrite(step, scope, then)));
+        }
+        let mut condition = conditions::condition(step, scope);
+        // An unsupported `if` that only sets response headers does not restrict access, so a note is
+        // enough.
+        let has_headers = step.children().iter().all(|one| list_contains("add_header expires", &one.name));
+        if has_headers && let Condition::Unknown(note) = condition {
+            self.output.add_note(note);
+            condition = Condition::constant(false);
+        }
+        let inner = step.children().iter().chain(rest.iter().copied()).collect();
+        // An `if` creates a configuration scope only inside a location, not at server level.
+        let own = if scope.outer > 1 { scope.enter(step.children()) } else { scope.clone() };
+        Some((condition, self.evaluate_rewrites(inner, &own, then)))
     }
 
     /// Calls `then` for each possible value of the first `map` variable in `text`, and combines the cases.
