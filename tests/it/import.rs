@@ -392,7 +392,7 @@ fn traefiks_redirects_keep_the_method() {
 }
 
 #[test]
-fn a_redirect_for_some_paths_is_translated_or_closed() {
+fn path_specific_redirect_is_translated_or_fails_closed() {
     for (regex, with, expected) in [
         (r"(^.*\/app$)", "$1/", ["path_regex: \".*/app\"", "{path}/?{query}"]),
         (

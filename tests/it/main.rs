@@ -1,6 +1,7 @@
-//! gogate from outside, whole processes or one part with real listeners: one binary, a file per behaviour.
+//! Integration tests that run whole gogate processes, or the proxy alone on real listeners. They form one
+//! binary with a module per feature.
 
-// The helpers of tests may unwrap as tests do.
+// Test support functions may unwrap, like the tests themselves.
 #![allow(clippy::unwrap_used)]
 
 mod access_log;
