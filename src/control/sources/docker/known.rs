@@ -1,18 +1,18 @@
-//! Which options of Traefik's services and middlewares labels may have.
+//! The allowlist of Traefik service and middleware options that labels may use.
 //!
-//! `import` reads what it knows and passes over the rest. Here, everything is listed: a mistyped option, or one that names a
-//! file or an address, closes the routers that use it.
+//! The importer ignores unknown options, which is unsafe for untrusted labels. A router that uses an unlisted
+//! option, such as a mistyped one or one that names a file, denies all requests.
 
-/// What becomes of an option.
+/// The way in which a Traefik option is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Treatment {
     Translated,
-    /// It only tunes.
+    /// The option only tunes behaviour, so it is safe to ignore.
     LeftOut,
     Unknown,
 }
 
-/// The options that are translated, and those that are left out. A `*` at the end stands for any rest.
+/// Two space-separated lists, of the translated and the ignored options. A trailing `*` matches any suffix.
 type Options = (&'static str, &'static str);
 
 const SERVICE: Options = (
@@ -67,18 +67,19 @@ const MIDDLEWARES: &[(&str, Options)] = &[
     ("stripprefixregex", ("regex", "")),
 ];
 
-/// The middlewares of which nothing is translated.
+/// The middlewares that are accepted but have no effect.
 pub(super) const IDLE: [&str; 4] = ["circuitbreaker", "contenttype", "errors", "retry"];
 
-/// The middlewares that keep somebody out.
+/// The middlewares that restrict access.
 pub(super) const GUARDS: [&str; 4] = ["basicauth", "forwardauth", "ipallowlist", "ipwhitelist"];
 
-/// `option`: what follows `loadbalancer.`, in lower case.
+/// Classifies a service option, given as the lowercase text after `loadbalancer.`.
 pub(super) fn of_service(option: &str) -> Treatment {
     treatment(SERVICE, option)
 }
 
-/// Both in lower case; `compress=true` has no option.
+/// Classifies a middleware option. Both arguments must be lowercase, and `option` is empty for
+/// `compress=true`.
 pub(super) fn of_middleware(kind: &str, option: &str) -> Treatment {
     match MIDDLEWARES.iter().find(|(known, _)| *known == kind) {
         Some(_) if kind == "compress" && option.is_empty() => Treatment::Translated,
