@@ -1,4 +1,5 @@
-//! Where a body ends: by its length, by its chunks, or with its connection.
+//! Decodes HTTP/1 bodies, which are delimited by Content-Length, chunked encoding or the end of the
+//! connection.
 
 use bytes::{Buf, Bytes};
 use http::HeaderMap;
@@ -6,40 +7,39 @@ use http_body::Frame;
 
 use crate::proxy::framing::line::{Lines, Wrong, field, name_of, shared, value_of, without_end};
 
-/// Reads the parts of a body out of a stream.
+/// Splits the bytes of a body into data and trailer frames.
 #[derive(Debug, Default)]
 pub(super) struct BodyReader {
     body: Body,
-    /// Lines of the trailers so far.
+    /// The trailer lines received so far.
     trailers: Vec<u8>,
-    /// Parts are still to be given back.
+    /// Whether some frames have not been returned to the caller yet.
     open: bool,
 }
 
-/// A body on its way through.
+/// A state machine that validates the framing of a body and finds its end.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Body {
     left: Left,
-    /// Of all chunks.
+    /// The total size of the chunk extensions in this body.
     extension_bytes: usize,
-    /// Of the chunk under way.
-    extension_bytes_here: usize,
+    /// The size of the current chunk's extension.
+    chunk_extension_bytes: usize,
     trailers: usize,
     lines: Lines,
-    /// Spaces may stand behind a chunk's size: some servers pad it.
+    /// Whether spaces may follow a chunk size. Some servers pad the size.
     allows_padding: bool,
 }
 
-/// What the next bytes of a body are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Holds {
+enum ByteKind {
     Data,
     Trailers,
-    /// They say where data ends.
+    /// Chunk sizes, extensions and line endings.
     Framing,
 }
 
-/// What is still to come.
+/// The unread remainder of a body, and how it is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Left {
     #[default]
@@ -55,31 +55,31 @@ pub(super) enum Chunk {
         value: u64,
         digits: u8,
     },
-    /// Spaces behind the size.
+    /// Spaces after the chunk size.
     Padding {
         value: u64,
         spaces: u8,
     },
-    /// Ignored, as RFC 9112, section 7.1.1 asks; holds the size.
+    /// A chunk extension, which is ignored (RFC 9112, section 7.1.1). The value is the chunk size.
     Extension(u64),
     SizeLineFeed(u64),
     Data(u64),
     DataCarriageReturn,
     DataLineFeed,
-    /// The lines after the last chunk; they end with an empty one.
+    /// The lines after the last chunk, up to a blank line.
     Trailers,
 }
 
-/// Spaces behind a chunk's size: those who pad it pad it to the length of the largest.
+/// Maximum number of spaces after a chunk size, enough for servers that pad sizes to a fixed width.
 const PADDING_MAX: u8 = 32;
-/// Nobody uses chunk extensions; long ones are only there to cost something.
+/// Maximum size of one chunk's extension. Extensions are rare, and long ones only waste CPU time.
 const EXTENSION_BYTES_MAX: usize = 256;
-/// For a whole body, however many chunks it has.
+/// Maximum total size of the chunk extensions in a body.
 const EXTENSIONS_BYTES_MAX: usize = 8 << 10;
 const TRAILERS_BYTES_MAX: usize = 8 << 10;
 const TRAILERS_MAX: usize = 64;
 
-/// Trailers without a field are an empty line.
+/// The length of the CRLF that ends the trailer section.
 const END_OF_TRAILERS: usize = 2;
 
 const MALFORMED: Wrong = Wrong::Malformed("a chunk of the body is malformed");
@@ -92,27 +92,28 @@ impl BodyReader {
         self.open = !self.body.has_ended();
     }
 
-    /// The same for a response's, which is read as far as it has one meaning.
+    /// Starts a response body. Unlike requests, responses may pad their chunk sizes with spaces.
     pub(super) fn begin_response(&mut self, left: Left) {
         self.body.allows_padding = true;
         self.begin(left);
     }
 
-    /// Whether every part was given back.
+    /// Returns whether every frame has been returned to the caller.
     pub(super) fn has_ended(&self) -> bool {
         !self.open
     }
 
-    /// How many bytes of data are still to come, where that is known; 0 also says that no trailers are.
+    /// Returns the number of remaining data bytes, if known. Zero also means that no trailers follow.
     pub(super) fn data_left(&self) -> Option<u64> {
         match self.body.data_left() {
-            // Trailers are still to be given back.
+            // The data is complete, but the trailers have not been returned yet.
             Some(0) if self.open => None,
             left => left,
         }
     }
 
-    /// Judges what came along with the head, before anybody hears of it: as yet the message can be refused as a whole.
+    /// Validates the body bytes that arrived with the head, without consuming them, so that a malformed
+    /// message can be rejected before any of it is forwarded.
     pub(super) fn judge(&self, bytes: &[u8]) -> Result<(), Wrong> {
         if matches!(self.body.left, Left::Chunk(_)) {
             let (mut trial, mut rest) = (self.body.clone(), bytes);
@@ -123,32 +124,31 @@ impl BodyReader {
         Ok(())
     }
 
-    /// The stream is at its end, and with it the body if nothing else says where that is.
+    /// Handles EOF, which completes the body only if it has neither a length nor chunked encoding.
     pub(super) fn end(&mut self) {
         self.open &= self.body.left != Left::UntilClose;
     }
 
-    /// Takes of `bytes` what belongs to the body, up to the end of its next part. None: it has ended, or needs more
-    /// bytes than these.
+    /// Consumes and returns the next frame. Returns `None` if the body has ended or more input is needed.
     pub(super) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, Wrong> {
         if self.body.left == Left::Length(bytes.len() as u64) {
-            // All that was read goes on as it is: sharing it would cost an allocation.
+            // Move the whole buffer out, because sharing it would cost an allocation.
             self.begin(Left::Nothing);
             return Ok(Some(Frame::data(std::mem::take(bytes))));
         }
         let mut data = None;
         let mut rest = &bytes[..];
         while !rest.is_empty() && !self.body.has_ended() {
-            let holds = self.body.holds();
-            if holds == Holds::Data && data.is_some() {
+            let next_byte_kind = self.body.next_byte_kind();
+            if next_byte_kind == ByteKind::Data && data.is_some() {
                 break;
             }
             let after = self.body.take(rest)?;
             let taken = &rest[..rest.len() - after.len()];
-            match holds {
-                Holds::Data => data = Some(bytes.slice_ref(taken)),
-                Holds::Trailers => self.trailers.extend_from_slice(taken),
-                Holds::Framing => {}
+            match next_byte_kind {
+                ByteKind::Data => data = Some(bytes.slice_ref(taken)),
+                ByteKind::Trailers => self.trailers.extend_from_slice(taken),
+                ByteKind::Framing => {}
             }
             rest = after;
         }
@@ -182,7 +182,7 @@ impl BodyReader {
 // === impl Left ===
 
 impl Left {
-    /// The first chunk.
+    /// The state at the start of a chunked body.
     pub(super) const CHUNKS: Left = Left::Chunk(Chunk::Size { value: 0, digits: 0 });
 
     pub(super) fn length(length: u64) -> Left {
@@ -202,16 +202,15 @@ impl Body {
         self.left == Left::Nothing
     }
 
-    /// What the next byte is.
-    fn holds(&self) -> Holds {
+    fn next_byte_kind(&self) -> ByteKind {
         match self.left {
-            Left::Length(_) | Left::UntilClose | Left::Chunk(Chunk::Data(_)) => Holds::Data,
-            Left::Chunk(Chunk::Trailers) => Holds::Trailers,
-            Left::Nothing | Left::Chunk(_) => Holds::Framing,
+            Left::Length(_) | Left::UntilClose | Left::Chunk(Chunk::Data(_)) => ByteKind::Data,
+            Left::Chunk(Chunk::Trailers) => ByteKind::Trailers,
+            Left::Nothing | Left::Chunk(_) => ByteKind::Framing,
         }
     }
 
-    /// How many bytes of data are still to come, where that is known.
+    /// Returns the number of remaining data bytes, if known.
     fn data_left(&self) -> Option<u64> {
         match self.left {
             Left::Nothing => Some(0),
@@ -220,13 +219,13 @@ impl Body {
         }
     }
 
-    /// Takes some of the bytes, one at least; the rest.
+    /// Consumes a prefix of `bytes`, which must not be empty, and returns the rest.
     pub(super) fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], Wrong> {
         match self.left {
             Left::Nothing => Ok(bytes),
             Left::UntilClose => Ok(&[]),
             Left::Length(left) => {
-                let (left, rest) = pass(left, bytes);
+                let (left, rest) = skip_data(left, bytes);
                 self.left = Left::length(left);
                 Ok(rest)
             }
@@ -251,14 +250,14 @@ impl Body {
                 Chunk::Padding { value, spaces: spaces + 1 }
             }
             (Chunk::Size { value, digits: 1.. } | Chunk::Padding { value, .. }, b';') => {
-                self.extension_bytes_here = 0;
+                self.chunk_extension_bytes = 0;
                 Chunk::Extension(value)
             }
             (Chunk::Extension(size), b'\r') => Chunk::SizeLineFeed(size),
             (Chunk::Extension(size), b'\t' | b' '..=0x7e | 0x80..) => {
                 self.extension_bytes += 1;
-                self.extension_bytes_here += 1;
-                if self.extension_bytes_here > EXTENSION_BYTES_MAX
+                self.chunk_extension_bytes += 1;
+                if self.chunk_extension_bytes > EXTENSION_BYTES_MAX
                     || self.extension_bytes > EXTENSIONS_BYTES_MAX
                 {
                     return Err(Wrong::Malformed("the chunk extensions are too long"));
@@ -272,7 +271,7 @@ impl Body {
             }
             (Chunk::SizeLineFeed(size), b'\n') => Chunk::Data(size),
             (Chunk::Data(left), _) => {
-                let (left, rest) = pass(left, bytes);
+                let (left, rest) = skip_data(left, bytes);
                 self.left =
                     Left::Chunk(if left == 0 { Chunk::DataCarriageReturn } else { Chunk::Data(left) });
                 return Ok(rest);
@@ -303,8 +302,8 @@ impl Body {
     }
 }
 
-/// What is left of `left` after as many of `bytes` as it covers, and the rest of them.
-fn pass(left: u64, bytes: &[u8]) -> (u64, &[u8]) {
+/// Skips up to `left` bytes. Returns the number still to skip and the unconsumed input.
+fn skip_data(left: u64, bytes: &[u8]) -> (u64, &[u8]) {
     let taken = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len());
     (left - taken as u64, &bytes[taken..])
 }

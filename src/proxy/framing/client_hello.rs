@@ -1,41 +1,39 @@
-//! The name that a TLS client asks for, read from its first bytes without decrypting anything.
+//! Extracts the SNI host name from a TLS ClientHello (RFC 8446, section 4.1.2; RFC 6066, section 3).
 //!
-//! Job: a pure function over what has arrived so far. Invariants: no input panics; what is not a ClientHello
-//! (RFC 8446, section 4.1.2; RFC 6066, section 3) is refused at the first byte that says so; a hello that two
-//! readers could take for different names is refused; the work is bounded by [`BYTES_MAX`].
-//! Neighbours: `tcp` reads the bytes and sends them on to the endpoint.
+//! The parser rejects other input as early as possible, and rejects a ClientHello in which two parsers could
+//! find different names. It never panics, and [`BYTES_MAX`] bounds its work.
 
-/// Bytes of a ClientHello, records included: post-quantum key shares make 2 KiB, nobody sends more than a few.
+/// Maximum size of a ClientHello, including record headers. With post-quantum key shares, 2 KiB is typical.
 pub(crate) const BYTES_MAX: usize = 16 << 10;
 
-/// What the first bytes of a connection are.
+/// The result of parsing the first bytes of a connection as a ClientHello.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Hello {
-    /// The beginning of a ClientHello; at least so many more bytes belong to it.
+    /// An incomplete ClientHello that needs at least this many more bytes.
     More(usize),
-    /// A whole one, and the host that it asks for, in lower case.
+    /// A complete ClientHello, with its SNI host name in lower case.
     Name(Option<String>),
-    /// Nothing that an endpoint could take for a ClientHello.
+    /// The input is not a valid ClientHello.
     NotTls,
 }
 
-/// Bytes of a record before its content: type, version, length.
+/// The size of a TLS record header: type, version and length.
 const RECORD_HEAD: usize = 5;
 const RECORD_HANDSHAKE: u8 = 22;
-/// RFC 8446, section 5.1.
+/// Maximum size of a TLS record's content (RFC 8446, section 5.1).
 const RECORD_MAX: usize = 1 << 14;
-/// Bytes of a handshake message before its content: type, length.
+/// The size of a handshake message header: type and length.
 const MESSAGE_HEAD: usize = 4;
 const MESSAGE_CLIENT_HELLO: u8 = 1;
 const EXTENSION_SERVER_NAME: u16 = 0;
 const NAME_TYPE_HOST: u8 = 0;
 
-/// Bytes that are taken from the front.
+/// A cursor over a byte slice.
 struct Reader<'a>(&'a [u8]);
 
-/// Reads as much of a ClientHello as is there.
+/// Parses a ClientHello that may be incomplete.
 pub(crate) fn read(bytes: &[u8]) -> Hello {
-    // The message may be cut into records anywhere.
+    // The handshake message may be fragmented across records at any byte.
     let mut message: Vec<u8> = Vec::new();
     let mut rest = bytes;
     loop {
@@ -72,23 +70,22 @@ fn begins_like_a_record(bytes: &[u8]) -> bool {
     bytes.first().is_none_or(|kind| *kind == RECORD_HANDSHAKE) && bytes.get(1).is_none_or(|major| *major == 3)
 }
 
-/// Bytes of the whole message as far as it is known; at least its head.
+/// Returns the total length of the handshake message, or only its header size while the header is incomplete.
 fn message_length(message: &[u8]) -> Result<usize, ()> {
     if message.first().is_some_and(|kind| *kind != MESSAGE_CLIENT_HELLO) {
         return Err(());
     }
     let [_, high, middle, low, ..] = *message else { return Ok(MESSAGE_HEAD) };
     let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
-    // An empty one, or one that cannot arrive within the bound, is none.
     if length == 0 || length > BYTES_MAX { Err(()) } else { Ok(MESSAGE_HEAD + length) }
 }
 
-/// The host in a hello's `server_name`.
+/// Returns the host name in the SNI extension, if the ClientHello has that extension.
 fn server_name(hello: &[u8]) -> Result<Option<String>, ()> {
     let mut hello = Reader(hello);
-    // Version and random.
+    // Skip the version and the client random.
     hello.take(2 + 32)?;
-    // Session id, cipher suites, compression methods.
+    // Skip the session id, cipher suites and compression methods.
     hello.take_vector(1)?;
     hello.take_vector(2)?;
     hello.take_vector(1)?;
@@ -104,7 +101,7 @@ fn server_name(hello: &[u8]) -> Result<Option<String>, ()> {
         let kind = extensions.number(2)?;
         let content = extensions.take_vector(2)?;
         if kind == usize::from(EXTENSION_SERVER_NAME) {
-            // RFC 8446, section 4.2: an extension is there once.
+            // An extension must not be repeated (RFC 8446, section 4.2).
             if name.is_some() {
                 return Err(());
             }
@@ -114,13 +111,13 @@ fn server_name(hello: &[u8]) -> Result<Option<String>, ()> {
     Ok(name)
 }
 
-/// The one host of a list of names.
+/// Parses a server name list, which must contain exactly one host name.
 fn host(list: &[u8]) -> Result<String, ()> {
     let mut whole = Reader(list);
     let mut names = Reader(whole.take_vector(2)?);
     let kind = names.number(1)?;
     let name = names.take_vector(2)?;
-    // RFC 6066: one name of each type, and there is one type.
+    // RFC 6066 allows one name per type, and defines only the type `host_name`.
     if kind != usize::from(NAME_TYPE_HOST) || !names.0.is_empty() || !whole.0.is_empty() {
         return Err(());
     }
@@ -141,12 +138,12 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    /// A number of so many bytes, the highest first.
+    /// Reads a big-endian integer that is `bytes` wide.
     fn number(&mut self, bytes: usize) -> Result<usize, ()> {
         Ok(self.take(bytes)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
 
-    /// What a length of so many bytes is before.
+    /// Reads a byte string whose length prefix is `length_bytes` wide.
     fn take_vector(&mut self, length_bytes: usize) -> Result<&'a [u8], ()> {
         let length = self.number(length_bytes)?;
         self.take(length)
@@ -194,7 +191,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_name_is_found_however_the_hello_is_cut() {
+    fn sni_is_found_in_a_fragmented_client_hello() {
         let extensions =
             [extension(0x2a2a, &[]), names(&["Shop.Example.com."]), extension(16, b"h2")].concat();
         for size in [1, 2, 3, 4, 5, 7, 50, RECORD_MAX] {
@@ -210,25 +207,25 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_follows_the_hello_does_not_matter() {
+    fn bytes_after_the_client_hello_are_ignored() {
         let mut bytes = with_extensions(&names(&["a.example"]));
         bytes.extend_from_slice(&[0xff; 99]);
         assert_eq!(read(&bytes), name("a.example"));
     }
 
     #[test]
-    fn a_hello_may_have_no_name() {
+    fn a_client_hello_without_sni_is_accepted() {
         assert_eq!(read(&records(&message(None), RECORD_MAX)), Hello::Name(None));
         assert_eq!(read(&with_extensions(&[])), Hello::Name(None));
         assert_eq!(read(&with_extensions(&extension(16, b"h2"))), Hello::Name(None));
     }
 
     #[test]
-    fn what_is_no_hello_is_refused_as_soon_as_it_shows() {
+    fn invalid_client_hellos_are_rejected_early() {
         let good = with_extensions(&names(&["a.example"]));
-        let changed = |place: usize, byte: u8| {
+        let changed = |index: usize, byte: u8| {
             let mut bytes = good.clone();
-            bytes[place] = byte;
+            bytes[index] = byte;
             bytes
         };
         for (why, bytes) in [
@@ -263,10 +260,10 @@ pub(crate) mod tests {
             }
         });
         let good = with_extensions(&names(&["a.example"]));
-        for place in 0..good.len() {
+        for index in 0..good.len() {
             for byte in 0..=255 {
                 let mut bytes = good.clone();
-                bytes[place] = byte;
+                bytes[index] = byte;
                 read(&bytes);
             }
         }

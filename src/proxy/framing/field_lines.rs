@@ -1,14 +1,15 @@
-//! Fields that nobody looks at, kept as the lines that they came in.
+//! A fast path for response headers that the proxy forwards without inspecting them.
 //!
-//! Job: [`FieldLines`] spares a response's fields the way through a map, which is a third of a request's instructions.
-//! Invariant: the lines are valid, and as `sending` would write them. Neighbours: `response` reads them, `downstream::http1` sends them.
+//! [`FieldLines`] stores such headers as raw lines, because building and serializing a header map costs a
+//! third of a request's instructions. The lines are validated, and identical to what [`write_field`] would
+//! produce.
 
 use crate::proxy::{framing::line::is_token, net::sending::write_field};
 
-/// Room for what responses usually have.
-const BYTES_USUAL: usize = 512;
+/// The initial buffer capacity, enough for the headers of a typical response.
+const INITIAL_CAPACITY: usize = 512;
 
-/// Lines with names in lower case, each with its end.
+/// Serialized header lines with lower-case names, each ending in CRLF.
 #[derive(Debug)]
 pub(crate) struct FieldLines {
     bytes: Vec<u8>,
@@ -16,13 +17,13 @@ pub(crate) struct FieldLines {
 }
 
 impl FieldLines {
-    /// Takes the fields of a head up to its empty line, and keeps those that `keeps` wants, by name and value. None: it has said so, the
-    /// head is not whole, or some line is not `name: value` and CRLF.
-    pub(super) fn read<'a>(
+    /// Parses header lines up to the blank line and copies those that `filter` accepts. Returns `None` if
+    /// `filter` does, if the input is incomplete, or if a line is not exactly `name: value\r\n`.
+    pub(super) fn parse<'a>(
         bytes: &mut &'a [u8],
-        mut keeps: impl FnMut(&[u8], &'a [u8]) -> Option<bool>,
+        mut filter: impl FnMut(&[u8], &'a [u8]) -> Option<bool>,
     ) -> Option<Self> {
-        let (mut lines, mut has_date) = (Vec::with_capacity(BYTES_USUAL), false);
+        let (mut lines, mut has_date) = (Vec::with_capacity(INITIAL_CAPACITY), false);
         loop {
             let colon = bytes.iter().position(|byte| !is_token(*byte))?;
             if colon == 0 {
@@ -40,7 +41,7 @@ impl FieldLines {
             let name = &mut lines[begin..begin + colon];
             name.make_ascii_lowercase();
             has_date |= name == b"date";
-            if !keeps(name, value)? {
+            if !filter(name, value)? {
                 lines.truncate(begin);
             }
             *bytes = rest;
@@ -56,16 +57,17 @@ impl FieldLines {
     }
 }
 
-/// Where the first control character is, looked for in eight bytes at a time.
+/// Returns the index of the first ASCII control character, scanning eight bytes at a time.
 fn first_control(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
-    // The lowest byte that is less than `bound` borrows, and so gets its highest bit.
+    // The subtraction underflows in the lowest byte that is less than `bound`, which sets that byte's top
+    // bit.
     let below = |word: u64, bound: u64| word.wrapping_sub(ONES * bound) & !word & (ONES << 7);
     let (words, rest) = bytes.as_chunks();
-    for (place, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {
+    for (index, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {
         let found = below(word, 0x20) | below(word ^ (ONES * 0x7f), 1);
         if found != 0 {
-            return Some(8 * place + found.trailing_zeros() as usize / 8);
+            return Some(8 * index + found.trailing_zeros() as usize / 8);
         }
     }
     Some(8 * words.len() + rest.iter().position(u8::is_ascii_control)?)
@@ -80,18 +82,18 @@ mod tests {
     use crate::proxy::framing::response::{Due, Part, ResponseFraming};
 
     #[test]
-    fn every_control_character_is_found_at_every_place() {
-        for (byte, place) in (0..=255).flat_map(|byte| (0..20).map(move |place| (byte, place))) {
+    fn control_characters_are_found_at_every_offset() {
+        for (byte, index) in (0..=255).flat_map(|byte| (0..20).map(move |index| (byte, index))) {
             for others in [b' ', b'~', 0x80, 0xff] {
                 let mut bytes = [others; 20];
-                bytes[place] = byte;
-                assert_eq!(first_control(&bytes), byte.is_ascii_control().then_some(place), "{bytes:?}");
+                bytes[index] = byte;
+                assert_eq!(first_control(&bytes), byte.is_ascii_control().then_some(index), "{bytes:?}");
             }
         }
     }
 
-    /// Whether it is read in lines. If so, it is read as it would have been otherwise.
-    fn is_read_alike(response: &[u8]) -> bool {
+    /// Returns whether the fast path handles `response`, and if so asserts that the general parser agrees.
+    fn check_fast_path(response: &[u8]) -> bool {
         let [(mut quick, mut rest), (mut usual, mut usual_rest)] = [(); 2].map(|()| {
             let mut framing = ResponseFraming::default();
             framing.begin(Due::Response);
@@ -109,16 +111,16 @@ mod tests {
             }
         };
         assert_eq!(lines.has_date, expected.headers.contains_key(header::DATE));
-        let mut kept = HeaderMap::new();
+        let mut raw_headers = HeaderMap::new();
         for line in lines.as_bytes().split_inclusive(|byte| *byte == b'\n') {
             let (name, value) = line.split_at(memchr::memchr(b':', line).unwrap());
-            kept.append(
+            raw_headers.append(
                 HeaderName::from_lowercase(name).unwrap(),
                 value[2..value.len() - 2].try_into().unwrap(),
             );
         }
-        assert!(!kept.contains_key("x-read"));
-        head.headers.extend(kept);
+        assert!(!raw_headers.contains_key("x-read"));
+        head.headers.extend(raw_headers);
         for name in [header::CONNECTION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING] {
             expected.headers.remove(name);
         }
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usual_head_is_kept_in_lines_and_any_other_is_left_alone() {
+    fn the_fast_path_handles_only_typical_response_heads() {
         for (fields, expected) in [
             (
                 "Date: now\r\nSet-Cookie: a\r\nX-Read: 1\r\nset-cookie: b\r\nContent-Length: 1\r\nConnection: keep-alive\r\n\r\nx",
@@ -148,7 +150,7 @@ mod tests {
             ("X: 1\r\n", false),
         ] {
             assert_eq!(
-                is_read_alike(format!("HTTP/1.1 200 OK\r\n{fields}").as_bytes()),
+                check_fast_path(format!("HTTP/1.1 200 OK\r\n{fields}").as_bytes()),
                 expected,
                 "{fields:?}"
             );
@@ -156,14 +158,14 @@ mod tests {
     }
 
     #[test]
-    fn no_input_is_read_otherwise_in_lines() {
+    fn no_input_parses_differently_on_the_fast_path() {
         const STATUS: [&str; 5] = ["1.1 200 OK", "1.1 302 ", "1.1 304 No", "1.0 200 OK", "1.1 103 Hints"];
         const NAMES: [&str; 8] =
             ["Content-Length", "transfer-encoding", "Connection", "Date", "X-Read", "X", "x", ""];
         const VALUES: [&str; 8] =
             ["1", "01", "chunked", "close", "Keep-Alive", "x, close", "", "a longer \u{e4} value"];
         bolero::check!().for_each(|choices: &[u8]| {
-            let [status, place, byte, fields @ ..] = choices else { return };
+            let [status, index, byte, fields @ ..] = choices else { return };
             let mut response = format!("HTTP/{}\r\n", STATUS[usize::from(status % 5)]);
             for choice in fields.iter().take(usize::from(status / 40)) {
                 response += &format!(
@@ -173,10 +175,10 @@ mod tests {
                 );
             }
             let mut response = (response + "\r\n1\r\nx").into_bytes();
-            is_read_alike(&response);
-            let place = usize::from(*place) % response.len();
-            response[place] = *byte;
-            is_read_alike(&response);
+            check_fast_path(&response);
+            let index = usize::from(*index) % response.len();
+            response[index] = *byte;
+            check_fast_path(&response);
         });
     }
 }

@@ -1,7 +1,8 @@
-//! Any bytes at all: the guard must not depend on how they are cut, and what it lets through hyper must read as it does.
+//! Fuzz tests of the HTTP/1 parsers. The result must not depend on how the input is split, and hyper must
+//! agree on every message that we accept.
 //!
-//! Each check runs on bytes (with a stored corpus in `__fuzz__`, and under `cargo bolero` guided by coverage) and on
-//! sentences of pieces that mean something, which random bytes hardly ever do.
+//! Each check runs on raw bytes (with a corpus in `__fuzz__`, and coverage-guided under `cargo bolero`) and
+//! on random sequences of HTTP tokens, because random bytes rarely form a valid message.
 
 use std::{
     cell::Cell,
@@ -25,20 +26,20 @@ use crate::{
     },
 };
 
-/// A socket on which everything has arrived already, which stays open, and on which what is written is lost.
-struct Arrived {
+/// A mock socket that yields fixed input, never reaches EOF and discards writes.
+struct MockSocket {
     bytes: Bytes,
-    /// An endpoint's response does not come before the request.
-    after_a_write: bool,
+    /// Blocks reads until the first write, so that a response does not arrive before its request.
+    awaits_write: bool,
 }
 
-impl rt::Read for Arrived {
+impl rt::Read for MockSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
         mut buf: rt::ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.after_a_write || self.bytes.is_empty() {
+        if self.awaits_write || self.bytes.is_empty() {
             return Poll::Pending;
         }
         let taken = buf.remaining().min(self.bytes.len());
@@ -47,9 +48,9 @@ impl rt::Read for Arrived {
     }
 }
 
-impl rt::Write for Arrived {
+impl rt::Write for MockSocket {
     fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.after_a_write = false;
+        self.awaits_write = false;
         Poll::Ready(Ok(buf.len()))
     }
 
@@ -86,10 +87,10 @@ fn check_requests(bytes: &[u8]) {
             Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new()))
         }
     });
-    let io = Arrived { bytes: Bytes::copy_from_slice(bytes), after_a_write: false };
+    let io = MockSocket { bytes: Bytes::copy_from_slice(bytes), awaits_write: false };
     let mut connection = pin!(server::conn::http1::Builder::new().serve_connection(io, service));
     let mut cx = Context::from_waker(Waker::noop());
-    // One poll goes as far as the bytes do, but for hyper's turns to others.
+    // Poll repeatedly, because hyper may yield before it has consumed all input.
     let ended = (0..100).find_map(|_| match connection.as_mut().poll(&mut cx) {
         Poll::Ready(ended) => Some(ended),
         Poll::Pending => None,
@@ -101,7 +102,7 @@ fn check_requests(bytes: &[u8]) {
     }
 }
 
-const PIECES: [&str; 48] = [
+const TOKENS: [&str; 48] = [
     "GET / HTTP/1.1\r\n",
     "POST /a?b HTTP/1.1\r\n",
     "PUT http://a/ HTTP/1.1\r\n",
@@ -152,25 +153,25 @@ const PIECES: [&str; 48] = [
     "200",
 ];
 
-/// Every choice is a piece, half of the time the first of a request or a response where one may begin.
-fn sentence(choices: &[u8]) -> Vec<u8> {
-    choices.iter().flat_map(|choice| PIECES[usize::from(*choice) % PIECES.len()].bytes()).collect()
+/// Maps each byte to an HTTP token and concatenates the tokens.
+fn token_sequence(choices: &[u8]) -> Vec<u8> {
+    choices.iter().flat_map(|choice| TOKENS[usize::from(*choice) % TOKENS.len()].bytes()).collect()
 }
 
 #[test]
-fn requests_are_read_alike_however_they_come() {
+fn requests_parse_consistently() {
     bolero::check!().with_iterations(2000).for_each(check_requests);
 }
 
 #[test]
-fn sentences_are_read_alike_however_they_come() {
+fn request_tokens_parse_consistently() {
     bolero::check!().with_iterations(5000).for_each(|choices: &[u8]| {
         let choices = &choices[..choices.len().min(24)];
-        check_requests(&sentence(choices));
-        // Most sentences break at once: these begin well.
-        check_requests(&[b"POST / HTTP/1.1\r\nHost: a\r\n", &sentence(choices)[..]].concat());
+        check_requests(&token_sequence(choices));
+        // Most token sequences fail on the first line, so also try them after a valid prefix.
+        check_requests(&[b"POST / HTTP/1.1\r\nHost: a\r\n", &token_sequence(choices)[..]].concat());
         check_requests(
-            &[b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", &sentence(choices)[..]]
+            &[b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", &token_sequence(choices)[..]]
                 .concat(),
         );
     });
@@ -180,17 +181,17 @@ fn sentences_are_read_alike_however_they_come() {
 
 fn check_responses(bytes: &[u8], due: Due) {
     let whole = read(&mut [bytes].into_iter(), due);
-    // What is wrong with bytes that are wrong in two ways depends on which are seen first.
+    // Ignore the kind of error, because with two defects it depends on how the input is split.
     let found = |pieces: &mut dyn Iterator<Item = &[u8]>| read(pieces, due).map_err(drop);
     let expected = whole.clone().map_err(drop);
     assert_eq!(expected, found(&mut bytes.chunks(1)), "whole or byte by byte");
     assert_eq!(expected, found(&mut bytes.chunks(7)), "whole or in pieces");
     let Ok(Some(data)) = whole else { return };
-    // The guard has seen a response end: hyper must see it end there too, though the connection stays open.
+    // Our parser found the end of the response, so hyper must find it too, without waiting for EOF.
     let mut cx = Context::from_waker(Waker::noop());
-    let io = Arrived { bytes: Bytes::copy_from_slice(bytes), after_a_write: true };
+    let io = MockSocket { bytes: Bytes::copy_from_slice(bytes), awaits_write: true };
     let mut builder = client::conn::http1::Builder::new();
-    // A proxy takes it out of responses (RFC 9112, section 5.1), and hyper does so if it is told to.
+    // Like our parser, accept whitespace before the colon in response headers (RFC 9112, section 5.1).
     builder.allow_spaces_after_header_name_in_responses(true);
     let mut handshake = pin!(builder.handshake::<_, Empty<Bytes>>(io));
     let Poll::Ready(Ok((mut sender, connection))) = handshake.as_mut().poll(&mut cx) else {
@@ -216,7 +217,7 @@ fn check_responses(bytes: &[u8], due: Due) {
 }
 
 #[test]
-fn responses_are_read_alike_however_they_come() {
+fn responses_parse_consistently() {
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
         check_responses(bytes, Due::Response);
         check_responses(bytes, Due::ResponseToHead);
@@ -224,14 +225,14 @@ fn responses_are_read_alike_however_they_come() {
 }
 
 #[test]
-fn sentences_of_responses_are_read_alike_however_they_come() {
+fn response_tokens_parse_consistently() {
     bolero::check!().with_iterations(5000).for_each(|choices: &[u8]| {
         let choices = &choices[..choices.len().min(24)];
         for due in [Due::Response, Due::ResponseToHead] {
-            check_responses(&sentence(choices), due);
-            check_responses(&[b"HTTP/1.1 200 OK\r\n", &sentence(choices)[..]].concat(), due);
+            check_responses(&token_sequence(choices), due);
+            check_responses(&[b"HTTP/1.1 200 OK\r\n", &token_sequence(choices)[..]].concat(), due);
             let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
-            check_responses(&[chunked, &sentence(choices)[..]].concat(), due);
+            check_responses(&[chunked, &token_sequence(choices)[..]].concat(), due);
         }
     });
 }

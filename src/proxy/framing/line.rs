@@ -1,27 +1,27 @@
-//! Lines of a head or of trailers, cut out of a stream, and what a field line must look like.
+//! Splits HTTP/1 heads and trailers into lines, and validates header syntax.
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 
 use crate::proxy::worker::error::ProxyError;
 
-/// What is wrong with a message, whoever sent it.
+/// The reason why a request or response cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wrong {
     Malformed(&'static str),
     TooLarge,
-    /// It is no HTTP/1.1, but known; says what to write in the document.
+    /// The peer uses TLS or HTTP/2. The text suggests the configuration change.
     OtherProtocol(&'static str),
 }
 
-/// Cuts lines out of pieces of a stream. A line that comes whole is not copied.
+/// Splits input into lines. Only a line that spans several reads is copied.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Lines {
-    /// A line that has not ended yet.
+    /// The buffer for a line that spans several reads.
     partial: Vec<u8>,
-    /// `partial` was handed out whole.
+    /// Whether `partial` was returned as a complete line, and must be cleared before reuse.
     taken: bool,
-    /// All bytes since [`Lines::restart`].
+    /// The number of bytes consumed since [`Lines::restart`].
     pub(super) bytes: usize,
 }
 
@@ -39,8 +39,8 @@ impl From<Wrong> for ProxyError {
 // === impl Lines ===
 
 impl Lines {
-    /// The next line, its line feed included, or none when `bytes` end inside it. All lines together may be
-    /// `bytes_max` long.
+    /// Returns the next line including its LF, or `None` if the line is incomplete. Fails if all lines
+    /// together exceed `bytes_max`.
     pub(super) fn next<'a, 'b: 'a>(
         &'a mut self,
         bytes: &mut &'b [u8],
@@ -64,12 +64,12 @@ impl Lines {
         Ok(self.taken.then_some(&*self.partial))
     }
 
-    /// A line that has not ended.
+    /// Returns the buffered start of an incomplete line.
     pub(super) fn unfinished(&self) -> &[u8] {
         if self.taken { &[] } else { &self.partial }
     }
 
-    /// Counts from zero again.
+    /// Resets the byte count for the size limit.
     pub(super) fn restart(&mut self) {
         self.bytes = 0;
     }
@@ -85,26 +85,26 @@ pub(super) fn value_of(value: Bytes) -> Result<HeaderValue, Wrong> {
     HeaderValue::from_maybe_shared(value).map_err(|_| BAD_FIELD)
 }
 
-/// `part` of `whole`, or, where it was put together of two reads, a copy.
+/// Returns `part` as a zero-copy slice of `whole`, or as a copy if it lies in another buffer.
 pub(super) fn shared(part: &[u8], whole: &Bytes) -> Bytes {
     let (inner, outer) = (part.as_ptr_range(), whole.as_ptr_range());
     let inside = outer.start <= inner.start && inner.end <= outer.end;
     if inside { whole.slice_ref(part) } else { Bytes::copy_from_slice(part) }
 }
 
-/// A line without its CRLF, the only line end (RFC 9112, section 2.2 lets a recipient take a bare LF; two that
-/// decide differently see different messages).
+/// Strips the CRLF from a line. A bare LF is rejected although RFC 9112, section 2.2 allows it, because
+/// parsers that disagree about line endings enable request smuggling.
 pub(super) fn without_end(line: &[u8]) -> Result<&[u8], Wrong> {
     line.strip_suffix(b"\r\n").ok_or(Wrong::Malformed("a line does not end with CRLF"))
 }
 
-/// A field's name and its value without space around it.
+/// Validates a header line and returns its name and trimmed value.
 pub(super) fn field(line: &[u8]) -> Result<(&[u8], &[u8]), Wrong> {
     let (name, value) = split_field(line)?;
     if name.is_empty() || !name.iter().all(|byte| is_token(*byte)) {
         return Err(Wrong::Malformed("a field's name is not a token"));
     }
-    // Without an early end this is done many bytes at a time.
+    // A fold has no early exit, so the compiler can vectorize it.
     let control =
         value.iter().fold(false, |bad, byte| bad | (*byte < 0x20) & (*byte != b'\t') | (*byte == 0x7f));
     if control {
@@ -113,7 +113,7 @@ pub(super) fn field(line: &[u8]) -> Result<(&[u8], &[u8]), Wrong> {
     Ok((name, value))
 }
 
-/// Splits a field line at its colon. The caller must have [`name_of`] and [`value_of`] judge both parts.
+/// Splits a header line at its colon. The caller must validate the results with [`name_of`] and [`value_of`].
 pub(super) fn split_field(line: &[u8]) -> Result<(&[u8], &[u8]), Wrong> {
     if matches!(line.first(), Some(b' ' | b'\t')) {
         return Err(Wrong::Malformed("a field is folded over more than one line"));
@@ -121,18 +121,18 @@ pub(super) fn split_field(line: &[u8]) -> Result<(&[u8], &[u8]), Wrong> {
     let Some(colon) = memchr::memchr(b':', line) else {
         return Err(Wrong::Malformed("a field has no colon"));
     };
-    Ok((&line[..colon], without_space(&line[colon + 1..])))
+    Ok((&line[..colon], trim_whitespace(&line[colon + 1..])))
 }
 
-/// Takes away spaces and tabs, and no line end (RFC 9110, section 5.5).
-fn without_space(mut value: &[u8]) -> &[u8] {
+/// Trims spaces and tabs, but not CR or LF (RFC 9110, section 5.5).
+fn trim_whitespace(mut value: &[u8]) -> &[u8] {
     while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = value {
         value = rest;
     }
     value
 }
 
-/// RFC 9110, section 5.6.2.
+/// Returns whether a byte is allowed in a token (RFC 9110, section 5.6.2).
 pub(super) fn is_token(byte: u8) -> bool {
     TOKEN[usize::from(byte)]
 }
@@ -150,8 +150,8 @@ const TOKEN: [bool; 256] = {
     table
 };
 
-/// A Content-Length, read so that nobody can read another number in it: digits only, no zero before others, no
-/// list, and not so many that it overflows somewhere.
+/// Parses a Content-Length of at most 15 digits. Signs, leading zeros, lists and longer numbers are rejected,
+/// because another parser could read them differently.
 pub(super) fn content_length(value: &[u8]) -> Result<u64, Wrong> {
     let plain = (1..=15).contains(&value.len())
         && value.iter().all(u8::is_ascii_digit)

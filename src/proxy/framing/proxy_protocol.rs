@@ -1,9 +1,7 @@
-//! The PROXY protocol: how a proxy tells the next one whose connection it is.
+//! Parses and writes versions 1 and 2 of the PROXY protocol header, which passes a client's address to the
+//! next hop (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>).
 //!
-//! Job: pure functions for both versions of the header
-//! (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>): read one from the first bytes of a connection,
-//! write one. Invariants: no input panics; a header has one reading or none; its length is bounded.
-//! Neighbours: `listener` reads from trusted peers, `tcp` and `forward` write to endpoints that ask for it.
+//! The parser never panics, and rejects ambiguous or oversized headers.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -12,46 +10,44 @@ use std::{
 
 use crate::config::document::ProxyProtocol;
 
-/// Bytes of a header that are looked at: version 1 has 107 at most; version 2 may carry 64 KiB of extras, of
-/// which everybody sends a few hundred bytes.
+/// Maximum size of an accepted header. Version 2 allows 64 KiB of extensions, but a few hundred bytes are
+/// typical.
 pub(crate) const BYTES_MAX: usize = 4096;
 
-/// The first bytes of a connection.
+/// The result of parsing a PROXY protocol header.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Header {
-    /// The beginning of one: all bytes so far belong to it.
+    /// The header is incomplete, and all bytes so far belong to it.
     More,
-    /// A whole one.
+    /// A complete header.
     Whole {
-        /// What follows belongs to the connection.
+        /// The size of the header. Later bytes are application data.
         length: usize,
-        /// None: the proxy speaks for itself.
+        /// `None` if the header names no TCP client, as in a proxy's own health check.
         addresses: Option<Addresses>,
     },
-    /// No header, or none that may be believed.
+    /// The header is missing or invalid.
     Malformed,
 }
 
-/// The two ends of a connection.
+/// The addresses of the original client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Addresses {
-    /// Who opened it.
     pub(crate) source: SocketAddr,
-    /// Where it was opened to.
     pub(crate) destination: SocketAddr,
 }
 
-const V1_BEGINNING: &[u8] = b"PROXY ";
-/// With CRLF.
+const V1_SIGNATURE: &[u8] = b"PROXY ";
+/// Maximum size of a version 1 header, including CRLF.
 const V1_MAX: usize = 107;
-const V2_BEGINNING: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const V2_HEAD: usize = 16;
 const V2_LOCAL: u8 = 0x20;
 const V2_PROXY: u8 = 0x21;
 const V2_TCP4: u8 = 0x11;
 const V2_TCP6: u8 = 0x21;
-/// UDP over IPv4 and IPv6, and UNIX sockets.
-const V2_OTHERS: [u8; 4] = [0x12, 0x22, 0x31, 0x32];
+/// The address families other than TCP: UDP over IPv4 and IPv6, and UNIX sockets.
+const V2_NON_TCP_FAMILIES: [u8; 4] = [0x12, 0x22, 0x31, 0x32];
 
 // === reading ===
 
@@ -61,9 +57,9 @@ pub(crate) fn read(bytes: &[u8]) -> Header {
         let compared = beginning.len().min(bytes.len());
         bytes[..compared] == beginning[..compared]
     };
-    if begins(V1_BEGINNING) {
+    if begins(V1_SIGNATURE) {
         read_v1(bytes)
-    } else if begins(V2_BEGINNING) {
+    } else if begins(V2_SIGNATURE) {
         read_v2(bytes)
     } else {
         Header::Malformed
@@ -87,7 +83,7 @@ fn read_v1(bytes: &[u8]) -> Header {
     }
 }
 
-/// `TCP4 192.0.2.1 192.0.2.2 1234 80`.
+/// Parses text such as `TCP4 192.0.2.1 192.0.2.2 1234 80`.
 fn v1_addresses(fields: &str) -> Option<Addresses> {
     let mut fields = fields.splitn(5, ' ');
     let family = fields.next()?;
@@ -120,8 +116,8 @@ fn read_v2(bytes: &[u8]) -> Header {
         return Header::Malformed;
     }
     let Some(content) = content.get(..content_length) else { return Header::More };
-    // Local: a health check of the proxy's own. What is no TCP has no addresses that mean anything here.
-    if command == V2_LOCAL || family == 0 || V2_OTHERS.contains(&family) {
+    // LOCAL marks the proxy's own connections, such as health checks. Non-TCP addresses are ignored too.
+    if command == V2_LOCAL || family == 0 || V2_NON_TCP_FAMILIES.contains(&family) {
         return Header::Whole { length, addresses: None };
     }
     let addresses = match family {
@@ -135,7 +131,7 @@ fn read_v2(bytes: &[u8]) -> Header {
     }
 }
 
-/// Two addresses of so many bytes, two ports, and extras that are passed over.
+/// Parses two addresses of `IP` bytes each and two ports. Trailing extensions are ignored.
 fn v2_addresses<const IP: usize>(content: &[u8]) -> Option<Addresses>
 where
     IpAddr: From<[u8; IP]>,
@@ -154,7 +150,7 @@ where
 
 // === writing ===
 
-/// The header that announces a connection.
+/// Serializes a PROXY protocol header.
 pub(crate) fn write(version: ProxyProtocol, addresses: &Addresses) -> Vec<u8> {
     let (source, destination) = (addresses.source, addresses.destination);
     let ips = (source.ip().to_canonical(), destination.ip().to_canonical());
@@ -178,10 +174,10 @@ pub(crate) fn write(version: ProxyProtocol, addresses: &Addresses) -> Vec<u8> {
 
 fn write_v2(family: u8, content: &[u8]) -> Vec<u8> {
     let length = u16::try_from(content.len()).unwrap_or(u16::MAX).to_be_bytes();
-    [V2_BEGINNING, &[V2_PROXY, family], &length, content].concat()
+    [V2_SIGNATURE, &[V2_PROXY, family], &length, content].concat()
 }
 
-/// Both ends are told in one family.
+/// Maps an address to IPv6, because source and destination must have the same family.
 fn v6(ip: IpAddr) -> Ipv6Addr {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -201,11 +197,11 @@ mod tests {
 
     fn v2(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
         let length = u16::try_from(content.len()).unwrap().to_be_bytes();
-        [V2_BEGINNING, &[command, family], &length, content].concat()
+        [V2_SIGNATURE, &[command, family], &length, content].concat()
     }
 
-    /// What a whole header reads as; every shorter piece of it must ask for more.
-    fn whole(header: &[u8]) -> Header {
+    /// Parses a complete header, and asserts that each shorter prefix is reported as incomplete.
+    fn parse_complete(header: &[u8]) -> Header {
         for end in 0..header.len() {
             assert_eq!(read(&header[..end]), Header::More, "{end} bytes of {header:?}");
         }
@@ -215,22 +211,22 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_version_1_are_lines() {
+    fn v1_headers_are_parsed() {
         assert_eq!(
-            whole(b"PROXY TCP4 192.0.2.1 198.51.100.2 56324 443\r\n"),
+            parse_complete(b"PROXY TCP4 192.0.2.1 198.51.100.2 56324 443\r\n"),
             from("192.0.2.1:56324", "198.51.100.2:443", 45)
         );
         assert_eq!(
-            whole(b"PROXY TCP6 2001:db8::1 2001:db8::2 0 65535\r\n"),
+            parse_complete(b"PROXY TCP6 2001:db8::1 2001:db8::2 0 65535\r\n"),
             from("[2001:db8::1]:0", "[2001:db8::2]:65535", 44)
         );
         for unknown in ["PROXY UNKNOWN\r\n", "PROXY UNKNOWN ffff:: whatever\r\n"] {
-            assert_eq!(whole(unknown.as_bytes()), Header::Whole { length: unknown.len(), addresses: None });
+            assert_eq!(parse_complete(unknown.as_bytes()), Header::Whole { length: unknown.len(), addresses: None });
         }
     }
 
     #[test]
-    fn a_line_that_is_not_exactly_one_is_refused() {
+    fn malformed_v1_headers_are_rejected() {
         for line in [
             "GET / HTTP/1.1\r\n",
             "PROXY TCP4 192.0.2.1 198.51.100.2 56324 443\n",
@@ -255,14 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_version_2_are_binary_and_their_extras_are_passed_over() {
+    fn v2_headers_are_parsed_and_extensions_ignored() {
         let v4 = [192, 0, 2, 1, 198, 51, 100, 2, 0xdc, 4, 1, 187];
-        assert_eq!(whole(&v2(0x21, 0x11, &v4)), from("192.0.2.1:56324", "198.51.100.2:443", 28));
+        assert_eq!(parse_complete(&v2(0x21, 0x11, &v4)), from("192.0.2.1:56324", "198.51.100.2:443", 28));
         let extras = [&v4[..], &[3, 0, 4, 1, 2, 3, 4]].concat();
-        assert_eq!(whole(&v2(0x21, 0x11, &extras)), from("192.0.2.1:56324", "198.51.100.2:443", 35));
+        assert_eq!(parse_complete(&v2(0x21, 0x11, &extras)), from("192.0.2.1:56324", "198.51.100.2:443", 35));
         let mut v6 = [0; 36];
         (v6[15], v6[31], v6[33], v6[35]) = (1, 2, 7, 8);
-        assert_eq!(whole(&v2(0x21, 0x21, &v6)), from("[::1]:7", "[::2]:8", 52));
+        assert_eq!(parse_complete(&v2(0x21, 0x21, &v6)), from("[::1]:7", "[::2]:8", 52));
         for (command, family, content) in [
             (0x20, 0, &[][..]),
             (0x20, 0x11, &v4[..]),
@@ -272,12 +268,12 @@ mod tests {
             (0x21, 0x31, &[1; 216][..]),
         ] {
             let header = v2(command, family, content);
-            assert_eq!(whole(&header), Header::Whole { length: header.len(), addresses: None });
+            assert_eq!(parse_complete(&header), Header::Whole { length: header.len(), addresses: None });
         }
     }
 
     #[test]
-    fn a_header_of_version_2_that_says_nothing_is_refused() {
+    fn malformed_v2_headers_are_rejected() {
         for (why, header) in [
             ("version 1", v2(0x11, 0x11, &[0; 12])),
             ("no command", v2(0x22, 0x11, &[0; 12])),
@@ -292,8 +288,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_as_it_was_meant() {
-        for (source, destination, told) in [
+    fn headers_round_trip_in_both_versions() {
+        for (source, destination, expected) in [
             ("192.0.2.1:56324", "198.51.100.2:443", ["192.0.2.1:56324", "198.51.100.2:443"]),
             ("[2001:db8::1]:1", "[2001:db8::2]:65535", ["[2001:db8::1]:1", "[2001:db8::2]:65535"]),
             ("[::ffff:192.0.2.1]:1", "198.51.100.2:2", ["192.0.2.1:1", "198.51.100.2:2"]),
@@ -303,14 +299,14 @@ mod tests {
                 Addresses { source: source.parse().unwrap(), destination: destination.parse().unwrap() };
             for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
                 let header = write(version, &addresses);
-                let Header::Whole { length, addresses: Some(read) } = whole(&header) else {
+                let Header::Whole { length, addresses: Some(read) } = parse_complete(&header) else {
                     panic!("{header:?}")
                 };
                 assert_eq!(length, header.len());
                 let canonical = |address: SocketAddr| {
                     SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()
                 };
-                assert_eq!([canonical(read.source), canonical(read.destination)], told);
+                assert_eq!([canonical(read.source), canonical(read.destination)], expected);
             }
         }
     }

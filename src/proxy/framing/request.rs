@@ -1,8 +1,7 @@
-//! Reads requests out of a client's stream of bytes.
+//! An incremental parser for HTTP/1 requests.
 //!
-//! Job: [`RequestFraming`] takes what was read, in pieces of any size, and gives back a request's head, then the parts
-//! of its body, then the next head. Invariants: what can be read in two ways is refused; what a request is made of does
-//! not depend on how its bytes were cut. Neighbour: `reader` feeds it.
+//! [`RequestFraming`] returns a request head, then the frames of its body, then the next head. It rejects
+//! ambiguous requests, and its result does not depend on how the input is split across reads.
 
 use std::sync::Arc;
 
@@ -22,67 +21,66 @@ use crate::{
     },
 };
 
-/// Room for what requests usually have, and for what is added on the way.
+/// The header map capacity for a typical request, including the headers that the proxy adds.
 pub(super) const FIELDS_USUAL: usize = 24;
-/// Few lines are shorter, so a short head needs less.
+/// A low estimate of a header line's length, used to allocate a smaller map for a short head.
 const FIELD_BYTES: usize = 16;
 
-/// The place in a client's stream of bytes.
+/// The request parser state of one client connection.
 #[derive(Debug)]
 pub(crate) struct RequestFraming {
-    /// In a box: most heads come whole, and an idle connection has none.
-    unfinished: Option<Box<Unfinished>>,
+    /// The partially received head. It is boxed because most heads arrive in one read, and idle connections
+    /// should be small.
+    unfinished: Option<Box<PartialHead>>,
     body: BodyReader,
     limits: Arc<Limits>,
 }
 
-/// What has come of a head.
 #[derive(Debug, Default)]
-struct Unfinished {
+struct PartialHead {
     head: Head,
     method: Method,
     target: Uri,
     headers: HeaderMap,
 }
 
-/// A request's head, and what it says of its connection.
+/// A parsed request head, with the flags that affect connection handling.
 #[derive(Debug)]
 pub(crate) struct RequestHead {
     pub(crate) parts: Parts,
-    /// The client wants to send another request behind this one.
+    /// Whether the client wants to reuse the connection.
     pub(crate) keep_alive: bool,
-    /// It sends the body once it is told to go on.
+    /// Whether the client waits for `100 Continue` before it sends the body.
     pub(crate) expects_continue: bool,
 }
 
 // === impl RequestFraming ===
 
 impl RequestFraming {
-    /// Of a connection that begins.
     pub(crate) fn new(limits: Arc<Limits>) -> Self {
         Self { unfinished: None, body: BodyReader::default(), limits }
     }
 
-    /// Whether a head has begun and not ended.
+    /// Returns whether a request head is partially received.
     pub(crate) fn in_head(&self) -> bool {
         self.unfinished.as_ref().is_some_and(|unfinished| unfinished.head.has_begun())
     }
 
-    /// Whether the last request's body was given back whole.
+    /// Returns whether the body of the latest request has been consumed completely.
     pub(crate) fn has_ended(&self) -> bool {
         self.body.has_ended()
     }
 
-    /// How many bytes of data are still to come, where that is known.
+    /// Returns the number of remaining body bytes, if known.
     pub(crate) fn data_left(&self) -> Option<u64> {
         self.body.data_left()
     }
 
-    /// Takes of `bytes` what belongs to the next head. None: it needs more bytes than these.
+    /// Consumes and returns the next request head. Returns `None` if more input is needed.
     pub(crate) fn next_head(&mut self, bytes: &mut Bytes) -> Result<Option<RequestHead>, ProxyError> {
         let mut rest = &bytes[..];
-        let mut read = self.unfinished.take().map_or_else(Unfinished::default, |unfinished| *unfinished);
-        let Unfinished { head, method, target, headers } = &mut read;
+        let mut read = self.unfinished.take().map_or_else(PartialHead::default, |unfinished| *unfinished);
+        let PartialHead { head, method, target, headers } = &mut read;
         let left = head.take(&mut rest, &self.limits, |line| {
             match line {
                 Line::Request { method: name, target: text } => {
@@ -103,7 +101,7 @@ impl RequestFraming {
             self.unfinished = Some(Box::new(read));
             return Ok(None);
         };
-        let Unfinished { head, method, target, headers } = read;
+        let PartialHead { head, method, target, headers } = read;
         self.body.begin(left);
         self.body.judge(bytes)?;
         let (mut parts, ()) = Request::new(()).into_parts();
@@ -116,14 +114,16 @@ impl RequestFraming {
         }))
     }
 
-    /// Takes of `bytes` what belongs to the next part of the body. None: it has ended, or needs more bytes than these.
+    /// Consumes and returns the next body frame. Returns `None` if the body has ended or more input is
+    /// needed.
     pub(crate) fn next_of_body(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ProxyError> {
         self.body.next(bytes).map_err(ProxyError::from)
     }
 }
 
 #[cfg(test)]
-/// Reads a stream in pieces: how many requests there are, and whether it ends between two; or the refusal's status.
+/// Parses `pieces` and returns the number of requests and whether the last request is complete. The error is
+/// the rejection status.
 pub(super) fn read(pieces: &mut dyn Iterator<Item = &[u8]>, limits: Limits) -> Result<(u64, bool), u16> {
     let mut framing = RequestFraming::new(Arc::new(limits));
     let mut requests = 0;
@@ -153,20 +153,21 @@ mod tests {
         Limits { header_bytes: 500, headers: 5, uri_bytes: 100, ..Limits::default() }
     }
 
-    /// Fed whole and byte by byte, a stream must end the same way: between two requests, or within one.
+    /// Asserts the same result for input fed whole and byte by byte. `Ok(true)` means that the last request
+    /// is complete.
     #[track_caller]
     fn check(bytes: &str, expected: Result<bool, u16>) {
         let outcome =
             |pieces: &mut dyn Iterator<Item = &[u8]>| read(pieces, limits()).map(|(_, ended)| ended);
         assert_eq!(outcome(&mut [bytes.as_bytes()].into_iter()), expected, "whole: {bytes:?}");
         assert_eq!(outcome(&mut bytes.as_bytes().chunks(1)), expected, "byte by byte: {bytes:?}");
-        // What a server that reads its requests itself is told.
+        // The standalone validator must agree with the parser.
         let checked = Framing::new(Arc::new(limits())).check(bytes.as_bytes());
         assert_eq!(checked.is_ok(), expected.is_ok(), "checked: {bytes:?}");
     }
 
     #[test]
-    fn requests_end_where_their_framing_says() {
+    fn request_boundaries_follow_content_length_and_chunks() {
         check("GET / HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
         check("\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\nGET / HTTP/1.0\r\n\r\n", Ok(true));
         check("GET / HTTP/1.1\r\nHost: a\r\n", Ok(false));
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_read_in_two_ways_is_refused() {
+    fn ambiguous_requests_are_rejected() {
         let get = |fields: &str| format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n");
         for fields in [
             "Content-Length: 3\r\nTransfer-Encoding: chunked",
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_asks_one_host() {
+    fn target_and_host_must_be_valid_and_agree() {
         let request = |target: &str, host: &str| format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n");
         for (target, host) in [
             ("/", "a.example:8080"),
@@ -266,14 +267,14 @@ mod tests {
     }
 
     #[test]
-    fn only_one_expectation_is_understood() {
+    fn expect_supports_only_100_continue() {
         check("GET / HTTP/1.1\r\nHost: a\r\nExpect: 100-Continue\r\n\r\n", Ok(true));
         check("GET / HTTP/1.1\r\nHost: a\r\nExpect: more\r\n\r\n", Err(417));
         check("GET / HTTP/1.0\r\nExpect: more\r\n\r\n", Ok(true));
     }
 
     #[test]
-    fn a_head_says_what_becomes_of_its_connection() {
+    fn keep_alive_and_expect_flags_follow_headers_and_version() {
         for (head, keep_alive, expects_continue) in [
             ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", true, false),
             ("GET / HTTP/1.1\r\nHost: a\r\nConnection: x, Close\r\n\r\n", false, false),
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_spares_the_request_before_it() {
+    fn a_malformed_pipelined_request_does_not_fail_the_previous_request() {
         let mut framing = RequestFraming::new(Arc::new(limits()));
         let mut bytes = Bytes::from_static(b"GET /a HTTP/1.1\r\nHost: a\r\n\r\nGET / HTTP/1.1\n");
         assert_eq!(framing.next_head(&mut bytes).unwrap().unwrap().parts.uri, "/a");
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_has_bounds() {
+    fn oversized_request_heads_are_rejected() {
         check(&format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(100)), Err(414));
         check(&"G".repeat(165), Err(414));
         check(&format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(500)), Err(431));
@@ -306,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_with_chunks_has_bounds() {
+    fn oversized_chunk_extensions_and_trailers_are_rejected() {
         let chunked = "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
         let chunk = |extension: usize| format!("1;{}\r\nx\r\n", "e".repeat(extension));
         check(&format!("{chunked}{}0\r\n\r\n", chunk(256)), Ok(true));

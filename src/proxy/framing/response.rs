@@ -1,11 +1,9 @@
-//! Reads responses out of an endpoint's stream of bytes, by the rules that clients' requests are held to.
+//! An incremental parser for HTTP/1 responses.
 //!
-//! Job: [`ResponseFraming`] takes what was read, in pieces of any size, and gives back a response's parts: head, data,
-//! trailers. It knows what no byte says: whether a response is due at all, and whether it is one to HEAD.
-//! Invariants: what two clients could read in two ways is no response, and what has one meaning, however odd, is passed on
-//! in clean form (old servers and small devices send it); interim responses, however many, are bounded
-//! together; what a response is made of does not depend on how its bytes were cut. Neighbours: `connection` feeds it
-//! and says what is due.
+//! [`ResponseFraming`] rejects responses that two clients could read differently. It accepts and normalizes
+//! irregular but unambiguous responses, because old servers and embedded devices send them. Interim responses
+//! share one size limit with the final head. The result does not depend on how the input is split across
+//! reads.
 
 use bytes::{Buf, Bytes};
 use http::{HeaderMap, HeaderValue, StatusCode, Version, header::CONTENT_LENGTH, response};
@@ -18,43 +16,43 @@ use crate::proxy::framing::{
     line::{self, Lines, Wrong, name_of, shared, split_field, value_of},
 };
 
-/// The place in an endpoint's stream of bytes.
+/// The response parser state of one endpoint connection.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseFraming {
     state: ResponseState,
     head: Head,
     lines: Lines,
     body: BodyReader,
-    /// The endpoint keeps the connection for another request.
+    /// Whether the endpoint keeps the connection open for another request.
     persistent: bool,
 }
 
-/// A part of a response.
+/// A head or body frame returned by the response parser.
 #[derive(Debug)]
 pub(crate) enum Part {
-    /// What the client may do until the response comes (103).
+    /// A `103 Early Hints` response.
     Hints(response::Parts),
     Head(response::Parts),
     Body(Frame<Bytes>),
 }
 
-/// What an endpoint owes.
+/// The kind of response that the parser expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Due {
     #[default]
     Response,
-    /// A response that has no body, whatever its head says.
+    /// A response to HEAD, which has no body regardless of its headers.
     ResponseToHead,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum ResponseState {
-    /// No response is due, or the whole of it was given back.
+    /// No response is outstanding.
     #[default]
     Idle,
     Head(Due),
     Body,
-    /// After 101 the bytes are not HTTP any more.
+    /// After `101 Switching Protocols`, the connection no longer carries HTTP.
     Switched,
 }
 
@@ -69,11 +67,11 @@ struct Head {
     chunked: bool,
     close: bool,
     keep_alive: bool,
-    /// Whether its fields end with LF alone; none: there was none yet.
+    /// Whether the header lines end with a bare LF. `None` before the first header line.
     ends_with_lf: Option<bool>,
 }
 
-/// A head, the interim ones before it included.
+/// Maximum size of a response head, including the interim responses before it.
 pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
 
 const SPEAKS_HTTP2: &str =
@@ -82,56 +80,56 @@ const SPEAKS_TLS: &str = "the endpoint speaks TLS: write `tls: {}` for its servi
 
 const DIFFERENT_LENGTHS: Wrong = Wrong::Malformed("there are different Content-Lengths");
 
-/// Room for what responses usually have, so that a head's map is allocated once.
+/// The header map capacity for a typical response, so that the map is allocated only once.
 const FIELDS_USUAL: usize = 12;
 
 // === impl ResponseFraming ===
 
 impl ResponseFraming {
-    /// A request was sent.
+    /// Prepares to parse the response to a new request.
     pub(crate) fn begin(&mut self, due: Due) {
         self.state = ResponseState::Head(due);
         self.lines.restart();
     }
 
-    /// Whether no more of a response is to come.
+    /// Returns whether the response is complete.
     pub(crate) fn has_ended(&self) -> bool {
         self.state == ResponseState::Idle
     }
 
-    /// Whether the response was 101: what follows it is another protocol's.
+    /// Returns whether the response was `101 Switching Protocols`.
     pub(crate) fn has_switched(&self) -> bool {
         self.state == ResponseState::Switched
     }
 
-    /// Whether the endpoint takes another request behind the response that ended.
+    /// Returns whether the endpoint allows the connection to be reused after this response.
     pub(crate) fn is_persistent(&self) -> bool {
         self.persistent
     }
 
-    /// How many bytes of data are still to come, where that is known; 0 also says that no trailers are.
+    /// Returns the number of remaining body bytes, if known. Zero also means that no trailers follow.
     pub(crate) fn data_left(&self) -> Option<u64> {
         if self.state == ResponseState::Body { self.body.data_left() } else { Some(0) }
     }
 
-    /// Takes of `bytes` what belongs to the response, up to the end of its next part. None: it has ended, has switched,
-    /// or needs more bytes than these.
+    /// Consumes and returns the next head or body frame. Returns `None` if the response has ended, the
+    /// protocol has switched, or more input is needed.
     pub(crate) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Part>, Wrong> {
         match self.state {
             ResponseState::Idle | ResponseState::Switched => Ok(None),
             ResponseState::Head(due) => self.next_head(bytes, due),
             ResponseState::Body => {
                 let part = self.body.next(bytes);
-                self.settle();
+                self.finish_if_body_ended();
                 part.map(|part| part.map(Part::Body))
             }
         }
     }
 
-    /// The stream is at its end; whether the response may end with it.
+    /// Handles EOF, and returns whether the response is complete.
     pub(crate) fn end(&mut self) -> bool {
         self.body.end();
-        self.settle();
+        self.finish_if_body_ended();
         self.has_ended()
     }
 
@@ -161,9 +159,9 @@ impl ResponseFraming {
         let taken = bytes.len() - rest.len();
         bytes.advance(taken);
         let Some(head) = head else {
-            // It may never send a line.
+            // Detect TLS and HTTP/2 now, because such an endpoint may never send a line feed.
             return if self.head.lines == 0 {
-                other_protocol(self.lines.unfinished()).map(|()| None)
+                reject_other_protocol(self.lines.unfinished()).map(|()| None)
             } else {
                 Ok(None)
             };
@@ -171,8 +169,11 @@ impl ResponseFraming {
         Ok(Some(Part::Head(self.end_head(head, bytes, due)?)))
     }
 
-    /// Like [`Self::next`] for a head that is whole, of a success with a body, and written as nearly all are. Only fields that `is_read`
-    /// names, by a name in lower case and a value, are in its map; those that frame it are nowhere. None: it is another one, and nothing is taken.
+    /// The fast path of [`Self::next`], for a complete, conventionally formatted 2xx or 3xx head with a body.
+    /// Returns `None` and consumes nothing for any other head.
+    ///
+    /// Only headers that `is_read` selects, by lower-case name and value, enter the header map. Framing
+    /// headers are dropped, and the rest are returned as raw lines.
     pub(crate) fn next_in_lines(
         &mut self,
         bytes: &mut Bytes,
@@ -188,7 +189,7 @@ impl ResponseFraming {
         if !head.http_11 || !(200..400).contains(&head.status) || matches!(head.status, 204 | 304) {
             return None;
         }
-        let lines = FieldLines::read(&mut rest, |name, value| {
+        let lines = FieldLines::parse(&mut rest, |name, value| {
             match name {
                 b"content-length" if head.content_length.is_none() => {
                     head.content_length = Some(line::content_length(value).ok()?);
@@ -209,9 +210,9 @@ impl ResponseFraming {
         Some(self.end_head(head, bytes, Due::Response).map(|head| (head, lines)))
     }
 
-    /// `bytes`: what has come behind it.
+    /// Completes a head and starts the body. `bytes` is the input that has arrived after the head.
     fn end_head(&mut self, head: Head, bytes: &[u8], due: Due) -> Result<response::Parts, Wrong> {
-        self.body.begin_response(head.left(due)?);
+        self.body.begin_response(head.body_framing(due)?);
         self.persistent = head.is_persistent();
         self.state = match head.status {
             101 => ResponseState::Switched,
@@ -224,8 +225,7 @@ impl ResponseFraming {
         head.into_parts()
     }
 
-    /// A response ends with its body.
-    fn settle(&mut self) {
+    fn finish_if_body_ended(&mut self) {
         if self.state == ResponseState::Body && self.body.has_ended() {
             self.state = ResponseState::Idle;
         }
@@ -235,14 +235,14 @@ impl ResponseFraming {
 // === impl Head ===
 
 impl Head {
-    /// Takes one line without its end, most likely out of `source`.
+    /// Parses a line without its line ending. The header value shares memory with `source` where possible.
     fn line(&mut self, line: &[u8], source: &Bytes) -> Result<(), Wrong> {
         self.lines += 1;
         if self.lines == 1 {
             return self.status_line(line);
         }
         let (mut name, value) = split_field(line)?;
-        // RFC 9112, section 5.1: a proxy takes the space before the colon out of responses.
+        // A proxy must remove whitespace before the colon from responses (RFC 9112, section 5.1).
         while let [rest @ .., b' ' | b'\t'] = name {
             name = rest;
         }
@@ -254,10 +254,10 @@ impl Head {
                 }
             }
             14 if name.eq_ignore_ascii_case(b"content-length") => {
-                let length = equal_lengths(value)?;
+                let length = parse_length_list(value)?;
                 match self.content_length.replace(length) {
-                    Some(known) if known != length => return Err(DIFFERENT_LENGTHS),
-                    // Once is enough for whoever comes next.
+                    Some(previous) if previous != length => return Err(DIFFERENT_LENGTHS),
+                    // Drop the duplicate Content-Length.
                     Some(_) => return Ok(()),
                     None if value.contains(&b',') => {
                         self.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
@@ -281,8 +281,9 @@ impl Head {
         added.map(drop).map_err(|_| Wrong::TooLarge)
     }
 
-    /// A line without its end, which may be LF alone (RFC 9112, section 2.2). All fields have to end alike: an LF among others
-    /// is a part of a value to some, which somebody may have put there. The status line is often another program's.
+    /// Strips CRLF or a bare LF (RFC 9112, section 2.2). All header lines must end the same way, because a
+    /// lone LF may have been injected into a value. The status line is exempt, as a different program often
+    /// writes it.
     fn without_end<'a>(&mut self, line: &'a [u8]) -> Result<&'a [u8], Wrong> {
         let (line, ends_with_lf) = match line {
             [line @ .., b'\r', b'\n'] => (line, false),
@@ -295,10 +296,10 @@ impl Head {
         Ok(line)
     }
 
-    /// RFC 9112, section 4. The space before an empty reason is often left out.
+    /// Parses the status line (RFC 9112, section 4). The space before an empty reason may be missing.
     fn status_line(&mut self, line: &[u8]) -> Result<(), Wrong> {
         const MALFORMED: Wrong = Wrong::Malformed("the status line is not `HTTP/1.1 200 reason`");
-        other_protocol(line)?;
+        reject_other_protocol(line)?;
         let (version, rest) = line.split_at_checked(9).ok_or(MALFORMED)?;
         self.http_11 = match version {
             b"HTTP/1.1 " => true,
@@ -323,8 +324,8 @@ impl Head {
         Ok(())
     }
 
-    /// What follows this head: RFC 9112, section 6.3.
-    fn left(&self, due: Due) -> Result<Left, Wrong> {
+    /// Determines how the body is delimited (RFC 9112, section 6.3).
+    fn body_framing(&self, due: Due) -> Result<Left, Wrong> {
         if self.content_length.is_some() && self.chunked {
             return Err(Wrong::Malformed("there are both Content-Length and Transfer-Encoding"));
         }
@@ -336,7 +337,7 @@ impl Head {
         })
     }
 
-    /// RFC 9112, section 9.3.
+    /// Returns whether the connection stays open after this response (RFC 9112, section 9.3).
     fn is_persistent(&self) -> bool {
         !self.close && (self.http_11 || self.keep_alive)
     }
@@ -354,27 +355,27 @@ impl Head {
     }
 }
 
-/// A Content-Length, which may be said more than once (RFC 9110, section 8.6).
-fn equal_lengths(value: &[u8]) -> Result<u64, Wrong> {
+/// Parses a Content-Length that may be a list of identical values (RFC 9110, section 8.6).
+fn parse_length_list(value: &[u8]) -> Result<u64, Wrong> {
     let mut lengths =
         value.split(|byte| *byte == b',').map(|length| line::content_length(length.trim_ascii()));
     let first = lengths.next().unwrap_or(Err(DIFFERENT_LENGTHS))?;
     if lengths.all(|length| length == Ok(first)) { Ok(first) } else { Err(DIFFERENT_LENGTHS) }
 }
 
-/// Refuses what begins as another protocol does that the service's settings could name.
-fn other_protocol(beginning: &[u8]) -> Result<(), Wrong> {
+/// Fails with a configuration hint if the response starts like TLS or HTTP/2.
+fn reject_other_protocol(beginning: &[u8]) -> Result<(), Wrong> {
     match beginning {
-        // A SETTINGS frame, which comes first (RFC 9113, section 3.4).
+        // An HTTP/2 server starts with a SETTINGS frame (RFC 9113, section 3.4).
         [0, 0, _, 4, ..] => Err(Wrong::OtherProtocol(SPEAKS_HTTP2)),
-        // An alert, or a handshake (RFC 8446, section 5.1).
+        // A TLS alert or handshake record (RFC 8446, section 5.1).
         [0x15 | 0x16, 3, ..] => Err(Wrong::OtherProtocol(SPEAKS_TLS)),
         _ => Ok(()),
     }
 }
 
 #[cfg(test)]
-/// Reads a response in pieces; its data if it ended just there, none if it goes on.
+/// Parses a response from `pieces`. Returns its body, or `None` if the response is incomplete.
 pub(super) fn read(pieces: &mut dyn Iterator<Item = &[u8]>, due: Due) -> Result<Option<Vec<u8>>, Wrong> {
     let mut framing = ResponseFraming::default();
     framing.begin(due);
@@ -399,7 +400,7 @@ pub(super) fn read(pieces: &mut dyn Iterator<Item = &[u8]>, due: Due) -> Result<
 mod tests {
     use super::*;
 
-    /// Fed whole and byte by byte, a response must come to the same: its data and end, more to come, or a refusal.
+    /// Asserts the same result for input fed whole and byte by byte. `Ok(None)` means an incomplete response.
     #[track_caller]
     fn check(bytes: &[u8], due: Due, expected: Result<Option<&str>, ()>) {
         let expected = expected.map(|data| data.map(|data| data.as_bytes().to_vec()));
@@ -410,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_end_where_their_framing_says() {
+    fn response_boundaries_follow_status_length_and_chunks() {
         let ends = |response: &str, data: &str| check(response.as_bytes(), Due::Response, Ok(Some(data)));
         ends("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", "abc");
         ends("HTTP/1.1 200\r\nContent-Length: 0\r\n\r\n", "");
@@ -429,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_that_two_clients_read_differently_are_refused() {
+    fn ambiguous_responses_are_rejected() {
         let head = |fields: &str| format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n").into_bytes();
         for fields in [
             "Content-Length: 3\r\nTransfer-Encoding: chunked",
@@ -475,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_responses_with_one_meaning_are_read_and_come_out_clean() {
+    fn irregular_but_unambiguous_responses_are_normalized() {
         for response in [
             "HTTP/1.1 200 OK\nX: 1\nContent-Length: 2\n\nok",
             "HTTP/1.0 200 OK\r\nX: 1\nContent-Length: 2\n\nok",
@@ -510,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocol_is_known_by_its_first_bytes() {
+    fn tls_and_http2_are_detected_by_their_first_bytes() {
         for (bytes, expected) in
             [(&b"\0\0\x12\x04\0\0\0\0\0"[..], SPEAKS_HTTP2), (b"\x15\x03\x01\0\x02\x02\x46", SPEAKS_TLS)]
         {
@@ -522,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_is_whole_whatever_follows_it() {
+    fn bytes_after_a_response_are_not_consumed() {
         let mut bytes = Bytes::from_static(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\naHTTP/1.1 200");
         let mut framing = ResponseFraming::default();
         framing.begin(Due::Response);
@@ -535,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_with_a_head_is_judged_before_it_is_passed_on() {
+    fn a_malformed_chunk_received_with_the_head_fails_the_head() {
         let mut bytes =
             Bytes::from_static(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\nx\r\n");
         let mut framing = ResponseFraming::default();
@@ -544,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_is_passed_on_as_it_came() {
+    fn header_values_and_the_reason_phrase_are_preserved() {
         let mut bytes = Bytes::from_static(
             b"HTTP/1.1 200 Fine\r\nSet-Cookie: a\r\nX-Odd:\t \xff\xfe \r\nset-cookie: b\r\nContent-Length: 0\r\n\r\n",
         );
@@ -558,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_goes_on_where_both_versions_of_http_say_so() {
+    fn keep_alive_follows_the_version_and_connection_header() {
         for (head, expected) in [
             ("HTTP/1.1 204 No\r\n\r\n", true),
             ("HTTP/1.1 204 No\r\nConnection: x, Close\r\n\r\n", false),
@@ -573,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_response_of_unknown_length_ends_with_its_stream() {
+    fn eof_completes_only_a_close_delimited_response() {
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\nabc", true),
             ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nabc", false),
@@ -589,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_has_bounds() {
+    fn oversized_response_heads_are_rejected() {
         let fields = "X: 1\r\n".repeat(HEAD_BYTES_MAX / 6);
         check(format!("HTTP/1.1 200 OK\r\n{fields}\r\n").as_bytes(), Due::Response, Err(()));
         let long = "x".repeat(HEAD_BYTES_MAX);

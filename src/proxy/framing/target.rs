@@ -1,10 +1,10 @@
-//! Whom a request asks: its target and its Host, and that they agree.
+//! Validates the request target and the Host header, and checks that they name the same host.
 
 use std::net::Ipv6Addr;
 
 use crate::proxy::framing::line::Wrong;
 
-/// The authority of a target in absolute-form, kept until the Host field is known.
+/// The authority of an absolute-form target, stored for comparison with the Host header.
 #[derive(Debug)]
 pub(super) struct Authority {
     host: Box<[u8]>,
@@ -13,7 +13,7 @@ pub(super) struct Authority {
 
 const MALFORMED: Wrong = Wrong::Malformed("the request target is malformed");
 
-/// Judges a request target (RFC 9112, section 3.2). The authority, where it has one.
+/// Validates a request target (RFC 9112, section 3.2) and returns its authority, if any.
 pub(super) fn target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, Wrong> {
     let query = memchr::memchr(b'?', target).unwrap_or(target.len());
     let is_plain = |byte: &u8| TARGET[usize::from(*byte)];
@@ -23,14 +23,13 @@ pub(super) fn target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, 
         return Err(Wrong::Malformed("the request target has a character that must be encoded"));
     }
     match target {
-        // Origin-form.
         [b'/', ..] => Ok(None),
         b"*" if method == b"OPTIONS" => Ok(None),
-        _ => absolute(target).map(Some),
+        _ => parse_absolute_form(target).map(Some),
     }
 }
 
-fn absolute(target: &[u8]) -> Result<Authority, Wrong> {
+fn parse_absolute_form(target: &[u8]) -> Result<Authority, Wrong> {
     let after = |scheme: &[u8]| {
         let (start, rest) = target.split_at_checked(scheme.len())?;
         start.eq_ignore_ascii_case(scheme).then_some(rest)
@@ -44,8 +43,8 @@ fn absolute(target: &[u8]) -> Result<Authority, Wrong> {
     Authority::new(&rest[..end], default_port == b":443")
 }
 
-/// Whether a Host, or the authority of a target, names one host: a name or an address, and perhaps a port. No
-/// user, no percent-encoding: nobody needs them, and their readers differ.
+/// Returns whether `host` is a name or IP address with an optional port. Userinfo and percent-encoding are
+/// rejected, because parsers disagree about them.
 pub(super) fn is_host(host: &[u8]) -> bool {
     let (name, rest) = match host {
         [b'[', literal @ ..] => {
@@ -64,7 +63,7 @@ pub(super) fn is_host(host: &[u8]) -> bool {
         }
         _ => false,
     };
-    // An empty label is no name's, and readers differ in how many dots at the end they take off.
+    // Reject empty labels, because parsers differ in how many trailing dots they strip.
     let has_empty_label = name.windows(2).any(|pair| pair == b"..");
     !name.is_empty() && port && !has_empty_label && name.iter().all(|byte| is_host_byte(*byte))
 }
@@ -83,16 +82,18 @@ impl Authority {
         Ok(Self { host: host.into(), default_port: if is_secure { b":443" } else { b":80" } })
     }
 
-    /// Whether a Host names the same host. RFC 9112, section 3.2.2 lets the target win; a server that lets the
-    /// field win would answer for another host, so both must say the same.
+    /// Returns whether a Host header matches this authority. RFC 9112, section 3.2.2 gives the target
+    /// precedence, but a server that prefers the header would serve a different host, so we require both to
+    /// agree.
     pub(super) fn is(&self, host: &[u8]) -> bool {
         let bare = |host: &'_ [u8]| host.strip_suffix(self.default_port).unwrap_or(host).to_ascii_lowercase();
         bare(&self.host) == bare(host)
     }
 }
 
-/// What a target may be made of: RFC 3986's characters, and those that browsers leave unencoded (WHATWG URL, percent-encode
-/// sets). Not `#`, which begins what is never sent; `\`, which some read as `/`, only in a query.
+/// The bytes allowed in a request target: those of RFC 3986, and those that browsers leave unencoded (WHATWG
+/// URL). `#` is excluded because fragments are never sent. `\` is accepted only in the query, because some
+/// servers treat it as `/`.
 const TARGET: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = 0x21;

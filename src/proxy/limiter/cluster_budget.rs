@@ -1,4 +1,5 @@
-//! Budgets that the cluster shares, as the control plane sees them: it gives shares, and reads what was spent.
+//! The control plane's interface to cluster-wide rate limits, for setting this node's share and reading its
+//! usage.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -10,15 +11,15 @@ use tokio::sync::mpsc;
 use super::{BudgetShare, Limiter, OwnerQuestion, Spent, WHOLE};
 use crate::config::document::Budget;
 
-/// A budget that the cluster shares, for whoever brings this node's share.
+/// A handle to this node's limiter for a cluster-wide budget.
 #[derive(Debug, Clone)]
 pub struct ClusterBudget {
-    /// Its name in the document, and the route's behind an `@` where each has a budget of its own.
+    /// The configured name of the budget, or `budget@route` for a per-route budget.
     pub name: Arc<str>,
     pub(super) limiter: Arc<Limiter>,
 }
 
-/// All of them in one document, by name.
+/// The cluster-wide budgets of one gateway document, indexed by name.
 #[derive(Debug, Default)]
 pub struct ClusterBudgets {
     all: Vec<ClusterBudget>,
@@ -33,25 +34,25 @@ impl ClusterBudgets {
         Self { by_key: all.iter().filter(|budget| budget.is_by_key()).cloned().collect(), all }
     }
 
-    /// In the order of their names.
+    /// Returns all budgets, sorted by name.
     #[must_use]
     pub fn all(&self) -> &[ClusterBudget] {
         &self.all
     }
 
-    /// Those that every key has for itself.
+    /// Returns the budgets that limit each key separately.
     #[must_use]
     pub fn by_key(&self) -> &[ClusterBudget] {
         &self.by_key
     }
 
-    /// `name`: as [`ClusterBudget::name`].
+    /// Looks up a budget by its [`ClusterBudget::name`].
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&ClusterBudget> {
-        self.all.binary_search_by(|budget| (*budget.name).cmp(name)).ok().map(|place| &self.all[place])
+        self.all.binary_search_by(|budget| (*budget.name).cmp(name)).ok().map(|index| &self.all[index])
     }
 
-    /// Whether one of them spends from the same place as `budget`.
+    /// Returns whether this set has a budget with the same name and limiter as `budget`.
     #[must_use]
     pub fn contains(&self, budget: &ClusterBudget) -> bool {
         self.get(&budget.name).is_some_and(|own| Arc::ptr_eq(&own.limiter, &budget.limiter))
@@ -66,32 +67,33 @@ impl ClusterBudget {
         Self { name, limiter: Arc::clone(limiter) }
     }
 
-    /// What the document says of it.
+    /// Returns the budget's configuration.
     #[must_use]
     pub fn budget(&self) -> &Budget {
         self.limiter.budget()
     }
 
-    /// Puts this node's share into force from `now` on.
+    /// Applies this node's share of the budget, starting at `now`.
     pub fn share(&self, share: BudgetShare, now: Instant) {
         self.limiter.share(share, now);
     }
 
-    /// Whether every key has a budget of its own.
+    /// Returns whether the budget limits each key separately.
     #[must_use]
     pub fn is_by_key(&self) -> bool {
         matches!(self.limiter.spent, Spent::ByKey(_))
     }
 
-    /// Says where to ask the node that has all of this budget, if it is a small one.
+    /// Sets the channel for admission queries to the owner node, if the budget is too small to divide among
+    /// nodes.
     pub fn ask_at(&self, owner: &mpsc::Sender<OwnerQuestion>) {
         if self.budget().is_small() {
             self.limiter.owner.get_or_init(|| (Arc::clone(&self.name), owner.clone()));
         }
     }
 
-    /// Admits requests of a small budget, which this node has for all: how many. None: it cannot have it now, for it is
-    /// cut off.
+    /// Admits up to `requests` requests as the owner node of an undivided budget, and returns the number
+    /// admitted. Returns `None` if this node's lease has expired, as in a partition.
     #[must_use]
     pub fn admit(&self, requests: u32, now: Instant) -> Option<u32> {
         let (pace, now_ns) = (self.limiter.pace.as_ref()?.load(), self.limiter.ns(now));
@@ -103,14 +105,14 @@ impl ClusterBudget {
         Some(u32::try_from(admitted).unwrap_or(requests))
     }
 
-    /// Of a budget of requests at a time: the part that there was use for since this was last asked, and the part that is
-    /// held now.
+    /// Returns a concurrency budget's peak demand since the last call and its current usage, as shares out of
+    /// 2^24. Returns `None` for a rate budget.
     #[must_use]
     pub fn under_way(&self, places: u32) -> Option<(u32, u32)> {
         let Spent::AtATime(slots) = &self.limiter.spent else { return None };
         let now = slots.now.load(Ordering::Acquire);
         let peak = slots.peak.swap(now, Ordering::Relaxed) + slots.in_vain.swap(0, Ordering::Relaxed);
-        // Beside its lease each node has a floor of one.
+        // Each node is guaranteed one request in addition to its lease.
         let shared = self.limiter.burst_ns.saturating_sub(u64::from(places)).max(1);
         let part = |requests: u64| {
             let part = u128::from(requests.saturating_sub(1)) * u128::from(WHOLE);
@@ -119,7 +121,7 @@ impl ClusterBudget {
         Some((part(peak), part(now)))
     }
 
-    /// How many requests of which keys this node admitted lately. Each is told once.
+    /// Drains the recent counts of admitted requests, as pairs of key hash and count.
     #[must_use]
     pub fn take_recent(&self) -> Vec<(u64, u32)> {
         match &self.limiter.spent {
@@ -128,44 +130,46 @@ impl ClusterBudget {
         }
     }
 
-    /// Counts requests of a key that another node admitted; returns how much of the key's burst is spent with them, in
-    /// nanoseconds of the budget's rate: more than all of it if nodes admitted too much together.
+    /// Charges a key for requests that another node admitted. Returns the key's used burst, in nanoseconds at
+    /// the budget's rate. The result exceeds the burst if the nodes together admitted too many requests.
     #[must_use]
     pub fn count(&self, key: u64, requests: u32, now: Instant) -> u64 {
         let more = self.limiter.interval_ns.saturating_mul(u64::from(requests));
         self.limiter.change(key, now, |used| used.saturating_add(more))
     }
 
-    /// Learns how much of a key's burst all nodes together have spent.
+    /// Raises a key's used burst to the cluster-wide value `used`.
     pub fn learn(&self, key: u64, used: u64, now: Instant) {
         self.limiter.change(key, now, |own| own.max(used));
     }
 
-    /// Says whether nobody can have spent anything of it yet: then its first lease brings the whole share of the burst.
+    /// Sets whether no node can have used the budget yet. If so, the first lease starts with a full bucket.
     pub fn set_unspent(&self, is_unspent: bool) {
         self.limiter.is_unspent.store(is_unspent, Ordering::Relaxed);
     }
 
-    /// Whether this node ever had a lease of it.
+    /// Returns whether this node has ever held a lease of the budget.
     #[must_use]
     pub fn was_leased(&self) -> bool {
         self.limiter.pace.as_ref().is_none_or(|pace| pace.load().was_leased)
     }
 
-    /// Requests admitted and refused by this node.
+    /// Returns the numbers of requests that this node has admitted and refused.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         (self.limiter.admitted.load(Ordering::Relaxed), self.limiter.refused.load(Ordering::Relaxed))
     }
 
-    /// So many requests in `time`, as parts of the whole budget: more than all of it if they are too many.
+    /// Converts `requests` per `time` to a share of the budget, where 2^24 is the whole. The result may
+    /// exceed the whole.
     #[must_use]
     pub fn part_of(&self, requests: u64, time: Duration) -> u32 {
         let credit = u128::from(requests) * u128::from(self.limiter.interval_ns) * u128::from(WHOLE);
         u32::try_from(credit / time.as_nanos().max(1)).unwrap_or(u32::MAX)
     }
 
-    /// A part of the whole as requests a second, or at a time.
+    /// Converts a share of the budget to requests per second, or to concurrent requests for a concurrency
+    /// budget.
     #[must_use]
     pub fn rate_of(&self, part: u32) -> f64 {
         let whole = match self.budget().in_flight {
@@ -175,14 +179,14 @@ impl ClusterBudget {
         f64::from(part) / f64::from(WHOLE) * whole
     }
 
-    /// What this node may admit now, in parts of the whole; of a budget that every client has for itself, of each.
+    /// Returns this node's current share, out of 2^24. For a keyed budget, the share applies to each key.
     #[must_use]
     pub fn part(&self, now: Instant) -> u32 {
         let pace = self.limiter.pace.as_ref().map(|pace| pace.load().at(self.limiter.ns(now)));
         pace.map_or(WHOLE, |credit| credit.growth.part)
     }
 
-    /// Whether this node has no lease of it: `on_partition` applies.
+    /// Returns whether this node has no valid lease, so that `on_partition` applies.
     #[must_use]
     pub fn is_on_floor(&self, now: Instant) -> bool {
         self.limiter.pace.as_ref().is_some_and(|pace| pace.load().until_ns < self.limiter.ns(now))

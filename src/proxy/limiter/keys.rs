@@ -1,9 +1,9 @@
-//! A number for each key, in a table of fixed size; and which keys were used lately.
+//! Per-key state of a rate limiter, in a fixed-size, set-associative table.
 //!
-//! Job: [`Table`] has what each key has spent, for the [`Limiter`](super::Limiter); [`Recent`] gathers what the other
-//! nodes have to be told. Invariants: no allocation for a key, and a look costs the same always; a number changes by
-//! compare-and-swap alone, so nothing that a worker adds is lost while its key stays; of keys that meet in one place
-//! the one whose number is least, which is idle longest, is evicted.
+//! [`Table`] stores the credit that each key has spent, and [`RecentAdmissions`] collects admissions to report to other
+//! nodes. Lookups take constant time, and there is no allocation per key. Counters change only by
+//! compare-and-swap, so no update is lost while a key is in the table. A full set evicts the key with the
+//! lowest counter, which has been idle longest.
 
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, RandomState},
@@ -17,53 +17,56 @@ use std::{
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-/// Keys that share a place in the table by their hash; the one idle longest is evicted for a new one.
+/// The number of keys in one set of the table.
 const WAYS: usize = 16;
-/// Sets that come to memory together: about a page of the machine's.
+/// The number of sets that are allocated together, about one memory page.
 const SETS_PER_PAGE: usize = 16;
-/// So that a million keys are kept though they do not spread evenly: twice as many have room.
+/// The table has two million slots, so that a million keys fit despite uneven hashing.
 pub(super) const PAGES: usize = (2 << 20) / WAYS / SETS_PER_PAGE;
-/// No number is so high: a key in an entry is about to be replaced.
+/// A sentinel counter value that marks an entry whose key is being replaced.
 const BEING_REPLACED: u64 = u64::MAX;
-/// How often a worker looks again at a set that another worker is changing before it lets others run.
+/// How many times a worker spins on a locked set before it yields its thread.
 const SPINS: u32 = 64;
-/// Keys that are told to others at a time. Who finds no place in time is counted here alone for that while.
-const RECENT: usize = 4096;
-/// Places in which a key may be.
+/// Maximum number of keys in one report to other nodes. Further keys are counted only locally during that
+/// interval.
+const RECENT_KEYS_MAX: usize = 4096;
+/// Maximum number of slots to probe when recording a recently admitted key.
 const PROBES: usize = 8;
 
-/// What each key has spent. Made for the first key: a budget that nobody spends costs nothing.
+/// The credit that each key has spent. The table is allocated on first use, so an unused budget costs no
+/// memory.
 #[derive(Debug)]
 pub(super) struct Keys {
     /// Whether other nodes count the same keys.
     is_shared: bool,
     pages: usize,
-    used: OnceLock<(Table, Option<Recent>)>,
+    used: OnceLock<(Table, Option<RecentAdmissions>)>,
 }
 
-/// Key → number.
+/// Maps key hashes to counters.
 #[derive(Debug)]
 struct Table {
-    /// None: the same key has the same hash on every node.
+    /// `None` selects a fixed hasher, so that a key has the same hash on every node.
     hasher: Option<RandomState>,
-    /// A page is made when one of its keys first comes.
+    /// Pages are allocated on first use.
     pages: Box<[OnceLock<Box<[Set; SETS_PER_PAGE]>>]>,
 }
 
 #[derive(Debug, Default)]
 struct Set {
-    /// Some worker gives an entry to a new key. Only other new keys of the set wait for it: known ones do not.
+    /// A spin lock for inserting keys. Updates of existing keys do not take it.
     changing: AtomicBool,
-    /// 0: none.
+    /// The key hashes. Zero marks an empty entry.
     keys: [AtomicU64; WAYS],
     numbers: [AtomicU64; WAYS],
 }
 
-/// How many requests of which keys were admitted since it was last asked.
+/// Per-key counts of admitted requests that have not been reported yet.
 #[derive(Debug)]
-struct Recent {
+struct RecentAdmissions {
     now: ArcSwap<Slots>,
-    /// What `now` was before: by the next time no worker adds to it any more.
+    /// The previous generation of counts. It is read one interval later, when no worker writes to it any
+    /// more.
     before: Mutex<Arc<Slots>>,
 }
 
@@ -73,7 +76,7 @@ struct Slots {
     slots: Box<[(AtomicU64, AtomicU32)]>,
 }
 
-/// Changes a number as `change` says, which may leave it as it is.
+/// Applies `change` in a compare-and-swap loop. If `change` returns `None`, the value stays unchanged.
 pub(super) fn update<T>(number: &AtomicU64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
     let mut current = number.load(Ordering::Acquire);
     loop {
@@ -93,8 +96,8 @@ impl Keys {
         Self { is_shared, pages, used: OnceLock::new() }
     }
 
-    fn used(&self) -> &(Table, Option<Recent>) {
-        let make = || (Table::new(self.pages, self.is_shared), self.is_shared.then(Recent::default));
+    fn used(&self) -> &(Table, Option<RecentAdmissions>) {
+        let make = || (Table::new(self.pages, self.is_shared), self.is_shared.then(RecentAdmissions::default));
         self.used.get_or_init(make)
     }
 
@@ -102,36 +105,37 @@ impl Keys {
         self.used().0.hash(key)
     }
 
-    /// Changes what a key has spent, 0 if it is new, as `change` says.
+    /// Applies `change` to the key's spent credit, which is 0 for a new key.
     pub(super) fn update<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
         self.used().0.update(key, change)
     }
 
-    /// Notes that a request of the key's was admitted, for the other nodes.
+    /// Records an admitted request, to be reported to the other nodes.
     pub(super) fn note(&self, key: u64) {
         if let Some(recent) = &self.used().1 {
             recent.add(key);
         }
     }
 
-    /// How many requests of which keys were admitted lately; each is told once.
+    /// Drains the recent counts of admitted requests per key.
     pub(super) fn take_recent(&self) -> Vec<(u64, u32)> {
         let recent = self.used.get().and_then(|(_, recent)| recent.as_ref());
-        recent.map(Recent::take).unwrap_or_default()
+        recent.map(RecentAdmissions::take).unwrap_or_default()
     }
 }
 
 // === impl Table, Set ===
 
 impl Table {
-    /// Keyed at random, so that nobody can choose keys that meet in one set, unless other nodes have to know them.
+    /// Creates a table. Hashing is randomly keyed against collision attacks, unless other nodes must compute
+    /// the same hashes.
     fn new(pages: usize, is_shared: bool) -> Table {
         let pages = std::iter::repeat_with(OnceLock::new).take(pages).collect();
         Table { hasher: (!is_shared).then(RandomState::new), pages }
     }
 
-    /// What stands for a key. Two with one hash of 64 bits would share a number; a million keys hold such a pair once
-    /// in thirty million tables.
+    /// Returns the non-zero hash that identifies a key. Colliding keys would share a counter; with a million
+    /// keys, the chance of any collision is about one in thirty million.
     fn hash(&self, key: impl Hash) -> u64 {
         let hash = match &self.hasher {
             Some(hasher) => hasher.hash_one(key),
@@ -140,11 +144,11 @@ impl Table {
         hash.max(1)
     }
 
-    /// Changes the key's number, 0 if it is new, as `change` says.
+    /// Applies `change` to the key's counter, which is 0 for a new key.
     fn update<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
-        let place = (key % (self.pages.len() * SETS_PER_PAGE) as u64) as usize;
-        let page = self.pages[place / SETS_PER_PAGE].get_or_init(Box::default);
-        page[place % SETS_PER_PAGE].update(key, &change)
+        let index = (key % (self.pages.len() * SETS_PER_PAGE) as u64) as usize;
+        let page = self.pages[index / SETS_PER_PAGE].get_or_init(Box::default);
+        page[index % SETS_PER_PAGE].update(key, &change)
     }
 }
 
@@ -152,13 +156,13 @@ impl Set {
     fn update<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> T {
         let mut spins = 0;
         loop {
-            if let Some(result) = self.update_known(key, change) {
+            if let Some(result) = self.update_existing(key, change) {
                 return result;
             }
             if !self.changing.swap(true, Ordering::Acquire) {
-                // Another worker may have brought the key in between the look and the right to change.
-                let known = self.update_known(key, change);
-                let result = known.unwrap_or_else(|| self.add(key, change));
+                // Another worker may have inserted the key between the lookup and taking the lock.
+                let stored = self.update_existing(key, change);
+                let result = stored.unwrap_or_else(|| self.add(key, change));
                 self.changing.store(false, Ordering::Release);
                 return result;
             }
@@ -171,13 +175,13 @@ impl Set {
         }
     }
 
-    /// None: the key has no entry, or not any more.
-    fn update_known<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> Option<T> {
-        let way = self.keys.iter().position(|known| known.load(Ordering::Acquire) == key)?;
+    /// Updates the counter of `key`. Returns `None` if the key is not in the set.
+    fn update_existing<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> Option<T> {
+        let way = self.keys.iter().position(|stored| stored.load(Ordering::Acquire) == key)?;
         let number = &self.numbers[way];
         let mut current = number.load(Ordering::Acquire);
         loop {
-            // Asked after the number was read: were the entry given to another key since, it would differ.
+            // Check the key after loading the counter, to detect that the entry was reassigned in between.
             if current == BEING_REPLACED || self.keys[way].load(Ordering::Acquire) != key {
                 return None;
             }
@@ -190,7 +194,7 @@ impl Set {
         }
     }
 
-    /// Gives the key the entry that was idle longest, if it has anything to keep.
+    /// Inserts a key by evicting the longest-idle entry, unless `change` returns nothing to store.
     fn add<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> T {
         let (first, result) = change(0);
         let Some(first) = first else { return result };
@@ -199,7 +203,8 @@ impl Set {
             let Some((way, least)) = numbers.enumerate().min_by_key(|(_, number)| *number) else {
                 return result;
             };
-            // The worker that changes the number of the key that goes moves it: then another one may be idle longer.
+            // If another worker updates the eviction candidate first, this exchange fails and the loop
+            // chooses again.
             let reserved = self.numbers[way].compare_exchange(
                 least,
                 BEING_REPLACED,
@@ -217,18 +222,19 @@ impl Set {
 
 // === impl Recent, Slots ===
 
-impl Default for Recent {
+impl Default for RecentAdmissions {
     fn default() -> Self {
         Self { now: ArcSwap::new(Slots::new()), before: Mutex::new(Slots::new()) }
     }
 }
 
-impl Recent {
+impl RecentAdmissions {
     fn add(&self, key: u64) {
         self.now.load().add(key);
     }
 
-    /// What was added until the time before this one: nobody can be at it any more.
+    /// Rotates the generations and returns the counts from before the previous call, which no worker still
+    /// writes to.
     fn take(&self) -> Vec<(u64, u32)> {
         let mut before = self.before.lock();
         let is_used = self.now.load().is_used.load(Ordering::Relaxed);
@@ -239,11 +245,11 @@ impl Recent {
 
 impl Slots {
     fn new() -> Arc<Self> {
-        let slots = std::iter::repeat_with(Default::default).take(RECENT).collect();
+        let slots = std::iter::repeat_with(Default::default).take(RECENT_KEYS_MAX).collect();
         Arc::new(Self { is_used: AtomicBool::new(false), slots })
     }
 
-    /// To stand where there was nothing.
+    /// Returns a placeholder without slots, for an interval without requests.
     fn new_unused() -> Arc<Self> {
         Arc::new(Self { is_used: AtomicBool::new(false), slots: Box::default() })
     }
@@ -251,10 +257,10 @@ impl Slots {
     fn add(&self, key: u64) {
         self.is_used.store(true, Ordering::Relaxed);
         for probe in 0..PROBES {
-            // The lowest bits choose the place in the table.
-            let place = ((key >> 32) as usize + probe) % RECENT;
-            let (known, requests) = &self.slots[place];
-            let taken = known.compare_exchange(0, key, Ordering::Relaxed, Ordering::Relaxed);
+            // Use the high bits of the hash, because the low bits select the set in the main table.
+            let index = ((key >> 32) as usize + probe) % RECENT_KEYS_MAX;
+            let (stored, requests) = &self.slots[index];
+            let taken = stored.compare_exchange(0, key, Ordering::Relaxed, Ordering::Relaxed);
             if taken.is_ok() || taken == Err(key) {
                 requests.fetch_add(1, Ordering::Relaxed);
                 return;
@@ -275,13 +281,13 @@ impl Slots {
 mod tests {
     use super::*;
 
-    /// Counts one more.
+    /// Increments a counter and returns its previous value.
     fn add(number: u64) -> (Option<u64>, u64) {
         (Some(number + 1), number)
     }
 
     #[test]
-    fn a_million_keys_keep_their_number_and_more_take_no_more_memory() {
+    fn the_table_retains_a_million_keys_in_bounded_memory() {
         let keys = Keys::new(false, PAGES);
         let add = |key: u64| keys.update(keys.hash(key), add);
         assert!((0..1_000_000).all(|key| add(key) == 0));
@@ -291,27 +297,27 @@ mod tests {
     }
 
     #[test]
-    fn the_key_with_the_least_number_is_evicted() {
+    fn the_key_with_the_lowest_counter_is_evicted() {
         let set = Set::default();
         for key in 1..=WAYS as u64 {
             set.update(key, &|_| (Some(key), ()));
         }
         set.update(1, &|_| (Some(100), ()));
         set.update(99, &|_| (Some(101), ()));
-        let known = |key| set.keys.iter().any(|known| known.load(Ordering::Relaxed) == key);
-        assert!(known(1) && known(99) && !known(2) && known(3));
+        let stored = |key| set.keys.iter().any(|stored| stored.load(Ordering::Relaxed) == key);
+        assert!(stored(1) && stored(99) && !stored(2) && stored(3));
     }
 
     #[test]
-    fn what_was_added_is_told_once() {
-        let recent = Recent::default();
+    fn each_admission_is_reported_once() {
+        let recent = RecentAdmissions::default();
         (0..3).for_each(|_| recent.add(7 << 32));
         recent.add(7 << 32 | 1);
-        assert!(recent.take().is_empty(), "a worker may be at it still");
+        assert!(recent.take().is_empty(), "counts are reported one interval later");
         recent.add(9);
-        let mut told = recent.take();
-        told.sort_unstable();
-        assert_eq!(told, [(7 << 32, 3), (7 << 32 | 1, 1)]);
+        let mut reported = recent.take();
+        reported.sort_unstable();
+        assert_eq!(reported, [(7 << 32, 3), (7 << 32 | 1, 1)]);
         assert_eq!(recent.take(), [(9, 1)]);
         assert!(recent.take().is_empty() && recent.take().is_empty());
     }

@@ -1,17 +1,14 @@
-//! How much of a budget is spent, and whether there is more: answers at once, for all workers of the node.
+//! Rate and concurrency limiters, shared by all workers of a node.
 //!
-//! Job: the generic cell rate algorithm (ITU-T I.371; a token bucket in one number) over credit instead of time. Of a
-//! budget that is this node's alone, credit grows by one with each nanosecond; of one that the cluster shares, by the
-//! part that is leased to this node ([`BudgetShare`]), and by its floor once the lease is over. A request costs the
-//! interval between two requests of the whole budget. What counts as `spent` never falls behind the credit by more than
-//! the burst.
+//! Rate limits use the generic cell rate algorithm (GCRA, ITU-T I.371), a token bucket stored in one number,
+//! with *credit* in place of time. For a node-local budget, credit grows by one per nanosecond. For a
+//! cluster-wide budget it grows in proportion to this node's lease ([`BudgetShare`]), or to its guaranteed
+//! floor after the lease expires. A request costs the interval between two requests at the budget's full
+//! rate, rounded up. Unused credit accumulates up to the burst.
 //!
-//! Invariants: over any window no key admits more than its burst and the credit that the window brings, however many
-//! workers spend, for every admission moves one number by compare-and-swap; a larger share of the burst brings nothing
-//! back that was beyond the smaller one; integers only, the interval rounded up; nothing here waits for the cluster.
-//! Keys live in a table of fixed size: no allocation for a key, and the longest idle one is evicted first. Neighbours:
-//! `policy::rate_limit` chooses the key; `table` carries limiters over; `control::leases` gives shares by way of
-//! [`ClusterBudget`].
+//! Every admission is one compare-and-swap, so in any time window a key gets at most its burst plus the
+//! credit of that window. Raising a node's share does not restore credit that overflowed the smaller burst.
+//! Only budgets that are too small to divide wait for another node.
 
 pub(crate) mod client_rates;
 mod cluster_budget;
@@ -33,110 +30,110 @@ pub use self::cluster_budget::{ClusterBudget, ClusterBudgets};
 use self::keys::{Keys, PAGES, update};
 use crate::config::document::{Budget, BudgetScope, OnPartition};
 
-/// A bucket takes no longer to fill: a century and a half, far from any overflow.
+/// Maximum time to fill a bucket, about 146 years, so that the arithmetic cannot overflow.
 const FILL_NS_MAX: u128 = 1 << 62;
-/// Bursts of one key that nodes can have admitted at the same time, each before it heard of the others.
+/// Caps a key's debt, in bursts. Debt arises when several nodes each admit a burst before they exchange
+/// counts.
 const BURSTS_MAX: u64 = 64;
-/// What there is at the beginning, so that a whole burst can be behind it.
+/// The initial credit, large enough that any burst can be subtracted from it.
 const FIRST_CREDIT: u64 = 1 << 62;
-/// A whole budget, as parts.
+/// The fixed-point share that represents 100 % of a budget.
 const WHOLE: u32 = 1 << 24;
 
-/// A budget, or one route's share of it, as this node spends it.
+/// Enforces one budget on this node.
 #[derive(Debug)]
 pub(crate) struct Limiter {
     budget: Budget,
-    /// What times count from.
+    /// The origin of all nanosecond timestamps in this limiter.
     epoch: Instant,
     interval_ns: u64,
     burst_ns: u64,
-    /// None: all of it is this node's.
-    pace: Option<ArcSwap<Pace>>,
-    /// Whether its first lease brings the whole share of the burst: nobody can have spent it before.
+    /// The rate at which this node gains credit. `None` for a node-local budget.
+    pace: Option<ArcSwap<CreditSchedule>>,
+    /// Whether no node can have used the budget yet, so that the first lease starts with a full bucket.
     is_unspent: AtomicBool,
     spent: Spent,
-    /// Who asks the node that has all of a small budget.
+    /// The channel for queries to the owner node of a budget that is too small to divide.
     owner: OnceLock<OwnerQueue>,
-    /// Of a budget that the cluster shares.
+    /// The number of admitted requests. Node-local rate budgets do not update it.
     admitted: AtomicU64,
     refused: AtomicU64,
 }
 
-/// What became of one request.
+/// The result of a rate limit check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Decision {
     pub(crate) allowed: bool,
-    /// Requests that would be admitted at once after this one.
+    /// The number of further requests that would be admitted immediately.
     pub(crate) remaining: u64,
-    /// Until the whole burst is there again; if refused, until the next request is admitted.
+    /// The time until the bucket is full again or, after a refusal, until the next request is admitted.
     pub(crate) wait: Duration,
 }
 
-/// What a node may spend of a budget that the cluster shares, in parts of 2^24.
+/// A node's share of a cluster-wide budget, where 2^24 is the whole budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BudgetShare {
-    /// Its lease.
+    /// The share that is leased to the node.
     pub part: u32,
-    /// When that is over; none: it is.
+    /// The expiry of the lease, or `None` if the node has no lease.
     pub until: Option<Instant>,
-    /// What is its own whatever happens.
+    /// The share that the node may use even without a lease.
     pub floor: u32,
-    /// Among how many floors the burst is divided; 1: the node is alone.
+    /// The number of nodes for which a floor is reserved. It is 1 in a single-node cluster.
     pub places: u32,
 }
 
-/// How credit grows from a moment on.
+/// Describes how credit grows from `from_ns` on, during and after a lease.
 #[derive(Debug, Clone, Copy)]
-struct Pace {
+struct CreditSchedule {
     from_ns: u64,
-    /// What there was then.
+    /// The total credit at `from_ns`.
     credit: u64,
-    lease: Growth,
+    lease: Refill,
     until_ns: u64,
-    /// After the lease.
-    floor: Growth,
-    /// Whether there was a lease at any time.
+    /// The refill rate after the lease expires.
+    floor: Refill,
+    /// Whether this node has ever held a lease.
     was_leased: bool,
 }
 
-/// Parts of a credit for each nanosecond, and how much of what is not spent is kept.
+/// A refill rate, as a share of the budget, and the maximum credit that can accumulate.
 #[derive(Debug, Clone, Copy)]
-struct Growth {
+struct Refill {
     part: u32,
     burst: u64,
 }
 
-/// What there is at a moment.
+/// The total credit and the refill rate at one instant.
 #[derive(Debug, Clone, Copy)]
 struct Credit {
     total: u64,
-    growth: Growth,
+    growth: Refill,
 }
 
 #[derive(Debug)]
 enum Spent {
     One(AtomicU64),
     ByKey(Keys),
-    AtATime(Arc<Slots>),
+    AtATime(Arc<InFlightCounters>),
 }
 
-/// A request of a small budget that waits to be admitted.
+/// A query to the owner node of an undivided budget, to admit one request.
 #[derive(Debug)]
 pub struct OwnerQuestion {
-    /// The budget's name, as [`ClusterBudget::name`].
+    /// The [`ClusterBudget::name`] of the budget.
     pub budget: Arc<str>,
-    /// Whether it is admitted; none: nobody who could say so responds.
+    /// Receives whether the request is admitted, or `None` if the owner is unreachable.
     pub reply: oneshot::Sender<Option<bool>>,
 }
 
-/// The budget's name, and where its questions go.
+/// A budget's name and the channel for queries to its owner node.
 type OwnerQueue = (Arc<str>, mpsc::Sender<OwnerQuestion>);
 
-/// Requests that are under way.
 #[derive(Debug, Default)]
-struct Slots {
+struct InFlightCounters {
     now: AtomicU64,
-    /// The most that there were since it was last asked, and how many more came in vain.
+    /// The highest number of requests in flight since the last report.
     peak: AtomicU64,
     in_vain: AtomicU64,
 }
@@ -144,19 +141,19 @@ struct Slots {
 // === impl Limiter ===
 
 impl Limiter {
-    /// For a budget of which there is one, or one for each route.
+    /// Creates a rate limiter with a single bucket.
     pub(crate) fn single(budget: Budget) -> Limiter {
         Self::new(budget, Spent::One(AtomicU64::new(0)))
     }
 
-    /// For a budget that every key has for itself.
+    /// Creates a rate limiter with one bucket per key.
     pub(crate) fn keyed(budget: Budget) -> Limiter {
         let keys = Keys::new(budget.scope == BudgetScope::Cluster, PAGES);
         Self::new(budget, Spent::ByKey(keys))
     }
 
-    /// For a budget of requests at a time, whose burst is how many.
-    /// With those that are under way by what was the budget before.
+    /// Creates a concurrency limiter. It shares the counters of `before`, so that requests in flight still
+    /// count after a configuration change.
     pub(crate) fn at_a_time(budget: Budget, before: Option<&Limiter>) -> Limiter {
         let slots = match before.map(|before| &before.spent) {
             Some(Spent::AtATime(slots)) => Arc::clone(slots),
@@ -172,8 +169,8 @@ impl Limiter {
         let (interval, burst) = budget.in_flight.map_or((interval, burst), |most| (1, most.into()));
         let ns = |ns: u128| u64::try_from(ns).unwrap_or(u64::MAX);
         let (interval_ns, burst_ns) = (ns(interval), ns(burst));
-        let none = Growth { part: 0, burst: 0 };
-        let nothing_yet = || Pace {
+        let none = Refill { part: 0, burst: 0 };
+        let nothing_yet = || CreditSchedule {
             from_ns: 0,
             credit: FIRST_CREDIT,
             lease: none,
@@ -200,11 +197,11 @@ impl Limiter {
         &self.budget
     }
 
-    /// Spends one request of the key's at this moment, if there is one. Without keys the key does not matter.
+    /// Admits one request if the key has enough credit. A single-bucket limiter ignores the key.
     pub(crate) fn spend(&self, key: impl Hash, at: Instant) -> Decision {
         let now = self.ns(at);
         let Some(pace) = &self.pace else {
-            let growth = Growth { part: WHOLE, burst: self.burst_ns };
+            let growth = Refill { part: WHOLE, burst: self.burst_ns };
             return self.spend_of(key, Credit { total: FIRST_CREDIT + now, growth });
         };
         let pace = pace.load();
@@ -214,7 +211,7 @@ impl Limiter {
             _ => self.spend_of(key, pace.at(now)),
         };
         if !decision.allowed && matches!(self.spent, Spent::One(_)) {
-            // The lease grows with the demand: what it is now says little of when there is more.
+            // Cap the advertised wait, because the lease will grow with demand.
             decision.wait = decision.wait.min(self.interval() + Duration::from_secs(1));
         }
         let counter = if decision.allowed { &self.admitted } else { &self.refused };
@@ -222,7 +219,8 @@ impl Limiter {
         decision
     }
 
-    /// Asks the node that has all of a small budget for one request. The only decision that waits, and not for long.
+    /// Queries the owner node of an undivided budget to admit one request. Applies `on_partition` if there is
+    /// no reply.
     pub(crate) async fn ask(&self) -> Decision {
         let (reply, replied) = oneshot::channel();
         let asked = self.owner.get().is_some_and(|(name, owner)| {
@@ -235,12 +233,12 @@ impl Limiter {
         if allowed { Decision::ALLOWED } else { Decision { wait: self.interval(), ..Decision::REFUSED } }
     }
 
-    /// Between two requests.
+    /// Returns the time between two requests at the budget's full rate.
     fn interval(&self) -> Duration {
         Duration::from_nanos(self.interval_ns)
     }
 
-    /// Whether one more request may be under way; it is until [`Self::leave`].
+    /// Tries to acquire a concurrency slot. On success, the caller must release it with [`Self::leave`].
     pub(crate) fn enter(&self, at: Instant) -> bool {
         let Spent::AtATime(slots) = &self.spent else { return true };
         let now = self.ns(at);
@@ -264,7 +262,7 @@ impl Limiter {
         false
     }
 
-    /// A request that entered is over.
+    /// Releases a concurrency slot.
     pub(crate) fn leave(&self) {
         if let Spent::AtATime(slots) = &self.spent {
             slots.now.fetch_sub(1, Ordering::AcqRel);
@@ -282,12 +280,12 @@ impl Limiter {
                 }
                 decision
             }
-            // It is entered, not spent.
+            // Concurrency limits are enforced by `enter`.
             Spent::AtATime(_) => Decision::ALLOWED,
         }
     }
 
-    /// Changes how much of a key's burst is spent, and returns it.
+    /// Applies `change` to the used portion of a key's burst, and returns the new value.
     fn change(&self, key: u64, now: Instant, change: impl Fn(u64) -> u64) -> u64 {
         let (Some(pace), Spent::ByKey(keys)) = (&self.pace, &self.spent) else { return 0 };
         let Credit { total, growth } = pace.load().at(self.ns(now));
@@ -303,7 +301,7 @@ impl Limiter {
         u64::try_from(at.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(0)
     }
 
-    /// The rule: what would be spent then, and whether there is so much.
+    /// Performs one GCRA step. Returns the new spent credit, if the request is admitted, and the decision.
     fn decide(&self, spent: u64, credit: Credit) -> (Option<u64>, Decision) {
         let Credit { total, growth } = credit;
         let full = total - growth.burst.min(total);
@@ -315,7 +313,7 @@ impl Limiter {
         (Some(next), Decision { allowed: true, remaining, wait: growth.time_for(next - full) })
     }
 
-    /// Puts this node's share into force.
+    /// Applies this node's new share of the budget.
     fn share(&self, share: BudgetShare, now: Instant) {
         let Some(pace) = &self.pace else { return };
         let now_ns = self.ns(now);
@@ -337,35 +335,36 @@ impl Limiter {
             Spent::ByKey(_) => None,
         };
         let Some(spent) = spent else {
-            // One node has all of it, or each key has, as long as the others can be reached. Else each key has what it
-            // would have if all nodes were cut off alike, and of a small one there is nothing to divide.
-            let all = Growth { part: WHOLE, burst: self.burst_ns };
+            // Keyed and small budgets are not divided while the cluster is reachable. In a partition, each
+            // key gets an equal share per node, and a small budget admits nothing locally.
+            let all = Refill { part: WHOLE, burst: self.burst_ns };
             let alone = match self.budget.is_small() {
-                true => Growth { part: 1, burst: 0 },
-                false => Growth { part: WHOLE / share.places, burst: self.burst_of(0, share.places) },
+                true => Refill { part: 1, burst: 0 },
+                false => Refill { part: WHOLE / share.places, burst: self.burst_of(0, share.places) },
             };
             let (from_ns, credit) = (now_ns, credit.total);
             let was_leased = before.was_leased || until_ns > 0;
-            pace.store(Arc::new(Pace { from_ns, credit, lease: all, until_ns, floor: alone, was_leased }));
+            pace.store(Arc::new(CreditSchedule { from_ns, credit, lease: all, until_ns, floor: alone, was_leased }));
             return;
         };
         if !before.was_leased && is_leased && (is_alone || self.is_unspent.load(Ordering::Relaxed)) {
             spent.store(0, Ordering::Release);
         } else {
-            // What lay beyond the burst until now stays lost.
+            // Discard the credit beyond the old burst, so that a larger burst does not restore it.
             spent.fetch_max(credit.total - credit.growth.burst.min(credit.total), Ordering::AcqRel);
         }
-        pace.store(Arc::new(Pace {
+        pace.store(Arc::new(CreditSchedule {
             from_ns: now_ns,
             credit: credit.total,
-            lease: Growth { part: leased, burst: self.burst_of(share.part, share.places) },
+            lease: Refill { part: leased, burst: self.burst_of(share.part, share.places) },
             until_ns,
-            floor: Growth { part: share.floor, burst: self.burst_of(0, share.places) },
+            floor: Refill { part: share.floor, burst: self.burst_of(0, share.places) },
             was_leased: before.was_leased || is_leased,
         }));
     }
 
-    /// One request for each floor, and the rest of the burst by parts.
+    /// Returns this node's burst: one guaranteed request, plus its share of the burst that is not reserved
+    /// for floors.
     fn burst_of(&self, part: u32, places: u32) -> u64 {
         if places == 1 {
             return self.burst_ns;
@@ -376,13 +375,13 @@ impl Limiter {
 }
 
 fn scaled(credit: u64, part: u32) -> u64 {
-    // A part is not more than the whole.
+    // The cast cannot truncate, because `part` is at most `WHOLE`.
     ((u128::from(credit) * u128::from(part)) / u128::from(WHOLE)) as u64
 }
 
 // === impl Pace, Growth ===
 
-impl Pace {
+impl CreditSchedule {
     fn at(&self, now_ns: u64) -> Credit {
         let leased_ns = now_ns.min(self.until_ns).saturating_sub(self.from_ns);
         let after_ns = now_ns.saturating_sub(self.until_ns.max(self.from_ns));
@@ -391,7 +390,7 @@ impl Pace {
     }
 }
 
-impl Growth {
+impl Refill {
     fn time_for(self, credit: u64) -> Duration {
         let ns = u128::from(credit) * u128::from(WHOLE) / u128::from(self.part.max(1));
         Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))

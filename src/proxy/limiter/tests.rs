@@ -1,4 +1,4 @@
-//! What is admitted, by one node and by several that share a budget, and what a decision costs.
+//! Tests of node-local and cluster-wide limiters, and a microbenchmark of one decision.
 
 use std::sync::{
     Arc,
@@ -14,7 +14,7 @@ fn budget(rate: u64, per: Duration, burst: u64) -> Budget {
     Budget { per, burst, scope: BudgetScope::Node, ..Budget::new(rate, BudgetKey::ClientAddress) }
 }
 
-fn second(rate: u64, burst: u64) -> Budget {
+fn per_second(rate: u64, burst: u64) -> Budget {
     budget(rate, Duration::from_secs(1), burst)
 }
 
@@ -23,8 +23,8 @@ fn after(limiter: &Limiter, ms: u64) -> Instant {
 }
 
 #[test]
-fn a_burst_is_there_at_once_and_comes_back_with_time() {
-    let limiter = Limiter::single(second(10, 3));
+fn a_bucket_starts_full_and_refills_over_time() {
+    let limiter = Limiter::single(per_second(10, 3));
     let ask = |ms| limiter.spend((), after(&limiter, ms));
     assert_eq!([0, 0, 0].map(|ms| ask(ms).remaining), [2, 1, 0]);
     let refused = ask(40);
@@ -36,7 +36,7 @@ fn a_burst_is_there_at_once_and_comes_back_with_time() {
 
 #[test]
 fn keys_do_not_spend_each_others_budget() {
-    let limiter = Limiter::keyed(second(1, 2));
+    let limiter = Limiter::keyed(per_second(1, 2));
     let ask = |key: &str| limiter.spend(key, after(&limiter, 0)).allowed;
     assert_eq!(["a", "a", "a", "b", "b", "b"].map(ask), [true, true, false, true, true, false]);
 }
@@ -45,10 +45,10 @@ fn keys_do_not_spend_each_others_budget() {
 fn workers_together_never_admit_more_than_burst_and_rate() {
     const KEYS: u64 = 50;
     let (rate, burst) = (2_000, 50);
-    // One page of sets, so that workers meet where keys are brought in.
+    // Use a single page, so that the threads contend when they insert keys.
     let spent = Spent::ByKey(Keys::new(false, 1));
-    let limiter = Arc::new(Limiter::new(second(rate, burst), spent));
-    let one = Arc::new(Limiter::single(second(rate, burst)));
+    let limiter = Arc::new(Limiter::new(per_second(rate, burst), spent));
+    let one = Arc::new(Limiter::single(per_second(rate, burst)));
     let admitted: Arc<Vec<AtomicUsize>> = Arc::new((0..=KEYS).map(|_| AtomicUsize::new(0)).collect());
     let began = Instant::now();
     let threads: Vec<_> = (0..4u64)
@@ -82,13 +82,13 @@ fn shared(rate: u64, burst: u64) -> Limiter {
     Limiter::single(Budget { burst, ..Budget::new(rate, BudgetKey::Global) })
 }
 
-/// How many of `count` requests at one moment are admitted.
+/// Returns how many of `count` simultaneous requests are admitted.
 fn admitted(limiter: &Limiter, count: usize, ms: u64) -> usize {
     (0..count).filter(|_| limiter.spend((), after(limiter, ms)).allowed).count()
 }
 
 #[test]
-fn a_lease_is_spent_at_its_rate_and_after_it_the_floor() {
+fn a_node_admits_the_leased_rate_and_the_floor_after_expiry() {
     let limiter = shared(1000, 100);
     let share =
         BudgetShare { part: WHOLE / 2, until: Some(after(&limiter, 3000)), floor: WHOLE / 128, places: 4 };
@@ -104,7 +104,7 @@ fn a_lease_is_spent_at_its_rate_and_after_it_the_floor() {
 }
 
 #[test]
-fn what_another_node_spent_of_the_burst_does_not_come_with_a_larger_lease() {
+fn a_larger_lease_does_not_refill_the_burst() {
     let limiter = shared(1000, 100);
     let share = |part, ms| {
         let until = Some(after(&limiter, ms) + 30 * SECOND);
@@ -117,7 +117,7 @@ fn what_another_node_spent_of_the_burst_does_not_come_with_a_larger_lease() {
 }
 
 #[test]
-fn a_new_budget_begins_with_its_burst_and_a_lone_node_has_all_of_it() {
+fn a_new_budget_starts_full_and_a_single_node_gets_the_whole_budget() {
     let budget = ClusterBudget::new("b", None, &Arc::new(shared(100, 50)));
     budget.set_unspent(true);
     let share =
@@ -131,7 +131,7 @@ fn a_new_budget_begins_with_its_burst_and_a_lone_node_has_all_of_it() {
 }
 
 #[test]
-fn what_is_under_way_stays_counted_when_its_budget_changes() {
+fn requests_in_flight_stay_counted_after_a_budget_change() {
     let budget = |most| Budget {
         in_flight: Some(most),
         scope: BudgetScope::Node,
@@ -146,7 +146,7 @@ fn what_is_under_way_stays_counted_when_its_budget_changes() {
 }
 
 #[test]
-fn who_is_cut_off_does_as_the_budget_says() {
+fn a_node_without_a_lease_applies_on_partition() {
     for (on_partition, expected) in [(OnPartition::Floor, 1), (OnPartition::Allow, 9), (OnPartition::Deny, 0)]
     {
         let budget = Budget { on_partition, ..Budget::new(1000, BudgetKey::Global) };
@@ -160,9 +160,9 @@ fn who_is_cut_off_does_as_the_budget_says() {
 #[test]
 #[ignore = "prints a figure, of an optimised build"]
 fn prints_what_a_decision_costs() {
-    // So much that all are admitted, and so little that one is.
+    // The high rate admits every request, and the low rate admits only the first.
     for (rate, what) in [(1_000_000_000, "admitted"), (1, "refused")] {
-        let (of_node, by_key) = (Limiter::single(second(rate, rate)), Limiter::keyed(second(rate, rate)));
+        let (of_node, by_key) = (Limiter::single(per_second(rate, rate)), Limiter::keyed(per_second(rate, rate)));
         let of_cluster = shared(rate, rate);
         let by_key_of_cluster = Limiter::keyed(of_cluster.budget().clone());
         let (start, later) = (after(&by_key_of_cluster, 0), after(&of_cluster, 9_000));
@@ -177,7 +177,7 @@ fn prints_what_a_decision_costs() {
 }
 
 proptest! {
-    /// Nodes whose shares are never more than the whole, and that change whenever they like.
+    /// The nodes' shares change at random times, but never add up to more than the budget.
     #[test]
     fn nodes_together_never_admit_more_than_burst_and_rate(
         steps in prop::collection::vec((0..3usize, 0..5u64, 1..40usize, any::<bool>()), 1..200),
@@ -187,7 +187,7 @@ proptest! {
         let start = nodes[2].epoch;
         let floor = WHOLE / 128;
         let set = |greatest: usize, now: Instant| {
-            // First those that get less.
+            // Lower the other nodes' shares before raising the largest share.
             for node in (0..3).filter(|node| *node != greatest).chain([greatest]) {
                 let part = if node == greatest { WHOLE / 32 * 27 } else { WHOLE / 16 };
                 nodes[node].share(BudgetShare { part, until: Some(now + 9 * SECOND), floor, places: 4 }, now);
@@ -204,16 +204,15 @@ proptest! {
             let spent = (0..count).filter(|_| nodes[node].spend((), now).allowed).count() as u64;
             admitted.push((ms, spent));
         }
-        for (place, (from, _)) in admitted.iter().enumerate() {
+        for (index, (from, _)) in admitted.iter().enumerate() {
             let mut sum = 0;
-            for (to, spent) in &admitted[place..] {
+            for (to, spent) in &admitted[index..] {
                 sum += spent;
                 prop_assert!(sum <= burst + (to - from) * rate / 1000 + 1, "{sum} in {} ms", to - from);
             }
         }
     }
 
-    /// Over every window of every sequence of requests.
     #[test]
     fn no_window_admits_more_than_burst_and_rate(
         rate in 1..5_000u64,
@@ -230,8 +229,8 @@ proptest! {
                 admitted.push(now_us);
             }
         }
-        for (place, from) in admitted.iter().enumerate() {
-            for (more, to) in admitted[place..].iter().enumerate() {
+        for (index, from) in admitted.iter().enumerate() {
+            for (more, to) in admitted[index..].iter().enumerate() {
                 let window_us = u128::from(to - from);
                 let refilled = window_us * u128::from(rate) / u128::from(per_ms * 1_000);
                 let others = more as u128;

@@ -1,7 +1,4 @@
-//! What a connection's bytes go through.
-//!
-//! Job: [`Io`] is a socket, encrypted or not, for everybody who reads and writes: none of them asks which. Neighbours:
-//! `socket` and `tls` do the work.
+//! One read and write interface for plain TCP and TLS connections.
 
 use std::{
     io::{self, IoSlice},
@@ -20,7 +17,7 @@ use crate::proxy::{
     },
 };
 
-/// A connection, whatever protects it.
+/// A plain or TLS-encrypted connection.
 #[derive(Debug)]
 pub(crate) enum Io {
     Tcp(TcpStream),
@@ -30,7 +27,7 @@ pub(crate) enum Io {
 // === impl Io ===
 
 impl Io {
-    /// The socket, for what concerns the connection and not its bytes.
+    /// Returns the underlying socket, for socket options and addresses.
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Tcp(tcp) => tcp,
@@ -38,7 +35,7 @@ impl Io {
         }
     }
 
-    /// Writes some of these bytes. Until it is ready, the next call must begin with the same bytes.
+    /// Writes a prefix of `bytes`. After `Pending`, the next call must start with the same bytes.
     pub(crate) fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self {
             Self::Tcp(tcp) => socket::poll_write(tcp, cx, bytes),
@@ -46,7 +43,7 @@ impl Io {
         }
     }
 
-    /// The same for pieces, of which a few small ones may be put together in `scratch`.
+    /// The vectored form of [`Self::poll_write`]. Small slices may be joined in `scratch`.
     pub(crate) fn poll_write_pieces(
         &self,
         cx: &mut Context<'_>,
@@ -59,7 +56,7 @@ impl Io {
         }
     }
 
-    /// Whether a write is not done, and the next one has to begin with the same bytes.
+    /// Returns whether a TLS write is incomplete and must be repeated with the same bytes.
     pub(crate) fn is_writing(&self) -> bool {
         match self {
             Self::Tcp(_) => false,
@@ -67,7 +64,7 @@ impl Io {
         }
     }
 
-    /// Whether the receiver took some of a write that is not done.
+    /// Returns whether a pending TLS write has made progress since the last call.
     pub(crate) fn has_moved(&self) -> bool {
         match self {
             Self::Tcp(_) => false,
@@ -75,14 +72,14 @@ impl Io {
         }
     }
 
-    /// Says in the protocol's own words that nothing more comes; a bare socket has none.
+    /// Sends the TLS `close_notify` alert. Does nothing on plain TCP.
     pub(crate) fn say_end(&self) {
         if let Self::Tls(stream) = self {
             stream.say_end();
         }
     }
 
-    /// Says so, and ends this direction. What was written must have left.
+    /// Sends `close_notify` and shuts down the write half. All earlier writes must be complete.
     pub(crate) fn end(&self) -> io::Result<()> {
         self.say_end();
         Ok(shutdown(self.tcp(), Shutdown::Write)?)

@@ -1,12 +1,12 @@
-//! Bytes from one socket to another, both ways, until both ways have ended.
+//! Copies bytes between two connections in both directions, for TCP proxying and WebSockets.
 //!
-//! Job: copy as a connection without a gateway in between would carry it: the end of one direction is passed on
-//! and leaves the other alone, a reset is passed on as a reset. A direction begins by reading into the one buffer
-//! of its worker and writing at once; when reads keep filling it, it goes on with splice(2), which moves pages
-//! instead of bytes. Invariants: a direction that waits for its reader holds neither buffer nor pipe, one that
-//! waits for its writer holds one of them and reads no further; nothing here awaits in the middle of a copy. A side
-//! that is not read is watched where that is how its reset shows. Neighbours: `tcp` and `upgrade` make the two ends,
-//! `socket` reads, writes and watches, `worker` owns the [`Copying`].
+//! The relay behaves like a direct connection: it forwards a half-close as a half-close and a reset as a
+//! reset. Each direction starts by copying through the worker's shared buffer, and switches to splice(2) when
+//! reads keep filling that buffer.
+//!
+//! A direction that waits for input holds no buffer or pipe. A direction whose receiver is slow holds one,
+//! and stops reading. No task yields while it uses the shared buffer. Sockets that are not being read are
+//! watched for resets.
 
 use std::{
     cell::Cell,
@@ -35,76 +35,77 @@ use crate::proxy::{
     },
 };
 
-/// After so many reads in a row that filled the buffer, pages are moved instead.
+/// The number of consecutive full-buffer reads after which a direction switches to splice(2).
 const FULL_READS_MAX: u8 = 2;
-/// Rounds of one direction before other tasks get their turn.
+/// Maximum number of copy steps per direction before yielding to other tasks.
 const ROUNDS_MAX: usize = 16;
-/// A stream that ends earlier saves the two system calls for keep-alive probes.
+/// The delay before enabling TCP keep-alive, which saves two system calls on short connections.
 const KEEP_ALIVE_AFTER: Duration = Duration::from_secs(1);
 
-/// What a stream has carried so far.
+/// The transfer statistics of a relayed connection.
 #[derive(Debug, Default)]
 pub(crate) struct Carried {
-    /// Bytes to the endpoint.
+    /// The number of bytes sent to the endpoint.
     pub(crate) up: Cell<u64>,
-    /// Bytes to the client.
+    /// The number of bytes sent to the client.
     pub(crate) down: Cell<u64>,
-    /// It did not end as both sides wanted.
+    /// Whether the connection ended with a reset.
     pub(crate) reset: Cell<bool>,
 }
 
-/// Two sockets, and what is on its way between them.
+/// A bidirectional relay between a client and an endpoint.
 #[derive(Debug)]
 pub(crate) struct Relay {
     client: Io,
     endpoint: Io,
-    ways: Ways,
+    state: RelayState,
 }
 
-/// What becomes of a relay's bytes.
+/// The state of a relay, separate from its sockets so that both can be borrowed at once.
 #[derive(Debug)]
-struct Ways {
+struct RelayState {
     worker: Rc<Worker>,
     listener: Rc<ListenerState>,
     deadline: Rc<Deadline>,
-    /// For anything to move.
+    /// The idle timer, restarted whenever bytes are transferred.
     wait: Wait,
     idle: Duration,
-    /// None: the endpoint's connection has keep-alive probes by now.
+    /// The time to enable TCP keep-alive towards the endpoint, or `None` once it is enabled.
     keep_alive_at: Option<Instant>,
     up: Direction,
     down: Direction,
-    /// Where it is told what was carried, if anybody wants to know.
+    /// Receives the transfer statistics, if the caller requested them.
     carried: Option<Rc<Carried>>,
 }
 
-/// One way from socket to socket.
+/// The state of one direction of a relay.
 #[derive(Debug)]
 struct Direction {
     state: DirectionState,
-    held: Held,
-    /// Bytes that the receiver took.
+    held: PendingData,
+    /// The number of bytes written to the receiver.
     carried: u64,
     full_reads: u8,
-    /// Splice does not work here.
+    /// Whether splice(2) is unavailable for this direction.
     copies_only: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DirectionState {
     Open,
-    /// The sender has ended; the receiver is told when what is held has been written.
+    /// The sender has closed. The EOF is forwarded after the pending bytes.
     Ending,
     Ended,
-    /// The receiver takes no more. What it sends is still carried: it may say why.
+    /// The receiver accepts no more data. The opposite direction continues, because it may carry an error
+    /// message.
     WriteClosed,
-    /// It takes no more, and did not end before that.
+    /// The receiver reset the connection without closing it first.
     Reset,
 }
 
-/// What was read and is not written yet.
+/// Bytes that have been read but not yet written.
 #[derive(Debug)]
-enum Held {
+enum PendingData {
     Nothing,
     Bytes { bytes: Vec<u8>, written: usize, _memory: UsedMemory },
     Pipe(Pipe),
@@ -112,18 +113,18 @@ enum Held {
 
 enum CopyStep {
     Moved(usize),
-    /// The sender has ended.
+    /// The sender reached EOF.
     End,
-    /// The receiver takes no more, because of this.
+    /// Writing to the receiver failed with this error.
     WriteClosed(ErrorKind),
-    /// Read it another way.
+    /// Nothing was written, and the caller should run the next step.
     Again,
 }
 
 // === impl Relay ===
 
 impl Relay {
-    /// Between `client` and `endpoint`; both directions end if nothing moves for `idle`.
+    /// Creates a relay that closes when no bytes are transferred for `idle`.
     pub(crate) fn new(
         worker: Rc<Worker>,
         listener: Rc<ListenerState>,
@@ -135,34 +136,34 @@ impl Relay {
         let (up, down) = (Direction::new(), Direction::new());
         let wait = Wait::default();
         let keep_alive_at = Some(worker.deadlines.coarse_now() + KEEP_ALIVE_AFTER);
-        let ways = Ways { worker, listener, deadline, wait, idle, keep_alive_at, up, down, carried: None };
-        Self { client, endpoint, ways }
+        let state = RelayState { worker, listener, deadline, wait, idle, keep_alive_at, up, down, carried: None };
+        Self { client, endpoint, state }
     }
 
-    /// Has what is carried counted there, too.
+    /// Makes the relay report its transfer statistics to `carried`.
     pub(crate) fn count_in(&mut self, carried: Rc<Carried>) {
-        self.ways.carried = Some(carried);
+        self.state.carried = Some(carried);
     }
 
-    /// Has `bytes` go to the endpoint before what the client sends.
+    /// Queues `bytes` for the endpoint, ahead of the client's data.
     pub(crate) fn send_first(&mut self, bytes: Vec<u8>) {
-        self.ways.up.hold(bytes);
+        self.state.up.hold(bytes);
     }
 
-    /// Has `bytes` go to the client before what the endpoint sends.
+    /// Queues `bytes` for the client, ahead of the endpoint's data.
     pub(crate) fn send_back_first(&mut self, bytes: Vec<u8>) {
-        self.ways.down.hold(bytes);
+        self.state.down.hold(bytes);
     }
 
     /// Copies until both directions have ended.
     pub(crate) async fn run(mut self) -> Result<(), ProxyError> {
-        // Not moved out, which would take their room a second time.
-        let ways = &mut self.ways;
+        // Borrow the fields, because moving them out would store them twice in the future.
+        let state = &mut self.state;
         let mut client = (&self.client, Watch::new(self.client.tcp()));
         let mut endpoint = (&self.endpoint, Watch::new(self.endpoint.tcp()));
         let mut is_first = true;
         std::future::poll_fn(|cx| {
-            let polled = ways.poll(cx, &mut client, &mut endpoint);
+            let polled = state.poll(cx, &mut client, &mut endpoint);
             if std::mem::take(&mut is_first) {
                 socket::finish_handshake(endpoint.0.tcp());
             }
@@ -174,7 +175,7 @@ impl Relay {
 
 // === impl Ways ===
 
-impl Ways {
+impl RelayState {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -193,8 +194,9 @@ impl Ways {
             (Ok(false), Ok(false)) => {}
             (Ok(_), Ok(_)) => self.wait.restart(),
         }
-        // Only an error tells of one who is not read: because it has ended, or the endpoint does not take its bytes.
-        // What an endpoint said before its reset is read first, however slow the client is.
+        // A socket that is not being read, after EOF or under backpressure, must be watched for errors. The
+        // endpoint is watched only once reading from it has ended, so that a slow client still gets the data
+        // sent before a reset.
         if !self.up.reads()
             && let Some(reason) = client_watch.gone(cx)
         {
@@ -221,13 +223,13 @@ impl Ways {
         Poll::Pending
     }
 
-    /// One side is gone without an end: the other is to know that it was not one.
+    /// Makes both sockets close with RST, so that an aborted connection does not look like a clean close.
     fn reset(&self, sides: [&Io; 2]) -> Poll<Result<(), ProxyError>> {
         if let Some(carried) = &self.carried {
             carried.reset.set(true);
         }
         for side in sides {
-            // A side that cannot be told is gone itself.
+            // Ignore errors, which mean that this socket is already disconnected.
             let _ = side.tcp().set_zero_linger();
         }
         Poll::Ready(Ok(()))
@@ -240,7 +242,7 @@ impl Direction {
     fn new() -> Self {
         Self {
             state: DirectionState::Open,
-            held: Held::Nothing,
+            held: PendingData::Nothing,
             carried: 0,
             full_reads: 0,
             copies_only: false,
@@ -250,7 +252,7 @@ impl Direction {
     fn hold(&mut self, bytes: Vec<u8>) {
         if !bytes.is_empty() {
             let _memory = UsedMemory::new(bytes.len());
-            self.held = Held::Bytes { bytes, written: 0, _memory };
+            self.held = PendingData::Bytes { bytes, written: 0, _memory };
         }
     }
 
@@ -259,26 +261,27 @@ impl Direction {
     }
 
     fn is_held(&self) -> bool {
-        !matches!(self.held, Held::Nothing)
+        !matches!(self.held, PendingData::Nothing)
     }
 
-    /// Whether it waits for its sender, and is woken by whatever comes.
+    /// Returns whether this direction is reading from its sender, and so would notice a reset.
     fn reads(&self) -> bool {
         self.state == DirectionState::Open && !self.is_held()
     }
 
-    /// The receiver takes no more.
+    /// Stops this direction and discards its pending data, because the receiver has failed.
     fn close_write(&mut self, reason: ErrorKind) {
         if matches!(self.state, DirectionState::WriteClosed | DirectionState::Reset) {
             return;
         }
-        self.held = Held::Nothing;
-        // After an end the system says that the pipe is broken.
+        self.held = PendingData::Nothing;
+        // The kernel reports EPIPE if the peer closed cleanly before the reset.
         self.state =
             if reason == ErrorKind::BrokenPipe { DirectionState::WriteClosed } else { DirectionState::Reset };
     }
 
-    /// Moves what can be moved now; whether anything was. `other`: the opposite direction. An error: `from` is gone.
+    /// Transfers available data and returns whether there was progress. `other` is the state of the opposite
+    /// direction. Fails if reading from `from` fails.
     fn advance(
         &mut self,
         cx: &mut Context<'_>,
@@ -294,19 +297,19 @@ impl Direction {
                 (_, DirectionState::Ended | DirectionState::WriteClosed | DirectionState::Reset) => {
                     return Ok(moved);
                 }
-                (Held::Bytes { .. } | Held::Pipe(_), _) => self.flush(cx, to, copying),
-                (Held::Nothing, DirectionState::Ending) => {
+                (PendingData::Bytes { .. } | PendingData::Pipe(_), _) => self.flush(cx, to, copying),
+                (PendingData::Nothing, DirectionState::Ending) => {
                     if other == DirectionState::Ended {
-                        // The relay ends with this poll, and closing the socket sends the end.
+                        // The relay finishes in this poll, and closing the socket sends the FIN.
                         to.say_end();
                     } else {
-                        // A receiver that is gone needs no end.
+                        // Ignore errors, because a disconnected receiver needs no FIN.
                         let _ = to.end();
                     }
                     self.state = DirectionState::Ended;
                     return Ok(true);
                 }
-                (Held::Nothing, DirectionState::Open) => match (from, to) {
+                (PendingData::Nothing, DirectionState::Open) => match (from, to) {
                     (Io::Tcp(from), Io::Tcp(_)) if self.full_reads >= FULL_READS_MAX && !self.copies_only => {
                         self.fill_pipe(cx, from, copying)
                     }
@@ -329,7 +332,7 @@ impl Direction {
         Ok(moved)
     }
 
-    /// Reads into the worker's buffer and writes at once; what is not taken is held.
+    /// Copies one read through the worker's buffer, and saves the bytes that could not be written.
     fn copy(
         &mut self,
         cx: &mut Context<'_>,
@@ -360,29 +363,29 @@ impl Direction {
         Poll::Ready(Ok(CopyStep::Moved(written)))
     }
 
-    /// Writes what is held.
+    /// Writes the pending data to the receiver.
     fn flush(&mut self, cx: &mut Context<'_>, to: &Io, copying: &Copying) -> Poll<io::Result<CopyStep>> {
         let (written, done) = match &mut self.held {
-            Held::Nothing => return Poll::Ready(Ok(CopyStep::Again)),
-            Held::Bytes { bytes, written, .. } => match ready!(to.poll_write(cx, &bytes[*written..])) {
+            PendingData::Nothing => return Poll::Ready(Ok(CopyStep::Again)),
+            PendingData::Bytes { bytes, written, .. } => match ready!(to.poll_write(cx, &bytes[*written..])) {
                 Ok(more) => {
                     *written += more;
                     (more, *written == bytes.len())
                 }
                 Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
             },
-            Held::Pipe(pipe) => match ready!(pipe.poll_drain(cx, to.tcp())) {
+            PendingData::Pipe(pipe) => match ready!(pipe.poll_drain(cx, to.tcp())) {
                 Ok(more) => (more, pipe.is_empty()),
                 Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
             },
         };
-        if done && let Held::Pipe(pipe) = std::mem::replace(&mut self.held, Held::Nothing) {
+        if done && let PendingData::Pipe(pipe) = std::mem::replace(&mut self.held, PendingData::Nothing) {
             copying.give_back(pipe);
         }
         Poll::Ready(Ok(CopyStep::Moved(written)))
     }
 
-    /// Moves what `from` has into a pipe, which is then held.
+    /// Splices the available bytes of `from` into a pipe, which becomes the pending data.
     fn fill_pipe(
         &mut self,
         cx: &mut Context<'_>,
@@ -392,7 +395,7 @@ impl Direction {
         loop {
             ready!(from.poll_read_ready(cx))?;
             let Ok(mut pipe) = copying.pipe() else {
-                // Out of descriptors, perhaps: copying needs none.
+                // File descriptors may be exhausted, so fall back to copying.
                 self.copies_only = true;
                 return Poll::Ready(Ok(CopyStep::Again));
             };
@@ -402,11 +405,11 @@ impl Direction {
                     return Poll::Ready(Ok(CopyStep::End));
                 }
                 Ok(moved) => {
-                    // What comes in small pieces is cheaper to copy.
+                    // Switch back to copying, which is cheaper for small reads.
                     if moved < BUFFER_BYTES {
                         self.full_reads = 0;
                     }
-                    self.held = Held::Pipe(pipe);
+                    self.held = PendingData::Pipe(pipe);
                     return Poll::Ready(Ok(CopyStep::Again));
                 }
                 Err(error) => {

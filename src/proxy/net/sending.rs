@@ -1,9 +1,8 @@
-//! An HTTP/1 message on its way out.
+//! Writes HTTP/1 requests and responses.
 //!
-//! Job: [`Sending`] writes a head and then a body in pieces, framed as the head says, with as few system calls as the
-//! pieces allow: a head leaves with the first piece, a last chunk with the end. Invariants: one piece of the body is
-//! held at a time, so a body is read no faster than the receiver takes it. Neighbours: `connection` sends requests with
-//! it, `http1` responses.
+//! To save system calls, [`Sending`] writes the head together with the first body chunk, and the last chunk
+//! together with the terminator. It holds one chunk at a time, so a body is read no faster than the receiver
+//! accepts it.
 
 use std::{
     io::{IoSlice, Write},
@@ -21,57 +20,58 @@ use crate::proxy::{
     worker::reuse::SharedBuffer,
 };
 
-/// Chunks up to this size are put together, as many as are there and fit.
-const SMALL_MAX: usize = 1 << 10;
-const TOGETHER_MAX: usize = 3 << 10;
+/// Body chunks up to this size are coalesced into one write.
+const SMALL_CHUNK_MAX: usize = 1 << 10;
+const COALESCED_BYTES_MAX: usize = 3 << 10;
 /// Further names in a `Trailer` header are ignored, because a parsed name takes many times the memory of its text.
 const ANNOUNCED_TRAILERS_MAX: usize = 64;
 
-/// What is still to be written of a message.
+/// The unwritten remainder of an HTTP/1 message.
 pub(crate) struct Sending<B> {
     head: Option<Rc<[u8]>>,
-    body: Option<Box<Framed<B>>>,
-    /// How much of what is to be written next (head and piece of the body) is written.
+    body: Option<Box<BodyEncoder<B>>>,
+    /// The number of bytes already written of the pending head and body chunk.
     written: usize,
     has_begun: bool,
     has_progressed: bool,
     is_blocked: bool,
-    /// Nothing follows it on its connection.
+    /// Whether this is the last message on its connection.
     pub(crate) ends_connection: bool,
 }
 
-/// Where a body's end is to be seen.
+/// The encoding of an outgoing HTTP/1 body.
 #[derive(Debug, Clone)]
 pub(crate) enum Framing {
-    /// It is as long as its head says, or ends with the connection.
+    /// The body is delimited by Content-Length or by closing the connection.
     Plain,
-    /// It comes in chunks, and these fields may follow it.
+    /// Chunked encoding, with the names of the permitted trailers.
     Chunks(Rc<[HeaderName]>),
 }
 
-/// Why a message was not sent whole.
+/// The reason why a message could not be sent completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unsent {
-    /// The receiver takes no more.
+    /// Writing to the connection failed.
     Closed,
-    /// The body failed.
+    /// Reading the body from its source failed.
     Body,
 }
 
-/// A body, one piece of it at a time.
-struct Framed<B> {
+/// Encodes a body, one chunk at a time.
+struct BodyEncoder<B> {
     body: B,
     framing: Framing,
     ended: bool,
-    /// It breaks off behind what is to be written.
+    /// Whether the body source has failed. The error is reported after the buffered bytes are written.
     failed: bool,
-    /// What frames the data before and behind it.
-    before: Vec<u8>,
+    /// The bytes to write before `data`: chunk sizes, coalesced small chunks and trailers.
+    prefix: Vec<u8>,
     data: Bytes,
-    behind: &'static [u8],
+    suffix: &'static [u8],
 }
 
-/// Writes a field's line. One after the other and not in a loop: two bytes whose number is known take one instruction.
+/// Appends a header line. The calls are not a loop, so that each two-byte constant compiles to one
+/// instruction.
 pub(crate) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b": ");
@@ -82,7 +82,7 @@ pub(crate) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
 // === impl Framing ===
 
 impl Framing {
-    /// Chunks, and the fields that the head announces may follow them.
+    /// Returns chunked framing that permits the trailers named in the `Trailer` header.
     pub(crate) fn chunks(head: &HeaderMap) -> Self {
         let lists = head.get_all(header::TRAILER).iter();
         let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
@@ -106,50 +106,50 @@ impl<B> Sending<B> {
         }
     }
 
-    /// A head, and the body that follows it.
     pub(crate) fn new(head: Rc<[u8]>, body: Option<(B, Framing)>) -> Self {
         let body = body.map(|(body, framing)| {
-            Box::new(Framed {
+            Box::new(BodyEncoder {
                 body,
                 framing,
                 ended: false,
                 failed: false,
-                before: Vec::new(),
+                prefix: Vec::new(),
                 data: Bytes::new(),
-                behind: b"",
+                suffix: b"",
             })
         });
         Self { head: Some(head), body, ..Self::nothing() }
     }
 
-    /// Writes no more of it.
+    /// Discards the rest of the message.
     pub(crate) fn give_up(&mut self) {
         (self.head, self.body) = (None, None);
     }
 
-    /// Whether everything is written.
+    /// Returns whether the whole message has been written.
     pub(crate) fn is_done(&self) -> bool {
         self.head.is_none() && self.body.is_none()
     }
 
-    /// Whether any byte is written.
+    /// Returns whether any byte has been written.
     pub(crate) fn has_begun(&self) -> bool {
         self.has_begun
     }
 
-    /// Whether the receiver took any of it at the last poll.
+    /// Returns whether the last poll wrote any bytes.
     pub(crate) fn has_progressed(&self) -> bool {
         self.has_progressed
     }
 
-    /// Whether it is the receiver that everyone waits for.
+    /// Returns whether the last poll was blocked by the receiver, and not by the body source.
     pub(crate) fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
-    /// Writes what there is of the message; ready when all of it is written. Small pieces are put together in `scratch`.
+    /// Writes as much as possible, and is ready when the message is complete. Small slices are joined in
+    /// `scratch`.
     pub(crate) fn poll(
         &mut self,
         io: &Io,
@@ -161,11 +161,11 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
             if let Some(body) = &mut self.body {
                 body.fill(cx)?;
             }
-            let (before, data, behind) = match &self.body {
-                Some(body) => (&*body.before, &*body.data, body.behind),
+            let (prefix, data, suffix) = match &self.body {
+                Some(body) => (&*body.prefix, &*body.data, body.suffix),
                 None => (&[][..], &[][..], &[][..]),
             };
-            let pieces = [self.head.as_deref().unwrap_or_default(), before, data, behind];
+            let pieces = [self.head.as_deref().unwrap_or_default(), prefix, data, suffix];
             let total: usize = pieces.iter().map(|piece| piece.len()).sum();
             if total == 0 {
                 if self.body.as_ref().is_some_and(|body| !body.ended) {
@@ -190,14 +190,14 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
             if self.written == total {
                 self.written = 0;
                 self.head = None;
-                self.body = self.body.take().and_then(Framed::next);
+                self.body = self.body.take().and_then(BodyEncoder::next);
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-/// What of `pieces` comes after the first `written` bytes.
+/// Returns `pieces` without their first `written` bytes.
 fn unwritten(pieces: [&[u8]; 4], written: usize) -> [IoSlice<'_>; 4] {
     let mut left = written;
     pieces.map(|piece| {
@@ -209,20 +209,20 @@ fn unwritten(pieces: [&[u8]; 4], written: usize) -> [IoSlice<'_>; 4] {
 
 // === impl Framed ===
 
-impl<B: Body<Data = Bytes> + Unpin> Framed<B> {
-    /// Fetches the next piece if none is waiting and there is one.
+impl<B: Body<Data = Bytes> + Unpin> BodyEncoder<B> {
+    /// Polls the body for the next chunk, unless a chunk is still pending.
     fn fill(&mut self, cx: &mut Context<'_>) -> Result<(), Unsent> {
-        if !self.data.is_empty() || !self.before.is_empty() {
+        if !self.data.is_empty() || !self.prefix.is_empty() {
             return Ok(());
         }
         if self.failed {
             return Err(Unsent::Body);
         }
-        while !self.ended && self.data.is_empty() && self.before.len() < TOGETHER_MAX {
+        while !self.ended && self.data.is_empty() && self.prefix.len() < COALESCED_BYTES_MAX {
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else { break };
             let frame = match frame.transpose() {
                 Ok(frame) => frame,
-                Err(_) if self.before.is_empty() => return Err(Unsent::Body),
+                Err(_) if self.prefix.is_empty() => return Err(Unsent::Body),
                 Err(_) => {
                     self.failed = true;
                     break;
@@ -235,14 +235,14 @@ impl<B: Body<Data = Bytes> + Unpin> Framed<B> {
             };
             let trailers = match frame.map(|frame| frame.into_data()) {
                 Some(Ok(data)) if !data.is_empty() => {
-                    write!(self.before, "{:x}\r\n", data.len()).map_err(|_| Unsent::Body)?;
-                    if data.len() <= SMALL_MAX && !self.ended {
-                        self.before.extend_from_slice(&data);
-                        self.before.extend_from_slice(b"\r\n");
+                    write!(self.prefix, "{:x}\r\n", data.len()).map_err(|_| Unsent::Body)?;
+                    if data.len() <= SMALL_CHUNK_MAX && !self.ended {
+                        self.prefix.extend_from_slice(&data);
+                        self.prefix.extend_from_slice(b"\r\n");
                         continue;
                     }
                     self.data = data;
-                    self.behind = if self.ended { b"\r\n0\r\n\r\n" } else { b"\r\n" };
+                    self.suffix = if self.ended { b"\r\n0\r\n\r\n" } else { b"\r\n" };
                     continue;
                 }
                 Some(Ok(_)) if !self.ended => continue,
@@ -250,19 +250,19 @@ impl<B: Body<Data = Bytes> + Unpin> Framed<B> {
                 Some(Err(frame)) => frame.into_trailers().ok(),
             };
             self.ended = true;
-            self.before.extend_from_slice(b"0\r\n");
+            self.prefix.extend_from_slice(b"0\r\n");
             for (name, value) in trailers.iter().flatten().filter(|(name, _)| announced.contains(name)) {
-                write_field(&mut self.before, name.as_str(), value.as_bytes());
+                write_field(&mut self.prefix, name.as_str(), value.as_bytes());
             }
-            self.behind = b"\r\n";
+            self.suffix = b"\r\n";
         }
         Ok(())
     }
 
-    /// The piece is written: what remains, if any.
+    /// Clears the written chunk. Returns `None` if the body is complete.
     fn next(mut self: Box<Self>) -> Option<Box<Self>> {
-        self.before.clear();
-        (self.data, self.behind) = (Bytes::new(), b"");
+        self.prefix.clear();
+        (self.data, self.suffix) = (Bytes::new(), b"");
         (!self.ended).then_some(self)
     }
 }

@@ -1,9 +1,8 @@
-//! A socket that several parts look at: one reads, one writes, one only wants to know whether the other side is gone.
+//! Socket I/O through shared references, so that a reader, a writer and a disconnect [`Watch`] can use one
+//! socket.
 //!
-//! Job: tokio's own reading and writing by shared reference, and [`Watch`]. Invariants: a piece that did not fill the
-//! buffer, or was not taken whole, costs no second system call to find that there is no more; whoever waits is woken
-//! by the driver of its own thread, so nothing becomes ready between a call and the note that it did not suffice.
-//! Neighbours: `buffers`, `sending` and `relay` read and write, `reader` and `relay` watch.
+//! A short read or write clears the socket's readiness, which saves the system call that would return
+//! `WouldBlock`. No event is lost, because the I/O driver runs on the same thread.
 
 use std::{
     future::Future,
@@ -28,77 +27,80 @@ use crate::proxy::worker::{
     reuse::SharedBuffer,
 };
 
-/// Several pieces of so many bytes together are copied into one: a copy of a few kilobytes costs less than the
-/// kernel's work for a list of pieces.
+/// Slices up to this total size are joined before writing, because a small copy is cheaper than a vectored
+/// write.
 const COPIED_MAX: usize = 4 << 10;
 
-/// When a quiet connection shows that it lives. Load balancers on the way forget one after minutes: Azure's after four.
+/// TCP keep-alive for idle connections. Load balancers drop idle connections after a few minutes, Azure's
+/// after four.
 pub(crate) const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(120));
 
-/// Whether the other side is gone for good: it reset the connection, or was silent for longer than the system waits.
-/// For as long as nobody reads, which would tell as well; a mere end is only heard by reading. Nothing is registered
-/// or allocated before the first question.
+/// Detects a reset or TCP timeout on a socket that is not being read. It does not detect a clean close.
+/// Nothing is registered or allocated before the first poll.
 pub(crate) struct Watch<'a> {
     pub(crate) tcp: &'a TcpStream,
     state: WatchState<'a>,
 }
 
 enum WatchState<'a> {
-    Asleep,
+    Unregistered,
     Watching(Pin<Box<dyn Future<Output = ()> + 'a>>),
-    Gone(ErrorKind),
+    Disconnected(ErrorKind),
 }
 
 // === impl Watch ===
 
 impl<'a> Watch<'a> {
     pub(crate) fn new(tcp: &'a TcpStream) -> Self {
-        Self { tcp, state: WatchState::Asleep }
+        Self { tcp, state: WatchState::Unregistered }
     }
 
-    /// Why it is gone; if it is not, the task is woken when it is. A broken pipe: its end came before that.
+    /// Returns the error if the peer has disconnected, and otherwise registers the waker. `BrokenPipe` means
+    /// that the peer closed cleanly first.
     pub(crate) fn gone(&mut self, cx: &mut Context<'_>) -> Option<ErrorKind> {
         let tcp = self.tcp;
-        if matches!(self.state, WatchState::Asleep) {
-            // An error of waiting would be the runtime's end.
+        if matches!(self.state, WatchState::Unregistered) {
+            // Waiting fails only when the runtime shuts down.
             self.state = WatchState::Watching(Box::pin(async { drop(tcp.ready(Interest::ERROR).await) }));
         }
         if let WatchState::Watching(error) = &mut self.state
             && error.as_mut().poll(cx).is_ready()
         {
-            // None is left if writing has met it, and told.
+            // A failed write may already have consumed the socket error.
             let error = tcp.take_error().ok().flatten();
-            self.state = WatchState::Gone(error.map_or(ErrorKind::BrokenPipe, |error| error.kind()));
+            self.state = WatchState::Disconnected(error.map_or(ErrorKind::BrokenPipe, |error| error.kind()));
         }
         match self.state {
-            WatchState::Gone(reason) => Some(reason),
-            WatchState::Asleep | WatchState::Watching(_) => None,
+            WatchState::Disconnected(reason) => Some(reason),
+            WatchState::Unregistered | WatchState::Watching(_) => None,
         }
     }
 }
 
 // === opening ===
 
-/// Has the last packet of the handshake wait for the first bytes, up to 200 ms: a tenth of what a short connection costs.
+/// Delays the final ACK of the TCP handshake by up to 200 ms, so that it travels with the first data. This
+/// saves a tenth of the cost of a short connection.
 pub(crate) fn defer_handshake(socket: &TcpSocket) {
-    // Where the system does not know the option, the packet leaves at once.
+    // If the option is unsupported, the ACK is simply sent immediately.
     let _ = SockRef::from(socket).set_tcp_quickack(false);
 }
 
-/// Sends that packet now, unless bytes have taken it along: the server may speak first. Its first response is acknowledged at once.
+/// Sends a deferred handshake ACK now, because the server may be the first to send. The server's first data
+/// is acknowledged immediately too.
 pub(crate) fn finish_handshake(tcp: &TcpStream) {
     let _ = tcp.set_quickack(true);
 }
 
-/// Has the system probe a connection that this side has opened, see [`KEEPALIVE`].
+/// Enables TCP keep-alive on an outgoing connection.
 pub(crate) fn keep_alive(tcp: &TcpStream) {
-    // It fails for a connection that is gone, which its next use finds out.
+    // Ignore errors, because the next read or write detects a broken connection.
     let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
 }
 
 // === reading and writing ===
 
-/// Reads some of what is there; 0: the other side has ended.
+/// Reads available bytes into `buffer`. Returns 0 at EOF.
 pub(crate) fn poll_read(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
@@ -106,11 +108,11 @@ pub(crate) fn poll_read(
 ) -> Poll<io::Result<usize>> {
     loop {
         ready!(tcp.poll_read_ready(cx))?;
-        let room = buffer.chunk_mut().len();
+        let capacity = buffer.chunk_mut().len();
         match tcp.try_read_buf(buffer) {
             Ok(read) => {
-                if (1..room).contains(&read) {
-                    mark_spent(tcp, Interest::READABLE);
+                if (1..capacity).contains(&read) {
+                    clear_readiness(tcp, Interest::READABLE);
                 }
                 return Poll::Ready(Ok(read));
             }
@@ -120,12 +122,11 @@ pub(crate) fn poll_read(
     }
 }
 
-/// Writes some of these bytes.
 pub(crate) fn poll_write(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
     poll_send(tcp, cx, bytes, SendFlags::empty())
 }
 
-/// Writes some of these pieces; a few small ones are put together in `scratch`.
+/// Performs a vectored write. Small slices are joined in `scratch` first.
 pub(crate) fn poll_write_pieces(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
@@ -150,7 +151,8 @@ pub(crate) fn poll_write_pieces(
     }
 }
 
-/// Writes some of the last pieces, and ends this direction if that was all of a few: they and the end are one packet then.
+/// Writes the last bytes of a connection. If they are small and written completely, also shuts down the write
+/// half, so that data and FIN share a packet.
 pub(crate) fn poll_write_last(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
@@ -164,13 +166,14 @@ pub(crate) fn poll_write_last(
     pieces.iter().for_each(|piece| scratch.extend_from_slice(piece));
     let written = ready!(poll_write_before_end(tcp, cx, &scratch))?;
     if written == scratch.len() {
-        // A receiver that is gone needs no end.
+        // Ignore errors, because a disconnected receiver needs no FIN.
         let _ = shutdown(tcp, Shutdown::Write);
     }
     Poll::Ready(Ok(written))
 }
 
-/// Like [`poll_write`], but the bytes wait for the end of this direction, which must follow at once.
+/// Writes with `MSG_MORE`, so that the data waits for the FIN. The caller must shut down the write half
+/// immediately.
 pub(crate) fn poll_write_before_end(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
@@ -190,7 +193,7 @@ fn poll_send(
         match tcp.try_io(Interest::WRITABLE, || Ok(send(tcp, bytes, flags | SendFlags::NOSIGNAL)?)) {
             Ok(written) => {
                 if (1..bytes.len()).contains(&written) {
-                    mark_spent(tcp, Interest::WRITABLE);
+                    clear_readiness(tcp, Interest::WRITABLE);
                 }
                 return Poll::Ready(Ok(written));
             }
@@ -200,28 +203,30 @@ fn poll_send(
     }
 }
 
-/// Waits until the system has sent all that was written, or cannot; not while descriptors are scarce. For the end of a connection:
-/// writing is slow afterwards.
+/// Waits until the kernel has sent all written data or the connection fails. Returns immediately if file
+/// descriptors are scarce. Use this only before closing, because later writes are slow.
 pub(crate) async fn all_sent(tcp: &TcpStream) {
     if Descriptors::are_scarce() {
         return;
     }
     let _counted = Used::new(1);
-    // It is writable only then. A second descriptor, because the runtime believes the first one is already.
+    // With `TCP_NOTSENT_LOWAT` at 1, the socket is writable only when all data is sent. Use a duplicate
+    // descriptor, because tokio has cached the original as writable.
     let second = SockRef::from(tcp).set_tcp_notsent_lowat(1).and_then(|()| tcp.as_fd().try_clone_to_owned());
     if let Ok(second) = second.and_then(|second| TcpStream::from_std(second.into())) {
         drop(second.writable().await);
     }
 }
 
-/// Whether the other side is known to have ended in good order, behind what is still to be read. No system call.
+/// Returns whether the peer is known to have closed cleanly, even if unread data remains. Makes no system
+/// call.
 pub(crate) fn has_ended(tcp: &TcpStream) -> bool {
     let ready = tcp.ready(Interest::READABLE | Interest::ERROR).now_or_never();
     matches!(ready, Some(Ok(ready)) if ready.is_read_closed() && !ready.is_error())
 }
 
-/// Notes that the system must tell of more before it is worth asking it.
-fn mark_spent(tcp: &TcpStream, interest: Interest) {
+/// Clears tokio's cached readiness, so that the next operation waits for a new event.
+fn clear_readiness(tcp: &TcpStream, interest: Interest) {
     let _ = tcp.try_io(interest, || io::Result::<()>::Err(ErrorKind::WouldBlock.into()));
 }
 
@@ -234,14 +239,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn not_all_is_sent_until_the_other_side_has_room_for_it() {
+    async fn all_sent_waits_until_the_receiver_reads() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let receiver = TcpSocket::new_v4().unwrap();
         receiver.set_recv_buffer_size(4 << 10).unwrap();
         let mut receiver = receiver.connect(listener.local_addr().unwrap()).await.unwrap();
         let (sender, _) = listener.accept().await.unwrap();
         sender.writable().await.unwrap();
-        // More than the receiver has room for, and less than the sender has.
+        // This exceeds the receive buffer, but fits into the send buffer.
         let written = sender.try_write(&[0; 64 << 10]).unwrap();
         let mut all_sent = pin!(all_sent(&sender));
         for _ in 0..10 {

@@ -1,9 +1,8 @@
-//! A TLS connection that several parts look at, as they do at a socket.
+//! A client or server TLS stream that is read and written through shared references.
 //!
-//! Job: [`TlsStream`] is a socket and the session on it, of either side. Invariants: what was encrypted leaves before more
-//! is, so a slow receiver has at most [`UNSENT_MAX`] bytes waiting here; a write counts once its bytes have left, and is
-//! repeated with the same bytes until then. Neighbours: `io` chooses between this and a bare socket, `handshake` begins
-//! it.
+//! Ciphertext is flushed before more is encrypted, so a slow receiver holds at most [`UNSENT_MAX`] bytes
+//! here. A write completes only when its ciphertext has reached the socket; until then, the caller must
+//! repeat it with the same bytes.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,15 +20,15 @@ use crate::proxy::{
     worker::{memory::UsedMemory, reuse::Reusable},
 };
 
-/// Bytes that are encrypted at once.
+/// Maximum number of bytes that are encrypted in one write.
 const UNSENT_MAX: usize = 128 << 10;
-/// What a session takes while nothing happens.
+/// The estimated memory of an idle TLS session.
 const SESSION_BYTES: usize = 8 << 10;
-/// Bytes that are read at once: the session itself would ask the system for 4 KiB at a time.
+/// Maximum size of one socket read. On its own, rustls would read only 4 KiB at a time.
 const READ_MAX: usize = 48 << 10;
 
 thread_local! {
-    /// Where these are put before the session has them: one block for all connections of a thread, and empty between two reads.
+    /// The ciphertext buffer shared by all connections of a thread. No data is carried over between reads.
     static READ: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_MAX]);
 }
 
@@ -38,16 +37,16 @@ thread_local! {
 pub(crate) struct TlsStream {
     pub(crate) tcp: TcpStream,
     session: RefCell<Connection>,
-    /// Bytes of the write under way: they are encrypted, and have not all left.
+    /// The plaintext length of the write that is encrypted but not completely flushed.
     taken: Cell<usize>,
-    /// The receiver has taken something since somebody asked.
+    /// Whether bytes were written to the socket since the last call of `has_moved`.
     has_moved: Cell<bool>,
     received: Cell<RecordPosition>,
     _memory: UsedMemory,
 }
 
-/// The socket as the session reads and writes it.
-struct Wire<'a>(&'a TlsStream);
+/// Adapts the socket to the `Read` and `Write` traits for rustls.
+struct SocketAdapter<'a>(&'a TlsStream);
 
 // === impl TlsStream ===
 
@@ -64,8 +63,8 @@ impl TlsStream {
         }
     }
 
-    /// Shakes hands. What costs time is done by one at a time: what else the thread has to do has its turn in between,
-    /// however many clients come at once.
+    /// Performs the TLS handshake. The semaphore `turns` serializes the expensive steps, so that many
+    /// simultaneous handshakes cannot starve the thread's other tasks.
     pub(crate) async fn handshake(&self, turns: &Semaphore) -> io::Result<()> {
         loop {
             poll_fn(|cx| self.poll_flush(cx, &mut self.session.borrow_mut())).await?;
@@ -80,17 +79,17 @@ impl TlsStream {
             {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
-            // The next one's turn comes after everybody else's.
+            // Yield while holding the permit, so that other tasks run before the next handshake.
             tokio::task::yield_now().await;
         }
     }
 
-    /// What the two ends agreed on, once the handshake is done.
-    pub(crate) fn with_session<T>(&self, look: impl FnOnce(&Connection) -> T) -> T {
-        look(&self.session.borrow())
+    /// Gives access to the negotiated parameters of the TLS session.
+    pub(crate) fn with_session<T>(&self, inspect: impl FnOnce(&Connection) -> T) -> T {
+        inspect(&self.session.borrow())
     }
 
-    /// The version as metrics name it.
+    /// Returns the TLS version as a metric label.
     pub(crate) fn version(&self) -> &'static str {
         match self.session.borrow().protocol_version() {
             Some(ProtocolVersion::TLSv1_3) => "1.3",
@@ -99,25 +98,25 @@ impl TlsStream {
         }
     }
 
-    /// Reads some of what is there; 0: the other side has said that nothing more comes.
+    /// Reads available plaintext into `buffer`. Returns 0 after the peer's `close_notify`.
     pub(crate) fn poll_read(
         &self,
         cx: &mut Context<'_>,
         buffer: &mut impl BufMut,
     ) -> Poll<io::Result<usize>> {
         let mut session = self.session.borrow_mut();
-        let mut taken = take(&mut session, buffer).transpose()?;
+        let mut taken = take_plaintext(&mut session, buffer).transpose()?;
         while taken.is_none() {
-            taken = ready!(self.poll_wire(cx, &mut session, buffer))?;
+            taken = ready!(self.poll_read_and_decrypt(cx, &mut session, buffer))?;
         }
         Poll::Ready(Ok(taken.unwrap_or_default()))
     }
 
-    /// Writes some of these pieces. Until it is ready, the next call must begin with the same bytes.
+    /// Writes a prefix of `pieces`. After `Pending`, the next call must start with the same bytes.
     pub(crate) fn poll_write(&self, cx: &mut Context<'_>, pieces: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let mut session = self.session.borrow_mut();
         if self.taken.get() == 0 {
-            // What was left of something else may have the room.
+            // Flush earlier records first, because they count against the buffer limit.
             ready!(self.poll_flush(cx, &mut session))?;
             self.taken.set(session.writer().write_vectored(pieces)?);
         }
@@ -125,40 +124,41 @@ impl TlsStream {
         Poll::Ready(Ok(self.taken.take()))
     }
 
-    /// Whether a write is not done.
+    /// Returns whether a write is still waiting to be flushed.
     pub(crate) fn is_writing(&self) -> bool {
         self.taken.get() != 0
     }
 
-    /// Whether the receiver took anything since the last call.
+    /// Returns whether bytes were written to the socket since the last call.
     pub(crate) fn has_moved(&self) -> bool {
         self.has_moved.take()
     }
 
-    /// Says that nothing more comes, if the socket takes it at once.
+    /// Sends `close_notify`, if that is possible without blocking.
     pub(crate) fn say_end(&self) {
         let mut session = self.session.borrow_mut();
         session.send_close_notify();
-        while session.wants_write() && matches!(session.write_tls(&mut Wire(self)), Ok(1..)) {}
+        while session.wants_write() && matches!(session.write_tls(&mut SocketAdapter(self)), Ok(1..)) {}
     }
 
-    /// Reads the wire once, and takes what that brings as it is understood: the session holds little more than a record.
-    fn poll_wire(
+    /// Reads the socket once and decrypts into `buffer` incrementally, so that rustls buffers little more
+    /// than one record.
+    fn poll_read_and_decrypt(
         &self,
         cx: &mut Context<'_>,
         session: &mut Connection,
         buffer: &mut impl BufMut,
     ) -> Poll<io::Result<Option<usize>>> {
         READ.with_borrow_mut(|read| {
-            // Encrypted it is no shorter, so it has room.
+            // Plaintext is never longer than its ciphertext, so read at most as much as `buffer` can hold.
             let length_max = buffer.remaining_mut().min(READ_MAX);
             let length = ready!(socket::poll_read(&self.tcp, cx, &mut &mut read[..length_max]))?;
             let (mut left, mut taken) = (&read[..length], None);
             self.received.set(self.received.get().after(left));
             loop {
                 let is_over = session.read_tls(&mut left)? == 0;
-                self.understand(cx, session)?;
-                let more = take(session, buffer).transpose()?;
+                self.process_records(cx, session)?;
+                let more = take_plaintext(session, buffer).transpose()?;
                 taken = taken.map(|taken| taken + more.unwrap_or_default()).or(more);
                 if is_over || left.is_empty() {
                     return Poll::Ready(Ok(taken));
@@ -167,33 +167,33 @@ impl TlsStream {
         })
     }
 
-    /// Reads some of the wire, and understands it.
+    /// Reads TLS records from the socket and processes them.
     fn poll_fill(&self, cx: &mut Context<'_>, session: &mut Connection) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.tcp.poll_read_ready(cx))?;
-            match session.read_tls(&mut Wire(self)) {
+            match session.read_tls(&mut SocketAdapter(self)) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 read => {
                     let read = read?;
-                    self.understand(cx, session)?;
+                    self.process_records(cx, session)?;
                     return Poll::Ready(Ok(read));
                 }
             }
         }
     }
 
-    fn understand(&self, cx: &mut Context<'_>, session: &mut Connection) -> io::Result<()> {
-        let understood = session.process_new_packets();
-        // Replies of the session's own, also why it ends. The next write takes what does not leave now.
+    fn process_records(&self, cx: &mut Context<'_>, session: &mut Connection) -> io::Result<()> {
+        let processed = session.process_new_packets();
+        // Try to send the alerts and replies that rustls generated. The next write flushes any remainder.
         let _ = self.poll_flush(cx, session);
-        understood.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+        processed.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         Ok(())
     }
 
     fn poll_flush(&self, cx: &mut Context<'_>, session: &mut Connection) -> Poll<io::Result<()>> {
         while session.wants_write() {
             ready!(self.tcp.poll_write_ready(cx))?;
-            match session.write_tls(&mut Wire(self)) {
+            match session.write_tls(&mut SocketAdapter(self)) {
                 Ok(0) => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                 Ok(_) => self.has_moved.set(true),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -214,7 +214,7 @@ impl Reusable for TlsStream {
             .process_new_packets()
             .is_ok_and(|state| state.plaintext_bytes_to_read() == 0 && !state.peer_has_closed())
         {
-            match session.read_tls(&mut Wire(self)) {
+            match session.read_tls(&mut SocketAdapter(self)) {
                 Ok(1..) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     return received.get().is_between_records() && unfinished_write.get() == 0;
@@ -226,8 +226,8 @@ impl Reusable for TlsStream {
     }
 }
 
-/// Takes what the session has decrypted, as far as there is room; none: nothing is there yet.
-fn take(session: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Result<usize>> {
+/// Moves decrypted bytes into `buffer`. Returns `None` if no plaintext is available yet.
+fn take_plaintext(session: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Result<usize>> {
     let mut reader = session.reader();
     let mut taken = 0;
     while buffer.has_remaining_mut() {
@@ -251,7 +251,7 @@ fn take(session: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Result
 
 // === impl Wire ===
 
-impl Read for Wire<'_> {
+impl Read for SocketAdapter<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.0.tcp.try_read(buffer)?;
         self.0.received.set(self.0.received.get().after(&buffer[..length]));
@@ -259,7 +259,7 @@ impl Read for Wire<'_> {
     }
 }
 
-impl Write for Wire<'_> {
+impl Write for SocketAdapter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.tcp.try_write(bytes)
     }

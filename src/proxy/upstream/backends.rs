@@ -1,8 +1,7 @@
-//! What operators see of endpoints: `/backends`, and the gauges of each endpoint.
+//! Reports the status of endpoints, for `/backends` and the per-endpoint gauges.
 //!
-//! Invariant: no more than [`SERIES_MAX`] endpoints have metrics of their own, so that a registry of many instances
-//! does not become as many time series; the first ones of the document have them. Neighbours: `endpoint` knows,
-//! `control::admin::health` shows.
+//! Only the first [`SERIES_MAX`] endpoints get their own metrics, so that a large registry does not create an
+//! unbounded number of time series.
 
 use std::{
     collections::BTreeSet,
@@ -23,51 +22,51 @@ use crate::{
     telemetry::metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, gauge},
 };
 
-/// Endpoints with metrics of their own.
+/// Maximum number of endpoints that have their own metric series.
 pub(crate) const SERIES_MAX: usize = 10_000;
 
-/// A service's endpoints.
+/// The status of all endpoints of a service.
 #[derive(Debug)]
 pub struct Backends {
     /// The service's name.
     pub service: Arc<str>,
-    /// In the order in which they take turns.
+    /// The endpoints, in round-robin order.
     pub endpoints: Vec<Backend>,
 }
 
-/// An endpoint as this node sees it.
+/// The status of an endpoint on this node.
 #[derive(Debug)]
 pub struct Backend {
-    /// `host:port`, as written or found.
+    /// The configured or resolved `host:port`.
     pub address: Arc<str>,
-    /// Its share.
+    /// The load-balancing weight.
     pub weight: u32,
-    /// Whether it may have requests.
+    /// Whether the endpoint may receive requests.
     pub available: bool,
-    /// What the health check says: `healthy`, `unhealthy`, or `unknown` if it has said nothing or there is none.
+    /// The health check result: `healthy`, `unhealthy`, or `unknown` if there is no check or no result yet.
     pub health: &'static str,
-    /// How long it stays out because of errors.
+    /// The remaining ejection time, if outlier detection has ejected the endpoint.
     pub ejected_for: Option<Duration>,
-    /// `closed`, `half-open` or `open`; none: there is no breaker.
+    /// The circuit breaker state, if a breaker is configured: `closed`, `half-open` or `open`.
     pub breaker: Option<&'static str>,
-    /// Who knows of it: `static`, `discovered` or `registered`.
+    /// The origin of the endpoint: `static`, `discovered` or `registered`.
     pub source: &'static str,
-    /// When it became what it is, in ms since 1970; none: it has always been so.
+    /// The Unix time in milliseconds of the last status change, if any.
     pub since_ms: Option<u64>,
-    /// What went wrong last, with a health check or a request.
+    /// The latest error of a health check or request.
     pub last_error: Option<Arc<String>>,
-    /// When that was, in ms since 1970.
+    /// The Unix time in milliseconds of `last_error`.
     pub last_error_ms: Option<u64>,
 }
 
-/// A service whose endpoints are looked at one by one: there may be a million.
+/// Gives access to a service's endpoints by index, to avoid copying a list that may have a million entries.
 #[derive(Debug)]
 pub struct ServiceView(pub(crate) Arc<Upstream>);
 
 // === impl Backends, Backend ===
 
 impl Backends {
-    /// Of each service.
+    /// Collects the endpoint status of each service.
     pub(crate) fn of(upstreams: &[Arc<Upstream>], now: Instant) -> Vec<Self> {
         let now = ms(now);
         let backends = |upstream: &Arc<Upstream>| {
@@ -120,37 +119,38 @@ impl ServiceView {
         &self.0.name
     }
 
-    /// How many endpoints it has.
+    /// Returns the number of endpoints.
     #[must_use]
     pub fn count(&self) -> usize {
         self.0.endpoints.len()
     }
 
-    /// Of the endpoint at this place.
+    /// Returns the address of the endpoint at `index`.
     #[must_use]
-    pub fn address(&self, place: usize) -> &str {
-        &self.0.endpoints[place].target.address
+    pub fn address(&self, index: usize) -> &str {
+        &self.0.endpoints[index].target.address
     }
 
-    /// The endpoint at this place.
+    /// Returns the status of the endpoint at `index`.
     #[must_use]
-    pub fn endpoint(&self, place: usize, now: Instant) -> Backend {
-        Backend::new(&self.0.service, &self.0.endpoints[place], ms(now))
+    pub fn endpoint(&self, index: usize, now: Instant) -> Backend {
+        Backend::new(&self.0.service, &self.0.endpoints[index], ms(now))
     }
 
-    /// The places of those that may not have all their requests: far quicker than a look at each.
+    /// Returns the indexes of endpoints that are not fully available. This is much faster than calling
+    /// [`Self::endpoint`] for each.
     pub fn impaired(&self, now: Instant) -> impl Iterator<Item = usize> {
         let (Upstream { service, endpoints, .. }, now) = (&*self.0, ms(now));
         let is_watched =
             service.health_check.is_some() || service.outlier.is_some() || service.circuit_breaker.is_some();
-        let places = 0..if is_watched { endpoints.len() } else { 0 };
-        places.filter(move |place| {
-            !matches!(endpoints[*place].state.availability(service, now), Availability::Up)
+        let indexes = 0..if is_watched { endpoints.len() } else { 0 };
+        indexes.filter(move |index| {
+            !matches!(endpoints[*index].state.availability(service, now), Availability::Up)
         })
     }
 }
 
-/// The addresses of endpoints to which something has failed within `time`, of the services that have names to look up.
+/// Returns the addresses of endpoints that failed within the last `time`, in services that use DNS names.
 pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<SocketAddr> {
     let since_ms = unix_ms().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     let named = upstreams.iter().filter(|upstream| !upstream.names.is_empty());
@@ -159,7 +159,8 @@ pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<So
     failed.filter_map(|endpoint| endpoint.target.address.parse().ok()).collect()
 }
 
-/// The gauges of each endpoint, and one for each `routed` service, which it has also without any.
+/// Builds the per-endpoint gauges, and an availability gauge for each `routed` service, even one without
+/// endpoints.
 pub(crate) fn families(backends: &[Backends], routed: &BTreeSet<&str>) -> Vec<MetricFamily> {
     let mut all: Vec<(&str, &Backend)> = Vec::new();
     for backends in backends {

@@ -1,7 +1,4 @@
-//! What follows a request's head on its way to an endpoint.
-//!
-//! Job: [`RequestBody`] is nothing, bytes that are here, or what somebody else still sends. Neighbours: `outgoing`
-//! frames it, `sending` writes it, `upload` is a client's.
+//! The body of a request to an endpoint, which is empty, buffered or streamed.
 
 use std::{
     fmt, io,
@@ -16,30 +13,30 @@ use http_body::{Body, Frame};
 #[derive(Debug, Clone)]
 pub(crate) enum RequestBody {
     None,
-    /// Bytes that are here.
+    /// A completely buffered body.
     Whole(Bytes),
     Streamed(Rc<dyn Streamed>),
 }
 
-/// A body that comes while it is sent, shared by all attempts to send it.
+/// A request body that is forwarded while it arrives. All attempts of a request share it.
 pub(crate) trait Streamed: fmt::Debug {
-    /// The next piece, none at the end.
+    /// Polls for the next frame. Yields `None` at the end of the body.
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>>;
 
-    /// How long it is; none: nobody knows before its end.
+    /// Returns the length of the body, if it is known in advance.
     fn length(&self) -> Option<u64>;
 
-    /// Whether all of it has been handed out.
+    /// Returns whether all frames have been consumed.
     fn has_ended(&self) -> bool;
 
-    /// Whether it can be sent from its beginning.
+    /// Returns whether the body can be sent again from the start, for a retry.
     fn can_begin_again(&self) -> bool;
 }
 
 // === impl RequestBody ===
 
 impl RequestBody {
-    /// A body that is here already.
+    /// Creates a body from buffered bytes.
     pub(crate) fn whole(bytes: Bytes) -> Self {
         if bytes.is_empty() { Self::None } else { Self::Whole(bytes) }
     }
@@ -48,7 +45,7 @@ impl RequestBody {
         matches!(self, Self::None)
     }
 
-    /// How long it is; none: nobody knows before its end.
+    /// Returns the length of the body, if it is known in advance.
     pub(crate) fn length(&self) -> Option<u64> {
         match self {
             Self::None => Some(0),
@@ -57,7 +54,7 @@ impl RequestBody {
         }
     }
 
-    /// Whether it can be sent from its beginning.
+    /// Returns whether the body can be sent again from the start, for a retry.
     pub(crate) fn can_begin_again(&self) -> bool {
         match self {
             Self::None | Self::Whole(_) => true,

@@ -1,13 +1,12 @@
-//! The circuit breaker of one endpoint, for the whole node.
+//! The lock-free circuit breaker of one endpoint, shared by all workers.
 //!
-//! Job: closed, it counts failures in a sliding window, and opens where they are many and a large share of the requests;
-//! open, it keeps requests away for a time; half-open, it lets
-//! through one request at a time and closes after enough of them went well, or opens again. Invariants: exactly one
-//! request is under way while it is half-open, across all workers: its place is taken and given back by
-//! compare-and-swap, and a request that ends without a verdict gives it back too. State and time are one word,
-//! so nobody acts on one with the other's past. No locks; closed and without failures nothing is written
-//! but a worker's own [`Successes`], which others read at a failure.
-//! Neighbours: `endpoint` holds it, `upstream` asks and tells; time comes from them.
+//! A closed breaker opens when both the number and the share of failures in a sliding window reach their
+//! thresholds. An open breaker rejects requests for a while and then becomes half-open. A half-open breaker
+//! admits one probe request at a time across all workers; it closes after enough successes and reopens on a
+//! failure.
+//!
+//! The phase and its data share one atomic word, so they always change together. A success on a closed
+//! breaker writes only the worker's own [`Successes`].
 
 use std::sync::{
     Arc, Weak,
@@ -21,48 +20,48 @@ use arc_swap::ArcSwapOption;
 
 use crate::config::document::CircuitBreaker;
 
-/// The window is counted in so many parts: failures are forgotten a part at a time.
-const PARTS: u64 = 10;
-/// The lower half of a part's word.
-const COUNT: u64 = u32::MAX as u64;
+/// The number of time buckets in the sliding window.
+const BUCKETS: u64 = 10;
+/// Selects the count in the low 32 bits of a bucket.
+const COUNT_MASK: u64 = u32::MAX as u64;
 
-/// An endpoint's breaker. Its word: two bits of phase; the rest is when it half-opens (open) or how many requests
-/// went well (half-open).
+/// An endpoint's circuit breaker. The low two bits of `word` are the phase. The other bits are the expiry
+/// time when open, or the number of successful probes when half-open.
 #[derive(Debug, Default)]
 pub(crate) struct Breaker {
     word: AtomicU64,
     failures: Window,
-    /// Those of the workers that have had any.
+    /// The success counters of the workers that have used this endpoint.
     successes: ArcSwapOption<Vec<Weak<Successes>>>,
 }
 
-/// Requests of one worker that went well, in memory that no other one writes to.
+/// One worker's count of successful requests, aligned to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct Successes(Window);
 
-/// Each word: the number of its part of time, and a count.
+/// A sliding-window counter. Each word packs a bucket number and a count.
 #[derive(Debug, Default)]
-struct Window([AtomicU64; PARTS as usize]);
+struct Window([AtomicU64; BUCKETS as usize]);
 
-/// What a breaker says.
+/// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     Closed,
-    /// Until then, in ms.
+    /// Requests are rejected until this time, in milliseconds.
     Open(u64),
-    /// After so many requests that went well; whether another one is under way.
+    /// Requests pass one at a time. `probing` is true while such a probe is in flight.
     HalfOpen {
         successes: u64,
         probing: bool,
     },
 }
 
-/// Whether a request may pass.
+/// The circuit breaker's decision about a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
     Free,
-    /// It is the one that decides; it has to say how it went or give its place back.
+    /// The request is the half-open probe. The caller must report its outcome or release the probe slot.
     Probe,
     Refused,
 }
@@ -93,7 +92,7 @@ impl Phase {
 // === impl Breaker ===
 
 impl Breaker {
-    /// The phase at a time: an open breaker whose time is over is half-open.
+    /// Returns the phase at `now_ms`. An open breaker becomes half-open when its time expires.
     pub(crate) fn phase(&self, now_ms: u64) -> Phase {
         match Phase::of(self.word.load(Acquire)) {
             Phase::Open(until) if now_ms >= until => Phase::HalfOpen { successes: 0, probing: false },
@@ -101,7 +100,7 @@ impl Breaker {
         }
     }
 
-    /// Asks for a request.
+    /// Decides whether a request may pass, and claims the probe slot if the breaker is half-open.
     pub(crate) fn enter(&self, now_ms: u64) -> Entry {
         let word = self.word.load(Acquire);
         let successes = match Phase::of(word) {
@@ -113,22 +112,22 @@ impl Breaker {
         let probing = Phase::HalfOpen { successes, probing: true }.word();
         match self.word.compare_exchange(word, probing, AcqRel, Acquire) {
             Ok(_) => Entry::Probe,
-            // Somebody else was faster.
+            // Another worker claimed the probe slot first.
             Err(_) => Entry::Refused,
         }
     }
 
-    /// The probe ended without a verdict.
+    /// Releases the probe slot without recording an outcome.
     pub(crate) fn give_back(&self) {
         let word = self.word.load(Acquire);
         if let Phase::HalfOpen { successes, probing: true } = Phase::of(word) {
             let idle = Phase::HalfOpen { successes, probing: false }.word();
-            // Only the probe itself changes this word.
+            // The exchange cannot fail, because only the probe's owner changes the state during a probe.
             let _ = self.word.compare_exchange(word, idle, AcqRel, Acquire);
         }
     }
 
-    /// The probe went well; whether the breaker closed.
+    /// Records a successful probe, and returns whether the breaker closed.
     pub(crate) fn probe_succeeded(&self, settings: &CircuitBreaker) -> bool {
         let word = self.word.load(Acquire);
         let Phase::HalfOpen { successes, probing: true } = Phase::of(word) else { return false };
@@ -136,12 +135,12 @@ impl Breaker {
         let closes = successes >= u64::from(settings.successes);
         let next = if closes { Phase::Closed } else { Phase::HalfOpen { successes, probing: false } };
         if closes {
-            self.failures.0.iter().for_each(|part| part.store(0, Relaxed));
+            self.failures.0.iter().for_each(|bucket| bucket.store(0, Relaxed));
         }
         self.word.compare_exchange(word, next.word(), AcqRel, Acquire).is_ok() && closes
     }
 
-    /// A request failed; `probe`: the one that decides. Whether the breaker opened.
+    /// Records a failure, and returns whether the breaker opened. `probe` is true for the half-open probe.
     pub(crate) fn failed(&self, probe: bool, now_ms: u64, settings: &CircuitBreaker) -> bool {
         let open = Phase::Open(now_ms + as_ms(settings.open_for)).word();
         if probe {
@@ -149,7 +148,7 @@ impl Breaker {
             let probing = matches!(Phase::of(word), Phase::HalfOpen { probing: true, .. });
             return probing && self.word.compare_exchange(word, open, AcqRel, Acquire).is_ok();
         }
-        // Requests that began before it opened say nothing new.
+        // Ignore failures of requests that started before the breaker opened.
         let closed = Phase::Closed.word();
         if self.word.load(Acquire) != closed || !self.count_failure(now_ms, settings) {
             return false;
@@ -157,7 +156,7 @@ impl Breaker {
         self.word.compare_exchange(closed, open, AcqRel, Acquire).is_ok()
     }
 
-    /// Has an open breaker let the next request through; whether it was open.
+    /// Makes an open breaker half-open immediately. Returns whether it was open.
     pub(crate) fn half_open(&self) -> bool {
         let word = self.word.load(Acquire);
         let idle = Phase::HalfOpen { successes: 0, probing: false }.word();
@@ -165,7 +164,8 @@ impl Breaker {
             && self.word.compare_exchange(word, idle, AcqRel, Acquire).is_ok()
     }
 
-    /// Where one more worker counts, for as long as it keeps it.
+    /// Registers a worker and returns its own success counter. The breaker reads the counter until the worker
+    /// drops it.
     pub(crate) fn add_worker(&self) -> Arc<Successes> {
         let own = Arc::<Successes>::default();
         self.successes.rcu(|all| {
@@ -175,10 +175,10 @@ impl Breaker {
         own
     }
 
-    /// Whether there are too many with this one.
+    /// Counts a failure, and returns whether the thresholds for opening are reached.
     fn count_failure(&self, now_ms: u64, settings: &CircuitBreaker) -> bool {
-        let number = part_number(now_ms, settings);
-        let _ = self.failures.part(number).fetch_update(AcqRel, Acquire, |word| Some(one_more(word, number)));
+        let number = bucket_number(now_ms, settings);
+        let _ = self.failures.bucket(number).fetch_update(AcqRel, Acquire, |word| Some(increment_bucket(word, number)));
         let failures = self.failures.sum(number);
         if failures < u64::from(settings.failures) {
             return false;
@@ -194,40 +194,41 @@ impl Breaker {
 
 impl Successes {
     pub(crate) fn count(&self, now_ms: u64, settings: &CircuitBreaker) {
-        let number = part_number(now_ms, settings);
-        let part = self.0.part(number);
-        part.store(one_more(part.load(Relaxed), number), Relaxed);
+        let number = bucket_number(now_ms, settings);
+        let bucket = self.0.bucket(number);
+        bucket.store(increment_bucket(bucket.load(Relaxed), number), Relaxed);
     }
 
-    /// One that was counted has failed after all.
+    /// Retracts a success, for a request that failed after its response head.
     pub(crate) fn take_back(&self) {
-        let counted = self.0.0.iter().filter(|part| part.load(Relaxed) & COUNT > 0);
-        if let Some(latest) = counted.max_by_key(|part| part.load(Relaxed)) {
+        let counted = self.0.0.iter().filter(|bucket| bucket.load(Relaxed) & COUNT_MASK > 0);
+        if let Some(latest) = counted.max_by_key(|bucket| bucket.load(Relaxed)) {
             latest.store(latest.load(Relaxed) - 1, Relaxed);
         }
     }
 }
 
 impl Window {
-    fn part(&self, number: u64) -> &AtomicU64 {
-        &self.0[(number % PARTS) as usize]
+    fn bucket(&self, number: u64) -> &AtomicU64 {
+        &self.0[(number % BUCKETS) as usize]
     }
 
-    /// Of the window that ends with this part.
+    /// Returns the total count of the window that ends with bucket `number`.
     fn sum(&self, number: u64) -> u64 {
-        let parts = self.0.iter().map(|part| part.load(Acquire));
-        parts.filter(|word| number.wrapping_sub(word >> 32) & COUNT < PARTS).map(|word| word & COUNT).sum()
+        let buckets = self.0.iter().map(|bucket| bucket.load(Acquire));
+        buckets.filter(|word| number.wrapping_sub(word >> 32) & COUNT_MASK < BUCKETS).map(|word| word & COUNT_MASK).sum()
     }
 }
 
-/// 32 bits of time: at the shortest part, 1 ms, this is seven weeks before an old count could be met again.
-fn part_number(now_ms: u64, settings: &CircuitBreaker) -> u64 {
-    (now_ms / (as_ms(settings.window) / PARTS).max(1)) & COUNT
+/// Returns the current bucket number. Its 32 bits wrap after seven weeks at the shortest bucket length of 1
+/// ms.
+fn bucket_number(now_ms: u64, settings: &CircuitBreaker) -> u64 {
+    (now_ms / (as_ms(settings.window) / BUCKETS).max(1)) & COUNT_MASK
 }
 
-/// A part's word with one more in the part of this number.
-fn one_more(word: u64, number: u64) -> u64 {
-    if word >> 32 == number { word + u64::from(word & COUNT < COUNT) } else { number << 32 | 1 }
+/// Increments a packed bucket, restarting its count if it belongs to an earlier time.
+fn increment_bucket(word: u64, number: u64) -> u64 {
+    if word >> 32 == number { word + u64::from(word & COUNT_MASK < COUNT_MASK) } else { number << 32 | 1 }
 }
 
 fn as_ms(duration: std::time::Duration) -> u64 {
@@ -253,10 +254,10 @@ mod tests {
     }
 
     #[test]
-    fn failures_within_the_window_open_it_and_time_half_opens_it() {
+    fn the_breaker_opens_on_failures_and_half_opens_after_a_delay() {
         let breaker = Breaker::default();
         assert!(!fails(&breaker, 1_000_000) && !fails(&breaker, 1_005_000));
-        // The first is forgotten by now.
+        // The first failure has left the window by now.
         assert!(!fails(&breaker, 1_010_500));
         assert_eq!(breaker.enter(1_010_500), Entry::Free);
         assert!(fails(&breaker, 1_011_000));
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_open_it_only_as_a_share_of_what_all_workers_had_within_the_window() {
+    fn the_failure_share_counts_recent_successes_of_all_workers() {
         let breaker = Breaker::default();
         let workers = [breaker.add_worker(), breaker.add_worker()];
         let failures_until_open = |now| (1..1_000).find(|_| fails(&breaker, now));
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn one_request_at_a_time_closes_it_after_enough_successes() {
+    fn a_half_open_breaker_closes_after_enough_successful_probes() {
         let breaker = Breaker::default();
         let opened = (0..3).map(|_| fails(&breaker, 1_000)).collect::<Vec<_>>();
         assert_eq!(opened, [false, false, true]);
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_threads_one_is_the_probe() {
+    fn only_one_concurrent_request_becomes_the_probe() {
         const THREADS: usize = 8;
         let breaker = Breaker::default();
         for round in 1..200_u64 {

@@ -1,7 +1,4 @@
-//! A connection to an endpoint as a request has it, whatever is spoken there.
-//!
-//! Job: [`Connection`] is one of HTTP/1.1, or one stream of HTTP/2. Neighbours: `http1` and `http2` do the work, `pool`
-//! lends it, `forward` and `mirror` use it.
+//! One interface for sending a request over an HTTP/1.1 connection or an HTTP/2 stream.
 
 use std::{
     task::{Context, Poll, ready},
@@ -31,25 +28,25 @@ pub(crate) enum Connection {
 // === impl Connection ===
 
 impl Connection {
-    /// Whether it can carry another request.
+    /// Returns whether the connection can carry another request.
     pub(crate) fn is_usable(&self) -> bool {
         match self {
             Self::Http1(connection) => connection.is_reusable(),
-            // The next request has a stream of its own.
+            // An HTTP/2 stream is never reused.
             Self::Http2(_) => false,
         }
     }
 
-    /// Whether it belongs to the client that logged in on it.
+    /// Returns whether connection-based authentication, such as NTLM, has bound the connection to one client.
     pub(crate) fn is_private(&self) -> bool {
         match self {
             Self::Http1(connection) => connection.is_private,
-            // Its session takes no other request.
+            // An authenticated HTTP/2 session is retired instead.
             Self::Http2(_) => false,
         }
     }
 
-    /// Whether it has carried a request before.
+    /// Returns whether the connection has carried an earlier request.
     pub(crate) fn is_reused(&self) -> bool {
         match self {
             Self::Http1(connection) => connection.reused,
@@ -57,7 +54,7 @@ impl Connection {
         }
     }
 
-    /// Since when it waits for a request.
+    /// Returns when the connection became idle.
     pub(crate) fn idle_since(&self) -> Instant {
         match self {
             Self::Http1(connection) => connection.idle_since,
@@ -65,7 +62,8 @@ impl Connection {
         }
     }
 
-    /// For how long it can wait for one before the endpoint closes it, as far as that is known.
+    /// Returns how long the connection may be idle and still be reused, given the endpoint's keep-alive
+    /// timeout.
     pub(crate) fn kept_for(&self) -> Duration {
         match self {
             Self::Http1(connection) => connection.kept_for,
@@ -73,7 +71,7 @@ impl Connection {
         }
     }
 
-    /// Before the first call of [`Connection::poll_head`] for a request.
+    /// Starts a request. Call this before [`Connection::poll_head`].
     pub(crate) fn begin(&mut self, request: &Outgoing) {
         match (self, &request.head) {
             (Self::Http1(connection), Head::Http1(head)) => connection.begin(request, head),
@@ -84,7 +82,8 @@ impl Connection {
         }
     }
 
-    /// Whether any byte of the request has left, and the endpoint did not say that it has done nothing with it.
+    /// Returns whether the endpoint may have processed the request, because bytes were sent and the stream
+    /// was not refused.
     pub(crate) fn has_left(&self) -> bool {
         match self {
             Self::Http1(connection) => connection.has_left(),
@@ -92,7 +91,7 @@ impl Connection {
         }
     }
 
-    /// Whether the endpoint said that it has done nothing with the request, for which it had no room.
+    /// Returns whether an HTTP/2 endpoint refused the stream without processing the request.
     pub(crate) fn is_refused(&self) -> bool {
         matches!(self, Self::Http2(stream) if stream.is_refused())
     }
@@ -105,7 +104,7 @@ impl Connection {
         }
     }
 
-    /// Whether the response is whole.
+    /// Returns whether the response is complete.
     pub(crate) fn has_ended(&self) -> bool {
         match self {
             Self::Http1(connection) => connection.has_ended(),
@@ -113,7 +112,7 @@ impl Connection {
         }
     }
 
-    /// How much of the response is still to come, in bytes, where that is known.
+    /// Returns the number of remaining response bytes, if known.
     pub(crate) fn data_left(&self) -> Option<u64> {
         match self {
             Self::Http1(connection) => connection.data_left(),
@@ -121,14 +120,14 @@ impl Connection {
         }
     }
 
-    /// After a request, before it waits for the next one.
+    /// Marks the connection as idle after a request.
     pub(crate) fn rest(&mut self) {
         if let Self::Http1(connection) = self {
             connection.rest();
         }
     }
 
-    /// Sends the request and reads the head of its response; `hint` has what is said before.
+    /// Sends the request and reads the response head. `103 Early Hints` responses are passed to `hint`.
     pub(crate) fn poll_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -147,12 +146,13 @@ impl Connection {
         }
     }
 
-    /// The fields of that head which are not in its map.
+    /// Takes the response headers that were stored as raw lines instead of in the header map.
     pub(crate) fn take_lines(&mut self) -> Option<FieldLines> {
         if let Self::Http1(connection) = self { connection.lines.take() } else { None }
     }
 
-    /// The next part of the response, none at its end. What is left of the request is sent meanwhile.
+    /// Continues sending the request, and polls for the next response head or frame. Yields `None` at the
+    /// end.
     pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ResponseError>> {
         match self {
             Self::Http1(connection) => connection.poll_part(cx),
@@ -160,7 +160,7 @@ impl Connection {
         }
     }
 
-    /// What is spoken after a response of 101, and what came behind that response.
+    /// After a 101 response, returns the raw connection and the bytes already read beyond the response.
     pub(crate) fn into_tunnel(self) -> Option<(Io, Bytes)> {
         match self {
             Self::Http1(connection) => connection.into_tunnel(),

@@ -1,10 +1,8 @@
-//! One endpoint as the whole node knows it: health, ejection, circuit breaker.
+//! The node-wide state of an endpoint: health, outlier ejection and circuit breaker.
 //!
-//! Job: [`EndpointState`] is shared by all workers and the prober, and goes on over reloads while its service has
-//! its address, and for a while after that. Invariants: atomics only; a request that finds everything well reads one number of the
-//! service, [`ServiceState::version`], which changes whenever an endpoint may have become usable or unusable
-//! otherwise than by time. Neighbours: `plan` carries it over, `health`, `outlier` and `breaker` are its
-//! parts, `upstream` asks and tells.
+//! All workers and the health checker share an [`EndpointState`] through atomics. The state survives reloads
+//! while the service has the address, and for a while afterwards. Normally a request reads only
+//! [`ServiceState::version`], which changes whenever an event may have changed an endpoint's availability.
 
 use std::{
     sync::{
@@ -25,88 +23,88 @@ use crate::{
     },
 };
 
-/// What endpoints of a service have in common.
+/// The state shared by all endpoints of a service.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceState {
     version: AtomicU64,
-    /// Somebody is ejecting an endpoint at this moment.
+    /// A try-lock that serializes ejections.
     ejecting: AtomicBool,
 }
 
-/// What is known of an endpoint.
+/// The health and failure state of an endpoint, shared by all workers.
 #[derive(Debug)]
 pub(crate) struct EndpointState {
     health: AtomicU8,
-    /// When its health became what it is, in ms since 1970; 0: it has always been so.
+    /// The Unix time in milliseconds of the last health change, or 0 if there was none.
     health_since: AtomicU64,
-    /// When it was ejected last, or its breaker opened.
+    /// The Unix time in milliseconds at which the endpoint was last ejected or its breaker opened.
     out_since: AtomicU64,
-    /// What went wrong last, with a health check or a request.
+    /// The latest error of a health check or request.
     last_error: ArcSwapOption<String>,
-    /// When that was, in ms since 1970.
+    /// The Unix time in milliseconds of `last_error`.
     last_error_ms: AtomicU64,
     pub(crate) outlier: Outlier,
     pub(crate) breaker: Breaker,
-    /// It joined a service that has a health check: it gets no requests before its first good probe.
+    /// Whether the endpoint must pass a health check before it receives requests.
     must_prove: AtomicBool,
-    /// Connections that it did not take, since it last took one.
+    /// The number of connect back-offs since the last success.
     refused: AtomicU32,
-    /// How long it is left alone for that, in ms.
+    /// The end of the back-off after a connect failure, in milliseconds.
     refuses_until_ms: AtomicU64,
-    /// The latest registration with its address; 0: there was none.
+    /// The epoch of the latest registration of this address, or 0 if it was never registered.
     epoch: AtomicU64,
-    /// It was registered again while it was unhealthy.
+    /// Wakes the health checker when an unhealthy endpoint registers again.
     pub(crate) registered_again: Notify,
     service: Arc<ServiceState>,
 }
 
-/// What the health check says.
+/// The result of active health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// It has not said anything yet, or there is none.
+    /// There is no health check, or no result yet.
     Unknown,
     Healthy,
     Unhealthy,
 }
 
-/// Whether an endpoint may have requests.
+/// Whether an endpoint may receive requests, and if not, why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Availability {
     Up,
-    /// One at a time: its breaker is half-open.
+    /// The circuit breaker admits one request at a time.
     HalfOpen,
     Unhealthy,
-    /// It is new, and its health check has not said anything yet.
+    /// The endpoint is new and awaits its first health check result.
     Unproven,
-    /// It takes no connection; it is tried again then, in ms.
+    /// Connecting failed, so the endpoint is avoided until this time, in milliseconds.
     Refusing(u64),
-    /// Until then, in ms.
+    /// Outlier detection has ejected the endpoint until this time, in milliseconds.
     Ejected(u64),
-    /// Until then, in ms.
+    /// The circuit breaker is open until this time, in milliseconds.
     Open(u64),
 }
 
-/// How long an endpoint is left alone that took no connection: at first, and at most.
-const LEFT_ALONE_MIN: Duration = Duration::from_secs(1);
-const LEFT_ALONE_MAX: Duration = Duration::from_secs(8);
+/// How long an endpoint is avoided after its first connect failure.
+const CONNECT_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const CONNECT_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
-/// Milliseconds since the process began to count.
+/// Converts an instant to milliseconds since a process-wide origin, for storage in atomics.
 pub(crate) fn ms(now: Instant) -> u64 {
     u64::try_from(now.saturating_duration_since(*START).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The moment that [`ms`] counts as `ms`.
+/// Converts a result of [`ms`] back to an instant.
 pub(crate) fn moment(ms: u64) -> Instant {
     *START + Duration::from_millis(ms)
 }
 
-/// The time of day, in ms since 1970.
+/// Returns the current Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(0)
 }
 
-/// How many of so many endpoints may be ejected at once.
+/// Returns how many of a service's endpoints may be ejected at once.
 pub(crate) fn ejected_max(settings: &OutlierSettings, endpoints: usize) -> usize {
     endpoints * settings.max_ejected_percent as usize / 100
 }
@@ -116,12 +114,12 @@ static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 // === impl ServiceState ===
 
 impl ServiceState {
-    /// Changes with every piece of news.
+    /// Returns a counter that increases whenever an event may have changed an endpoint's availability.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    fn tell(&self) {
+    fn bump_version(&self) {
         self.version.fetch_add(1, Ordering::Release);
     }
 }
@@ -147,7 +145,7 @@ impl EndpointState {
         }
     }
 
-    /// All that counts for a request, by the service's settings.
+    /// Combines health, ejection, circuit breaker and connect back-off, as far as the service enables them.
     pub(crate) fn availability(&self, settings: &Service, now_ms: u64) -> Availability {
         if settings.health_check.is_some() {
             match self.health() {
@@ -171,7 +169,7 @@ impl EndpointState {
         }
     }
 
-    /// It gets no requests before its health check has succeeded once.
+    /// Withholds requests from the endpoint until a health check succeeds.
     pub(crate) fn must_prove(&self) {
         self.must_prove.store(true, Ordering::Relaxed);
         self.set_health(Health::Unknown);
@@ -181,37 +179,37 @@ impl EndpointState {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    /// An instance has its address by the registration `epoch`. A later one may be another process, or the same one that
-    /// registers again and again: so the endpoint waits no longer, and is out again at its first failure.
+    /// Records a registration of this address. A newer `epoch` may be a restarted process, so the endpoint is
+    /// retried immediately. It may also be the same broken process, so one failure removes it again.
     pub(crate) fn note_registration(&self, epoch: u64, now_ms: u64) {
         if self.epoch.fetch_max(epoch, Ordering::Relaxed) >= epoch {
             return;
         }
         let was_refusing = self.refuses_until_ms.swap(0, Ordering::Relaxed) > now_ms;
         if was_refusing | self.outlier.release(now_ms) | self.breaker.half_open() {
-            self.service.tell();
+            self.service.bump_version();
         }
         if self.health() == Health::Unhealthy {
             self.registered_again.notify_one();
         }
     }
 
-    /// Ends its ejection before its time.
+    /// Ends the endpoint's ejection early.
     pub(crate) fn release(&self, now_ms: u64) {
         if self.outlier.release(now_ms) {
-            self.service.tell();
+            self.service.bump_version();
         }
     }
 
-    /// It took no connection: others get its requests for a while, which grows as long as it takes none.
+    /// Records a connect failure, and avoids the endpoint for an exponentially growing time.
     pub(crate) fn refused(&self, now_ms: u64) {
         if self.refuses_until_ms.load(Ordering::Relaxed) > now_ms {
             return;
         }
         let times = self.refused.fetch_add(1, Ordering::Relaxed).min(10);
-        let time = (LEFT_ALONE_MIN * (1 << times)).min(LEFT_ALONE_MAX);
+        let time = (CONNECT_BACKOFF_MIN * (1 << times)).min(CONNECT_BACKOFF_MAX);
         self.refuses_until_ms.store(now_ms + time.as_millis() as u64, Ordering::Relaxed);
-        self.service.tell();
+        self.service.bump_version();
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -225,11 +223,12 @@ impl EndpointState {
     pub(crate) fn set_health(&self, health: Health) {
         if self.health.swap(health as u8, Ordering::AcqRel) != health as u8 {
             self.health_since.store(unix_ms(), Ordering::Relaxed);
-            self.service.tell();
+            self.service.bump_version();
         }
     }
 
-    /// When it became what it is, in ms since 1970; none: it has always been so.
+    /// Returns the Unix time in milliseconds at which the endpoint entered this state, or `None` if it never
+    /// changed.
     pub(crate) fn since(&self, availability: Availability) -> Option<u64> {
         let since = match availability {
             Availability::Up | Availability::Unhealthy | Availability::Unproven => &self.health_since,
@@ -239,7 +238,7 @@ impl EndpointState {
         Some(since.load(Ordering::Relaxed)).filter(|since| *since > 0)
     }
 
-    /// Keeps what went wrong for whoever looks at the endpoint; the same again allocates nothing.
+    /// Stores the latest error for status reports. Repeating the same error does not allocate.
     pub(crate) fn note_error(&self, error: &str) {
         self.last_error_ms.store(unix_ms(), Ordering::Relaxed);
         if self.last_error.load().as_ref().is_none_or(|last| **last != error) {
@@ -255,34 +254,35 @@ impl EndpointState {
         self.last_error.load_full()
     }
 
-    /// A request went well; `probe`: the one that a half-open breaker let through.
+    /// Records a successful request. `probe` is true for the probe of a half-open breaker.
     pub(crate) fn succeeded(&self, settings: &Service, probe: bool) {
         if self.refused.load(Ordering::Relaxed) != 0 {
             self.refused.store(0, Ordering::Relaxed);
             self.refuses_until_ms.store(0, Ordering::Relaxed);
-            self.service.tell();
+            self.service.bump_version();
         }
         if settings.outlier.is_some() {
             self.outlier.succeeded();
         }
         if probe {
             match &settings.circuit_breaker {
-                Some(breaker) if self.breaker.probe_succeeded(breaker) => self.service.tell(),
+                Some(breaker) if self.breaker.probe_succeeded(breaker) => self.service.bump_version(),
                 Some(_) => {}
                 None => self.breaker.give_back(),
             }
         }
     }
 
-    /// A request failed; true if the endpoint made too many errors in a row, see [`EndpointState::eject`].
+    /// Records a failed request. Returns true if the caller should try to [`eject`](Self::eject) the
+    /// endpoint.
     pub(crate) fn failed(&self, settings: &Service, probe: bool, now_ms: u64) -> bool {
         match &settings.circuit_breaker {
             Some(breaker) if self.breaker.failed(probe, now_ms, breaker) => {
-                // A probe that fails only prolongs it.
+                // A failed probe extends the outage, so its start time stays unchanged.
                 if !probe {
                     self.out_since.store(unix_ms(), Ordering::Relaxed);
                 }
-                self.service.tell();
+                self.service.bump_version();
             }
             Some(_) => {}
             None if probe => self.breaker.give_back(),
@@ -291,14 +291,15 @@ impl EndpointState {
         settings.outlier.as_ref().is_some_and(|outlier| self.outlier.failed(outlier))
     }
 
-    /// Ejects the endpoint, unless `max_ejected_percent` of `all` of its service's are out already.
+    /// Ejects the endpoint and returns the duration, unless that would exceed `max_ejected_percent` of `all`.
     pub(crate) fn eject<'a>(
         &self,
         settings: &OutlierSettings,
         all: impl ExactSizeIterator<Item = &'a Arc<EndpointState>>,
         now_ms: u64,
     ) -> Option<Duration> {
-        // Two at once could both be the last one that is allowed. The next error of whoever lost tries again.
+        // Concurrent ejections could exceed the limit together. The endpoint that loses the race is tried
+        // again on its next error.
         if self.service.ejecting.swap(true, Ordering::Acquire) {
             return None;
         }
@@ -309,7 +310,7 @@ impl EndpointState {
         self.service.ejecting.store(false, Ordering::Release);
         if time.is_some() {
             self.out_since.store(unix_ms(), Ordering::Relaxed);
-            self.service.tell();
+            self.service.bump_version();
         }
         time
     }
@@ -320,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_are_ejected_than_the_percentage_allows() {
+    fn ejections_respect_max_ejected_percent() {
         let settings = OutlierSettings {
             consecutive_errors: 1,
             eject_for: Duration::from_secs(1),

@@ -1,7 +1,7 @@
-//! A connection of HTTP/2 to an endpoint, as `h2` reads and writes it.
+//! The I/O adapter between `h2` and an endpoint connection.
 //!
-//! Job: [`Gathering`] keeps what is written and sends it when [`Gathering::poll_send`] says so, once after each turn: `h2` flushes
-//! after every frame of data. Invariant: at most [`GATHERED_MAX`] bytes and one frame wait here.
+//! `h2` flushes after every DATA frame, so [`Gathering`] buffers the writes until [`Gathering::poll_send`] is
+//! called, once per poll. The buffer holds at most [`BUFFERED_MAX`] bytes plus one frame.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,22 +21,22 @@ use crate::proxy::{
     },
 };
 
-const GATHERED_MAX: usize = 64 << 10;
-/// What `h2` takes for a connection without streams.
+const BUFFERED_MAX: usize = 64 << 10;
+/// The estimated memory that `h2` uses for an idle connection.
 const CONNECTION_BYTES: usize = 16 << 10;
-/// What is read at a turn: other connections of the thread have theirs.
-const TURN_BYTES: usize = 32 << 10;
+/// Maximum number of bytes to read before yielding to the thread's other connections.
+const READ_BYTES_PER_POLL: usize = 32 << 10;
 
-/// The connection, shared by `h2` and whoever sends what it wrote.
+/// A connection that buffers writes, shared by `h2` and the task that flushes it.
 #[derive(Debug, Clone)]
 pub(crate) struct Gathering(Rc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     io: Io,
-    gathered: RefCell<Gathered>,
-    gathered_max: usize,
-    /// The first bytes were those of a response of HTTP/1; none: there were no bytes yet.
+    buffered: RefCell<WriteBuffer>,
+    buffered_max: usize,
+    /// Whether the endpoint's first bytes were an HTTP/1 response. `None` before the first read.
     speaks_http1: Cell<Option<bool>>,
     /// Bytes read since the last [`Gathering::poll_send`].
     read: Cell<usize>,
@@ -44,10 +44,10 @@ struct Inner {
 }
 
 #[derive(Debug, Default)]
-struct Gathered {
+struct WriteBuffer {
     bytes: Vec<u8>,
     sent: usize,
-    /// What they take while the other side does not.
+    /// Counts the buffer against the memory limit while the socket is blocked.
     memory: Option<UsedMemory>,
 }
 
@@ -57,34 +57,34 @@ impl Gathering {
     pub(crate) fn new(io: Io) -> Self {
         Self(Rc::new(Inner {
             io,
-            gathered: RefCell::default(),
-            gathered_max: GATHERED_MAX.min(memory::waiting_max() as usize),
+            buffered: RefCell::default(),
+            buffered_max: BUFFERED_MAX.min(memory::waiting_max() as usize),
             speaks_http1: Cell::new(None),
             read: Cell::new(0),
             _memory: UsedMemory::new(CONNECTION_BYTES),
         }))
     }
 
-    /// Whether the other side responds in HTTP/1.
+    /// Returns whether the endpoint responded with HTTP/1.
     pub(crate) fn speaks_http1(&self) -> bool {
         self.0.speaks_http1.get() == Some(true)
     }
 
-    /// Sends what was gathered, which ends a turn.
+    /// Flushes the buffered writes and renews the read allowance.
     pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.read.set(0);
-        let mut gathered = self.0.gathered.borrow_mut();
-        while gathered.sent < gathered.bytes.len() {
-            let Poll::Ready(sent) = self.0.io.poll_write(cx, &gathered.bytes[gathered.sent..]) else {
-                // Encrypted, they are there twice.
-                let bytes = 2 * gathered.bytes.len();
-                gathered.memory.get_or_insert_with(|| UsedMemory::new(bytes));
+        let mut buffered = self.0.buffered.borrow_mut();
+        while buffered.sent < buffered.bytes.len() {
+            let Poll::Ready(sent) = self.0.io.poll_write(cx, &buffered.bytes[buffered.sent..]) else {
+                // The bytes count twice, because TLS holds an encrypted copy.
+                let bytes = 2 * buffered.bytes.len();
+                buffered.memory.get_or_insert_with(|| UsedMemory::new(bytes));
                 return Poll::Pending;
             };
-            gathered.sent += sent?;
+            buffered.sent += sent?;
         }
         // An idle connection holds no buffer.
-        *gathered = Gathered::default();
+        *buffered = WriteBuffer::default();
         Poll::Ready(Ok(()))
     }
 }
@@ -95,7 +95,7 @@ impl AsyncRead for Gathering {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.0.read.get() >= TURN_BYTES {
+        if self.0.read.get() >= READ_BYTES_PER_POLL {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -111,14 +111,14 @@ impl AsyncRead for Gathering {
 
 impl AsyncWrite for Gathering {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.0.gathered.borrow().bytes.len() >= self.0.gathered_max {
+        if self.0.buffered.borrow().bytes.len() >= self.0.buffered_max {
             ready!(self.poll_send(cx))?;
         }
-        self.0.gathered.borrow_mut().bytes.extend_from_slice(bytes);
+        self.0.buffered.borrow_mut().bytes.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// Later, with what else this turn writes.
+    /// Does nothing, because `poll_send` flushes all writes together.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -1,11 +1,9 @@
-//! Active health checks: one prober for the node, however many workers it has.
+//! Active health checks, which run on one dedicated thread per node.
 //!
-//! Job: [`Prober`] is a thread with a runtime of its own; the services of each table that is put into force are shown
-//! to it. An endpoint with a `health_check` has a task that asks it at once and then every `interval`, give or take a
-//! tenth so that many endpoints are not asked at the same moment. Invariants: at most one probe an endpoint is under way, no
-//! longer than its `timeout`; a service whose endpoints hang does not take the [`Places`] of another; an endpoint that a reload does not change
-//! keeps its task, its counts and its schedule; one that is gone, or no longer checked, has no task. An endpoint that
-//! has not been heard of may have requests. Neighbours: `endpoint` keeps the verdict, workers read it.
+//! Each endpoint with a `health_check` has a task that probes it immediately and then every `interval`, with
+//! 10 % jitter. At most one probe per endpoint is in flight, limited by `timeout`. [`ProbePermits`] stops a service
+//! with hanging endpoints from starving the probes of other services. An endpoint that a reload does not
+//! change keeps its task, counts and schedule.
 
 pub(crate) mod http2;
 
@@ -37,34 +35,34 @@ use crate::{
     },
 };
 
-/// How a probe calls itself.
+/// The User-Agent of health probes.
 const AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));
 
-/// Between two probes of an endpoint of which nothing is known yet, at most.
+/// Maximum interval between probes while an endpoint's health is unknown.
 const INTERVAL_NEW: Duration = Duration::from_secs(1);
-/// The node has two pools with so many places for probes each.
+/// The number of concurrent probes in each of the node's two permit pools.
 const POOL_PROBES_MAX: usize = 256;
-/// Places of each pool that one service may have or wait for: it takes eight services that hang to fill the first.
+/// The permits that one service may hold or await in each pool. It takes eight hanging services to exhaust
+/// the first pool.
 const SERVICE_PROBES_MAX: [usize; 2] = [32, POOL_PROBES_MAX];
-/// What is read of a response. Its status line is in it, or it is no response; a short one is read whole, so that
-/// closing does not reset the connection under the endpoint.
+/// Maximum number of bytes read to find the status line. A short response is read whole, so that closing the
+/// socket does not send a reset.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
 
-/// What endpoints that expect a PROXY header are told of a probe, which is nobody's: the specification's sections
-/// 2.1 (`UNKNOWN`) and 2.2 (`LOCAL`).
-const ANNOUNCED_V1: &[u8] = b"PROXY UNKNOWN\r\n";
-const ANNOUNCED_V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+/// The PROXY protocol header of a probe. It names no client (`UNKNOWN` in version 1, `LOCAL` in version 2).
+const PROXY_HEADER_V1: &[u8] = b"PROXY UNKNOWN\r\n";
+const PROXY_HEADER_V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
-/// The prober as the rest of the process holds it; dropped, it ends.
+/// A handle to the health check thread, which stops when the handle is dropped.
 #[derive(Debug)]
 pub(crate) struct Prober {
     services: watch::Sender<Vec<Arc<Upstream>>>,
     pub(crate) runtime: RuntimeMetrics,
 }
 
-/// An endpoint that is being checked.
-struct Checked {
-    /// Held, so that no other one can have its place in memory, which is the key.
+/// The running health check of one endpoint.
+struct CheckTask {
+    /// Keeps the state allocated, because its pointer is the map key and must not be reused.
     state: Arc<EndpointState>,
     target: Target,
     check: HealthCheck,
@@ -73,25 +71,25 @@ struct Checked {
     task: AbortHandle,
 }
 
-/// The places for the probes of one service.
-struct Places {
-    /// By [`SERVICE_PROBES_MAX`].
+/// Limits the concurrent probes of one service.
+struct ProbePermits {
+    /// The service's own limit in each pool, from [`SERVICE_PROBES_MAX`].
     own: [Semaphore; 2],
     pools: Arc<[Semaphore; 2]>,
 }
 
-/// What is being checked.
+/// All running health checks of this node.
 struct Checks {
-    endpoints: HashMap<*const EndpointState, Checked>,
-    /// By service.
-    places: HashMap<Arc<str>, Arc<Places>>,
-    /// What was shown last.
+    endpoints: HashMap<*const EndpointState, CheckTask>,
+    /// The probe permits, by service name.
+    permits: HashMap<Arc<str>, Arc<ProbePermits>>,
+    /// The services of the latest routing table.
     services: Vec<Arc<Upstream>>,
     pools: Arc<[Semaphore; 2]>,
     forbidden: Arc<Forbidden>,
 }
 
-/// Probes in a row.
+/// The numbers of consecutive successful and failed probes.
 #[derive(Debug, Default)]
 struct Streak {
     good: u32,
@@ -101,31 +99,31 @@ struct Streak {
 // === impl Prober ===
 
 impl Prober {
-    /// Starts the thread; there is nothing to check yet.
+    /// Starts the health check thread without any services.
     pub(crate) fn start(forbidden: Arc<Forbidden>) -> io::Result<Prober> {
-        let (services, mut shown) = watch::channel(Vec::new());
+        let (services, mut updates) = watch::channel(Vec::new());
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let metrics = runtime.metrics();
         std::thread::Builder::new().name("proxy-health".into()).spawn(move || {
             runtime.block_on(async move {
-                let pools = Places::pools();
+                let pools = ProbePermits::pools();
                 let mut checks = Checks {
                     endpoints: HashMap::new(),
-                    places: HashMap::new(),
+                    permits: HashMap::new(),
                     services: Vec::new(),
                     pools,
                     forbidden,
                 };
-                while shown.changed().await.is_ok() {
-                    let services = shown.borrow_and_update().clone();
-                    checks.follow(&services);
+                while updates.changed().await.is_ok() {
+                    let services = updates.borrow_and_update().clone();
+                    checks.reconcile(&services);
                 }
             });
         })?;
         Ok(Prober { services, runtime: metrics })
     }
 
-    /// Checks these services from now on.
+    /// Replaces the set of services to check.
     pub(crate) fn show(&self, services: Vec<Arc<Upstream>>) {
         self.services.send_replace(services);
     }
@@ -134,14 +132,14 @@ impl Prober {
 // === impl Checks ===
 
 impl Checks {
-    /// Starts what is missing, and stops what is left over.
-    fn follow(&mut self, services: &[Arc<Upstream>]) {
-        let (mut before, mut places) = (mem::take(&mut self.endpoints), mem::take(&mut self.places));
+    /// Starts and stops tasks to match `services`.
+    fn reconcile(&mut self, services: &[Arc<Upstream>]) {
+        let (mut before, mut permits) = (mem::take(&mut self.endpoints), mem::take(&mut self.permits));
         self.endpoints.reserve(before.len());
-        let shown = mem::replace(&mut self.services, services.to_vec());
-        for (place, upstream) in services.iter().enumerate() {
+        let previous = mem::replace(&mut self.services, services.to_vec());
+        for (index, upstream) in services.iter().enumerate() {
             let Some(check) = &upstream.service.health_check else {
-                if shown.get(place).is_some_and(|shown| Arc::ptr_eq(shown, upstream)) {
+                if previous.get(index).is_some_and(|previous| Arc::ptr_eq(previous, upstream)) {
                     continue;
                 }
                 for endpoint in &upstream.endpoints {
@@ -150,7 +148,7 @@ impl Checks {
                 }
                 continue;
             };
-            let places = places.remove(&upstream.name).unwrap_or_else(|| Places::new(&self.pools));
+            let permits = permits.remove(&upstream.name).unwrap_or_else(|| ProbePermits::new(&self.pools));
             for endpoint in &upstream.endpoints {
                 let key = Arc::as_ptr(&endpoint.state);
                 let same = before.remove(&key).filter(|same| {
@@ -159,40 +157,40 @@ impl Checks {
                         && same.announce == upstream.service.send_proxy_protocol
                         && same.transport == upstream.transport
                 });
-                let checked = same.unwrap_or_else(|| self.begin(upstream, check, endpoint, &places));
+                let checked = same.unwrap_or_else(|| self.spawn_check(upstream, check, endpoint, &permits));
                 self.endpoints.insert(key, checked);
             }
-            self.places.insert(Arc::clone(&upstream.name), places);
+            self.permits.insert(Arc::clone(&upstream.name), permits);
         }
-        // Nobody knows how they are when they return.
+        // A removed endpoint must pass a health check again if it returns.
         before.values().for_each(|gone| gone.state.must_prove());
     }
 
-    fn begin(
+    fn spawn_check(
         &self,
         upstream: &Upstream,
         check: &HealthCheck,
         endpoint: &PlannedEndpoint,
-        places: &Arc<Places>,
-    ) -> Checked {
+        permits: &Arc<ProbePermits>,
+    ) -> CheckTask {
         let (state, target) = (Arc::clone(&endpoint.state), endpoint.target.clone());
         let (announce, transport) = (upstream.service.send_proxy_protocol, upstream.transport.clone());
-        let work = attend(
+        let work = run_checks(
             Arc::clone(&upstream.name),
             target.clone(),
             (check.clone(), announce, transport.clone()),
             Arc::clone(&state),
-            Arc::clone(places),
+            Arc::clone(permits),
             Arc::clone(&self.forbidden),
         );
         let task = tokio::spawn(work).abort_handle();
-        Checked { state, target, check: check.clone(), announce, transport, task }
+        CheckTask { state, target, check: check.clone(), announce, transport, task }
     }
 }
 
 // === impl Places ===
 
-impl Places {
+impl ProbePermits {
     fn pools() -> Arc<[Semaphore; 2]> {
         Arc::new([POOL_PROBES_MAX; 2].map(Semaphore::new))
     }
@@ -201,38 +199,39 @@ impl Places {
         Arc::new(Self { own: SERVICE_PROBES_MAX.map(Semaphore::new), pools: Arc::clone(pools) })
     }
 
-    /// The first place that is free, until this is dropped.
+    /// Acquires a permit from whichever pool has one first. Dropping the result releases the permit.
     async fn take(&self) -> impl Sized {
         tokio::select! {
             biased;
-            place = self.take_of(0) => place,
-            place = self.take_of(1) => place,
+            permit = self.acquire_from(0) => permit,
+            permit = self.acquire_from(1) => permit,
         }
     }
 
-    async fn take_of(&self, pool: usize) -> impl Sized {
+    async fn acquire_from(&self, pool: usize) -> impl Sized {
         (self.own[pool].acquire().await, self.pools[pool].acquire().await)
     }
 }
 
-impl Drop for Checked {
+impl Drop for CheckTask {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-/// The life of an endpoint's check.
-async fn attend(
+/// Probes one endpoint periodically and updates its health.
+async fn run_checks(
     service: Arc<str>,
     target: Target,
     (check, announce, transport): (HealthCheck, Option<ProxyProtocol>, Transport),
     state: Arc<EndpointState>,
-    places: Arc<Places>,
+    permits: Arc<ProbePermits>,
     forbidden: Arc<Forbidden>,
 ) {
     let mut streak = Streak::default();
     let mut due = Instant::now();
-    // So many probes are made as of a new endpoint: another process may have the address.
+    // The number of remaining probes that treat the endpoint as new, because it has registered again and may
+    // be a new process.
     let mut as_new: u32 = 0;
     loop {
         tokio::select! {
@@ -240,29 +239,29 @@ async fn attend(
             () = state.registered_again.notified() => as_new = check.unhealthy_after,
         }
         let is_new = as_new > 0 || state.health() == Health::Unknown;
-        // Requests may wait for the first good one.
+        // Probe new endpoints more often, because they may get no traffic before their first success.
         let interval = if is_new { check.interval.min(INTERVAL_NEW) } else { check.interval };
         due = Instant::now() + jittered(interval);
-        let heard = {
-            let _place = places.take().await;
-            let asked = ask(&target, &check, announce, &transport, &forbidden);
-            match tokio::time::timeout(check.timeout, asked).await {
-                Ok(Some(heard)) => heard,
+        let outcome = {
+            let _permit = permits.take().await;
+            let probing = probe(&target, &check, announce, &transport, &forbidden);
+            match tokio::time::timeout(check.timeout, probing).await {
+                Ok(Some(outcome)) => outcome,
                 Ok(None) => continue,
                 Err(_) => Err("no response in time".to_owned()),
             }
         };
         let endpoint = &*target.address;
-        if let Err(reason) = &heard {
+        if let Err(reason) = &outcome {
             debug!(%service, endpoint, %reason, "a health check failed");
             state.note_error(reason);
         }
-        // One good probe is enough for an endpoint of which nothing is known.
-        let is_first_good = heard.is_ok() && is_new;
-        if let Some(health) = streak.hear(heard.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
+        // A new endpoint becomes healthy after a single successful probe.
+        let is_first_good = outcome.is_ok() && is_new;
+        if let Some(health) = streak.record(outcome.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
             && health != state.health()
         {
-            match &heard {
+            match &outcome {
                 Ok(()) => info!(%service, endpoint, "an endpoint is healthy"),
                 Err(reason) => warn!(%service, endpoint, %reason, "an endpoint is unhealthy"),
             }
@@ -271,9 +270,9 @@ async fn attend(
     }
 }
 
-/// Asks once; an error says what was wrong. None: this node has no descriptor or port to ask with, which says
-/// nothing of the endpoint.
-async fn ask(
+/// Sends one probe. Returns `None` if this node has run out of file descriptors or ports, which is not the
+/// endpoint's fault.
+async fn probe(
     target: &Target,
     check: &HealthCheck,
     announce: Option<ProxyProtocol>,
@@ -281,14 +280,14 @@ async fn ask(
     forbidden: &Forbidden,
 ) -> Option<Result<(), String>> {
     match target.connect(forbidden).await {
-        Ok(tcp) => Some(greet(tcp, target, check, announce, transport).await),
+        Ok(tcp) => Some(handshake_and_probe(tcp, target, check, announce, transport).await),
         Err(error) if error.is_own() => None,
         Err(error) => Some(Err(error.to_string())),
     }
 }
 
-/// Begins as a request's connection does.
-async fn greet(
+/// Sends the PROXY header and performs the TLS handshake, if configured, and then sends the probe.
+async fn handshake_and_probe(
     mut tcp: TcpStream,
     target: &Target,
     check: &HealthCheck,
@@ -300,17 +299,17 @@ async fn greet(
     }
     let announced = match announce {
         None => &b""[..],
-        Some(ProxyProtocol::V1) => ANNOUNCED_V1,
-        Some(ProxyProtocol::V2) => ANNOUNCED_V2,
+        Some(ProxyProtocol::V1) => PROXY_HEADER_V1,
+        Some(ProxyProtocol::V2) => PROXY_HEADER_V2,
     };
-    tcp.write_all(announced).await.map_err(|error| broken(&error))?;
-    let Some(tls) = &transport.tls else { return speak(tcp, target, check, transport).await };
+    tcp.write_all(announced).await.map_err(|error| connection_error(&error))?;
+    let Some(tls) = &transport.tls else { return send_probe(tcp, target, check, transport).await };
     let name = tls.server_name(&target.host)?;
     let stream = TlsConnector::from(tls.config()).connect(name, tcp).await;
-    speak(stream.map_err(|error| format!("no TLS connection: {error}"))?, target, check, transport).await
+    send_probe(stream.map_err(|error| format!("no TLS connection: {error}"))?, target, check, transport).await
 }
 
-async fn speak(
+async fn send_probe(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     target: &Target,
     check: &HealthCheck,
@@ -338,7 +337,7 @@ async fn speak(
     }
 }
 
-/// The header fields of a probe, beside its host.
+/// Returns the headers of a probe request, except Host.
 fn fields(check: &HealthCheck) -> HeaderMap {
     let own = [(header::USER_AGENT, AGENT), (header::ACCEPT, "*/*")];
     let mut fields: HeaderMap =
@@ -349,7 +348,7 @@ fn fields(check: &HealthCheck) -> HeaderMap {
     fields
 }
 
-/// The status of the response to GET of a path over HTTP/1.1.
+/// Sends an HTTP/1.1 GET and returns the response status.
 async fn get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
@@ -359,23 +358,23 @@ async fn get(
     let mut request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n").into_bytes();
     fields.iter().for_each(|(name, value)| write_field(&mut request, name.as_str(), value.as_bytes()));
     request.extend_from_slice(b"Connection: close\r\n\r\n");
-    stream.write_all(&request).await.map_err(|error| broken(&error))?;
+    stream.write_all(&request).await.map_err(|error| connection_error(&error))?;
     let mut response = Vec::with_capacity(RESPONSE_BYTES_MAX);
     while !response.contains(&b'\n') && response.len() < RESPONSE_BYTES_MAX {
         match stream.read_buf(&mut response).await {
             Ok(0) => return Err("the connection was closed before a response".to_owned()),
             Ok(_) => {}
-            Err(error) => return Err(broken(&error)),
+            Err(error) => return Err(connection_error(&error)),
         }
     }
     status_of(&response).ok_or_else(|| "the response is not HTTP".to_owned())
 }
 
-fn broken(error: &io::Error) -> String {
+fn connection_error(error: &io::Error) -> String {
     format!("the connection failed: {error}")
 }
 
-/// `HTTP/1.1 200 …` → 200
+/// Parses the status code from an HTTP/1 status line.
 fn status_of(response: &[u8]) -> Option<u16> {
     let rest = response.strip_prefix(b"HTTP/1.")?;
     let [b'0' | b'1', b' ', code @ ..] = rest else { return None };
@@ -390,8 +389,8 @@ fn jittered(interval: Duration) -> Duration {
 // === impl Streak ===
 
 impl Streak {
-    /// What is known now, if this probe decides it.
-    fn hear(&mut self, good: bool, check: &HealthCheck) -> Option<Health> {
+    /// Records a probe result, and returns the health once enough consecutive results agree.
+    fn record(&mut self, good: bool, check: &HealthCheck) -> Option<Health> {
         if good {
             self.bad = 0;
             self.good = self.good.saturating_add(1);
@@ -409,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_takes_as_many_probes_in_a_row_as_it_says() {
+    fn health_changes_after_the_configured_number_of_consecutive_results() {
         let check = HealthCheck { unhealthy_after: 3, healthy_after: 2, ..HealthCheck::default() };
         let mut streak = Streak::default();
         let (no, up, down) = (None, Some(Health::Healthy), Some(Health::Unhealthy));
@@ -427,19 +426,19 @@ mod tests {
             (true, no),
             (true, up),
         ] {
-            assert_eq!(streak.hear(good, &check), expected);
+            assert_eq!(streak.record(good, &check), expected);
         }
     }
 
     #[test]
-    fn services_that_hang_leave_places_to_others_and_all_together_have_a_bound() {
-        fn all(places: &Places) -> Vec<impl Sized> {
-            std::iter::from_fn(|| futures_util::FutureExt::now_or_never(places.take())).collect()
+    fn concurrent_probes_are_limited_per_service_and_per_node() {
+        fn all(permits: &ProbePermits) -> Vec<impl Sized> {
+            std::iter::from_fn(|| futures_util::FutureExt::now_or_never(permits.take())).collect()
         }
-        let pools = Places::pools();
-        let services: Vec<_> = (0..10).map(|_| Places::new(&pools)).collect();
+        let pools = ProbePermits::pools();
+        let services: Vec<_> = (0..10).map(|_| ProbePermits::new(&pools)).collect();
         for _ in 0..2 {
-            let taken: Vec<_> = services.iter().map(|places| all(places)).collect();
+            let taken: Vec<_> = services.iter().map(|permits| all(permits)).collect();
             let counts: Vec<_> = taken.iter().map(Vec::len).collect();
             assert_eq!(counts, [288, 32, 32, 32, 32, 32, 32, 32, 0, 0]);
         }
@@ -460,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn intervals_vary_by_a_tenth() {
+    fn probe_intervals_have_ten_percent_jitter() {
         let interval = Duration::from_secs(10);
         let seen: Vec<_> = (0..1000).map(|_| jittered(interval)).collect();
         assert!(seen.iter().all(|seen| (Duration::from_secs(9)..=Duration::from_secs(11)).contains(seen)));

@@ -1,10 +1,8 @@
-//! One connection to an endpoint: HTTP/1.1, one request at a time.
+//! An HTTP/1.1 client connection to an endpoint.
 //!
-//! Job: write a request as [`Outgoing`] has it, and read its response by `framing::response`. It has no task: whoever
-//! holds it for a request polls it, and its socket wakes that request's task. Invariants: between a request and its
-//! response it holds its state and no buffer (a thousand requests under way must fit into the processor's caches): what
-//! is read goes through one block of the worker, what is written is the request's own. A body is read no faster than
-//! the endpoint takes it. Neighbours: `pool` keeps it between requests, `forward` sends on it.
+//! The connection has no task of its own; the request that holds it polls it. It owns no buffer while it
+//! waits for a response, so that a thousand concurrent requests fit in the CPU caches. A request body is read
+//! no faster than the endpoint accepts it.
 
 use std::{
     rc::Rc,
@@ -37,29 +35,29 @@ use crate::proxy::{
     worker::{buffers::Buffers, reuse::Reusable},
 };
 
-/// An open connection, with or without a request on it.
+/// An open HTTP/1.1 connection to an endpoint, idle or carrying one request.
 pub(crate) struct Http1 {
     io: Io,
     buffers: Rc<Buffers>,
     responses: ResponseFraming,
-    /// Was read, and not taken by `responses` yet.
+    /// Received bytes that have not been parsed yet.
     read: Bytes,
     request: Sending<RequestBody>,
-    /// The response's fields may stay lines; and those that have, until somebody takes them.
+    /// Whether response headers may be stored as raw lines instead of in the header map.
     keeps_lines: bool,
     pub(crate) lines: Option<FieldLines>,
     /// Whether the endpoint has sent anything since the request began.
     received: bool,
-    /// The endpoint takes no more. What it said before that is still to be read, often why it takes no more.
+    /// Whether writing has failed. Reading continues, because the endpoint may have sent an error response.
     write_closed: bool,
-    /// It carries nothing any more.
-    over: bool,
-    /// Somebody has logged in on it, or is about to: it is no other client's.
+    /// Whether the connection has failed or reached EOF.
+    is_closed: bool,
+    /// Whether connection-based authentication, such as NTLM, binds the connection to one client.
     pub(crate) is_private: bool,
-    /// It has carried a request before.
+    /// Whether the connection has carried an earlier request.
     pub(crate) reused: bool,
     pub(crate) idle_since: Instant,
-    /// For how long it can be idle before the endpoint closes it, as far as that is known.
+    /// How long the connection may be idle and still be reused.
     pub(crate) kept_for: Duration,
 }
 
@@ -77,7 +75,7 @@ impl Http1 {
             lines: None,
             received: false,
             write_closed: false,
-            over: false,
+            is_closed: false,
             is_private: false,
             reused: false,
             idle_since: Instant::now(),
@@ -85,7 +83,7 @@ impl Http1 {
         }
     }
 
-    /// Before the first call of [`Http1::poll_head`] for a request.
+    /// Starts a request. Call this before [`Http1::poll_part`].
     pub(crate) fn begin(&mut self, request: &Outgoing, head: &Rc<[u8]>) {
         let body = (!request.body.is_none()).then(|| (request.body.clone(), request.framing.clone()));
         self.request = Sending::new(Rc::clone(head), body);
@@ -98,7 +96,7 @@ impl Http1 {
         });
     }
 
-    /// Whether any byte of the request has left.
+    /// Returns whether any byte of the request has been written.
     pub(crate) fn has_left(&self) -> bool {
         self.request.has_begun()
     }
@@ -108,24 +106,25 @@ impl Http1 {
         self.received
     }
 
-    /// Whether the response is whole.
+    /// Returns whether the response is complete.
     pub(crate) fn has_ended(&self) -> bool {
         self.responses.has_ended()
     }
 
-    /// How much of the response is still to come, in bytes, where that is known.
+    /// Returns the number of remaining response bytes, if known.
     pub(crate) fn data_left(&self) -> Option<u64> {
         self.responses.data_left()
     }
 
-    /// After a request, before it waits for the next one.
+    /// Marks the connection as idle after a request.
     pub(crate) fn rest(&mut self) {
         self.reused = true;
         self.read = Bytes::new();
         self.idle_since = Instant::now();
     }
 
-    /// The next part of the response, none at its end. What is left of the request is sent meanwhile.
+    /// Continues sending the request, and polls for the next response head or frame. Yields `None` at the
+    /// end.
     pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ResponseError>> {
         match self.request.poll(&self.io, cx, &self.buffers.scratch) {
             Poll::Ready(Err(Unsent::Closed)) => {
@@ -133,7 +132,7 @@ impl Http1 {
                 self.write_closed = true;
             }
             Poll::Ready(Err(Unsent::Body)) => {
-                self.over = true;
+                self.is_closed = true;
                 return Poll::Ready(Err(ResponseError::Body));
             }
             Poll::Ready(Ok(())) | Poll::Pending => {}
@@ -146,7 +145,8 @@ impl Http1 {
                         self.is_private |= connection_login::is_wanted(head.status, &head.headers);
                         self.kept_for = kept_for(keep_alive_timeout(&head.headers));
                         if self.read.is_empty() && !self.responses.has_ended() {
-                            // An endpoint that writes head and body separately may wait for it before the second write.
+                            // Acknowledge the head now, because Nagle's algorithm may hold back the
+                            // endpoint's body until the ACK arrives.
                             let _ = SockRef::from(self.io.tcp()).set_tcp_quickack(true);
                         }
                     }
@@ -154,7 +154,7 @@ impl Http1 {
                 }
                 Err(wrong) => {
                     tracing::debug!(?wrong, "the endpoint's response is refused");
-                    self.over = true;
+                    self.is_closed = true;
                     return Poll::Ready(Err(match wrong {
                         Wrong::Malformed(_) => ResponseError::Malformed,
                         Wrong::TooLarge => ResponseError::TooLarge,
@@ -162,11 +162,11 @@ impl Http1 {
                     }));
                 }
             }
-            // Nothing is left of what was read before.
+            // The parser has consumed all earlier input, so `self.read` can be overwritten.
             match ready!(self.buffers.poll_read(&self.io, cx, &mut self.read, usize::MAX)) {
                 Ok(1..) => self.received = true,
                 ended => {
-                    self.over = true;
+                    self.is_closed = true;
                     let is_whole = ended.is_ok() && self.responses.end();
                     return Poll::Ready(if is_whole { Ok(None) } else { Err(ResponseError::Closed) });
                 }
@@ -174,7 +174,7 @@ impl Http1 {
         }
     }
 
-    /// The next part of what was read.
+    /// Parses the next head or frame from the buffered input, trying the fast path first.
     fn next_part(&mut self) -> Result<Option<Part>, Wrong> {
         if self.keeps_lines
             && !self.read.is_empty()
@@ -187,7 +187,7 @@ impl Http1 {
         self.responses.next(&mut self.read)
     }
 
-    /// The socket, after a response of 101, and what came behind that response.
+    /// After a 101 response, returns the raw connection and the bytes already read beyond the response.
     pub(crate) fn into_tunnel(self) -> Option<(Io, Bytes)> {
         (self.responses.has_switched() && self.request.is_done()).then_some((self.io, self.read))
     }
@@ -201,26 +201,26 @@ impl Reusable for Http1 {
             read,
             request,
             write_closed,
-            over,
+            is_closed,
             // The worker's buffers are borrowed empty.
             buffers: _,
             // `begin` resets these fields.
             keeps_lines: _,
             lines: _,
             received: _,
-            // The pool decides by these fields.
+            // The pool checks these fields itself.
             is_private: _,
             reused: _,
             idle_since: _,
             kept_for: _,
         } = self;
         let is_free = responses.has_ended() && responses.is_persistent() && request.is_done();
-        is_free && !write_closed && !over && read.is_empty() && io.is_reusable()
+        is_free && !write_closed && !is_closed && read.is_empty() && io.is_reusable()
     }
 }
 
-/// How long a connection is used that its endpoint keeps for so long: a request that is sent shortly before the end may meet
-/// it.
+/// Returns how long an idle connection may be reused, given the endpoint's keep-alive timeout. The limit is
+/// up to a second shorter, so that a request does not race with the endpoint closing the connection.
 fn kept_for(timeout: Option<Duration>) -> Duration {
     timeout.map_or(Duration::MAX, |timeout| timeout - (timeout / 2).min(Duration::from_secs(1)))
 }

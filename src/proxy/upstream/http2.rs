@@ -1,9 +1,8 @@
-//! HTTP/2 to an endpoint: one connection, many requests.
+//! HTTP/2 client connections to endpoints, built on `h2`.
 //!
-//! Job: [`Session`] is a connection, and [`Http2`] one request's stream on it. Invariants: a session has no more streams
-//! than its endpoint wants; one whose endpoint is gone is noticed after [`GONE_AFTER`]; one that ends, or is about to, gets no
-//! more requests, and those that the endpoint says it has not looked at may be sent again. Neighbours: `pool` keeps the
-//! sessions, `connection` has the requests of both protocols look alike.
+//! [`Session`] is a connection, and [`Http2`] is one request's stream. A session respects the endpoint's
+//! stream limit, detects a dead peer after [`DEAD_PEER_TIMEOUT`], and gets no new requests once it is closing.
+//! Requests that the endpoint reports as unprocessed may be retried.
 
 use std::{
     cell::Cell,
@@ -32,66 +31,66 @@ use crate::proxy::{
     worker::memory::{self, UsedMemory},
 };
 
-/// After so long in silence an endpoint is asked whether it is still there, and again as often. By TCP: servers of gRPC
-/// close connections whose clients ask by HTTP/2 more often than every five minutes.
-const PROBE_EVERY: Duration = Duration::from_secs(10);
-/// One that does not take what it is sent, or does not respond, is gone after so long.
-const GONE_AFTER: Duration = Duration::from_secs(30);
-/// Stands for the number of streams of an endpoint that has not said yet how many it takes. It gets one until then: what is
-/// too much for it is refused.
-const NOT_TOLD: usize = usize::MAX - 1;
-/// One that has not said so after this time gets another connection for those that wait.
-const TOLD_WITHIN: Duration = Duration::from_secs(2);
-/// What is put together with what comes behind it.
-const SMALL: usize = 4 << 10;
-/// What an endpoint may send of a body before its client takes it.
+/// The TCP keep-alive interval. HTTP/2 PINGs are not used, because gRPC servers disconnect clients that ping
+/// more often than every five minutes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long data or keep-alive probes may go unacknowledged before the connection fails.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A sentinel stream limit until the endpoint's SETTINGS arrive. Only one stream is opened meanwhile, because
+/// further streams might be refused.
+const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
+/// How long to wait for the endpoint's SETTINGS before queued requests open another connection.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Body chunks smaller than this are merged with the following chunks.
+const SMALL_CHUNK_BYTES: usize = 4 << 10;
+/// Maximum number of response bytes that an endpoint may send ahead of the client.
 const STREAM_WINDOW: u32 = 256 << 10;
-/// So much that a client that takes nothing holds up no other one's response.
+/// The connection window is large, so that a stalled client does not block other clients' responses.
 const CONNECTION_WINDOW: u32 = 64 << 20;
 
 const SPEAKS_HTTP1: &str = "the endpoint speaks HTTP/1.1: write `protocol: http1` for its service";
 
-/// A connection that carries many requests at a time.
+/// A multiplexed HTTP/2 connection to an endpoint.
 #[derive(Debug)]
 pub(crate) struct Session {
     requests: SendRequest<Bytes>,
     wire: Gathering,
     streams: Cell<usize>,
-    /// Requests that it has carried.
+    /// The total number of requests assigned to this connection.
     carried: Cell<u64>,
     idle_since: Cell<Instant>,
-    /// Takes no more requests.
+    /// Whether the connection accepts no new requests.
     is_over: Rc<Cell<bool>>,
     driver: AbortHandle,
 }
 
-/// One request on a session.
+/// One request's stream on an HTTP/2 connection.
 #[derive(Debug)]
 pub(crate) struct Http2 {
     session: Rc<Session>,
     is_reused: bool,
     is_head: bool,
     request: Option<Request<()>>,
-    sending: Sending,
+    sending: BodySender,
     response: Response,
     has_received: bool,
-    /// What Content-Length has promised and has not come.
+    /// The remaining response bytes, according to Content-Length.
     left: Option<u64>,
-    /// The endpoint has done nothing with it.
+    /// Whether the endpoint refused the stream without processing the request.
     is_refused: bool,
     /// Counts the stream's window while the client is sent a chunk, because `h2` then buffers what the endpoint sends.
     memory: UsedMemory,
 }
 
-/// The request's body on its way.
+/// Sends a request body under HTTP/2 flow control.
 #[derive(Debug)]
-struct Sending {
+struct BodySender {
     body: RequestBody,
-    /// None: not begun, or done.
+    /// `None` before the request starts and after its body is sent.
     stream: Option<SendStream<Bytes>>,
-    /// Taken from the body, and not yet sent.
+    /// Data that was read from the body but not yet sent.
     data: Bytes,
-    /// The same, behind the data.
+    /// Trailers to send after `data`.
     trailers: Option<HeaderMap>,
 }
 
@@ -106,24 +105,25 @@ enum Response {
 // === impl Session ===
 
 impl Session {
-    /// Greets the endpoint on a connection that is open. What `settling` gives is dropped once the endpoint has said how
-    /// many streams it takes, or others need not wait for that.
+    /// Performs the HTTP/2 handshake. The guard that `settling` returns is dropped when the endpoint's
+    /// SETTINGS arrive or time out, or the connection closes.
     pub(crate) async fn open<T: 'static>(
         io: Io,
         settling: impl FnOnce() -> T,
     ) -> Result<Rc<Self>, h2::Error> {
         let socket = SockRef::from(io.tcp());
-        // Without these it is noticed later.
+        // Ignore errors, because without these options a dead peer is merely detected later.
         let _ =
-            socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_EVERY).with_interval(PROBE_EVERY));
-        let _ = socket.set_tcp_user_timeout(Some(GONE_AFTER));
+            socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL));
+        let _ = socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT));
         let wire = Gathering::new(io);
         let mut greeting = pin!(
             Builder::new()
                 .enable_push(false)
-                // It counts for a connection's life, also frames that were on their way when a client gave its request up.
+                // Disable this limit, because it applies to the connection's whole lifetime and also counts
+                // late frames of cancelled requests.
                 .max_local_error_reset_streams(None)
-                .initial_max_send_streams(NOT_TOLD)
+                .initial_max_send_streams(STREAM_LIMIT_UNKNOWN)
                 .max_header_list_size(HEAD_BYTES_MAX as u32)
                 .initial_window_size(stream_window())
                 .max_send_buffer_size(stream_window() as usize)
@@ -132,13 +132,13 @@ impl Session {
         );
         let greeted = poll_fn(|cx| {
             let greeted = greeting.as_mut().poll(cx);
-            // Who does not take it is noticed by the connection.
+            // Ignore write errors here, because the driver task detects them.
             let _ = wire.poll_send(cx);
             greeted
         });
         let (requests, connection) = greeted.await?;
         let is_over = Rc::new(Cell::new(false));
-        // It ends with the session, which has its handle.
+        // Dropping the session aborts the driver task.
         let drive = drive(connection, wire.clone(), Rc::clone(&is_over), settling());
         let driver = tokio::task::spawn_local(drive).abort_handle();
         Ok(Rc::new(Self {
@@ -152,26 +152,26 @@ impl Session {
         }))
     }
 
-    /// Whether another request may be sent on it, unless it is over.
+    /// Returns whether the endpoint's stream limit allows another request.
     pub(crate) fn has_room(&self) -> bool {
         match self.requests.current_max_send_streams() {
-            NOT_TOLD => self.streams.get() == 0,
+            STREAM_LIMIT_UNKNOWN => self.streams.get() == 0,
             streams_max => self.streams.get() < streams_max,
         }
     }
 
-    /// Whether it takes no more requests.
+    /// Returns whether the connection accepts no new requests.
     pub(crate) fn is_over(&self) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         self.is_over.get() || matches!(self.requests.clone().poll_ready(cx), Poll::Ready(Err(_)))
     }
 
-    /// Since when it has nothing to do; none: it has.
+    /// Returns when the connection became idle, or `None` if it has active streams.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         (self.streams.get() == 0).then(|| self.idle_since.get())
     }
 
-    /// A place for a request.
+    /// Reserves a stream for one request.
     pub(crate) fn stream(self: &Rc<Self>) -> Http2 {
         self.streams.set(self.streams.get() + 1);
         self.carried.set(self.carried.get() + 1);
@@ -180,7 +180,7 @@ impl Session {
             is_reused: self.carried.get() > 1,
             is_head: false,
             request: None,
-            sending: Sending { body: RequestBody::None, stream: None, data: Bytes::new(), trailers: None },
+            sending: BodySender { body: RequestBody::None, stream: None, data: Bytes::new(), trailers: None },
             response: Response::None,
             has_received: false,
             left: None,
@@ -201,20 +201,20 @@ fn stream_window() -> u32 {
     STREAM_WINDOW.min(memory::waiting_max())
 }
 
-/// Moves a connection's frames.
+/// Drives the connection's I/O until it closes.
 async fn drive<T>(
     mut connection: Connection<Gathering, Bytes>,
     wire: Gathering,
     is_over: Rc<Cell<bool>>,
     settling: T,
 ) {
-    let mut settling = Some((settling, Box::pin(tokio::time::sleep(TOLD_WITHIN))));
+    let mut settling = Some((settling, Box::pin(tokio::time::sleep(SETTINGS_TIMEOUT))));
     poll_fn(|cx| {
         let ended = Pin::new(&mut connection).poll(cx);
         if let Some((_, late)) = &mut settling {
-            let is_told = connection.max_concurrent_send_streams() != NOT_TOLD;
-            if is_told || late.as_mut().poll(cx).is_ready() {
-                if !is_told {
+            let has_settings = connection.max_concurrent_send_streams() != STREAM_LIMIT_UNKNOWN;
+            if has_settings || late.as_mut().poll(cx).is_ready() {
+                if !has_settings {
                     is_over.set(true);
                 }
                 settling = None;
@@ -238,7 +238,8 @@ impl Http2 {
 
     pub(crate) fn begin(&mut self, head: &Request<()>, body: RequestBody, logs_in: bool) {
         if logs_in {
-            // What comes on it later could be taken for the same user's.
+            // Retire the connection, because the endpoint could attribute later requests to the authenticated
+            // user.
             self.session.is_over.set(true);
         }
         self.is_head = head.method() == Method::HEAD;
@@ -250,7 +251,7 @@ impl Http2 {
         self.request.is_none() && !self.is_refused
     }
 
-    /// Whether the endpoint had no room for it.
+    /// Returns whether the endpoint refused the stream without processing the request.
     pub(crate) fn is_refused(&self) -> bool {
         self.is_refused
     }
@@ -264,11 +265,13 @@ impl Http2 {
     }
 
     pub(crate) fn data_left(&self) -> Option<u64> {
-        // All of it may be here, and its end not.
+        // All body bytes may have arrived while END_STREAM has not. Report the length as unknown then,
+        // because 0 means that the body is complete.
         if self.has_ended() { Some(0) } else { self.left.filter(|left| *left > 0) }
     }
 
-    /// The next part of the response, none at its end. What is left of the request is sent meanwhile.
+    /// Continues sending the request, and polls for the next response head or frame. Yields `None` at the
+    /// end.
     pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ResponseError>> {
         if let Some(request) = &self.request {
             let mut requests = self.session.requests.clone();
@@ -317,7 +320,8 @@ impl Http2 {
             Response::Body(body) => match ready!(body.poll_data(cx)) {
                 Some(data) => {
                     let data = data?;
-                    // It is on its way to the client before the next piece is asked for.
+                    // The window can be released now, because the caller forwards this chunk before it polls
+                    // for the next.
                     let _ = body.flow_control().release_capacity(data.len());
                     self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
                     if body.is_end_stream() {
@@ -336,7 +340,8 @@ impl Http2 {
     }
 
     fn failed(&mut self, error: &h2::Error) -> ResponseError {
-        // RFC 9113, section 8.7: what is refused so, or is beyond the last stream of a GOAWAY, was not looked at.
+        // A stream that gets REFUSED_STREAM, or is above the last id of a GOAWAY, was not processed (RFC
+        // 9113, section 8.7).
         self.is_refused = error.is_remote()
             && (error.reason() == Some(Reason::REFUSED_STREAM)
                 || (error.is_go_away() && error.reason() == Some(Reason::NO_ERROR)));
@@ -348,7 +353,7 @@ impl Http2 {
         }
     }
 
-    /// Why the connection has ended.
+    /// Returns the error to report for a closed connection.
     fn closed(&self) -> ResponseError {
         if self.session.wire.speaks_http1() {
             return ResponseError::OtherProtocol(SPEAKS_HTTP1);
@@ -366,8 +371,8 @@ impl Drop for Http2 {
 
 // === impl Sending ===
 
-impl Sending {
-    /// Sends what there is of the body, as fast as the endpoint takes it. An error: the body failed.
+impl BodySender {
+    /// Sends body data as flow control permits. Fails only if reading the body fails.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(stream) = &mut self.stream {
             if self.data.is_empty() {
@@ -378,13 +383,13 @@ impl Sending {
                 }
                 match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                     None => {
-                        // An endpoint that takes no more says so by its response.
+                        // Ignore send errors, because polling the response reports a reset stream.
                         let _ = stream.send_data(Bytes::new(), true);
                         self.stream = None;
                     }
                     Some(frame) => match frame?.into_data() {
-                        Ok(data) if data.len() < SMALL => {
-                            (self.data, self.trailers) = gather(&mut self.body, cx, data)?;
+                        Ok(data) if data.len() < SMALL_CHUNK_BYTES => {
+                            (self.data, self.trailers) = coalesce_chunks(&mut self.body, cx, data)?;
                         }
                         Ok(data) => self.data = data,
                         Err(frame) => {
@@ -412,8 +417,9 @@ impl Sending {
     }
 }
 
-/// A small piece and those behind it that are here, too: each frame costs more than a few bytes. And the trailers, if they came.
-fn gather(
+/// Merges a small chunk with the chunks that are already available, to save frames. Also returns the
+/// trailers, if reached.
+fn coalesce_chunks(
     body: &mut RequestBody,
     cx: &mut Context<'_>,
     first: Bytes,
@@ -422,8 +428,8 @@ fn gather(
         return Ok((first, None));
     }
     let mut gathered = BytesMut::from(first);
-    while gathered.len() < SMALL && !body.is_end_stream() {
-        // An end is asked for again.
+    while gathered.len() < SMALL_CHUNK_BYTES && !body.is_end_stream() {
+        // If the body has ended, the caller's next poll detects that again.
         let Poll::Ready(Some(frame)) = Pin::new(&mut *body).poll_frame(cx) else { break };
         match frame?.into_data() {
             Ok(data) => gathered.extend_from_slice(&data),

@@ -1,7 +1,4 @@
-//! One endpoint as one worker knows it.
-//!
-//! Job: [`LocalEndpoint`] has the worker's connections to it, its metrics, and what balancers go by ([`Load`]).
-//! Neighbours: `upstream` keeps one for each endpoint of a service, `balance` picks among the [`Candidate`]s.
+//! The per-worker state of an endpoint: its connection pool, metrics and [`Load`].
 
 use std::{
     cell::{Cell, OnceCell},
@@ -18,43 +15,44 @@ use crate::{
     telemetry::traffic::{RequestTotals, UpstreamConnections},
 };
 
-/// What a new or recovered endpoint gets at least of its share (Envoy's default).
+/// The minimum fraction of its traffic that an endpoint gets during slow start (Envoy's default).
 const RAMP_MIN: f64 = 0.1;
-/// After so long, a latency counts for a third (Finagle's default for its peak EWMA).
+/// The time constant with which latency samples decay (Finagle's default for peak EWMA).
 const LATENCY_DECAY: Duration = Duration::from_secs(10);
-/// What an endpoint costs that has requests under way and has not responded to any yet.
-const UNKNOWN_NS: f64 = 1e15;
+/// The latency assumed for an endpoint that has requests in flight but has never responded.
+const UNKNOWN_LATENCY_NS: f64 = 1e15;
 
-/// An endpoint is silent if it has responded to nothing during so many requests, and others have responded to requests that came so
-/// much later than the first of these. One alone may be a long poll; the more there are, the sooner it is known.
-const SILENCE: [(u32, Duration); 2] = [(2, Duration::from_millis(750)), (8, Duration::from_millis(50))];
+/// Thresholds for an unresponsive endpoint, as pairs of unanswered requests and delay. The delay runs from
+/// the first unanswered request to the start of a request that another endpoint has answered. One request
+/// never suffices, because it may be a long poll.
+const UNRESPONSIVE_THRESHOLDS: [(u32, Duration); 2] = [(2, Duration::from_millis(750)), (8, Duration::from_millis(50))];
 
-/// One worker's part of an endpoint.
+/// One worker's state for an endpoint.
 #[derive(Debug)]
 pub(crate) struct LocalEndpoint {
-    /// As [`Target::id`].
+    /// The endpoint's [`Target::id`].
     pub(crate) id: u64,
     pub(crate) address: Arc<str>,
-    /// Made when it is first selected: a registry may have many endpoints that get no request.
+    /// The pool is created on first use, because many endpoints of a large registry get no requests.
     pool: OnceCell<Rc<Pool>>,
     has_left: Cell<bool>,
     pub(crate) load: Load,
-    /// Made at the first request.
+    /// The metrics are allocated on the first request.
     metrics: OnceCell<Rc<EndpointMetrics>>,
-    /// The same, where there is a circuit breaker.
+    /// This worker's success counter for the circuit breaker, allocated on first use.
     successes: OnceCell<Arc<Successes>>,
     pub(crate) state: Arc<EndpointState>,
-    /// Whether it is more to a request than a candidate: half-open, or on its way to its full share.
+    /// Whether selecting the endpoint needs extra checks, for a half-open breaker or slow start.
     pub(crate) special: Cell<bool>,
     pub(crate) was_up: Cell<bool>,
     pub(crate) ramp: Cell<Option<Ramp>>,
 }
 
-/// On its way to its full share.
+/// The progress of an endpoint's slow start.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ramp {
     pub(crate) since: Instant,
-    /// How much of the next turn it has earned.
+    /// Accumulated credit. The endpoint accepts a request each time this reaches 1.
     pub(crate) earned: f64,
 }
 
@@ -65,28 +63,29 @@ pub(crate) struct Candidate {
     pub(crate) weight: u32,
 }
 
-/// What balancers know of an endpoint.
+/// The per-endpoint statistics that load balancers use.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) in_flight: Cell<u32>,
-    /// Its place among the candidates; none while it may not take requests.
+    /// The endpoint's index in the candidate list, or `None` while it is not a candidate.
     pub(crate) candidate: Cell<Option<usize>>,
-    /// When it would have its next turn, in `least_connections`' own time.
+    /// The virtual time that breaks ties in `least_connections`.
     pub(crate) turn: Cell<u64>,
-    /// How many requests `weighted_round_robin` owed it when the candidates last changed.
+    /// The endpoint's `weighted_round_robin` balance, saved when the candidates last changed.
     pub(crate) owed: Cell<f64>,
     latency_ns: Cell<f64>,
     measured: Cell<Instant>,
     /// Requests that wait for the head of a response.
     waiting: Cell<u32>,
-    /// Requests since its last response, also those that were given up, and when the first of them came.
+    /// The number of requests since the last response, including cancelled requests, and the start time of
+    /// the first.
     since_response: Cell<(u32, Instant)>,
 }
 
 // === impl LocalEndpoint ===
 
 impl LocalEndpoint {
-    /// `metrics`: what was counted for its address before.
+    /// Creates the state. `metrics` continues the counters of an earlier endpoint with the same address.
     pub(crate) fn new(
         target: &Target,
         state: Arc<EndpointState>,
@@ -107,16 +106,16 @@ impl LocalEndpoint {
         }
     }
 
-    /// Its connections; none: it was never selected.
+    /// Returns the connection pool, or `None` if the endpoint was never selected.
     pub(crate) fn pool(&self) -> Option<&Rc<Pool>> {
         self.pool.get()
     }
 
-    /// Gives it a pool unless it has one.
+    /// Creates the connection pool if it does not exist yet.
     pub(crate) fn make_pool(&self, new: impl FnOnce() -> Rc<Pool>) {
         self.pool.get_or_init(|| {
             let pool = new();
-            // A request may select from the plan that it began with.
+            // A request that started before a reload can still select a removed endpoint.
             if self.has_left.get() {
                 pool.close();
             }
@@ -124,17 +123,16 @@ impl LocalEndpoint {
         });
     }
 
-    /// What this worker counts for it.
     pub(crate) fn metrics(&self) -> &Rc<EndpointMetrics> {
         self.metrics.get_or_init(Rc::default)
     }
 
-    /// What this worker counts for its circuit breaker.
+    /// Returns this worker's success counter for the circuit breaker.
     pub(crate) fn successes(&self) -> &Successes {
         self.successes.get_or_init(|| self.state.breaker.add_worker())
     }
 
-    /// From now on it keeps no connection.
+    /// Closes the idle connections and stops pooling new ones.
     pub(crate) fn close(&self) {
         self.has_left.set(true);
         if let Some(pool) = self.pool() {
@@ -142,7 +140,7 @@ impl LocalEndpoint {
         }
     }
 
-    /// Its service has it no longer, since then. What is under way goes on, and is counted.
+    /// Retires an endpoint that was removed at `since`. Requests in flight finish and are still counted.
     pub(crate) fn leave(&self, service: &Arc<str>, metrics: &WorkerMetrics, since: Instant) {
         self.close();
         if self.metrics.get().is_some() || self.load.in_flight.get() > 0 {
@@ -150,7 +148,7 @@ impl LocalEndpoint {
         }
     }
 
-    /// Its metrics for a scrape; none: it has had nothing to do here.
+    /// Returns the endpoint's metrics, or `None` if this worker has not used it.
     pub(crate) fn traffic(&self) -> Option<RequestTotals> {
         let (active, idle) = self.pool().map_or((0, 0), |pool| pool.counts());
         let connections = UpstreamConnections { active: active as u64, idle: idle as u64 };
@@ -159,7 +157,8 @@ impl LocalEndpoint {
             .then(|| RequestTotals { connections, ..counted.unwrap_or_default() })
     }
 
-    /// Whether a turn that came is taken: so many of them as the endpoint's present share is of its full one.
+    /// Returns whether the endpoint accepts this pick. During slow start, the accepted fraction grows
+    /// linearly.
     pub(crate) fn takes_turn(&self, now: Instant, slow_start: Duration) -> bool {
         let Some(ramp) = self.ramp.get() else { return true };
         let share = now.saturating_duration_since(ramp.since).as_secs_f64() / slow_start.as_secs_f64();
@@ -193,8 +192,8 @@ impl Load {
         self.candidate.get()
     }
 
-    pub(crate) fn set_candidate(&self, place: Option<usize>) {
-        self.candidate.set(place);
+    pub(crate) fn set_candidate(&self, index: Option<usize>) {
+        self.candidate.set(index);
     }
 
     pub(crate) fn add_request(&self, now: Instant) {
@@ -204,7 +203,7 @@ impl Load {
         self.since_response.set((requests.saturating_add(1), if requests == 0 { now } else { first }));
     }
 
-    /// A request waits no longer for the head of a response.
+    /// Records that a request has stopped waiting for its response head.
     pub(crate) fn settle_request(&self, has_response: bool) {
         self.waiting.set(self.waiting.get().saturating_sub(1));
         if has_response {
@@ -212,35 +211,36 @@ impl Load {
         }
     }
 
-    /// Whether it hangs, or is paused; `served`: when the latest request came that any endpoint has responded to. Once nobody waits
-    /// for it any more, it gets one request to show that it is back.
+    /// Returns whether the endpoint appears to hang. `served` is the start time of the newest request that
+    /// any endpoint has answered. An endpoint without waiting requests gets one request, so that it can
+    /// recover.
     pub(crate) fn is_silent(&self, served: Instant) -> bool {
         let (requests, first) = self.since_response.get();
         self.waiting.get() > 0
-            && SILENCE.iter().any(|(least, time)| requests >= *least && served > first + *time)
+            && UNRESPONSIVE_THRESHOLDS.iter().any(|(least, time)| requests >= *least && served > first + *time)
     }
 
     pub(crate) fn remove_request(&self) {
         self.in_flight.set(self.in_flight.get() - 1);
     }
 
-    /// Takes a latency into account: a higher one at once, a lower one by and by.
+    /// Records a latency sample. The average jumps up to a higher sample, and decays towards a lower one.
     pub(crate) fn measure(&self, latency: Duration, now: Instant) {
         let latency = latency.as_nanos() as f64;
-        let kept = self.decay(now);
+        let old_weight = self.decay(now);
         let before = self.latency_ns.get();
-        let mean = if latency > before { latency } else { before * kept + latency * (1.0 - kept) };
+        let mean = if latency > before { latency } else { before * old_weight + latency * (1.0 - old_weight) };
         self.latency_ns.set(mean);
         self.measured.set(now);
     }
 
-    /// The peak-sensitive mean of latencies times the requests that would be under way. What was measured long
-    /// ago counts little, so that an endpoint that was slow once is tried again.
+    /// Returns the peak EWMA latency times the requests in flight, including a new one. The latency decays,
+    /// so that a formerly slow endpoint is tried again.
     pub(crate) fn cost(&self, now: Instant) -> f64 {
         let requests = f64::from(self.in_flight.get());
         let latency = self.latency_ns.get();
         if latency == 0.0 && requests > 0.0 {
-            return UNKNOWN_NS * requests;
+            return UNKNOWN_LATENCY_NS * requests;
         }
         latency * self.decay(now) * (requests + 1.0)
     }
@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_more_requests_have_no_response_the_sooner_an_endpoint_is_silent() {
+    fn more_unanswered_requests_mark_an_endpoint_unresponsive_sooner() {
         for (requests, ms, expected) in
             [(1, 60_000, false), (2, 700, false), (2, 800, true), (8, 60, true), (500, 40, false)]
         {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_endpoint_whose_clients_gave_up_gets_one_request_at_a_time_until_it_responds() {
+    fn an_unresponsive_endpoint_gets_one_request_at_a_time() {
         let (load, now) = (Load::default(), Instant::now());
         let later = now + Duration::from_secs(5);
         load.add_request(now);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_low_latency_pulls_the_mean_down_by_and_by_and_a_high_one_up_at_once() {
+    fn peak_ewma_rises_immediately_and_falls_gradually() {
         let (load, now) = (Load::default(), Instant::now());
         load.measure(Duration::from_millis(100), now);
         load.measure(Duration::from_millis(1), now + LATENCY_DECAY);

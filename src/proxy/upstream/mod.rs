@@ -1,10 +1,10 @@
-//! A service as one worker lives it.
+//! Endpoint selection and connections to services.
 //!
-//! Job: the worker's own pools and turns for each [`Upstream`]. [`LocalUpstream::choose`] is the only way to an endpoint:
-//! the [`SelectedEndpoint`] that it returns knows how many requests are under way, and is told how they end.
-//! Invariants: what a new plan did not change keeps its pools and counters; a request holds its own endpoint and no other one, so
-//! that a stream of days keeps nothing of the deployments meanwhile. Neighbours: `view` has one for each service of
-//! the table, `forward` asks for an endpoint, `balance` picks.
+//! Each worker has a [`LocalUpstream`] per service. [`LocalUpstream::choose`] returns a [`SelectedEndpoint`],
+//! which counts the request as in flight and receives its outcome.
+//!
+//! Endpoints that a reload does not change keep their pools and counters. A request references only its own
+//! endpoint, so that a long-lived stream does not keep old deployments in memory.
 
 pub(super) mod backends;
 pub(super) mod balance;
@@ -59,124 +59,128 @@ use crate::{
     },
 };
 
-/// Endpoints that a request passes over because they do not respond: where all are slow, it looks at no more of them.
-const SILENT_MAX: u32 = 3;
+/// Maximum number of unresponsive endpoints that a request skips, which bounds the search when all are slow.
+const UNRESPONSIVE_SKIPS_MAX: u32 = 3;
 
-/// One worker's part of a service.
+/// One worker's state for a service.
 #[derive(Debug)]
 pub(crate) struct LocalUpstream {
     pub(crate) plan: Arc<Upstream>,
-    /// Goes on when a reload replaces the rest.
-    choice: Rc<RefCell<Choice>>,
+    /// The load-balancing state, which survives reloads.
+    selector: Rc<RefCell<EndpointSelector>>,
     pub(crate) budget: Rc<Budget>,
     pub(crate) metrics: Rc<ServiceMetrics>,
 }
 
-/// What a request wants of an endpoint.
+/// The properties of a request that affect endpoint selection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EndpointQuery<'a> {
-    /// For `consistent_hash`: the key's hash.
+    /// The hash of the request's key, for `consistent_hash`.
     pub(crate) hash: Option<u64>,
-    /// The endpoint that it had before, as [`SelectedEndpoint::pin`] called it.
+    /// The endpoint named by the sticky cookie, as a [`SelectedEndpoint::pin`].
     pub(crate) pinned: Option<u64>,
-    /// The ids of endpoints that are not wanted.
+    /// The ids of endpoints that this request has already tried.
     pub(crate) tried: &'a [u64],
     pub(crate) now: Instant,
 }
 
-/// An endpoint with a request on its way to it. Whoever has it says how it went: [`SelectedEndpoint::succeeded`] or
-/// [`SelectedEndpoint::failed`]; dropped without either, as when the client leaves, it speaks neither for nor against the
-/// endpoint. The request counts as under way until it is dropped.
+/// The endpoint chosen for a request, which counts as in flight until this value is dropped.
+///
+/// Report the outcome with [`SelectedEndpoint::succeeded`] or [`SelectedEndpoint::failed`]. Dropping the
+/// value without either, as when the client disconnects, does not affect the endpoint's health.
 #[derive(Debug)]
 pub(crate) struct SelectedEndpoint {
-    /// Gone with the service: nobody is to be told anything then.
-    choice: Weak<RefCell<Choice>>,
+    /// A weak reference, because outcomes need not be reported once the service is removed.
+    selector: Weak<RefCell<EndpointSelector>>,
     endpoint: Rc<LocalEndpoint>,
     since: Instant,
-    /// The one request that a half-open breaker let through, until its verdict.
+    /// Whether this request holds the probe slot of a half-open breaker.
     probe: Cell<bool>,
-    /// Until its verdict it waits for the head of a response.
+    /// Whether the request is still waiting for its response head.
     waits: Cell<bool>,
 }
 
-/// The endpoints that may take requests, and whose turn it is.
+/// Tracks a service's available endpoints and selects among them.
 #[derive(Debug)]
-struct Choice {
+struct EndpointSelector {
     plan: Arc<Upstream>,
-    /// By the plan's endpoints; empty until `is_used`.
+    /// The endpoints in the order of `plan`. Empty until `is_used` is set.
     endpoints: Rc<[Rc<LocalEndpoint>]>,
     candidates: Vec<Candidate>,
     balancer: Balancer,
     dice: Dice,
     /// The worker's number, so that workers begin at different endpoints.
     start: usize,
-    /// Places of endpoints of the next priority, which take over what no candidate takes.
+    /// The indexes of the next priority's endpoints, used when no candidate accepts a request.
     spares: Vec<usize>,
-    /// What of the service's news the candidates know.
+    /// The version of the service state from which the candidates were computed.
     version: u64,
-    /// When time alone changes who is a candidate.
+    /// The next expiry of an ejection, back-off or open breaker, when the candidates must be recomputed.
     until: Option<Instant>,
-    /// Breakers keep requests from some.
-    broken: bool,
+    /// Whether any endpoint's circuit breaker is open or half-open.
+    has_tripped_breaker: bool,
     ramping: bool,
-    /// It has made its endpoints. Most workers of a large registry get no request for most of its services.
+    /// Whether `endpoints` is initialized. This is lazy, because most services of a large registry get no
+    /// requests on most workers.
     is_used: bool,
-    /// The table has the service no longer, or with another protocol.
+    /// Whether the service was removed or its transport has changed.
     has_left: bool,
-    /// When the latest request came that an endpoint has responded to.
+    /// The start time of the newest request that received a response.
     served: Instant,
 }
 
 // === impl LocalUpstream ===
 
 impl LocalUpstream {
-    /// The worker's part of `plan`, which is in force `since` then, keeping what it shares with the part before.
+    /// Creates a worker's state for `plan`, which became active at `since`, reusing what is unchanged from
+    /// `previous`.
     pub(crate) fn new(
         plan: Arc<Upstream>,
         previous: Option<&LocalUpstream>,
         worker: &Worker,
         since: Instant,
     ) -> Self {
-        // Who still has the old plan has written its requests for the old protocol.
+        // Do not share pools across a transport change, because requests in flight are encoded for the old
+        // protocol.
         let continued = previous.filter(|previous| previous.plan.transport == plan.transport);
-        let choice = match continued {
-            Some(previous) => Rc::clone(&previous.choice),
+        let selector = match continued {
+            Some(previous) => Rc::clone(&previous.selector),
             None => {
-                previous.inspect(|previous| previous.choice.borrow_mut().leave(&worker.metrics, since));
-                Rc::new(RefCell::new(Choice::new(&plan, worker.number)))
+                previous.inspect(|previous| previous.selector.borrow_mut().leave(&worker.metrics, since));
+                Rc::new(RefCell::new(EndpointSelector::new(&plan, worker.number)))
             }
         };
-        choice.borrow_mut().change(&plan, &worker.metrics, since);
+        selector.borrow_mut().change(&plan, &worker.metrics, since);
         let (budget, metrics) = match previous {
             Some(previous) => (Rc::clone(&previous.budget), Rc::clone(&previous.metrics)),
             None => (Rc::default(), worker.metrics.take_service(&plan.name)),
         };
-        Self { plan, choice, budget, metrics }
+        Self { plan, selector, budget, metrics }
     }
 
-    /// In the order of the newest plan; none before the worker has use for them.
+    /// Returns the endpoints in configuration order. The list is empty until this worker uses the service.
     pub(crate) fn endpoints(&self) -> Rc<[Rc<LocalEndpoint>]> {
-        Rc::clone(&self.choice.borrow().endpoints)
+        Rc::clone(&self.selector.borrow().endpoints)
     }
 
-    /// The table has the service no longer, since then.
+    /// Retires a service that was removed from the routing table at `since`.
     pub(crate) fn leave(&self, metrics: &WorkerMetrics, since: Instant) {
-        self.choice.borrow_mut().leave(metrics, since);
+        self.selector.borrow_mut().leave(metrics, since);
         metrics.keep_service(&self.plan.name, &self.metrics, since);
     }
 
-    /// This endpoint and no other one, whatever speaks against it: the client has a connection of its own there.
+    /// Selects `endpoint` regardless of its health, because the client has a private connection to it.
     pub(crate) fn select(&self, endpoint: Rc<LocalEndpoint>, now: Instant) -> SelectedEndpoint {
-        self.choice.borrow_mut().began(&endpoint, now);
+        self.selector.borrow_mut().began(&endpoint, now);
         let (probe, waits) = (Cell::new(false), Cell::new(true));
-        SelectedEndpoint { choice: Rc::downgrade(&self.choice), endpoint, since: now, probe, waits }
+        SelectedEndpoint { selector: Rc::downgrade(&self.selector), endpoint, since: now, probe, waits }
     }
 
-    /// The endpoint for a request.
+    /// Selects an available endpoint for a request.
     pub(crate) fn choose(&self, query: &EndpointQuery<'_>) -> Result<SelectedEndpoint, ProxyError> {
-        let (endpoint, probe) = self.choice.borrow_mut().choose(query)?;
+        let (endpoint, probe) = self.selector.borrow_mut().choose(query)?;
         Ok(SelectedEndpoint {
-            choice: Rc::downgrade(&self.choice),
+            selector: Rc::downgrade(&self.selector),
             endpoint,
             since: query.now,
             probe: Cell::new(probe),
@@ -188,27 +192,25 @@ impl LocalUpstream {
 // === impl SelectedEndpoint ===
 
 impl SelectedEndpoint {
-    /// The endpoint's connections.
     pub(crate) fn pool(&self) -> &Rc<Pool> {
         self.endpoint.pool().expect("it was made when the endpoint was selected")
     }
 
-    /// This worker's part of the endpoint.
     pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
         &self.endpoint
     }
 
-    /// When it was chosen.
+    /// Returns when the endpoint was selected.
     pub(crate) fn since(&self) -> Instant {
         self.since
     }
 
-    /// Counts a request that ends here: another one follows, or its client does not see the response.
+    /// Counts an attempt whose response does not reach the client, such as an attempt that is retried.
     pub(crate) fn count(&self, status: StatusCode) {
         self.endpoint.metrics().count(status.as_u16(), self.since.elapsed());
     }
 
-    /// The endpoint failed before the head of a response, which counts as what the client would be told.
+    /// Records a failure before the response head, counted under the status that the client would receive.
     pub(crate) fn gave_no_response(&self, error: &ProxyError) {
         let detail = error.row().detail;
         match RetryReason::of(error) {
@@ -218,7 +220,7 @@ impl SelectedEndpoint {
         self.count(error.row().status);
     }
 
-    /// The endpoint took no connection.
+    /// Records a connect failure.
     pub(crate) fn refused(&self, error: &str) {
         self.endpoint.state.refused(ms(Instant::now()));
         self.failed(error);
@@ -230,24 +232,25 @@ impl SelectedEndpoint {
         }
     }
 
-    /// Stands for the endpoint among those of its service.
+    /// Returns the id that identifies the endpoint within its service.
     pub(crate) fn id(&self) -> u64 {
         self.endpoint.id
     }
 
-    /// Stands for the endpoint of this service, on every node and after every start. For whoever still has the service.
+    /// Returns the endpoint's sticky-cookie value, which is stable across nodes and restarts, or 0 if the
+    /// service was dropped.
     pub(crate) fn pin(&self) -> u64 {
-        self.choice.upgrade().map_or(0, |choice| choice.borrow().plan.pin(self.id()))
+        self.selector.upgrade().map_or(0, |selector| selector.borrow().plan.pin(self.id()))
     }
 
-    /// The endpoint did what it should: it took the connection (TCP) or sent the head of a response (HTTP). `ticked`: a moment
-    /// ago, as the worker knows it without asking the clock.
+    /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `ticked` is
+    /// the worker's cached time.
     pub(crate) fn succeeded(&self, ticked: Instant) {
         self.settle(true);
-        let Some(choice) = self.choice.upgrade() else { return };
-        let mut choice = choice.borrow_mut();
-        choice.note_served(self.since);
-        let service = &*choice.plan.service;
+        let Some(selector) = self.selector.upgrade() else { return };
+        let mut selector = selector.borrow_mut();
+        selector.note_served(self.since);
+        let service = &*selector.plan.service;
         if let Some(breaker) = &service.circuit_breaker {
             self.endpoint.successes().count(ms(ticked), breaker);
         }
@@ -258,12 +261,12 @@ impl SelectedEndpoint {
         }
     }
 
-    /// The endpoint failed: no connection, a reset, a malformed response or none in time, or 502, 503, 504.
+    /// Records a connect error, reset, timeout, malformed response, or a 502, 503 or 504.
     pub(crate) fn failed(&self, error: &str) {
         let had_response = !self.waits.get();
         self.settle(false);
-        let Some(choice) = self.choice.upgrade() else { return };
-        let plan = &choice.borrow().plan;
+        let Some(selector) = self.selector.upgrade() else { return };
+        let plan = &selector.borrow().plan;
         let (service, state) = (&*plan.service, &self.endpoint.state);
         if had_response && service.circuit_breaker.is_some() {
             self.endpoint.successes().take_back();
@@ -280,7 +283,7 @@ impl SelectedEndpoint {
             }
         }
         if service.balance == Balance::PeakEwma {
-            // Failures are often quick: they must not make the endpoint look good.
+            // Count at least the connect timeout, so that an endpoint that fails quickly does not look fast.
             let latency = now.saturating_duration_since(self.since);
             self.endpoint.load.measure(latency.max(service.timeouts.connect), now);
         }
@@ -294,15 +297,15 @@ impl Drop for SelectedEndpoint {
         }
         self.settle(false);
         self.endpoint.load.remove_request();
-        if let Some(choice) = self.choice.upgrade() {
-            choice.borrow_mut().ended(&self.endpoint);
+        if let Some(selector) = self.selector.upgrade() {
+            selector.borrow_mut().ended(&self.endpoint);
         }
     }
 }
 
 // === impl Choice ===
 
-impl Choice {
+impl EndpointSelector {
     fn new(plan: &Arc<Upstream>, start: usize) -> Self {
         Self {
             plan: Arc::clone(plan),
@@ -314,7 +317,7 @@ impl Choice {
             start,
             version: 0,
             until: None,
-            broken: false,
+            has_tripped_breaker: false,
             ramping: false,
             is_used: false,
             has_left: false,
@@ -322,31 +325,32 @@ impl Choice {
         }
     }
 
-    /// Goes on with another plan, which is in force `since` then.
+    /// Switches to a new service configuration, which became active at `since`.
     fn change(&mut self, plan: &Arc<Upstream>, metrics: &WorkerMetrics, since: Instant) {
         let before = std::mem::replace(&mut self.plan, Arc::clone(plan));
         if !self.is_used {
-            // Slow start has to see who comes later, and the counters of an endpoint that returns go on.
+            // Initialize eagerly if slow start must recognize later additions, or if a returning endpoint has
+            // counters to resume.
             if plan.service.slow_start.is_some() || metrics.keeps_endpoints_of(&plan.name) {
                 self.make_endpoints(Some(metrics));
             }
             return;
         }
-        let mut kept = vec![None; plan.endpoints.len()];
+        let mut reused = vec![None; plan.endpoints.len()];
         for (endpoint, was) in self.endpoints.iter().zip(&before.endpoints) {
             endpoint.load.set_candidate(None);
-            let is_same = |place: &usize| {
-                let PlannedEndpoint { target, state, .. } = &plan.endpoints[*place];
+            let is_same = |index: &usize| {
+                let PlannedEndpoint { target, state, .. } = &plan.endpoints[*index];
                 *target == was.target && Arc::ptr_eq(state, &endpoint.state)
             };
             match plan.place_at(&endpoint.address).filter(is_same) {
-                Some(place) => kept[place] = Some(Rc::clone(endpoint)),
+                Some(index) => reused[index] = Some(Rc::clone(endpoint)),
                 None => endpoint.leave(&plan.name, metrics, since),
             }
         }
-        let all = kept.into_iter().zip(&plan.endpoints);
+        let all = reused.into_iter().zip(&plan.endpoints);
         self.endpoints = all
-            .map(|(kept, planned)| kept.unwrap_or_else(|| self.endpoint(planned, Some(metrics))))
+            .map(|(reused, planned)| reused.unwrap_or_else(|| self.endpoint(planned, Some(metrics))))
             .collect();
         self.refresh(Instant::now());
     }
@@ -355,9 +359,9 @@ impl Choice {
     fn make_endpoints(&mut self, metrics: Option<&WorkerMetrics>) {
         self.endpoints = self.plan.endpoints.iter().map(|planned| self.endpoint(planned, metrics)).collect();
         for endpoint in &*self.endpoints {
-            // Whoever is there from the beginning has its full share at once.
+            // The initial endpoints skip slow start.
             endpoint.was_up.set(true);
-            // A request may select from the plan that it began with.
+            // A request that started before a reload can still select from a removed service.
             if self.has_left {
                 endpoint.close();
             }
@@ -377,27 +381,27 @@ impl Choice {
         self.endpoints.iter().for_each(|endpoint| endpoint.leave(&self.plan.name, metrics, since));
     }
 
-    /// Finds out who may have requests.
+    /// Recomputes which endpoints may receive requests.
     fn refresh(&mut self, now: Instant) {
         let settings = &*self.plan.service;
         self.plan.limit_ejections(ms(now));
-        // Before the rest is read: what comes later is seen at the next request.
+        // Read the version first, so that a concurrent change triggers another refresh.
         self.version = self.plan.state.version();
         let before = std::mem::take(&mut self.candidates);
         self.spares.clear();
         let last = self.last_priority(now);
         let mut spare_priority = u16::MAX;
-        (self.broken, self.ramping) = (false, false);
+        (self.has_tripped_breaker, self.ramping) = (false, false);
         let mut until: Option<u64> = None;
         let mut wait = |time: u64| until = Some(until.map_or(time, |until| until.min(time)));
-        for (place, (endpoint, planned)) in self.endpoints.iter().zip(&self.plan.endpoints).enumerate() {
+        for (index, (endpoint, planned)) in self.endpoints.iter().zip(&self.plan.endpoints).enumerate() {
             let availability = endpoint.state.availability(settings, ms(now));
             match availability {
                 Availability::Up | Availability::Unhealthy | Availability::Unproven => {}
-                Availability::HalfOpen => self.broken = true,
+                Availability::HalfOpen => self.has_tripped_breaker = true,
                 Availability::Ejected(time) | Availability::Refusing(time) => wait(time),
                 Availability::Open(time) => {
-                    self.broken = true;
+                    self.has_tripped_breaker = true;
                     wait(time);
                 }
             }
@@ -417,7 +421,7 @@ impl Choice {
                         self.spares.clear();
                     }
                     spare_priority = planned.priority;
-                    self.spares.push(place);
+                    self.spares.push(index);
                 }
             } else if is_up || availability == Availability::HalfOpen {
                 endpoint.load.set_candidate(Some(self.candidates.len()));
@@ -427,14 +431,14 @@ impl Choice {
             }
         }
         if self.candidates.is_empty() {
-            self.take_those_left_alone(now);
+            self.add_last_resort_candidates(now);
         }
         self.until = until.map(moment);
         self.balancer.change(&self.plan.service.balance, &before, &self.candidates, self.start);
     }
 
-    /// Nobody else is there: who took no connection lately, or was not checked yet, may do better now.
-    fn take_those_left_alone(&mut self, now: Instant) {
+    /// As a last resort, adds the endpoints that are in connect back-off or await their first health check.
+    fn add_last_resort_candidates(&mut self, now: Instant) {
         for (endpoint, planned) in self.endpoints.iter().zip(&self.plan.endpoints) {
             let availability = endpoint.state.availability(&self.plan.service, ms(now));
             if matches!(availability, Availability::Unproven | Availability::Refusing(_)) {
@@ -444,7 +448,7 @@ impl Choice {
         }
     }
 
-    /// The last priority whose endpoints are needed, for enough of those until then to be up.
+    /// Returns the last priority level that is needed to reach `min_healthy_percent`.
     fn last_priority(&self, now: Instant) -> u16 {
         let settings = &*self.plan.service;
         if self.plan.priorities.len() < 2 {
@@ -463,7 +467,7 @@ impl Choice {
         u16::MAX
     }
 
-    /// An endpoint, and whether the request is the one that its half-open breaker lets through.
+    /// Returns an endpoint, and whether the request is the probe of its half-open breaker.
     fn choose(&mut self, query: &EndpointQuery<'_>) -> Result<(Rc<LocalEndpoint>, bool), ProxyError> {
         if !self.is_used {
             self.make_endpoints(None);
@@ -473,15 +477,15 @@ impl Choice {
             self.refresh(query.now);
         }
         let mut probe = false;
-        let mut selected = self.pick(query, self.ramping, SILENT_MAX, &mut probe);
+        let mut selected = self.pick(query, self.ramping, UNRESPONSIVE_SKIPS_MAX, &mut probe);
         if selected.is_none() {
-            // Nobody has earned a turn, or responds, and somebody must have it.
+            // Try again, ignoring slow start and unresponsiveness, rather than fail the request.
             selected = self.pick(query, false, 0, &mut probe);
         }
         let endpoint = match selected.or_else(|| self.spare(query.tried)) {
             Some(endpoint) => endpoint,
             None if self.endpoints.is_empty() => return Err(ProxyError::NoEndpoint),
-            None if self.broken => return Err(ProxyError::BreakerOpen),
+            None if self.has_tripped_breaker => return Err(ProxyError::BreakerOpen),
             None => return Err(ProxyError::NoHealthyEndpoint),
         };
         self.began(&endpoint, query.now);
@@ -491,41 +495,42 @@ impl Choice {
     fn began(&mut self, endpoint: &LocalEndpoint, now: Instant) {
         let plan = &self.plan;
         endpoint.make_pool(|| {
-            let place =
+            let index =
                 plan.place_at(&endpoint.address).expect("an endpoint is first selected from its plan");
-            Pool::new(plan.endpoints[place].target.clone(), plan.transport.clone())
+            Pool::new(plan.endpoints[index].target.clone(), plan.transport.clone())
         });
         endpoint.load.add_request(now);
-        if let Some(place) = endpoint.load.candidate() {
-            self.balancer.began(place, &self.candidates);
+        if let Some(index) = endpoint.load.candidate() {
+            self.balancer.began(index, &self.candidates);
         }
     }
 
-    /// One that is not needed yet, for a request that the others do not take or have failed.
+    /// Returns a random untried endpoint of the next priority.
     fn spare(&mut self, tried: &[u64]) -> Option<Rc<LocalEndpoint>> {
         let start = self.dice.below(self.spares.len());
         let (before, after) = self.spares.split_at(start);
-        let mut spares = after.iter().chain(before).map(|place| &self.endpoints[*place]);
+        let mut spares = after.iter().chain(before).map(|index| &self.endpoints[*index]);
         spares.find(|endpoint| !tried.contains(&endpoint.id)).cloned()
     }
 
-    /// `silent_max`: how many endpoints it passes over that do not respond.
+    /// Picks by sticky cookie, hash or balancer, skipping at most `skips_max` unresponsive endpoints.
     fn pick(
         &mut self,
         query: &EndpointQuery<'_>,
         ramping: bool,
-        silent_max: u32,
+        skips_max: u32,
         probe: &mut bool,
     ) -> Option<Rc<LocalEndpoint>> {
-        // A session stays where it is, and so does the key of a hash: its endpoint may only hold long polls.
-        let silent_left = Cell::new(0);
+        // Sticky and hashed requests never skip an unresponsive endpoint, because it may only be serving long
+        // polls.
+        let skips_left = Cell::new(0);
         let slow_start = self.plan.service.slow_start.filter(|_| ramping);
         let mut admit = |endpoint: &LocalEndpoint, slow_start: Option<Duration>| {
             if query.tried.contains(&endpoint.id) {
                 return false;
             }
-            if silent_left.get() > 0 && endpoint.load.is_silent(self.served) {
-                silent_left.set(silent_left.get() - 1);
+            if skips_left.get() > 0 && endpoint.load.is_silent(self.served) {
+                skips_left.set(skips_left.get() - 1);
                 return false;
             }
             if !endpoint.special.get() {
@@ -541,24 +546,24 @@ impl Choice {
             *probe = entry == Entry::Probe;
             entry != Entry::Refused
         };
-        let usable = |place: usize| self.endpoints[place].load.candidate().is_some();
-        if let Some(place) = query.pinned.and_then(|pin| self.plan.place_of(pin))
-            && usable(place)
-            && admit(&self.endpoints[place], None)
+        let usable = |index: usize| self.endpoints[index].load.candidate().is_some();
+        if let Some(index) = query.pinned.and_then(|pin| self.plan.place_of(pin))
+            && usable(index)
+            && admit(&self.endpoints[index], None)
         {
-            return Some(Rc::clone(&self.endpoints[place]));
+            return Some(Rc::clone(&self.endpoints[index]));
         }
         let endpoint = match (&self.plan.ring, query.hash) {
             (Some(ring), Some(hash)) => {
-                let place = ring.find(hash, usable, |place| admit(&self.endpoints[place], None))?;
-                &self.endpoints[place]
+                let index = ring.find(hash, usable, |index| admit(&self.endpoints[index], None))?;
+                &self.endpoints[index]
             }
             _ => {
-                silent_left.set(silent_max);
+                skips_left.set(skips_max);
                 let admit = |candidate: &Candidate| admit(&candidate.endpoint, slow_start);
-                let again = !query.tried.is_empty();
-                let place = self.balancer.pick(&self.candidates, &mut self.dice, query.now, again, admit)?;
-                &self.candidates[place].endpoint
+                let is_retry = !query.tried.is_empty();
+                let index = self.balancer.pick(&self.candidates, &mut self.dice, query.now, is_retry, admit)?;
+                &self.candidates[index].endpoint
             }
         };
         Some(Rc::clone(endpoint))
@@ -569,8 +574,8 @@ impl Choice {
     }
 
     fn ended(&mut self, endpoint: &LocalEndpoint) {
-        if let Some(place) = endpoint.load.candidate() {
-            self.balancer.ended(place, &self.candidates);
+        if let Some(index) = endpoint.load.candidate() {
+            self.balancer.ended(index, &self.candidates);
         }
     }
 }

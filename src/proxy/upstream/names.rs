@@ -1,54 +1,53 @@
-//! What the names of endpoints lead to.
+//! The DNS results from which a routing table is built.
 //!
-//! Job: [`Names`] has the addresses of every [`DnsName`] that was looked up, as a table uses them. Invariant: a name that is
-//! not there yet is no error: an endpoint of that name is then looked up at each connect, unless this node has name servers of its
-//! own. Neighbours: `control::discovery` asks DNS, `plan` makes an endpoint of each address.
+//! A missing name is not an error. Such an endpoint is resolved at each connect, unless the node is
+//! configured with its own name servers.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
 use crate::config::document::DnsName;
 
-/// The addresses behind names, as they were last known.
+/// The latest resolved addresses of each DNS name.
 #[derive(Debug, Default, Clone)]
 pub struct Names {
-    known: HashMap<DnsName, Arc<[Found]>>,
-    /// Name servers are set for this node, and nobody else is asked.
+    resolved: HashMap<DnsName, Arc<[Found]>>,
+    /// Whether the node has configured name servers, in which case the system resolver is not used.
     pub(crate) has_own_servers: bool,
 }
 
-/// An address that a name leads to.
+/// One address from a DNS lookup.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Found {
-    /// Where it is.
+    /// The resolved IP address and port.
     pub address: SocketAddr,
-    /// `host:port`, as it was looked up: for whom its certificate must be.
+    /// The `host:port` that was resolved. The endpoint's certificate must match this host.
     pub host: Arc<str>,
-    /// Of an SRV record, as the next.
+    /// The weight of the SRV record.
     pub weight: u32,
-    /// 0 is used first.
+    /// The priority of the SRV record. Lower values are used first.
     pub priority: u16,
 }
 
 // === impl Names ===
 
 impl Names {
-    /// Nothing is known yet.
+    /// Creates an empty set of DNS results.
     #[must_use]
     pub fn new(has_own_servers: bool) -> Self {
-        Self { known: HashMap::new(), has_own_servers }
+        Self { resolved: HashMap::new(), has_own_servers }
     }
 
-    /// What a name leads to; none: it was not found yet, or is gone.
+    /// Returns the addresses of `name`, or `None` if it is unresolved.
     #[must_use]
     pub fn get(&self, name: &DnsName) -> Option<&Arc<[Found]>> {
-        self.known.get(name)
+        self.resolved.get(name)
     }
 
-    /// Notes what a name leads to; none: it is not wanted any more, or leads nowhere.
+    /// Stores the addresses of `name`, or removes the name if `found` is `None`.
     pub fn set(&mut self, name: DnsName, found: Option<Arc<[Found]>>) {
         match found {
-            Some(found) => self.known.insert(name, found),
-            None => self.known.remove(&name),
+            Some(found) => self.resolved.insert(name, found),
+            None => self.resolved.remove(&name),
         };
     }
 }

@@ -1,8 +1,7 @@
-//! A request as an endpoint reads it, and why it may have no response.
+//! Encodes requests for endpoints.
 //!
-//! Job: [`Outgoing`] is a head in bytes, written once for however many attempts, and the body that follows it.
-//! Invariant: what frames the body is this gateway's own word, made from the body; fields that say otherwise are left
-//! out. Neighbours: `exchange` makes it, `forward` decides where it goes, `connection` sends it.
+//! [`Outgoing`] encodes the head once for all attempts. Content-Length and Transfer-Encoding are derived from
+//! the actual body, and never copied from the client.
 
 use std::rc::Rc;
 
@@ -19,45 +18,46 @@ use crate::proxy::{
     worker::reuse::SharedBuffer,
 };
 
-/// A request that can be sent.
+/// A request that is ready to be sent to an endpoint.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) method: Method,
     pub(crate) head: Head,
     pub(crate) body: RequestBody,
     pub(crate) framing: Framing,
-    /// It logs in the connection that it is sent on.
+    /// Whether the request uses connection-based authentication, such as NTLM.
     pub(crate) logs_in: bool,
-    /// Its response goes on over HTTP/1, and no policy looks at it: see `field_lines`.
+    /// Whether the response headers may stay raw lines, because the client uses HTTP/1 and no policy inspects
+    /// them.
     pub(crate) keeps_lines: bool,
 }
 
-/// A request's head as its endpoint reads it.
+/// A request head, encoded for the endpoint's protocol.
 #[derive(Debug)]
 pub(crate) enum Head {
     Http1(Rc<[u8]>),
     Http2(Box<Request<()>>),
 }
 
-/// Why there is no response, or no more of it.
+/// The reason why a response is missing or incomplete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResponseError {
     /// The connection ended.
     Closed,
-    /// What the endpoint sent is no response.
+    /// The endpoint sent an invalid response.
     Malformed,
-    /// Its head has no end, or not soon enough.
+    /// The response head or trailers exceed their size limit.
     TooLarge,
-    /// It is another protocol's; says what to write in the document.
+    /// The endpoint uses a different protocol. The text suggests the configuration change.
     OtherProtocol(&'static str),
-    /// The request's body failed; it knows why.
+    /// Reading the request body failed. The body stores the cause.
     Body,
 }
 
 // === impl Outgoing ===
 
 impl Outgoing {
-    /// `target` is in origin-form; the head is put together in `scratch`.
+    /// Encodes a request, using `scratch` as a temporary buffer. `target` must be in origin-form.
     pub(crate) fn new(
         method: Method,
         target: &Uri,
@@ -94,7 +94,7 @@ impl Outgoing {
         client.inspect(|client| client.each(|name, value| field(name.as_str(), value.as_bytes())));
         let length = body.length();
         match length {
-            Some(0) if says_nothing_follows(headers) => field("content-length", b"0"),
+            Some(0) if has_zero_content_length(headers) => field("content-length", b"0"),
             Some(0) => {}
             Some(length) => field("content-length", itoa::Buffer::new().format(length).as_bytes()),
             None => field("transfer-encoding", b"chunked"),
@@ -104,15 +104,15 @@ impl Outgoing {
         Self { method, head: Head::Http1(Rc::from(&head[..])), body, framing, logs_in, keeps_lines }
     }
 
-    /// Says to which trace it belongs, unless a policy has taken the field away or written something else there.
+    /// Updates the `traceparent` header, unless a policy has removed it or made it invalid.
     pub(crate) fn continue_trace(&mut self, context: &TraceContext) {
         let value = context.value();
         match &mut self.head {
             Head::Http1(head) => {
-                const BEFORE: &[u8] = b"\r\ntraceparent: ";
-                let Some(place) = memchr::memmem::find(head, BEFORE) else { return };
-                let (begins, mut changed) = (place + BEFORE.len(), head.to_vec());
-                // What is well-formed is as long as this.
+                const HEADER_PREFIX: &[u8] = b"\r\ntraceparent: ";
+                let Some(offset) = memchr::memmem::find(head, HEADER_PREFIX) else { return };
+                let (begins, mut changed) = (offset + HEADER_PREFIX.len(), head.to_vec());
+                // A valid `traceparent` has a fixed length, so it can be overwritten in place.
                 if let Some(old) = changed.get_mut(begins..begins + value.len())
                     && is_well_formed(old)
                 {
@@ -134,7 +134,7 @@ impl Outgoing {
         matches!(self.head, Head::Http1(_))
     }
 
-    /// Its host, as the endpoint reads it.
+    /// Returns the host that is sent to the endpoint.
     pub(crate) fn host(&self) -> &str {
         match &self.head {
             Head::Http1(head) => {
@@ -146,7 +146,7 @@ impl Outgoing {
         }
     }
 
-    /// Its target without the query, as the endpoint reads it.
+    /// Returns the path that is sent to the endpoint, without the query.
     pub(crate) fn path(&self) -> &str {
         match &self.head {
             Head::Http1(head) => {
@@ -158,18 +158,18 @@ impl Outgoing {
         }
     }
 
-    /// Whether it may be sent once more after it was: RFC 9110, section 9.2.2.
+    /// Returns whether the request is idempotent (RFC 9110, section 9.2.2) and its body can be replayed.
     pub(crate) fn is_repeatable(&self) -> bool {
         self.method.is_idempotent() && self.body.can_begin_again()
     }
 }
 
-/// Some servers want to hear that a request has no body (411).
-fn says_nothing_follows(headers: &HeaderMap) -> bool {
+/// An explicit `Content-Length: 0` is preserved, because some servers respond with 411 without it.
+fn has_zero_content_length(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0")
 }
 
-/// The fields of HTTP/1's framing are left out: HTTP/2 frames by itself.
+/// Builds an HTTP/2 request head, without the connection and framing headers of HTTP/1.
 fn http2_head(
     method: &Method,
     target: &Uri,
@@ -184,7 +184,7 @@ fn http2_head(
         .scheme(scheme)
         .authority(host)
         .path_and_query(target.path_and_query().map_or("/", |target| target.as_str()));
-    // Without a host there is only a path, as in HTTP/1.
+    // Without a valid host, send only the path.
     *request.uri_mut() = uri.build().unwrap_or_else(|_| target.clone());
     *request.method_mut() = method.clone();
     let is_left_out = |name: &HeaderName| {
@@ -193,7 +193,7 @@ fn http2_head(
     };
     let fields = headers.iter().filter(|(name, _)| !is_left_out(name));
     request.headers_mut().extend(fields.map(|(name, value)| (name.clone(), value.clone())));
-    if let Some(length) = length.filter(|length| *length > 0 || says_nothing_follows(headers)) {
+    if let Some(length) = length.filter(|length| *length > 0 || has_zero_content_length(headers)) {
         request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(length));
     }
     request
@@ -214,12 +214,12 @@ mod tests {
         let body = RequestBody::whole(Bytes::from_static(body.as_bytes()));
         let (target, scratch) = (Uri::from_static("/a?b"), SharedBuffer::default());
         let outgoing = Outgoing::new(method, &target, &headers, None, body, &scratch, &Transport::default());
-        let Head::Http1(head) = outgoing.head else { panic!("it is HTTP/1") };
+        let Head::Http1(head) = outgoing.head else { panic!("expected an HTTP/1 head") };
         String::from_utf8(head.to_vec()).unwrap()
     }
 
     #[test]
-    fn a_head_is_framed_by_what_follows_it() {
+    fn framing_headers_are_derived_from_the_body() {
         let fields = [
             ("host", "a"),
             ("content-length", "7"),

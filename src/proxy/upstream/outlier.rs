@@ -1,9 +1,8 @@
-//! Ejection of an endpoint that fails again and again, for the whole node.
+//! Outlier detection, which ejects an endpoint after consecutive errors.
 //!
-//! Job: count errors in a row, and keep an endpoint out for a time that grows with every ejection, as Envoy does: the
-//! n-th time n times `eject_for`, at most [`EJECTION_MAX`]; each `eject_for` without an ejection takes one off n.
-//! Invariants: no locks; without errors nothing is written. Neighbours: `endpoint` holds it and minds how many
-//! may be out at once; time comes from there.
+//! As in Envoy, the n-th ejection lasts n times `eject_for`, up to [`EJECTION_MAX`], and each `eject_for`
+//! without an ejection decrements n. All workers share the state without locks, and do not write it while
+//! there are no errors.
 
 use std::{
     sync::atomic::{
@@ -18,10 +17,10 @@ use crate::config::document::Outlier as Settings;
 /// The longest ejection, unless `eject_for` itself is longer.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
-/// More errors in a row than any service allows: the next one ejects.
+/// An error count above every threshold, so that the next error ejects the endpoint.
 const ON_PROBATION: u32 = u32::MAX / 2;
 
-/// An endpoint's errors.
+/// The outlier detection state of an endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct Outlier {
     in_a_row: AtomicU32,
@@ -32,7 +31,7 @@ pub(crate) struct Outlier {
 // === impl Outlier ===
 
 impl Outlier {
-    /// Until when it is out, in ms; none if it is not.
+    /// Returns the end of the current ejection in milliseconds, or `None` if the endpoint is not ejected.
     pub(crate) fn ejected_until(&self, now_ms: u64) -> Option<u64> {
         Some(self.until_ms.load(Acquire)).filter(|until| *until > now_ms)
     }
@@ -43,12 +42,13 @@ impl Outlier {
         }
     }
 
-    /// Whether there are enough errors in a row now.
+    /// Counts an error, and returns whether the ejection threshold is reached.
     pub(crate) fn failed(&self, settings: &Settings) -> bool {
         self.in_a_row.fetch_add(1, Relaxed).saturating_add(1) >= settings.consecutive_errors
     }
 
-    /// Ends an ejection before its time, unless the next request fails; whether there was one.
+    /// Ends an ejection early, and returns whether there was one. The endpoint is ejected again if its next
+    /// request fails.
     pub(crate) fn release(&self, now_ms: u64) -> bool {
         let was_out = self.until_ms.fetch_min(now_ms, Release) > now_ms;
         if was_out {
@@ -57,7 +57,7 @@ impl Outlier {
         was_out
     }
 
-    /// Puts it out; for how long. The caller sees to it that nobody else does so at this moment.
+    /// Ejects the endpoint and returns the duration. The caller must prevent concurrent calls.
     pub(crate) fn eject(&self, now_ms: u64, settings: &Settings) -> Duration {
         let eject_for_ms = settings.eject_for.as_millis().max(1) as u64;
         let since_return = now_ms.saturating_sub(self.until_ms.load(Relaxed));
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_in_a_row_eject_and_repeats_take_longer() {
+    fn consecutive_errors_eject_for_increasing_durations() {
         let settings =
             Settings { consecutive_errors: 3, eject_for: Duration::from_secs(30), max_ejected_percent: 50 };
         let outlier = Outlier::default();
@@ -91,7 +91,7 @@ mod tests {
             now += seconds * 1_000;
             assert_eq!(outlier.ejected_until(now), None);
         }
-        // Two quiet periods of 30 s take two off three.
+        // Two periods of 30 s without an ejection reduce the multiplier from three to one.
         assert_eq!(outlier.eject(now + 60_000, &settings), Duration::from_secs(60));
         for _ in 0..20 {
             outlier.eject(now + 60_000, &settings);

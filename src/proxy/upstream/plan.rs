@@ -1,9 +1,7 @@
-//! A service as the whole node knows it: its endpoints and settings, compiled.
+//! The compiled, immutable form of a service, shared by all workers.
 //!
-//! Job: [`Upstream`] joins the endpoints that a document declares with those that are registered and those that DNS knows.
-//! Invariants: it is never changed, and what the node knows of an endpoint goes on from one to the next, also
-//! over a short absence; a name is all
-//! addresses that it leads to. Neighbours: `table` holds one for each service, `upstream` is what a worker makes of it.
+//! [`Upstream`] merges declared, registered and DNS-discovered endpoints, with one endpoint per resolved
+//! address. An endpoint's health state carries over to the next version, even after a short absence.
 
 use std::{
     collections::{BTreeSet, HashMap, hash_map::Entry},
@@ -24,71 +22,72 @@ use crate::{
     },
 };
 
-/// A service's endpoints and settings, as every worker lives them.
+/// A service's endpoints and settings, shared by all workers.
 #[derive(Debug)]
 pub(crate) struct Upstream {
     pub(crate) name: Arc<str>,
     name_hash: u64,
     pub(crate) service: Arc<Service>,
     pub(crate) transport: Transport,
-    /// Declared, discovered and registered, in order, each address once.
+    /// The declared, discovered and registered endpoints, without duplicate addresses.
     pub(crate) endpoints: Vec<PlannedEndpoint>,
-    /// What DNS is asked for its sake.
+    /// The DNS names that must be resolved for this service.
     pub(crate) names: Vec<DnsName>,
-    /// Those that its endpoints have; most services have one.
+    /// The distinct priorities of the endpoints.
     pub(crate) priorities: BTreeSet<u16>,
-    /// For `consistent_hash` alone.
+    /// The hash ring, if the service uses `consistent_hash`.
     pub(crate) ring: Option<Ring>,
     pub(crate) state: Arc<ServiceState>,
-    /// For `sticky` alone: where the endpoints that [`Upstream::pin`] stands for are.
+    /// Maps sticky-cookie values to endpoint indexes. Empty unless the service is `sticky`.
     pins: HashMap<u64, usize>,
-    /// Where the endpoints are, by address.
-    places: HashMap<Arc<str>, usize>,
-    /// Endpoints that have left after a failure, by address, and when.
+    /// Maps addresses to endpoint indexes.
+    indexes: HashMap<Arc<str>, usize>,
+    /// The removal time and state of recently removed endpoints that had failed, by address.
     absent: HashMap<Arc<str>, (Instant, Arc<EndpointState>)>,
 }
 
-/// An endpoint of an upstream.
+/// The configuration and shared state of one endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct PlannedEndpoint {
     pub(crate) target: Target,
     pub(crate) weight: u32,
-    /// 0 is used first.
+    /// Endpoints with lower values are used first.
     pub(crate) priority: u16,
     pub(crate) source: Source,
     pub(crate) state: Arc<EndpointState>,
 }
 
-/// Who knows of an endpoint.
+/// The origin of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The document, by its address or by its name.
+    /// Declared in the gateway document.
     Static,
-    /// DNS, which the document says to ask.
+    /// Found by DNS discovery.
     Discovered,
-    /// The registry.
+    /// Registered in the service registry.
     Registered,
 }
 
-/// Addresses that the name of one registered instance may have: whoever may register says what its name server responds.
+/// Maximum number of addresses per registered host name, because the registrant may control the DNS response.
 const INSTANCE_ADDRESSES_MAX: usize = 8;
 
-/// For how long the failures of an endpoint that has left count when it returns, as with a name whose addresses alternate.
+/// How long the failures of a removed endpoint are remembered, in case it returns, as with rotating DNS
+/// answers.
 const ABSENT_FOR: Duration = Duration::from_secs(300);
-/// Of so many of a service; further ones return as new.
+/// Maximum number of removed endpoints to remember per service.
 const ABSENT_MAX: usize = 1000;
 
 // === impl Upstream ===
 
 impl Upstream {
-    /// An address that the document declares and that cannot be read.
+    /// Returns the first declared endpoint address that cannot be parsed.
     pub(crate) fn bad_address(service: &Service) -> Option<&str> {
         let bad = service.endpoints.iter().find(|endpoint| Target::new(endpoint).is_none());
         bad.map(|endpoint| endpoint.address.as_str())
     }
 
-    /// Goes on from the plan `before`. A registered address that cannot be read is left out: one bad instance must not
-    /// take a service down.
+    /// Compiles a service, carrying over endpoint state from `before`. Invalid registered addresses are
+    /// skipped, so that one bad instance cannot take the service down.
     pub(crate) fn new(
         name: &Arc<str>,
         service: &Arc<Service>,
@@ -99,12 +98,13 @@ impl Upstream {
     ) -> Upstream {
         let state = before.map_or_else(Arc::default, |before| Arc::clone(&before.state));
         let now = Instant::now();
-        // Who joins a service that is checked waits for its first good probe; who was there before the check does not.
+        // An endpoint added to a health-checked service must pass a probe first. Endpoints that predate the
+        // check need not.
         let joins_checked = before
             .is_some_and(|before| before.service.health_check.is_some() && service.health_check.is_some());
         let state_of = |address: &str, epoch| {
-            let known = before.and_then(|before| before.state_of(address, epoch, now));
-            let state = known.cloned().unwrap_or_else(|| {
+            let existing = before.and_then(|before| before.state_of(address, epoch, now));
+            let state = existing.cloned().unwrap_or_else(|| {
                 let new = EndpointState::new(Arc::clone(&state));
                 if joins_checked {
                     new.must_prove();
@@ -115,11 +115,11 @@ impl Upstream {
             state
         };
         let count = service.endpoints.len() + registered.len();
-        let (mut endpoints, mut places) = (Vec::with_capacity(count), HashMap::with_capacity(count));
+        let (mut endpoints, mut indexes) = (Vec::with_capacity(count), HashMap::with_capacity(count));
         let mut names = Vec::new();
         let mut add = |target: Target, weight: u32, priority, source, epoch| {
-            if let Entry::Vacant(place) = places.entry(Arc::clone(&target.address)) {
-                place.insert(endpoints.len());
+            if let Entry::Vacant(entry) = indexes.entry(Arc::clone(&target.address)) {
+                entry.insert(endpoints.len());
                 let state = state_of(&target.address, epoch);
                 endpoints.push(PlannedEndpoint { target, weight: weight.max(1), priority, source, state });
             }
@@ -176,26 +176,27 @@ impl Upstream {
             ring,
             state,
             pins: HashMap::new(),
-            absent: before.map(|before| before.absent_from(&places, now)).unwrap_or_default(),
-            places,
+            absent: before.map(|before| before.absent_from(&indexes, now)).unwrap_or_default(),
+            indexes,
         };
         if service.sticky.is_some() {
             let pins = upstream.endpoints.iter().enumerate();
-            upstream.pins = pins.map(|(place, endpoint)| (upstream.pin(endpoint.target.id), place)).collect();
+            upstream.pins = pins.map(|(index, endpoint)| (upstream.pin(endpoint.target.id), index)).collect();
         }
         upstream
     }
 
-    /// What is known of an address that the registration `epoch` has. One that left and was registered anew is a new endpoint.
+    /// Returns the existing state of an address. A removed endpoint that returns with a newer `epoch` starts
+    /// afresh.
     fn state_of(&self, address: &str, epoch: u64, now: Instant) -> Option<&Arc<EndpointState>> {
-        if let Some(place) = self.place_at(address) {
-            return Some(&self.endpoints[place].state);
+        if let Some(index) = self.place_at(address) {
+            return Some(&self.endpoints[index].state);
         }
         let (since, state) = self.absent.get(address)?;
         (state.epoch() >= epoch && now.saturating_duration_since(*since) < ABSENT_FOR).then_some(state)
     }
 
-    /// What a plan with the endpoints `next` keeps of the others.
+    /// Returns the failed endpoints that are missing from `next` and should be remembered.
     fn absent_from(
         &self,
         next: &HashMap<Arc<str>, usize>,
@@ -204,27 +205,28 @@ impl Upstream {
         let failed = self.endpoints.iter().filter(|endpoint| endpoint.state.last_error_ms().is_some());
         let leaving = failed.map(|endpoint| (&endpoint.target.address, now, &endpoint.state));
         let absent = self.absent.iter().map(|(address, (since, state))| (address, *since, state));
-        let kept = leaving.chain(absent).filter(|(address, since, _)| {
+        let retained = leaving.chain(absent).filter(|(address, since, _)| {
             !next.contains_key(*address) && now.saturating_duration_since(*since) < ABSENT_FOR
         });
-        kept.take(ABSENT_MAX)
+        retained.take(ABSENT_MAX)
             .map(|(address, since, state)| (Arc::clone(address), (since, Arc::clone(state))))
             .collect()
     }
 
-    /// Where the endpoint with this address is.
+    /// Returns the index of the endpoint with this address.
     pub(crate) fn place_at(&self, address: &str) -> Option<usize> {
-        self.places.get(address).copied()
+        self.indexes.get(address).copied()
     }
 
-    /// An instance was registered again with the address and weight that it had; false if that takes another plan.
+    /// Applies a repeated registration with the same address and weight. Returns false if the service must be
+    /// recompiled.
     pub(crate) fn note_registration(&self, address: &str, epoch: u64, is_checked: bool) -> bool {
-        let Some(endpoint) = self.place_at(address).map(|place| &self.endpoints[place]) else { return false };
+        let Some(endpoint) = self.place_at(address).map(|index| &self.endpoints[index]) else { return false };
         endpoint.state.note_registration(epoch, ms(Instant::now()));
         endpoint.target.is_checked == (is_checked && !self.service.allow_loopback)
     }
 
-    /// Ends the ejections that are too many for these endpoints and settings, those first that would end first.
+    /// Ends the ejections that exceed `max_ejected_percent`, starting with those closest to expiry.
     pub(crate) fn limit_ejections(&self, now_ms: u64) {
         let Some(outlier) = &self.service.outlier else { return };
         let states = self.endpoints.iter().map(|endpoint| &endpoint.state);
@@ -235,12 +237,13 @@ impl Upstream {
         ejected[..surplus].iter().for_each(|(_, state)| state.release(now_ms));
     }
 
-    /// Whether it would be made the same with these settings. What DNS says may have changed.
+    /// Returns whether recompiling is unnecessary, because the settings are equal and no DNS names are
+    /// involved.
     pub(crate) fn stays_with(&self, service: &Service) -> bool {
         self.names.is_empty() && (std::ptr::eq(&*self.service, service) || *self.service == *service)
     }
 
-    /// Whether nothing that was written or registered differs.
+    /// Returns whether both have the same settings and endpoints.
     pub(crate) fn is_same(&self, other: &Upstream) -> bool {
         let same = |(one, other): (&PlannedEndpoint, &PlannedEndpoint)| {
             (&one.target, one.weight, one.priority, one.source)
@@ -254,12 +257,12 @@ impl Upstream {
             && self.endpoints.iter().zip(&other.endpoints).all(same)
     }
 
-    /// What stands for an endpoint of this service and no other one, outside of this process.
+    /// Returns the sticky-cookie value for an endpoint id. The value is specific to this service.
     pub(crate) fn pin(&self, id: u64) -> u64 {
         self.name_hash ^ id
     }
 
-    /// Where the endpoint is that a pin stands for.
+    /// Returns the index of the endpoint that a sticky-cookie value names.
     pub(crate) fn place_of(&self, pin: u64) -> Option<usize> {
         self.pins.get(&pin).copied()
     }
@@ -270,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_but_the_nodes_own_name_servers_is_asked_for_a_name() {
+    fn configured_name_servers_disable_the_system_resolver() {
         let endpoints = ["api.internal:80", "localhost:80"].map(|address| Endpoint::new(address.to_owned()));
         let service = Arc::new(Service { endpoints: endpoints.into(), ..Service::default() });
         for (has_own_servers, expected) in [(false, Location::Name), (true, Location::Unknown)] {

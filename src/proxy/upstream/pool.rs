@@ -1,12 +1,11 @@
-//! Connections to one endpoint, as one worker keeps them.
+//! One worker's pool of connections to one endpoint.
 //!
-//! Job: lend a connection, an idle one first (the latest used, so that the rest may age), else a new one, else a
-//! place in a queue. More than `max_idle` may be idle for a moment: a busy worker gives back and takes out in
-//! bursts, and closing at once what the next burst needs would open and close connections all the time.
-//! Invariants: at most `max_connections` exist; a connection that the endpoint closed is not lent; none is idle
-//! once the endpoint has left its service, whoever still holds the pool; everything
-//! here belongs to one thread. Neighbours: `upstream` owns one per endpoint, `connection` is
-//! what is lent, `forward` borrows.
+//! A request takes the most recently used idle connection, so that the others can expire. Otherwise it opens
+//! a connection, or queues once `max_connections` exist. The pool may briefly exceed `max_idle`, because
+//! bursts would otherwise keep closing and reopening connections.
+//!
+//! Connections that the endpoint has closed are not handed out. The pool of a removed endpoint holds no idle
+//! connections.
 
 use std::{
     cell::{Cell, RefCell},
@@ -39,15 +38,15 @@ use crate::{
     },
 };
 
-/// Requests that may wait for a connection to one endpoint; one more is told 503.
+/// Maximum number of requests queued for a connection to one endpoint. Further requests get 503.
 const WAITERS_MAX: usize = 1024;
-/// How long idle connections beyond `max_idle` are kept: those that no burst of the last second needed are
-/// closed.
-const SURPLUS_KEPT: Duration = Duration::from_secs(1);
-/// How long a connection may have been idle that gets a request which cannot be sent twice. Few endpoints close one so soon.
-const JUST_USED: Duration = Duration::from_millis(500);
+/// The idle timeout of connections in excess of `max_idle`.
+const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum idle time of a connection used for a request that cannot be retried. Few endpoints close a
+/// connection this soon.
+const NON_RETRYABLE_IDLE_MAX: Duration = Duration::from_millis(500);
 
-/// One endpoint's connections.
+/// A single-threaded pool of connections to one endpoint.
 #[derive(Debug)]
 pub(crate) struct Pool {
     pub(crate) target: Target,
@@ -57,41 +56,42 @@ pub(crate) struct Pool {
         reason = "a connection moves between pool, request and waiter; its box does not"
     )]
     idle: RefCell<Vec<Box<Connection>>>,
-    /// Idle or lent.
+    /// The number of HTTP connections, idle or in use.
     open: Used,
     waiters: RefCell<VecDeque<Rc<Waiter>>>,
-    /// Connections that are not HTTP's.
+    /// The number of TCP relays and upgraded connections.
     streams: Used,
-    /// Connections of HTTP/2, each with a place of its own.
+    /// The HTTP/2 connections. Each counts once against the connection limit.
     sessions: RefCell<Vec<Rc<Session>>>,
-    /// One of them is being opened, or its endpoint has not said how many streams it takes: who comes meanwhile waits.
+    /// Whether an HTTP/2 connection is being opened or awaits SETTINGS. New requests queue meanwhile.
     is_opening: Cell<bool>,
-    /// How many connections there may be, as the last request said.
+    /// The `max_connections` setting of the latest request.
     open_max: Cell<usize>,
-    /// The last TLS handshake failed, and that was logged.
-    is_refused: Cell<bool>,
-    /// The same of a connection that this node had no port for.
+    /// Whether the last TLS handshake failed, so that repeated failures are logged only once.
+    tls_failed: Cell<bool>,
+    /// Whether the last connect found no free local port, so that the warning is logged only once.
     lacks_ports: Cell<bool>,
     is_closed: Cell<bool>,
 }
 
-/// The right to one stream to the endpoint.
+/// A permit for one TCP relay or upgraded connection to the endpoint.
 #[derive(Debug)]
 pub(crate) struct StreamPlace(Rc<Pool>);
 
-/// The right to one connection, and the connection once there is one. Dropped with it, the connection is closed.
+/// A slot in the pool, with its connection once that is open. Dropping it closes the connection.
 #[derive(Debug)]
 pub(crate) struct PooledConnection {
     connection: Option<Box<Connection>>,
     pool: Rc<Pool>,
     /// Whether the service wants connections to carry more than one request.
     reusable: bool,
-    /// The place has gone on with its connection.
-    passed_on: bool,
+    /// Whether the pool slot was transferred, so that `drop` must not release it.
+    slot_transferred: bool,
 }
 
-/// A connection of HTTP/2 on which nobody knows yet how many have room.
-struct Settling(Weak<Pool>);
+/// Makes requests queue until a new HTTP/2 connection's stream limit is known, and dispatches them when
+/// dropped.
+struct SettingsGuard(Weak<Pool>);
 
 #[derive(Debug)]
 struct Waiter {
@@ -99,8 +99,8 @@ struct Waiter {
     waker: RefCell<Waker>,
 }
 
-/// Takes a waiter out of the queue when its request goes away.
-struct Waiting {
+/// Removes a waiter from the queue when its request is cancelled.
+struct WaiterGuard {
     pool: Rc<Pool>,
     waiter: Rc<Waiter>,
 }
@@ -119,13 +119,14 @@ impl Pool {
             sessions: RefCell::default(),
             is_opening: Cell::new(false),
             open_max: Cell::new(0),
-            is_refused: Cell::new(false),
+            tls_failed: Cell::new(false),
             lacks_ports: Cell::new(false),
             is_closed: Cell::new(false),
         })
     }
 
-    /// Opens a connection that begins with `header`, if there is one; the caller minds the time.
+    /// Connects, sends the optional PROXY `header` and performs the TLS handshake. The caller must apply a
+    /// timeout.
     pub(crate) async fn dial(
         &self,
         header: Option<&[u8]>,
@@ -149,9 +150,9 @@ impl Pool {
             None => Ok(Io::Tcp(tcp)),
             Some(tls) => {
                 let connected = Box::pin(tls.connect(&self.target.host, tcp, &worker.handshakes.turns)).await;
-                let was_refused = self.is_refused.replace(connected.is_err());
+                let had_failed = self.tls_failed.replace(connected.is_err());
                 connected.map_err(|Refused { error, reason }| {
-                    if !was_refused {
+                    if !had_failed {
                         tracing::warn!(endpoint = %self.target.address, %reason, "no TLS connection to an endpoint");
                     }
                     error
@@ -160,8 +161,8 @@ impl Pool {
         }
     }
 
-    /// An idle connection, if there is a live one. `is_repeatable`: whether the request can be sent again if the endpoint closes
-    /// the connection in that moment.
+    /// Takes a usable idle connection. A request that cannot be retried gets only a very recently used
+    /// connection, which the endpoint is unlikely to be closing.
     pub(crate) fn take_idle(
         self: &Rc<Self>,
         bounds: &Bounds,
@@ -169,13 +170,13 @@ impl Pool {
         is_repeatable: bool,
     ) -> Option<PooledConnection> {
         if self.transport.is_http2 {
-            return Some(PooledConnection::new(self, Some(self.stream_of_session()?), true));
+            return Some(PooledConnection::new(self, Some(self.reserve_http2_stream()?), true));
         }
         loop {
             let connection = self.idle.borrow_mut().pop()?;
             let idle_for = now.saturating_duration_since(connection.idle_since());
-            if !is_repeatable && idle_for > JUST_USED {
-                // The others were idle for longer.
+            if !is_repeatable && idle_for > NON_RETRYABLE_IDLE_MAX {
+                // All other connections have been idle even longer.
                 self.idle.borrow_mut().push(connection);
                 return None;
             }
@@ -186,8 +187,8 @@ impl Pool {
         }
     }
 
-    /// A place to open a connection in, or a connection that another request gave back. Where as many connections
-    /// exist as may, an idle one makes room, or the request waits; the caller minds the time.
+    /// Acquires a pool slot, which may already have a connection. At the limit, this closes an idle
+    /// connection or waits. The caller must apply a timeout.
     pub(crate) async fn take(self: &Rc<Self>, bounds: &Bounds) -> Result<PooledConnection, ProxyError> {
         if self.transport.is_http2 {
             if let Some(pooled) = self.take_idle(bounds, Instant::now(), true) {
@@ -213,8 +214,8 @@ impl Pool {
         self.wait().await
     }
 
-    /// A place on a connection of HTTP/2, if there is room on one.
-    fn stream_of_session(&self) -> Option<Box<Connection>> {
+    /// Reserves a stream on an HTTP/2 connection that has capacity.
+    fn reserve_http2_stream(&self) -> Option<Box<Connection>> {
         let mut sessions = self.sessions.borrow_mut();
         let before = sessions.len();
         sessions.retain(|session| !session.is_over());
@@ -223,15 +224,16 @@ impl Pool {
         Some(Box::new(Connection::Http2(session.stream())))
     }
 
-    /// Whether a connection of HTTP/2 is being opened, for which others wait.
+    /// Returns whether an HTTP/2 connection is being opened.
     pub(crate) fn is_opening(&self) -> bool {
         self.is_opening.get()
     }
 
-    /// Gives whoever waits the room that there is; where there is none, the first may open another connection.
-    fn share_sessions(self: &Rc<Self>) {
+    /// Assigns free HTTP/2 streams to queued requests. If none is free, the first request may open another
+    /// connection.
+    fn dispatch_http2_waiters(self: &Rc<Self>) {
         while !self.waiters.borrow().is_empty() {
-            let stream = self.stream_of_session();
+            let stream = self.reserve_http2_stream();
             let is_full = stream.is_none();
             if is_full {
                 if self.is_opening.get() || self.open.get() >= self.open_max.get() {
@@ -240,7 +242,7 @@ impl Pool {
                 self.is_opening.set(true);
                 self.open.add(1);
             }
-            // Somebody waits.
+            // This cannot fail, because the queue is not empty.
             let _ = self.hand_over(stream, true);
             if is_full {
                 return;
@@ -248,7 +250,7 @@ impl Pool {
         }
     }
 
-    /// The first place that another request gives back, with its connection if that is still of use.
+    /// Waits until another request releases its slot, together with its connection if that is reusable.
     async fn wait(self: &Rc<Self>) -> Result<PooledConnection, ProxyError> {
         if self.waiters.borrow().len() >= WAITERS_MAX {
             return Err(ProxyError::PoolOverload);
@@ -256,7 +258,7 @@ impl Pool {
         let waiter =
             Rc::new(Waiter { pooled: RefCell::new(None), waker: RefCell::new(Waker::noop().clone()) });
         self.waiters.borrow_mut().push_back(Rc::clone(&waiter));
-        let waiting = Waiting { pool: Rc::clone(self), waiter };
+        let waiting = WaiterGuard { pool: Rc::clone(self), waiter };
         std::future::poll_fn(|cx| match waiting.waiter.pooled.borrow_mut().take() {
             Some(pooled) => Poll::Ready(Ok(pooled)),
             None => {
@@ -267,7 +269,7 @@ impl Pool {
         .await
     }
 
-    /// The right to one more stream, if there may be one more.
+    /// Returns a permit for a relayed connection, or `None` at `max_streams`.
     pub(crate) fn stream(self: &Rc<Self>, bounds: &Bounds) -> Option<StreamPlace> {
         if self.streams.get() >= bounds.max_streams {
             return None;
@@ -276,35 +278,36 @@ impl Pool {
         Some(StreamPlace(Rc::clone(self)))
     }
 
-    /// Closes idle connections that the endpoint closed, that nobody used for `idle_timeout`, or that are
-    /// beyond `max_idle` and of no use lately; all idle ones where descriptors are short.
+    /// Drops idle connections that are closed, expired or surplus. Drops all idle connections if `is_short`
+    /// reports a shortage of file descriptors.
     pub(crate) fn sweep(&self, bounds: &Bounds, now: Instant, is_short: bool) {
         let mut idle = self.idle.borrow_mut();
         let before = idle.len();
-        // The longest idle come first.
+        // The list starts with the longest-idle connections, so those are the surplus.
         let mut surplus = before.saturating_sub(bounds.max_idle);
         idle.retain(|connection| {
-            let kept = match surplus {
+            let timeout = match surplus {
                 _ if is_short => Duration::ZERO,
                 0 => bounds.idle_timeout,
-                _ => SURPLUS_KEPT.min(bounds.idle_timeout),
+                _ => SURPLUS_IDLE_TIMEOUT.min(bounds.idle_timeout),
             };
             surplus = surplus.saturating_sub(1);
             let idle_for = now.saturating_duration_since(connection.idle_since());
-            idle_for < kept.min(connection.kept_for()) && connection.is_usable()
+            idle_for < timeout.min(connection.kept_for()) && connection.is_usable()
         });
         self.open.remove(before - idle.len());
         let mut sessions = self.sessions.borrow_mut();
         let before = sessions.len();
         sessions.retain(|session| {
-            let kept = if is_short { Duration::ZERO } else { bounds.idle_timeout };
-            let rested = session.idle_since().map(|since| now.saturating_duration_since(since));
-            !session.is_over() && rested.is_none_or(|rested| rested < kept)
+            let timeout = if is_short { Duration::ZERO } else { bounds.idle_timeout };
+            let idle_for = session.idle_since().map(|since| now.saturating_duration_since(since));
+            !session.is_over() && idle_for.is_none_or(|idle_for| idle_for < timeout)
         });
         self.open.remove(before - sessions.len());
     }
 
-    /// Closes the idle connections, and from now on each that becomes idle: the endpoint may wait for that before it stops.
+    /// Closes idle connections now and the others when they become idle, because a draining endpoint may wait
+    /// for that before it exits.
     pub(crate) fn close(&self) {
         self.is_closed.set(true);
         let idle = self.idle.take();
@@ -314,7 +317,7 @@ impl Pool {
         self.open.remove(idle.len() + before - sessions.len());
     }
 
-    /// Connections in use and idle ones.
+    /// Returns the numbers of active and idle connections.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let sessions = self.sessions.borrow();
         let idle_sessions = sessions.iter().filter(|session| session.idle_since().is_some()).count();
@@ -322,7 +325,8 @@ impl Pool {
         (self.open.get() - idle + self.streams.get(), idle)
     }
 
-    /// Gives a place that came free to the first that waits; whether anyone did.
+    /// Passes a free slot to the first queued request. Returns the connection as the error if the queue is
+    /// empty.
     fn hand_over(
         self: &Rc<Self>,
         connection: Option<Box<Connection>>,
@@ -339,17 +343,17 @@ impl Pool {
 
 impl PooledConnection {
     fn new(pool: &Rc<Pool>, connection: Option<Box<Connection>>, reusable: bool) -> Self {
-        // A stream's place is its session's.
-        let passed_on = matches!(connection.as_deref(), Some(Connection::Http2(_)));
-        Self { connection, pool: Rc::clone(pool), reusable, passed_on }
+        // An HTTP/2 stream holds no pool slot, because its session does.
+        let slot_transferred = matches!(connection.as_deref(), Some(Connection::Http2(_)));
+        Self { connection, pool: Rc::clone(pool), reusable, slot_transferred }
     }
 
-    /// The connection, if there is one already.
+    /// Returns the connection, or `None` if it has not been opened yet.
     pub(crate) fn connection(&mut self) -> Option<&mut Connection> {
         self.connection.as_deref_mut()
     }
 
-    /// Opens the connection, which begins with `header`; the caller minds the time.
+    /// Opens the connection and sends the optional PROXY `header`. The caller must apply a timeout.
     pub(crate) async fn connect(
         &mut self,
         header: Option<&[u8]>,
@@ -362,25 +366,25 @@ impl PooledConnection {
             self.connection = Some(Box::new(Connection::Http1(Http1::new(io, &worker.buffers))));
             return Ok(());
         }
-        let settling = || Settling(Rc::downgrade(&self.pool));
+        let settling = || SettingsGuard(Rc::downgrade(&self.pool));
         let session = Box::pin(Session::open(io, settling)).await.map_err(|_| ProxyError::UpstreamReset)?;
         self.connection = Some(Box::new(Connection::Http2(session.stream())));
-        self.passed_on = true;
+        self.slot_transferred = true;
         self.pool.sessions.borrow_mut().push(session);
         Ok(())
     }
 
-    /// Another place, where this node can open no connection: one that another request gives back. It may be without a
-    /// connection, for one was closed then, and another can be opened.
+    /// Trades this slot for one that another request releases, when the node lacks the resources to connect.
+    /// If the new slot is empty, a connection was just closed, so connecting may now succeed.
     pub(crate) async fn replaced(mut self, bounds: &Bounds, error: ProxyError) -> Result<Self, ProxyError> {
-        // Closes those that cannot be used any more.
+        // This also closes unusable idle connections.
         let idle = self.pool.take_idle(bounds, Instant::now(), true);
         if idle.is_none() && self.pool.open.get() == 1 {
-            // Nobody has a connection to give back.
+            // No other request has a connection to release.
             return Err(error);
         }
-        // Its place is nobody's meanwhile: the next in the queue could open no connection either.
-        self.passed_on = true;
+        // Do not pass the slot to a queued request, which could not connect either.
+        self.slot_transferred = true;
         self.pool.is_opening.set(false);
         self.pool.open.remove(1);
         match idle {
@@ -389,12 +393,13 @@ impl PooledConnection {
         }
     }
 
-    /// How many bytes of the response under way are still to come, where that is known.
+    /// Returns the number of remaining response bytes, if known.
     pub(crate) fn data_left(&self) -> Option<u64> {
         self.connection.as_ref().map_or(Some(0), |connection| connection.data_left())
     }
 
-    /// Ends an exchange: a connection that the client has logged in on stays with it, every other one is given back.
+    /// Finishes a request. Returns the connection if authentication has bound it to the client, and otherwise
+    /// releases it to the pool.
     pub(crate) fn keep_private(mut self) -> Option<Self> {
         let is_kept = |connection: &&mut Box<Connection>| {
             connection.is_private() && connection.is_usable() && !self.pool.is_closed.get()
@@ -413,7 +418,7 @@ impl PooledConnection {
             && self.connection.as_ref().is_some_and(|connection| connection.is_usable())
     }
 
-    /// Gives the connection back for the next request, or closes it if it cannot carry one or belongs to a client.
+    /// Returns the connection to the pool, or closes it if it is not reusable or is bound to a client.
     pub(crate) fn give_back(mut self) {
         let is_wanted = !self.pool.waiters.borrow().is_empty();
         let is_usable = |connection: &mut Box<Connection>| {
@@ -427,11 +432,10 @@ impl PooledConnection {
         if let Err(Some(connection)) = self.pool.hand_over(Some(connection), self.reusable) {
             self.pool.idle.borrow_mut().push(connection);
         }
-        self.passed_on = true;
+        self.slot_transferred = true;
     }
 
-    /// Makes a stream of it after a response of 101: the connection carries no more requests, and its place is
-    /// another one's.
+    /// Detaches the connection for relaying after a 101 response, and releases its pool slot.
     pub(crate) fn into_stream(mut self) -> Option<(Io, Bytes, StreamPlace)> {
         let (io, early) = self.connection.take()?.into_tunnel()?;
         self.pool.streams.add(1);
@@ -442,9 +446,9 @@ impl PooledConnection {
 impl Drop for PooledConnection {
     fn drop(&mut self) {
         self.connection = None;
-        if self.passed_on {
+        if self.slot_transferred {
             if self.pool.transport.is_http2 {
-                self.pool.share_sessions();
+                self.pool.dispatch_http2_waiters();
                 if self.pool.is_closed.get() {
                     self.pool.close();
                 }
@@ -460,11 +464,11 @@ impl Drop for PooledConnection {
 
 // === impl Settling ===
 
-impl Drop for Settling {
+impl Drop for SettingsGuard {
     fn drop(&mut self) {
         if let Some(pool) = self.0.upgrade() {
             pool.is_opening.set(false);
-            pool.share_sessions();
+            pool.dispatch_http2_waiters();
         }
     }
 }
@@ -479,9 +483,9 @@ impl Drop for StreamPlace {
 
 // === impl Waiting ===
 
-impl Drop for Waiting {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
-        // A place that came too late goes to the next one, or back.
+        // Release a slot that was assigned just before the request was cancelled.
         let late = self.waiter.pooled.borrow_mut().take();
         self.pool.waiters.borrow_mut().retain(|waiter| !Rc::ptr_eq(waiter, &self.waiter));
         if let Some(pooled) = late {

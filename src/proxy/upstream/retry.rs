@@ -1,10 +1,9 @@
-//! Which failures may be met by sending again, after what pause, and how often.
+//! Retry conditions, back-off and the retry budget.
 //!
-//! Job: pure decisions; `forward` puts them together for a request. A request that never left may always be sent again; one that did
-//! only if its method is idempotent and nothing of a body is gone (RFC 9110, section 9.2.2). [`Budget`] keeps
-//! retries from multiplying the load on a service that is down. Where an endpoint takes no
-//! connection, others get the request at once, whatever a route's `retries` say.
-//! Neighbours: `forward` asks, `upstream` keeps a service's budget.
+//! An unsent request can always be retried. A sent request can be retried only if it is idempotent (RFC 9110,
+//! section 9.2.2) and its body can be replayed. After a connect failure, other endpoints are tried
+//! immediately, regardless of the route's `retries`. [`Budget`] stops retries from multiplying the load on a
+//! failing service.
 
 use std::{
     cell::Cell,
@@ -18,45 +17,46 @@ use crate::{
     proxy::worker::error::ProxyError,
 };
 
-/// No pause is longer than so many times the first.
+/// Maximum back-off, as a multiple of the initial back-off.
 const BACKOFF_TIMES_MAX: u32 = 10;
-/// Retries that any service may have, whatever the percentage, so that a few requests may be retried too.
+/// Retries per second that are allowed in addition to the percentage, so that low-traffic services can retry
+/// too.
 const FREE_PER_SECOND: u64 = 10;
-/// The budget looks back over so many seconds.
-const SECONDS: usize = 10;
+/// The length of the retry budget's sliding window.
+const WINDOW_SECONDS: usize = 10;
 
-/// Requests and retries of a service in the last seconds, as one worker counts them.
+/// One worker's retry budget for a service, based on its recent requests and retries.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
-    seconds: [Cell<Second>; SECONDS],
+    seconds: [Cell<SecondCounts>; WINDOW_SECONDS],
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Second {
+struct SecondCounts {
     number: u64,
     requests: u64,
     retries: u64,
 }
 
-/// Why a request may have to be sent again.
+/// A kind of failure that may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryReason {
-    /// It did not get a connection.
+    /// Connecting to the endpoint failed.
     Connect,
-    /// The connection ended, or what came is not HTTP.
+    /// The connection closed early, or the response was invalid.
     Reset,
-    /// No response in time.
+    /// The response timed out.
     Timeout,
-    /// The endpoint said so.
+    /// The endpoint responded with this HTTP status.
     Status(StatusCode),
-    /// A gRPC call came to this status.
+    /// The endpoint responded with this gRPC status.
     Grpc(u8),
 }
 
 // === impl RetryReason ===
 
 impl RetryReason {
-    /// What kind of failure an error is; none if the endpoint is not to blame.
+    /// Classifies an error. Returns `None` if the endpoint did not cause it.
     pub(crate) fn of(error: &ProxyError) -> Option<RetryReason> {
         match error {
             ProxyError::DnsError
@@ -86,7 +86,7 @@ impl RetryReason {
         }
     }
 
-    /// Whether the route wants it retried.
+    /// Returns whether the route's settings retry this kind of failure.
     pub(crate) fn is_in(self, on: RetryOn) -> bool {
         match self {
             Self::Connect => on.connect,
@@ -101,8 +101,8 @@ impl RetryReason {
     }
 }
 
-/// The pause before the `retry`-th retry, from 0: anything up to twice as much each time ("full jitter": Brooker,
-/// "Exponential backoff and jitter", AWS Architecture Blog, 2015). `random` is any number.
+/// Returns the delay before retry number `retry`, counted from 0. This is exponential back-off with full
+/// jitter (Brooker, AWS Architecture Blog, 2015); `random` must be uniformly distributed.
 pub(crate) fn pause(retries: &Retries, retry: u32, random: u64) -> Duration {
     let times = 1_u32.checked_shl(retry).unwrap_or(BACKOFF_TIMES_MAX).min(BACKOFF_TIMES_MAX);
     let longest_us = u64::try_from((retries.backoff * times).as_micros()).unwrap_or(u64::MAX);
@@ -112,20 +112,20 @@ pub(crate) fn pause(retries: &Retries, retry: u32, random: u64) -> Duration {
 // === impl Budget ===
 
 impl Budget {
-    /// A request came that may be retried.
+    /// Counts a request, which increases the retry budget.
     pub(crate) fn request(&self, now: Instant) {
         self.count(now, |second| second.requests += 1);
     }
 
-    /// Takes one retry out, if there is one.
+    /// Withdraws one retry. Returns false if the budget is exhausted.
     pub(crate) fn retry(&self, percent: u32, now: Instant) -> bool {
         let number = second(now);
-        let recent = |kept: &Second| number.saturating_sub(kept.number) < SECONDS as u64;
+        let recent = |bucket: &SecondCounts| number.saturating_sub(bucket.number) < WINDOW_SECONDS as u64;
         let seconds = self.seconds.iter().map(Cell::get).filter(recent);
         let (requests, retries) = seconds.fold((0, 0), |(requests, retries), second| {
             (requests + second.requests, retries + second.retries)
         });
-        let allowed = requests * u64::from(percent) / 100 + FREE_PER_SECOND * SECONDS as u64;
+        let allowed = requests * u64::from(percent) / 100 + FREE_PER_SECOND * WINDOW_SECONDS as u64;
         if retries >= allowed {
             return false;
         }
@@ -133,21 +133,21 @@ impl Budget {
         true
     }
 
-    fn count(&self, now: Instant, add: impl FnOnce(&mut Second)) {
+    fn count(&self, now: Instant, add: impl FnOnce(&mut SecondCounts)) {
         let number = second(now);
-        let kept = &self.seconds[(number % SECONDS as u64) as usize];
-        let mut second = kept.get();
+        let bucket = &self.seconds[(number % WINDOW_SECONDS as u64) as usize];
+        let mut second = bucket.get();
         if second.number != number {
-            second = Second { number, requests: 0, retries: 0 };
+            second = SecondCounts { number, requests: 0, retries: 0 };
         }
         add(&mut second);
-        kept.set(second);
+        bucket.set(second);
     }
 }
 
-/// The first second is not 0, which an unused place has.
+/// Returns the current second, offset so that unused buckets (number 0) lie outside the window.
 fn second(now: Instant) -> u64 {
-    crate::proxy::upstream::endpoint::ms(now) / 1000 + SECONDS as u64
+    crate::proxy::upstream::endpoint::ms(now) / 1000 + WINDOW_SECONDS as u64
 }
 
 #[cfg(test)]
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_are_anything_up_to_twice_as_long_each_time() {
+    fn backoff_is_exponential_with_full_jitter() {
         let retries = Retries { backoff: Duration::from_millis(25), ..Retries::default() };
         for (retry, longest_ms) in [(0, 25), (1, 50), (2, 100), (3, 200), (4, 250), (5, 250), (40, 250)] {
             assert_eq!(pause(&retries, retry, 0), Duration::ZERO);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_a_share_of_the_requests_and_a_few_more() {
+    fn the_retry_budget_is_a_percentage_plus_a_fixed_allowance() {
         let budget = Budget::default();
         let now = crate::proxy::upstream::endpoint::moment(5_500);
         let at = |seconds| now + Duration::from_secs(seconds);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_retried_if_the_route_says_so() {
+    fn only_configured_failure_kinds_are_retried() {
         let only = |set: fn(&mut RetryOn)| {
             let mut on = RetryOn::default();
             set(&mut on);

@@ -1,9 +1,8 @@
-//! Requests of one client to one endpoint, by a cookie.
+//! Cookie-based session affinity.
 //!
-//! Job: the cookie's value has a pin for each service that uses its name, with dots between them. A pin stands for an
-//! endpoint of a service; it is the same on every node and says nothing to the client. One for an endpoint that may not be
-//! used, or that is no longer there, is replaced. A client of a split stays with the service that it has had a pin of for
-//! longest. Neighbours: `exchange` reads it and sets it, `upstream` finds the endpoint.
+//! The cookie holds one *pin* per service that uses the cookie's name, separated by dots. A pin is an opaque
+//! endpoint id that is the same on every node. It is replaced when its endpoint becomes unavailable. In a
+//! traffic split, a client stays with the service of its oldest pin.
 
 use std::sync::Arc;
 
@@ -14,21 +13,21 @@ use crate::{
     proxy::{head::cookie, upstream::plan::Upstream},
 };
 
-/// Pins in one cookie; the oldest goes for one more.
+/// Maximum number of pinned endpoints in one cookie. The oldest is dropped first.
 const PINS_MAX: usize = 32;
 
-/// What a request's cookie says to one service.
+/// A request's sticky cookie, parsed for one service.
 pub(crate) struct Session<'a> {
     sticky: &'a Sticky,
-    /// The endpoint of this service that the client had.
+    /// The endpoint of this service to which the client is pinned.
     pub(crate) pinned: Option<u64>,
-    /// The other pins, the oldest first.
+    /// The cookie's entries for other services, oldest first.
     others: Vec<u64>,
     is_https: bool,
 }
 
 impl<'a> Session<'a> {
-    /// `is_https`: what the client speaks.
+    /// Parses the request's cookie. `is_https` describes the client's connection.
     pub(crate) fn of(sticky: &'a Sticky, upstream: &Upstream, headers: &HeaderMap, is_https: bool) -> Self {
         let mut session = Self { sticky, pinned: None, others: Vec::new(), is_https };
         for pin in pins(sticky, headers) {
@@ -40,7 +39,7 @@ impl<'a> Session<'a> {
         session
     }
 
-    /// Tells the client its endpoint, if that is another one now. It keeps its endpoints of other services among `all`.
+    /// Sets the cookie if the endpoint has changed, preserving the entries of other services in `all`.
     pub(crate) fn renew(mut self, pin: u64, all: &[Arc<Upstream>], response: &mut HeaderMap) {
         if self.pinned == Some(pin) {
             return;
@@ -51,7 +50,7 @@ impl<'a> Session<'a> {
     }
 }
 
-/// What the client's cookie says, as far as it can be ours.
+/// Returns the well-formed endpoint ids in the sticky cookie.
 fn pins<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64> + use<'a> {
     let value = cookie::value(headers, &sticky.cookie).unwrap_or_default();
     value.split(|byte| *byte == b'.').take(PINS_MAX).filter_map(|pin| {
@@ -61,13 +60,13 @@ fn pins<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64
     })
 }
 
-/// Which of several services the client has an endpoint of, by the services' own cookies.
+/// Returns the index of the service to which the client has been pinned longest.
 pub(crate) fn owner<'a>(upstreams: impl Iterator<Item = &'a Upstream>, headers: &HeaderMap) -> Option<usize> {
-    let known = upstreams.enumerate().filter_map(|(place, upstream)| {
+    let matches = upstreams.enumerate().filter_map(|(index, upstream)| {
         let mut pins = pins(upstream.service.sticky.as_ref()?, headers);
-        Some((pins.position(|pin| upstream.place_of(pin).is_some())?, place))
+        Some((pins.position(|pin| upstream.place_of(pin).is_some())?, index))
     });
-    known.min().map(|(_, place)| place)
+    matches.min().map(|(_, index)| index)
 }
 
 fn set(sticky: &Sticky, pins: &[u64], is_https: bool, headers: &mut HeaderMap) {
@@ -79,7 +78,7 @@ fn set(sticky: &Sticky, pins: &[u64], is_https: bool, headers: &mut HeaderMap) {
         SameSite::Strict => "Strict",
         SameSite::None => "None",
     };
-    // Browsers drop a cookie for other sites that is not.
+    // Browsers reject `SameSite=None` cookies that lack `Secure`.
     let is_secure = match sticky.secure {
         Secure::Auto => is_https || sticky.same_site == SameSite::None,
         Secure::Fixed(is_secure) => is_secure,
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cookie_comes_back_as_it_was_set() {
+    fn sticky_cookies_round_trip_with_their_attributes() {
         let ttl = Some(Duration::from_secs(3600));
         let mut sticky = Sticky { cookie: "sid".into(), ttl, same_site: SameSite::Lax, secure: Secure::Auto };
         let mut response = HeaderMap::new();

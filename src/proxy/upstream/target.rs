@@ -1,8 +1,7 @@
-//! Where an endpoint is, and how a connection to it is opened.
+//! Parses endpoint addresses and opens TCP connections to them.
 //!
-//! Job: [`Target`] is an address, read once when a table is compiled. Invariant: a name that `names` does not know yet is
-//! looked up at each connect, and what it leads to is looked at just before. Neighbours: `plan` has one for each endpoint,
-//! `pool` and `health` connect.
+//! A name that discovery has not resolved yet is looked up at each connect. For untrusted endpoints, each
+//! resulting address is checked against [`Forbidden`] immediately before connecting.
 
 use std::{
     io,
@@ -22,43 +21,42 @@ use crate::{
     },
 };
 
-/// One endpoint's address, read once.
+/// The parsed address of an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Target {
-    /// `IP:port`, or `host:port` as long as nobody knows where that is.
+    /// `IP:port`, or `host:port` while the name is unresolved.
     pub(crate) address: Arc<str>,
-    /// `host:port` as written: what it is called in a request, and whose certificate it must have.
+    /// The configured `host:port`, used for the Host header and certificate verification.
     pub(crate) host: Arc<str>,
-    /// Known already, or to be asked for at each connect.
     pub(crate) location: Location,
-    /// Stands for the address, the same on every node and after every start.
+    /// A hash of the address, stable across nodes and restarts.
     pub(crate) id: u64,
-    /// Whether it is looked at where it leads before a connection is opened.
+    /// Whether the address must be checked against [`Forbidden`] before connecting.
     pub(crate) is_checked: bool,
 }
 
-/// Why there is no connection to an endpoint.
+/// The reason why connecting to an endpoint failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
-    /// The resolver knows no address of its name, or does not respond.
+    /// The DNS lookup failed or returned no address.
     #[error("its name does not resolve: {0}")]
     Name(io::Error),
-    /// None of its addresses took the connection.
+    /// No address of the endpoint accepted the connection.
     #[error("no connection: {0}")]
     Connection(#[from] io::Error),
-    /// All ports that this node may open connections from are in use.
+    /// This node has run out of ephemeral ports.
     #[error("this node has no free local port")]
     NoLocalPort,
 }
 
-/// Where an endpoint is.
+/// The resolution state of an endpoint's address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Location {
-    /// An address, as it was written or found.
+    /// A literal or already resolved IP address.
     Address(SocketAddr),
     /// A name and port, looked up when a connection is opened.
     Name,
-    /// A name that the node's own name servers do not know, or not yet.
+    /// A name that the node's configured name servers have not resolved.
     Unknown,
 }
 
@@ -84,21 +82,21 @@ impl Target {
         valid.then_some(Target { address, host, location: Location::Name, id, is_checked })
     }
 
-    /// One of the addresses that a name leads to.
+    /// Creates a target from one result of a DNS lookup.
     pub(crate) fn found(found: &Found, is_checked: bool) -> Target {
         let address: Arc<str> = found.address.to_string().into();
         let (id, location) = (hash_of(address.as_bytes()), Location::Address(found.address));
         Target { address, host: Arc::clone(&found.host), location, id, is_checked }
     }
 
-    /// Whether its name is this machine's: that is looked up at each connect, for a server may have only one of its
-    /// addresses.
+    /// Returns whether the host is `localhost` or a subdomain of it. Such names are resolved at each connect,
+    /// because a server may listen on only IPv4 or IPv6.
     pub(crate) fn is_local(&self) -> bool {
         let host = self.host.rsplit_once(':').map_or(&*self.host, |(host, _)| host);
         host == "localhost" || host.ends_with(".localhost")
     }
 
-    /// Opens a connection for a client, which has a place in its pool; the caller minds the time.
+    /// Opens a connection for client traffic. The caller must hold a pool slot and apply a timeout.
     pub(crate) async fn open(&self, forbidden: &Forbidden) -> Result<TcpStream, ProxyError> {
         if Descriptors::are_spent() {
             return Err(ProxyError::TooManyConnections);
@@ -111,21 +109,21 @@ impl Target {
         })
     }
 
-    /// Opens a connection; the caller minds the time. Each of a name's addresses is tried in turn. Whoever may not write
-    /// at once calls [`socket::finish_handshake`].
+    /// Opens a connection, trying each resolved address in order. The caller must apply a timeout, and call
+    /// [`socket::finish_handshake`] unless it writes immediately.
     pub(crate) async fn connect(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
         let tcp = match self.location {
             Location::Address(address) if !self.is_checked => dial(address).await?,
             Location::Unknown => return Err(ConnectError::Name(io::ErrorKind::NotFound.into())),
-            // In a box, for most are addresses that nobody checks.
+            // Box this rare path to keep the future small.
             _ => Box::pin(self.connect_any(forbidden)).await?,
         };
         tcp.set_nodelay(true)?;
         Ok(tcp)
     }
 
-    /// Connects to the first address that may be connected to and takes it. The name is not looked up again in between,
-    /// when it could lead elsewhere.
+    /// Connects to the first permitted address that accepts. The name is resolved only once, so that DNS
+    /// rebinding cannot bypass the check.
     async fn connect_any(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
         let mut failure = ConnectError::Name(io::Error::from(io::ErrorKind::NotFound));
         for address in lookup_host(&*self.address).await.map_err(ConnectError::Name)? {
@@ -150,13 +148,13 @@ async fn dial(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket::defer_handshake(&socket);
     socket.connect(address).await.map_err(|error| match error.kind() {
-        io::ErrorKind::AddrNotAvailable if has_way_to(address) => ConnectError::NoLocalPort,
+        io::ErrorKind::AddrNotAvailable if has_route_to(address) => ConnectError::NoLocalPort,
         _ => ConnectError::Connection(error),
     })
 }
 
-/// Whether this node has an address of its own from which this one can be reached. Nothing is sent.
-fn has_way_to(address: SocketAddr) -> bool {
+/// Returns whether this node has a route and a source address for `address`. No packet is sent.
+fn has_route_to(address: SocketAddr) -> bool {
     let own: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     UdpSocket::bind((own, 0)).is_ok_and(|socket| socket.connect(address).is_ok())
@@ -165,7 +163,7 @@ fn has_way_to(address: SocketAddr) -> bool {
 // === impl ConnectError ===
 
 impl ConnectError {
-    /// Whether it is this node that had no descriptor or port left, which says nothing of the endpoint.
+    /// Returns whether this node ran out of file descriptors or ports, which is not the endpoint's fault.
     pub(crate) fn is_own(&self) -> bool {
         match self {
             Self::Name(error) | Self::Connection(error) => Descriptors::are_lacking(error),

@@ -1,34 +1,34 @@
-//! The few totals that are read every few seconds, whether somebody looks or not.
+//! Traffic totals that the control plane samples every few seconds.
 //!
-//! Invariant: unlike a scrape, it costs a worker nothing for each endpoint, method or status. Neighbours: `metrics` and
-//! `refused` count, `control::observation` reads.
+//! Unlike a metrics scrape, a sample has no series per endpoint, method or status, so it is cheap for the
+//! workers.
 
 use std::{collections::HashMap, sync::Arc};
 
 use super::refused::Refusals;
 use crate::telemetry::histogram::Histogram;
 
-/// What a worker has done, or all of them.
+/// The traffic totals of one worker, or the sum over all workers.
 #[derive(Debug, Default)]
 pub struct Activity {
-    /// By route that has had requests: all since the start, and those with 5xx.
+    /// The numbers of all requests and of 5xx responses since startup, for each route with traffic.
     pub routes: HashMap<Arc<str>, [u64; 2]>,
-    /// Of all these requests.
+    /// The request durations of all routes.
     pub durations: Histogram,
-    /// Of clients, open now.
+    /// The number of open client connections.
     pub connections: u64,
-    /// Of the last one or two minutes.
+    /// The rate limit refusals of the last one to two minutes.
     pub refusals: Refusals,
 }
 
 impl Activity {
-    /// Adds requests of a route, and those of them with 5xx.
+    /// Adds to a route's request and 5xx counts.
     pub(crate) fn count(&mut self, route: Arc<str>, [requests, errors]: [u64; 2]) {
         let sums = self.routes.entry(route).or_default();
         *sums = [sums[0] + requests, sums[1] + errors];
     }
 
-    /// Adds another worker's.
+    /// Merges the totals of another worker.
     pub(crate) fn add(&mut self, other: Self) {
         for (route, counts) in other.routes {
             self.count(route, counts);

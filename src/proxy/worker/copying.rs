@@ -1,6 +1,6 @@
-//! What the relays of a worker copy with: one buffer, and a few pipes.
+//! The copy buffer and splice pipes that a worker's TCP relays share.
 //!
-//! Invariant: the buffer is empty between two calls, and so are the pipes that are kept. Neighbour: `relay` borrows both.
+//! Neither the buffer nor a pooled pipe carries data from one use to the next.
 
 use std::{
     cell::RefCell,
@@ -18,15 +18,15 @@ use crate::proxy::worker::{
     reuse::Reusable,
 };
 
-/// The worker's buffer, and the most that a direction copies at once.
+/// The size of the shared copy buffer.
 pub(crate) const BUFFER_BYTES: usize = 16 << 10;
-/// What a pipe holds at most, if the system grants it.
+/// The pipe capacity to request from the kernel.
 const PIPE_BYTES: usize = 256 << 10;
-/// Empty pipes that a worker keeps; more are closed, for each is two descriptors.
-const PIPES_KEPT: usize = 16;
+/// Maximum number of idle pipes per worker. Each pipe uses two file descriptors.
+const IDLE_PIPES_MAX: usize = 16;
 const SPLICE_FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE);
 
-/// What the relays of a worker share.
+/// The buffer and the pipe pool that a worker's relays share.
 #[derive(Debug)]
 pub(crate) struct Copying {
     pub(crate) buffer: RefCell<Box<[u8]>>,
@@ -49,11 +49,11 @@ impl Pipe {
     fn open() -> io::Result<Self> {
         let used = Used::new(2);
         if Descriptors::are_scarce() || memory::is_tight() {
-            // Copying needs no descriptors, and less memory.
+            // The relay falls back to copying, which needs no descriptors and less memory.
             return Err(ErrorKind::QuotaExceeded.into());
         }
         let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-        // The system may grant less: then more is moved in smaller pieces.
+        // Ignore errors, because a smaller pipe only means more splice calls.
         let _ = fcntl_setpipe_size(&write, PIPE_BYTES);
         Ok(Self { read, write, buffered: 0, _used: used, _memory: UsedMemory::new(PIPE_BYTES) })
     }
@@ -99,7 +99,7 @@ impl Copying {
         Self { buffer: RefCell::new(vec![0; BUFFER_BYTES].into()), pipes: RefCell::default() }
     }
 
-    /// An empty pipe.
+    /// Takes an empty pipe from the pool, or opens a new pipe.
     pub(crate) fn pipe(&self) -> io::Result<Pipe> {
         match self.pipes.borrow_mut().pop() {
             Some(pipe) => Ok(pipe),
@@ -110,7 +110,7 @@ impl Copying {
     /// Keeps a pipe for another relay, or closes the pipe if it is not empty.
     pub(crate) fn give_back(&self, pipe: Pipe) {
         let mut pipes = self.pipes.borrow_mut();
-        if pipes.len() < PIPES_KEPT && pipe.is_reusable() {
+        if pipes.len() < IDLE_PIPES_MAX && pipe.is_reusable() {
             pipes.push(pipe);
         }
     }

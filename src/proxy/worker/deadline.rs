@@ -1,13 +1,12 @@
-//! Limits on waiting that cost a store.
+//! A timer wheel for request timeouts. Setting a timeout usually costs one memory write, where a tokio timer
+//! must be registered and cancelled.
 //!
-//! Job: whoever waits says for how long: [`Deadline::within`] for a future, [`Wait`] for what is polled. Each client
-//! connection, and each stream of HTTP/2, has one [`Deadline`], which wakes its task when the first of its waits is over.
-//! A timer of the runtime would cost a registration and a cancellation for every step of every request; here a wait writes
-//! a cell, and nothing else while an earlier moment is noted. The worker's tick looks at the deadlines whose turn it is:
-//! each has one valid note in a wheel of ticks, at its time or at most [`SPAN`] ahead; so an idle connection costs a look
-//! every [`SPAN`], not one at every tick. Without any deadline there need be no ticks ([`Deadlines::pause`]).
-//! Invariant: a wait never ends early, and at most two ticks late. Neighbours:
-//! `worker` owns the [`Deadlines`], `thread` ticks.
+//! Each client connection and HTTP/2 stream has one [`Deadline`], which wakes its task at the earliest of its
+//! timeouts. Use [`Deadline::within`] for a future and [`Wait`] in poll functions. A timeout never fires
+//! early, and at most two ticks late.
+//!
+//! A deadline has one valid wheel entry, at most [`SPAN_TICKS`] ticks ahead, so an idle connection is checked only
+//! once per revolution. Ticking can stop while there are no deadlines ([`Deadlines::pause`]).
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,49 +20,49 @@ use std::{
 
 use tokio::sync::Notify;
 
-/// How often deadlines are looked at.
+/// The resolution of the timer wheel.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
-/// How far ahead, in ticks, a deadline is noted.
-const SPAN: u64 = 80;
-/// After so many looks within a tick there is no further search for idle connections: new clients beside many that
-/// are busy must not cost more the more there are.
-const LOOKS_PER_TICK: usize = 4096;
+/// Maximum number of ticks that a wheel entry is scheduled ahead.
+const SPAN_TICKS: u64 = 80;
+/// The search for idle connections is not repeated within a tick once it has scanned this many slots, so that
+/// accepting stays cheap with many busy connections.
+const SCANNED_PER_TICK_MAX: usize = 4096;
 
-/// What wakes a task whose wait is over.
+/// A task's timer, shared by all of that task's timeouts.
 #[derive(Debug)]
 pub(crate) struct Deadline {
-    /// When the task is woken: no later than the first of its waits is over.
+    /// The wake-up time, which is no later than the task's earliest timeout.
     alarm: Cell<Option<Instant>>,
     waker: RefCell<Waker>,
     activity: Cell<Activity>,
-    /// When the wheel looks at it next; none: it has no note there.
-    looked_at: Cell<Option<Instant>>,
+    /// The time of this deadline's wheel entry, or `None` if it is not scheduled.
+    scheduled_at: Cell<Option<Instant>>,
     wheel: Rc<Wheel>,
-    /// Its place in the wheel's list.
-    place: usize,
+    /// The index of this deadline in the wheel's slab.
+    index: usize,
 }
 
-/// How long a wait may last.
+/// A timeout, with an optional absolute deadline.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limit {
     pub(crate) time: Duration,
-    /// However long that is, not beyond this moment.
+    /// An absolute deadline that applies even if `time` has not elapsed.
     pub(crate) until: Option<Instant>,
 }
 
-/// One wait of something that is polled.
+/// A timeout for use in poll functions. It starts when it is first polled.
 #[derive(Debug, Default)]
 pub(crate) struct Wait {
-    /// None: it has not begun.
+    /// The expiry time, or `None` before the first poll.
     until: Option<Instant>,
 }
 
-/// Whether a connection waits for a request.
+/// The state of a connection for idle eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Activity {
     Busy,
     IdleSince(Instant),
-    /// Another connection takes its place.
+    /// The connection must close to free resources for a new connection.
     Evicted,
 }
 
@@ -71,11 +70,11 @@ enum Activity {
 pub(crate) struct Deadlines {
     wheel: Rc<Wheel>,
     ticked: Cell<Instant>,
-    /// Since when which places were idle at the last search, the longest at the end.
+    /// The idle start times and indexes found by the last scan, with the longest idle last.
     idle: RefCell<Vec<(Instant, usize)>>,
-    /// Places looked at in this tick for that.
-    looks: Cell<usize>,
-    /// There are no ticks, so the time that is known may be old.
+    /// The number of slots scanned for idle connections in this tick.
+    scanned: Cell<usize>,
+    /// Whether ticking has stopped, in which case the cached time may be stale.
     is_paused: Cell<bool>,
     resumed: Notify,
 }
@@ -83,34 +82,35 @@ pub(crate) struct Deadlines {
 #[derive(Debug)]
 struct Wheel {
     began: Instant,
-    /// The latest moment that is known to have come.
+    /// The cached current time.
     now: Cell<Instant>,
-    /// The last tick that was looked at.
+    /// The last tick that was processed.
     tick: Cell<u64>,
-    deadlines: RefCell<Places>,
-    /// Notes by tick, modulo [`SPAN`] + 1: the current one is being read while others are written.
-    notes: RefCell<Vec<Vec<Note>>>,
+    deadlines: RefCell<DeadlineSlab>,
+    /// The entries by tick, modulo [`SPAN_TICKS`] + 1. The extra bucket lets entries be added while the current
+    /// bucket is processed.
+    entries: RefCell<Vec<Vec<WheelEntry>>>,
 }
 
 #[derive(Debug, Default)]
-struct Places {
-    taken: Vec<Place>,
+struct DeadlineSlab {
+    taken: Vec<SlabSlot>,
     free: Vec<usize>,
-    /// Since the last look at this.
+    /// Whether a deadline was added since the last call of `pause`.
     was_taken: bool,
 }
 
 #[derive(Debug)]
-struct Place {
+struct SlabSlot {
     deadline: Weak<Deadline>,
-    /// Only the note with this number is valid: a place is used again, a deadline is noted again.
-    note: u64,
+    /// The generation of the only valid wheel entry. Rescheduling or reusing the slot increments it.
+    generation: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Note {
-    place: usize,
-    number: u64,
+struct WheelEntry {
+    index: usize,
+    generation: u64,
 }
 
 // === impl Limit, Wait ===
@@ -122,7 +122,8 @@ impl From<Duration> for Limit {
 }
 
 impl Wait {
-    /// Whether it has lasted as long as `limit` allowed when it began. Until then its task is woken in time.
+    /// Returns whether the timeout has expired, and otherwise schedules a wake-up. `limit` is read only when
+    /// the timeout starts.
     pub(crate) fn is_over(&mut self, deadline: &Deadline, cx: &Context<'_>, limit: impl Into<Limit>) -> bool {
         let until = *self.until.get_or_insert_with(|| {
             let Limit { time, until } = limit.into();
@@ -132,7 +133,7 @@ impl Wait {
         deadline.has_come(until, cx)
     }
 
-    /// Something came: what is waited for next has a time of its own.
+    /// Resets the timeout, so that it starts again at the next poll.
     pub(crate) fn restart(&mut self) {
         self.until = None;
     }
@@ -141,7 +142,7 @@ impl Wait {
 // === impl Deadline ===
 
 impl Deadline {
-    /// Waits for `work` as long as `limit` allows. None: the time is over, or the connection is evicted.
+    /// Runs `work` with a timeout. Returns `None` if the timeout expires or the connection is evicted.
     pub(crate) async fn within<T>(
         &self,
         limit: impl Into<Limit>,
@@ -156,7 +157,7 @@ impl Deadline {
         .await
     }
 
-    /// Whether this moment is here. Until then its task is woken in time.
+    /// Returns whether `at` has been reached, and otherwise schedules a wake-up.
     pub(crate) fn has_come(&self, at: Instant, cx: &Context<'_>) -> bool {
         let is_here = at <= self.wheel.now.get();
         if !is_here {
@@ -165,7 +166,7 @@ impl Deadline {
         is_here
     }
 
-    /// Says which task to wake.
+    /// Sets the task to wake.
     pub(crate) fn belongs_to(&self, waker: &Waker) {
         self.waker.borrow_mut().clone_from(waker);
     }
@@ -176,42 +177,40 @@ impl Deadline {
             return;
         }
         self.alarm.set(Some(at));
-        if self.looked_at.get().is_none_or(|looked_at| at < looked_at) {
-            self.looked_at.set(Some(self.wheel.note(self.place, at)));
+        if self.scheduled_at.get().is_none_or(|scheduled_at| at < scheduled_at) {
+            self.scheduled_at.set(Some(self.wheel.schedule(self.index, at)));
         }
     }
 
-    /// Its connection waits for its client, and may be closed for another one.
+    /// Marks the connection as idle, which makes it eligible for eviction.
     pub(crate) fn mark_idle(&self) {
         if self.activity.get() == Activity::Busy {
             self.activity.set(Activity::IdleSince(self.wheel.coarse_now()));
         }
     }
 
-    /// Its connection has work again.
+    /// Marks the connection as busy, which protects it from eviction.
     pub(crate) fn mark_busy(&self) {
         self.activity.set(Activity::Busy);
     }
 
-    /// Whether [`Deadlines::evict_longest_idle`] chose its connection.
+    /// Returns whether [`Deadlines::evict_longest_idle`] chose this connection.
     pub(crate) fn is_evicted(&self) -> bool {
         self.activity.get() == Activity::Evicted
     }
 
-    /// Wakes the task that it belongs to.
     pub(crate) fn wake(&self) {
         self.waker.borrow().wake_by_ref();
     }
 
-    /// Wakes its task if it is time, else is noted again.
-    fn look(&self, now: Instant) {
-        self.looked_at.set(None);
+    fn fire_or_reschedule(&self, now: Instant) {
+        self.scheduled_at.set(None);
         match self.alarm.get() {
             Some(at) if at <= now => {
                 self.alarm.set(None);
                 self.wake();
             }
-            Some(at) => self.looked_at.set(Some(self.wheel.note(self.place, at))),
+            Some(at) => self.scheduled_at.set(Some(self.wheel.schedule(self.index, at))),
             None => {}
         }
     }
@@ -219,7 +218,7 @@ impl Deadline {
 
 impl Drop for Deadline {
     fn drop(&mut self) {
-        self.wheel.deadlines.borrow_mut().give_back(self.place);
+        self.wheel.deadlines.borrow_mut().release(self.index);
     }
 }
 
@@ -234,13 +233,13 @@ impl Deadlines {
             wheel,
             ticked: Cell::new(now),
             idle: RefCell::default(),
-            looks: Cell::new(0),
+            scanned: Cell::new(0),
             is_paused,
             resumed,
         }
     }
 
-    /// A new deadline, looked at until it is dropped.
+    /// Registers a new deadline, which stays registered until it is dropped.
     pub(crate) fn add(&self) -> Rc<Deadline> {
         if self.is_paused.take() {
             self.tick();
@@ -250,68 +249,69 @@ impl Deadlines {
             alarm: Cell::new(None),
             waker: RefCell::new(Waker::noop().clone()),
             activity: Cell::new(Activity::Busy),
-            looked_at: Cell::new(None),
-            place: self.wheel.deadlines.borrow_mut().take(deadline.clone()),
+            scheduled_at: Cell::new(None),
+            index: self.wheel.deadlines.borrow_mut().take(deadline.clone()),
             wheel: Rc::clone(&self.wheel),
         })
     }
 
-    /// Now, exactly. What waits from here on goes by it, too, however late the next tick is.
+    /// Reads the clock and updates the cached time, so that new timeouts are correct even if the next tick is
+    /// late.
     pub(crate) fn now(&self) -> Instant {
         let now = Instant::now();
         self.wheel.now.set(now);
         now
     }
 
-    /// A moment not before now, good enough for a limit.
+    /// Returns the cached time plus one tick, so that a timeout based on it does not fire early.
     pub(crate) fn coarse_now(&self) -> Instant {
         self.wheel.coarse_now()
     }
 
-    /// When the last tick was.
+    /// Returns the time of the last tick.
     pub(crate) fn ticked(&self) -> Instant {
         self.ticked.get()
     }
 
-    /// Wakes whoever is due.
+    /// Advances the wheel and wakes the tasks whose timeouts have expired.
     pub(crate) fn tick(&self) {
         let now = self.now();
         self.ticked.set(now);
-        self.looks.set(0);
-        self.wheel.turn(now);
+        self.scanned.set(0);
+        self.wheel.advance(now);
     }
 
-    /// Lets ticks cease if there was no deadline since the last one. False: there was.
+    /// Pauses ticking if no deadline has existed since the last call. Returns whether ticking is paused.
     pub(crate) fn pause(&self) -> bool {
-        let mut places = self.wheel.deadlines.borrow_mut();
-        let is_unused = !std::mem::take(&mut places.was_taken) && places.free.len() == places.taken.len();
+        let mut slab = self.wheel.deadlines.borrow_mut();
+        let is_unused = !std::mem::take(&mut slab.was_taken) && slab.free.len() == slab.taken.len();
         self.is_paused.set(is_unused);
         is_unused
     }
 
-    /// Returns when ticks are needed again.
+    /// Waits until a new deadline needs ticks again.
     pub(crate) async fn resumed(&self) {
         self.resumed.notified().await;
     }
 
-    /// Has the connection close that waits for a request for longest; false: none does.
+    /// Evicts the connection that has been idle longest. Returns false if no idle connection is found.
     pub(crate) fn evict_longest_idle(&self) -> bool {
         let mut idle = self.idle.borrow_mut();
-        let places = &self.wheel.deadlines.borrow().taken;
+        let slab = &self.wheel.deadlines.borrow().taken;
         loop {
-            if idle.is_empty() && self.looks.get() < LOOKS_PER_TICK {
-                self.looks.set(self.looks.get() + places.len());
-                idle.extend(places.iter().enumerate().filter_map(|(place, taken)| {
+            if idle.is_empty() && self.scanned.get() < SCANNED_PER_TICK_MAX {
+                self.scanned.set(self.scanned.get() + slab.len());
+                idle.extend(slab.iter().enumerate().filter_map(|(index, taken)| {
                     match taken.deadline.upgrade()?.activity.get() {
-                        Activity::IdleSince(since) => Some((since, place)),
+                        Activity::IdleSince(since) => Some((since, index)),
                         Activity::Evicted | Activity::Busy => None,
                     }
                 }));
-                idle.sort_unstable_by_key(|place| Reverse(*place));
+                idle.sort_unstable_by_key(|entry| Reverse(*entry));
             }
-            let Some((since, place)) = idle.pop() else { return false };
-            // Who has been busy since then is idle for less long than all that are left.
-            if let Some(deadline) = places[place].deadline.upgrade()
+            let Some((since, index)) = idle.pop() else { return false };
+            // Skip a connection that was active since the scan, because it is no longer the longest idle.
+            if let Some(deadline) = slab[index].deadline.upgrade()
                 && deadline.activity.get() == Activity::IdleSince(since)
             {
                 deadline.activity.set(Activity::Evicted);
@@ -321,10 +321,10 @@ impl Deadlines {
         }
     }
 
-    /// Wakes every task, for news that concern all of them.
+    /// Wakes every registered task, for example to start draining.
     pub(crate) fn wake_all(&self) {
         for deadline in
-            self.wheel.deadlines.borrow().taken.iter().filter_map(|place| place.deadline.upgrade())
+            self.wheel.deadlines.borrow().taken.iter().filter_map(|slot| slot.deadline.upgrade())
         {
             deadline.wake();
         }
@@ -335,13 +335,13 @@ impl Deadlines {
 
 impl Wheel {
     fn new(began: Instant) -> Self {
-        let notes = (0..=SPAN).map(|_| Vec::new()).collect();
+        let entries = (0..=SPAN_TICKS).map(|_| Vec::new()).collect();
         Self {
             began,
             now: Cell::new(began),
             tick: Cell::new(0),
             deadlines: RefCell::default(),
-            notes: RefCell::new(notes),
+            entries: RefCell::new(entries),
         }
     }
 
@@ -349,72 +349,73 @@ impl Wheel {
         self.now.get() + TICK
     }
 
-    /// Notes a deadline at the tick after `at`, or as far ahead as the wheel goes; when that is.
-    fn note(&self, place: usize, at: Instant) -> Instant {
+    /// Schedules an entry for the first tick at or after `at`, within the wheel's span, and returns that
+    /// tick's time.
+    fn schedule(&self, index: usize, at: Instant) -> Instant {
         let next = self.tick.get() + 1;
         let ahead = at.saturating_duration_since(self.began);
-        let tick = ticks(ahead + TICK - Duration::from_nanos(1)).clamp(next, next + SPAN - 1);
-        let number = {
+        let tick = ticks(ahead + TICK - Duration::from_nanos(1)).clamp(next, next + SPAN_TICKS - 1);
+        let generation = {
             let mut deadlines = self.deadlines.borrow_mut();
-            let place = &mut deadlines.taken[place];
-            place.note += 1;
-            place.note
+            let slot = &mut deadlines.taken[index];
+            slot.generation += 1;
+            slot.generation
         };
-        self.notes.borrow_mut()[Self::slot(tick)].push(Note { place, number });
+        self.entries.borrow_mut()[Self::bucket(tick)].push(WheelEntry { index, generation });
         self.began + TICK * u32::try_from(tick).unwrap_or(u32::MAX)
     }
 
-    /// Looks at every deadline noted at a tick up to now.
-    fn turn(&self, now: Instant) {
+    /// Processes all wheel entries that are due by `now`.
+    fn advance(&self, now: Instant) {
         let ticks = ticks(now.saturating_duration_since(self.began));
-        // After a pause longer than the wheel once around is enough.
-        let first = (self.tick.get() + 1).max(ticks.saturating_sub(SPAN));
+        // After a long stall, one revolution covers all entries.
+        let first = (self.tick.get() + 1).max(ticks.saturating_sub(SPAN_TICKS));
         for tick in first..=ticks {
             self.tick.set(tick);
-            let mut notes = std::mem::take(&mut self.notes.borrow_mut()[Self::slot(tick)]);
-            for note in notes.drain(..) {
-                let deadline = self.deadlines.borrow().noted(note);
+            let mut entries = std::mem::take(&mut self.entries.borrow_mut()[Self::bucket(tick)]);
+            for entry in entries.drain(..) {
+                let deadline = self.deadlines.borrow().resolve(entry);
                 if let Some(deadline) = deadline {
-                    deadline.look(now);
+                    deadline.fire_or_reschedule(now);
                 }
             }
-            // For its memory; what was noted meanwhile went to other ticks.
-            self.notes.borrow_mut()[Self::slot(tick)] = notes;
+            // Put the vector back to reuse its allocation. New entries went to other buckets.
+            self.entries.borrow_mut()[Self::bucket(tick)] = entries;
         }
     }
 
-    fn slot(tick: u64) -> usize {
-        usize::try_from(tick % (SPAN + 1)).unwrap_or(0)
+    fn bucket(tick: u64) -> usize {
+        usize::try_from(tick % (SPAN_TICKS + 1)).unwrap_or(0)
     }
 }
 
-/// Whole ticks in `time`; a sum, because a division of 128 bits is slow.
+/// Returns the number of whole ticks in `time`, avoiding a slow 128-bit division.
 fn ticks(time: Duration) -> u64 {
     const PER_SECOND: u64 = Duration::from_secs(1).as_millis() as u64 / TICK.as_millis() as u64;
     time.as_secs() * PER_SECOND + u64::from(time.subsec_millis()) / TICK.as_millis() as u64
 }
 
-impl Places {
+impl DeadlineSlab {
     fn take(&mut self, deadline: Weak<Deadline>) -> usize {
         self.was_taken = true;
-        if let Some(place) = self.free.pop() {
-            let taken = &mut self.taken[place];
+        if let Some(index) = self.free.pop() {
+            let taken = &mut self.taken[index];
             taken.deadline = deadline;
-            taken.note += 1;
-            return place;
+            taken.generation += 1;
+            return index;
         }
-        self.taken.push(Place { deadline, note: 0 });
+        self.taken.push(SlabSlot { deadline, generation: 0 });
         self.taken.len() - 1
     }
 
-    fn give_back(&mut self, place: usize) {
-        // Even a weak reference would keep the deadline's memory.
-        self.taken[place].deadline = Weak::new();
-        self.free.push(place);
+    fn release(&mut self, index: usize) {
+        // Even a weak reference would keep the deadline's allocation alive.
+        self.taken[index].deadline = Weak::new();
+        self.free.push(index);
     }
 
-    fn noted(&self, note: Note) -> Option<Rc<Deadline>> {
-        self.taken.get(note.place).filter(|place| place.note == note.number)?.deadline.upgrade()
+    fn resolve(&self, entry: WheelEntry) -> Option<Rc<Deadline>> {
+        self.taken.get(entry.index).filter(|slot| slot.generation == entry.generation)?.deadline.upgrade()
     }
 }
 
@@ -426,13 +427,13 @@ mod tests {
         TICK * count
     }
 
-    /// A wait that is polled by hand.
-    struct Waiting {
+    /// A timeout that the tests poll manually.
+    struct TestTimeout {
         deadline: Rc<Deadline>,
         wait: Wait,
     }
 
-    impl Waiting {
+    impl TestTimeout {
         fn new(deadlines: &Deadlines) -> Self {
             Self { deadline: deadlines.add(), wait: Wait::default() }
         }
@@ -442,42 +443,42 @@ mod tests {
         }
     }
 
-    fn turn(deadlines: &Deadlines, at: Duration) {
+    fn advance(deadlines: &Deadlines, at: Duration) {
         let now = deadlines.wheel.began + at;
         deadlines.wheel.now.set(now);
-        deadlines.wheel.turn(now);
+        deadlines.wheel.advance(now);
     }
 
     #[test]
-    fn a_wait_is_over_in_time_and_its_task_is_woken_however_far_the_wheel_reaches() {
+    fn timeouts_fire_on_time_within_and_beyond_the_wheel_span() {
         for limit in [1, 10, 79, 80, 81, 300, 1_000] {
             let deadlines = Deadlines::new();
-            let mut waiting = Waiting::new(&deadlines);
+            let mut waiting = TestTimeout::new(&deadlines);
             assert!(!waiting.is_over(after(limit)));
             for tick in 1..=limit {
-                turn(&deadlines, after(tick));
+                advance(&deadlines, after(tick));
                 assert!(waiting.deadline.alarm.get().is_some(), "{limit}: woken at {tick}");
                 assert!(!waiting.is_over(Duration::ZERO), "{limit}: over at {tick}");
             }
-            turn(&deadlines, after(limit + 1));
+            advance(&deadlines, after(limit + 1));
             assert!(waiting.deadline.alarm.get().is_none() && waiting.is_over(Duration::ZERO), "{limit}");
         }
     }
 
     #[test]
-    fn two_waits_of_a_task_do_not_change_each_others_limits() {
+    fn two_timeouts_of_one_task_are_independent() {
         let deadlines = Deadlines::new();
-        let (mut short, cx) = (Waiting::new(&deadlines), Context::from_waker(Waker::noop()));
+        let (mut short, cx) = (TestTimeout::new(&deadlines), Context::from_waker(Waker::noop()));
         let deadline = Rc::clone(&short.deadline);
         let mut long = Wait::default();
         assert!(!short.is_over(after(10)) && !long.is_over(&deadline, &cx, after(200)));
-        turn(&deadlines, after(11));
+        advance(&deadlines, after(11));
         assert!(short.is_over(after(10)) && !long.is_over(&deadline, &cx, after(200)));
         short.wait.restart();
         assert!(!short.is_over(after(10)), "the next step has a time of its own");
         let bounded = Limit { time: after(100), until: Some(deadlines.wheel.began + after(12)) };
         assert!(!Wait::default().is_over(&deadline, &cx, bounded));
-        turn(&deadlines, after(13));
+        advance(&deadlines, after(13));
         assert!(deadline.alarm.get().is_none(), "the earliest moment wakes the task");
         assert!(Wait::default().is_over(&deadline, &cx, bounded));
     }
@@ -486,9 +487,9 @@ mod tests {
     fn the_longest_idle_connection_is_evicted_first_and_busy_ones_never() {
         let deadlines = Deadlines::new();
         let all: Vec<_> = (0..4).map(|_| deadlines.add()).collect();
-        for place in [1, 2, 0] {
+        for index in [1, 2, 0] {
             deadlines.wheel.now.set(deadlines.wheel.now.get() + TICK);
-            all[place].mark_idle();
+            all[index].mark_idle();
         }
         let order = [1, 2, 0].map(|next| deadlines.evict_longest_idle() && all[next].is_evicted());
         assert_eq!(order, [true; 3]);
@@ -496,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_connection_is_found_among_many_that_are_busy_or_gone() {
+    fn an_idle_connection_is_found_among_busy_and_closed_ones() {
         let deadlines = Deadlines::new();
         let mut all: Vec<_> = (0..1_000).map(|_| deadlines.add()).collect();
         let idle = all.split_off(998);
@@ -508,35 +509,35 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_worker_loses_no_wait() {
+    fn timeouts_fire_after_the_worker_stalls() {
         let deadlines = Deadlines::new();
         let mut all: Vec<_> = (0..200)
             .map(|ticks| {
-                let mut waiting = Waiting::new(&deadlines);
+                let mut waiting = TestTimeout::new(&deadlines);
                 assert!(!waiting.is_over(after(ticks)));
                 waiting
             })
             .collect();
-        turn(&deadlines, after(100));
-        let woken = |all: &[Waiting]| all.iter().filter(|one| one.deadline.alarm.get().is_none()).count();
+        advance(&deadlines, after(100));
+        let woken = |all: &[TestTimeout]| all.iter().filter(|one| one.deadline.alarm.get().is_none()).count();
         assert_eq!(woken(&all), 100);
-        turn(&deadlines, after(1_000));
+        advance(&deadlines, after(1_000));
         assert_eq!(woken(&all), 200);
         assert!(all.iter_mut().all(|waiting| waiting.is_over(Duration::ZERO)));
     }
 
     #[test]
-    fn a_note_of_a_deadline_that_is_gone_does_not_reach_the_next_in_its_place() {
+    fn a_stale_wheel_entry_does_not_fire_a_reused_slot() {
         let deadlines = Deadlines::new();
-        let mut gone = Waiting::new(&deadlines);
+        let mut gone = TestTimeout::new(&deadlines);
         assert!(!gone.is_over(after(5)));
         drop(gone);
-        let mut next = Waiting::new(&deadlines);
-        assert_eq!(next.deadline.place, 0);
+        let mut next = TestTimeout::new(&deadlines);
+        assert_eq!(next.deadline.index, 0);
         assert!(!next.is_over(after(50)));
-        turn(&deadlines, after(50));
+        advance(&deadlines, after(50));
         assert!(next.deadline.alarm.get().is_some());
-        turn(&deadlines, after(51));
+        advance(&deadlines, after(51));
         assert!(next.deadline.alarm.get().is_none());
     }
 }

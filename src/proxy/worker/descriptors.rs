@@ -1,11 +1,8 @@
-//! The process's descriptors, and who may have how many.
+//! Divides the process's file descriptor limit, so that a flood of clients cannot starve the admin API,
+//! peers, storage or endpoint connections.
 //!
-//! Job: take all that the system gives, and derive from it how many connections clients may have, so that floods of
-//! them leave some to the admin API, the peers, the store and the endpoints. Invariant: the proxy never has more than
-//! its share: what it has for clients, endpoints and pipes is counted ([`Used`]). Health checks may use the reserve, and
-//! watchers of the admin API what the proxy does not use.
-//! Neighbours: `node` calls [`Descriptors::take_all`] first of all; `permit`, `target`, `pool` and `copying` ask before
-//! they keep a descriptor, the admin API how many connections it may have.
+//! The proxy counts its sockets and pipes with [`Used`] and stays within its share. Health checks use the
+//! reserve, and admin API watchers may borrow what the proxy does not use.
 
 use std::{
     cell::Cell,
@@ -23,46 +20,45 @@ use rustix::{
 
 use crate::proxy::worker::memory::memory_max;
 
-/// The most that the admin API may need.
+/// Maximum number of descriptors reserved for the admin API.
 const ADMIN_MAX: usize = 12_288;
-/// What a connection of the admin API may cost, with calls that nobody takes the responses of, and the share of the memory
-/// that all may have.
+/// The worst-case memory of an admin connection whose client does not read its responses.
 const ADMIN_BYTES: usize = 256 << 10;
 const ADMIN_SHARE: usize = 2;
-/// For the store, the log, the peers and health checks.
-const OWN_MAX: usize = 1_024;
-/// With less a node works, and is easily filled.
-const FOUND_MIN: usize = 4_096;
+/// Maximum number of descriptors reserved for storage, logs, peers and health checks.
+const RESERVE_MAX: usize = 1_024;
+/// A lower open-file limit causes a warning, because the node would be easy to exhaust.
+const RECOMMENDED_LIMIT: usize = 4_096;
 
 static DESCRIPTORS: OnceLock<Descriptors> = OnceLock::new();
-/// What the proxy has, of all workers.
+/// The number of descriptors that the proxy uses, across all workers.
 static USED: AtomicUsize = AtomicUsize::new(0);
 
-/// What there is, and the shares of it.
+/// The connection limits derived from the process's open-file limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Descriptors {
-    /// Client connections of the proxy, at most.
+    /// Maximum number of client connections to the proxy.
     pub clients: usize,
-    /// Connections of the admin API, at most; those of watchers may be more.
+    /// Maximum number of admin API connections. Watchers may exceed it.
     pub admin: usize,
-    /// Watchers and the proxy together, while the watchers have more than their share.
+    /// The combined limit for watchers and the proxy, when watchers exceed their own share.
     watched_max: usize,
-    /// Connections at the peers' port of whoever is not known to be a peer, at most.
+    /// Maximum number of unauthenticated connections on the peer port.
     pub strangers: usize,
-    /// Beyond so many in use, clients and idle connections to endpoints have to go.
+    /// The usage above which idle client and endpoint connections are closed.
     idle_max: usize,
-    /// The proxy has no more.
+    /// The hard limit on the proxy's descriptors.
     proxy_max: usize,
 }
 
-/// Descriptors that one part of the proxy has, counted as long as it has them.
+/// Counts file descriptors against the proxy's limit until it is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Used(Cell<usize>);
 
 // === impl Descriptors ===
 
 impl Descriptors {
-    /// Raises the limit as far as it goes, and says what that allows.
+    /// Raises the open-file limit to its hard limit, and logs the resulting connection limits.
     pub fn take_all() {
         let limit = getrlimit(Resource::Nofile);
         let all = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -78,26 +74,27 @@ impl Descriptors {
             admin_connections = admin,
             "maximum numbers of connections"
         );
-        if found < FOUND_MIN {
+        if found < RECOMMENDED_LIMIT {
             tracing::warn!(
                 open_files = found,
-                "the limit of open files is low: raise it (ulimit -n, LimitNOFILE) to {FOUND_MIN} or more"
+                "the limit of open files is low: raise it (ulimit -n, LimitNOFILE) to {RECOMMENDED_LIMIT} or more"
             );
         }
     }
 
-    /// The shares of this process; without a bound where nobody has looked at it.
+    /// Returns this process's limits. Without an earlier [`Self::take_all`], descriptors are assumed to be
+    /// unlimited.
     #[must_use]
     pub fn get() -> &'static Self {
         DESCRIPTORS.get_or_init(|| Self::of(usize::MAX, usize::MAX))
     }
 
     fn of(found: usize, memory: usize) -> Self {
-        let own = (found / 8).min(OWN_MAX);
+        let own = (found / 8).min(RESERVE_MAX);
         let memory_max = memory / ADMIN_SHARE / ADMIN_BYTES;
         let admin = (found / 16 * 5).min(ADMIN_MAX).min(memory_max);
         let proxy_max = found - own - admin;
-        // Clients that wait leave a fifth to the endpoints, half of which idle connections leave to those in use.
+        // Reserve a fifth for endpoint connections. Idle connections may use only half of that reserve.
         let clients = proxy_max / 5 * 4;
         let watched_max = (found / 10 * 9).min(memory_max);
         Self {
@@ -110,24 +107,24 @@ impl Descriptors {
         }
     }
 
-    /// Watchers of the admin API, at most. Its other calls need connections, too.
+    /// Returns the maximum number of admin API watchers, which leaves connections for other admin calls.
     #[must_use]
     pub fn watchers_max(&self) -> usize {
         let unused = self.watched_max.saturating_sub(USED.load(Ordering::Relaxed));
         unused.max(self.admin / 8 * 7)
     }
 
-    /// Whether so many are in use that another one is kept only in the place of one, or while it is at work.
+    /// Returns whether descriptors are so scarce that idle connections should be closed.
     pub(crate) fn are_scarce() -> bool {
         USED.load(Ordering::Relaxed) > Self::get().idle_max
     }
 
-    /// Whether the proxy has more than it may keep.
+    /// Returns whether the proxy has exceeded its descriptor limit.
     pub(crate) fn are_spent() -> bool {
         USED.load(Ordering::Relaxed) > Self::get().proxy_max
     }
 
-    /// Whether something failed because there are none, which is nobody else's fault.
+    /// Returns whether `error` means that the process or system has run out of descriptors.
     pub(crate) fn are_lacking(error: &io::Error) -> bool {
         matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
     }
@@ -168,14 +165,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_there_is_some_is_left_to_everyone() {
+    fn every_subsystem_gets_descriptors_at_any_limit() {
         for found in [256, 1_024, 4_096, 20_000, 1 << 20, usize::MAX] {
             let Descriptors { clients, admin, strangers, idle_max, proxy_max, .. } =
                 Descriptors::of(found, usize::MAX);
             assert!(clients < idle_max && idle_max < proxy_max, "{found}: endpoints");
             assert!(admin >= found.min(ADMIN_MAX) / 4, "{found}: the admin API");
-            assert!(found - proxy_max - admin - strangers >= found.min(OWN_MAX) / 16, "{found}: the store");
+            assert!(found - proxy_max - admin - strangers >= found.min(RESERVE_MAX) / 16, "{found}: the store");
         }
-        assert_eq!(Descriptors::of(1 << 20, 512 << 20).admin, 1_024, "half of the memory, whoever calls");
+        assert_eq!(Descriptors::of(1 << 20, 512 << 20).admin, 1_024, "admin connections may use half of the memory");
     }
 }

@@ -1,9 +1,8 @@
-//! What can go wrong with a request, and the one table that makes a response of it.
+//! The errors of the data plane, and the responses that report them.
 //!
-//! Job: every failure in the data plane is a [`ProxyError`]; [`ProxyError::row`] alone knows its status, its reason in
-//! the metrics, its RFC 9209 token, who failed and whether the connection must close. Invariant: the table is
-//! exhaustive, without a `_` arm. Neighbours: `exchange` responds with it, `listener` and `http1` write it raw where no
-//! HTTP exchange exists.
+//! [`ProxyError::row`] is the only place that maps an error to its status, metric label, RFC 9209 token and
+//! responsible party, and decides whether the connection closes. Keep that match exhaustive, without a `_`
+//! arm.
 
 use std::{fmt::Write, sync::Arc};
 
@@ -12,115 +11,115 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, hea
 
 use crate::proxy::worker::html;
 
-/// A failed request.
+/// The reason why a request or connection failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ProxyError {
-    /// The request can be read in more than one way, or not at all.
+    /// The request is invalid or ambiguous.
     Malformed(&'static str),
-    /// No route takes the request.
+    /// No route matches the request.
     NoRoute,
-    /// A policy of the route wants to know who it is.
+    /// The request has no valid credentials.
     Unauthorized(Box<Challenge>),
-    /// The service that says who may pass refused this request, with a response for its client.
+    /// The forward-auth service denied the request and supplied a response.
     AuthDenied(Box<Denial>),
-    /// What it takes to say who it is is not there.
+    /// A dependency of authentication, such as a key set or the forward-auth service, is unavailable.
     AuthUnavailable(&'static str),
-    /// More passwords are being verified than this node can.
+    /// Too many password verifications are in progress.
     AuthOverload,
-    /// A policy of the route does not let the client's address in.
+    /// An IP filter rejects the client's address.
     IpDenied,
-    /// A page has sent it to a route that does not allow its origin, after a preflight that another route may have handled.
+    /// The route does not allow the request's origin. A different route may have handled the CORS preflight.
     OriginDenied,
-    /// This budget is spent; in so many seconds there is more.
+    /// A rate limit is exceeded. The values are the budget's name and the seconds until a retry.
     RateLimited(Arc<str>, u64),
-    /// As many requests are under way as a policy allows.
+    /// A limit on concurrent requests is reached.
     TooManyInFlight,
-    /// The gateway panicked over it.
+    /// The gateway panicked while handling the request.
     Panicked,
-    /// A route knows the path, but not with this method.
+    /// A route matches the path, but allows only these methods.
     MethodNotAllowed(Vec<Method>),
     /// The client sent its request too slowly.
     RequestTimeout,
-    /// The body is longer than the document allows.
+    /// The request body exceeds the configured limit.
     BodyTooLarge,
-    /// The request target is longer than the document allows.
+    /// The request target exceeds `limits.uri_bytes`.
     UriTooLong,
-    /// The head is longer, or has more fields, than the document allows.
+    /// The request headers exceed the configured size or count.
     HeadTooLarge,
-    /// The client expects what gogate does not know.
+    /// The Expect header has an unsupported value.
     ExpectationFailed,
-    /// A transfer coding or method that gogate does not speak.
+    /// The transfer coding or method is not supported.
     NotImplemented(&'static str),
-    /// The endpoint's name has no address, as far as this node can find out.
+    /// The endpoint's host name could not be resolved.
     DnsError,
-    /// No endpoint took the connection.
+    /// No endpoint accepted the connection.
     ConnectFailed,
     /// The endpoint closed the connection before it responded.
     UpstreamReset,
     /// The endpoint's response is not HTTP.
     UpstreamMalformed,
-    /// The head of the endpoint's response is longer than any may be.
+    /// The endpoint's response head exceeds the size limit.
     UpstreamHeadTooLarge,
-    /// The endpoint speaks another protocol than the document says; with what to write there.
+    /// The endpoint does not use the configured protocol. The text suggests the configuration change.
     UpstreamProtocol(&'static str),
-    /// No connection to the endpoint in time.
+    /// Connecting to the endpoint timed out.
     ConnectTimeout,
     /// The endpoint's certificate cannot be verified.
     TlsCertificate,
-    /// The endpoint does not speak TLS, or not as the service wants.
+    /// The TLS handshake with the endpoint failed.
     TlsFailed,
-    /// No response from the endpoint in time.
+    /// The endpoint did not respond in time.
     UpstreamTimeout,
-    /// A part of the document that the route needs cannot run on this node.
+    /// The route depends on configuration that could not be activated on this node.
     PartUnavailable,
     /// The service has no endpoint.
     NoEndpoint,
-    /// Its health check or its errors speak against every endpoint of the service.
+    /// All endpoints of the service are unhealthy or ejected.
     NoHealthyEndpoint,
-    /// Every endpoint that would be left has an open circuit breaker.
+    /// All remaining endpoints have an open circuit breaker.
     BreakerOpen,
     /// Every connection to the endpoint is in use and the queue is full or too slow.
     PoolOverload,
-    /// This node has as many connections as it may.
+    /// This node has reached its connection limit.
     TooManyConnections,
     /// This node has no memory for another request.
     OutOfMemory,
     /// This node has no free port for another connection to the endpoint.
     NoLocalPort,
-    /// This listener has as many connections as it may.
+    /// The listener has reached its connection limit.
     ListenerFull,
-    /// Connections are opened faster than the listener allows, by this client or by all.
+    /// The listener's per-client or total connection rate is exceeded.
     ConnectionRate,
     /// A trusted proxy did not begin with a PROXY header.
     ProxyHeader,
-    /// A listener with certificates was sent clear text.
+    /// An HTTPS listener received plain HTTP.
     ClearText,
     /// The host is served on another listener only.
     Misdirected,
-    /// A listener for TLS was sent something else.
+    /// A TLS listener received something other than a ClientHello.
     NotTls,
-    /// A listener for TLS has no service for the name that the client asks for.
+    /// A TLS listener has no service for the client's SNI name.
     NoServerName,
-    /// Nothing moved on a stream for too long.
+    /// A relayed connection reached its idle timeout.
     StreamIdle,
 }
 
-/// How a client may say who it is.
+/// The authentication challenges of a 401 response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Challenge {
-    /// WWW-Authenticate, one for each scheme.
+    /// One WWW-Authenticate value per scheme.
     challenges: Vec<HeaderValue>,
     reason: &'static str,
 }
 
-/// The head of another service's response, handed on.
+/// The status and headers of a forward-auth denial, to be sent to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Denial {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
 }
 
-/// Who failed.
+/// The party that caused an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Blame {
     Client,
@@ -128,7 +127,7 @@ pub(crate) enum Blame {
     Upstream,
 }
 
-/// One line of the table.
+/// Describes how an error is reported to the client and in metrics.
 #[derive(Debug)]
 pub(crate) struct Row {
     pub(crate) status: StatusCode,
@@ -139,7 +138,7 @@ pub(crate) struct Row {
     pub(crate) blame: Blame,
     pub(crate) detail: &'static str,
     retry_after: bool,
-    /// What follows on the connection cannot be trusted, or is not wanted.
+    /// Whether the connection must be closed after the response.
     close: bool,
 }
 
@@ -152,7 +151,7 @@ const QUOTA_EXCEEDED: (&str, &str) = (
 pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// Seconds told in `Retry-After`.
+/// The default `Retry-After` value, in seconds.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
 
 // === impl Denial ===
@@ -169,24 +168,24 @@ impl Denial {
 // === impl ProxyError ===
 
 impl ProxyError {
-    /// Who it is must be said as `challenge` says.
+    /// Creates a 401 error with `challenge` as its WWW-Authenticate value.
     pub(crate) fn unauthorized(challenge: HeaderValue, reason: &'static str) -> ProxyError {
         Self::Unauthorized(Box::new(Challenge { challenges: vec![challenge], reason }))
     }
 
-    /// Offers the schemes that `other` offers, too, if both ask who it is.
+    /// Adds the authentication schemes of `other`, if both errors are `Unauthorized`.
     pub(crate) fn offer_schemes_of(&mut self, other: &ProxyError) {
         let (Self::Unauthorized(own), Self::Unauthorized(other)) = (self, other) else { return };
         let scheme =
             |challenge: &HeaderValue| challenge.as_bytes().split(|byte| *byte == b' ').next().map(Vec::from);
         for challenge in &other.challenges {
-            if !own.challenges.iter().any(|known| scheme(known) == scheme(challenge)) {
+            if !own.challenges.iter().any(|existing| scheme(existing) == scheme(challenge)) {
                 own.challenges.push(challenge.clone());
             }
         }
     }
 
-    /// The table.
+    /// Returns the status, labels and message of this error.
     pub(crate) fn row(&self) -> Row {
         use Blame::{Client, Gateway, Upstream};
         let row = |status: u16, reason, token, blame, detail| Row {
@@ -474,7 +473,7 @@ impl ProxyError {
         }
     }
 
-    /// The response to a client.
+    /// Renders the error as an `application/problem+json` response.
     pub(crate) fn response(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let row = self.row();
         if let Self::AuthDenied(response) = self {
@@ -530,7 +529,7 @@ impl ProxyError {
         response
     }
 
-    /// The same as a page, for people.
+    /// Renders the error as an HTML page, for browsers.
     pub(crate) fn page(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let mut response = self.response(request_id);
         let page = html::page(response.status(), self.row().detail, request_id.to_str().unwrap_or(""));
@@ -541,7 +540,7 @@ impl ProxyError {
         response
     }
 
-    /// The same for a gRPC call: a response whose trailers are its head.
+    /// Renders the error as a trailers-only gRPC response.
     pub(crate) fn grpc_response(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let mut response = self.response(request_id);
         *response.status_mut() = StatusCode::OK;
@@ -553,7 +552,7 @@ impl ProxyError {
         response
     }
 
-    /// The same for a gRPC call whose response has begun.
+    /// Renders the error as gRPC trailers, for a response that has already started.
     pub(crate) fn grpc_trailers(&self) -> HeaderMap {
         HeaderMap::from_iter([
             (GRPC_STATUS, HeaderValue::from(u16::from(self.grpc_status()))),
@@ -561,7 +560,7 @@ impl ProxyError {
         ])
     }
 
-    /// What a gRPC call comes to by it.
+    /// Returns the gRPC status code for this error.
     pub(crate) fn grpc_status(&self) -> u8 {
         match self.row().status.as_u16() {
             400 => 3,
@@ -576,7 +575,7 @@ impl ProxyError {
         }
     }
 
-    /// The same response as bytes, for a connection on which no exchange is under way.
+    /// Serializes the error response as HTTP/1.1, for a connection without a parsed request.
     pub(crate) fn raw_response(&self, request_id: &HeaderValue) -> Vec<u8> {
         let response = self.response(request_id);
         let mut raw = format!("HTTP/1.1 {}\r\n", response.status()).into_bytes();
@@ -597,7 +596,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_response_names_the_request_and_says_whether_to_come_back() {
+    fn an_overload_response_has_the_request_id_and_retry_after() {
         let id = HeaderValue::from_static("r-1");
         let response = ProxyError::PoolOverload.response(&id);
         assert_eq!(response.status(), 503);
@@ -609,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grpc_call_is_told_in_its_own_words() {
+    fn errors_map_to_grpc_status_codes() {
         for (error, expected) in [
             (ProxyError::NoRoute, "12"),
             (ProxyError::IpDenied, "7"),
@@ -627,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn who_exceeds_a_quota_is_told_which() {
+    fn a_rate_limit_response_names_the_budget() {
         let response = ProxyError::RateLimited("free".into(), 7).response(&HeaderValue::from_static("r"));
         let problem: serde_json::Value = serde_json::from_slice(response.body()).unwrap();
         assert_eq!(problem["type"], QUOTA_EXCEEDED.0);
@@ -636,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_method_is_told_the_right_ones() {
+    fn a_405_response_lists_the_allowed_methods() {
         let error = ProxyError::MethodNotAllowed(vec![Method::GET, Method::PUT]);
         assert_eq!(error.response(&HeaderValue::from_static("r")).headers()["allow"], "GET, PUT");
     }

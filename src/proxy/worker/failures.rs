@@ -1,8 +1,7 @@
-//! The last requests that failed on a worker.
+//! A worker's most recent failed requests, for diagnosis without an access log.
 //!
-//! Job: [`Failures`] answers "why was this request refused?" without an access log. Invariants: it holds at most
-//! [`KEPT_MAX`] of each kind, so that what clients do wrong does not drive out what endpoints do wrong; a flood of failures
-//! costs [`NOTED_MAX`] notes of its kind a tick. Neighbours: `exchange::record` notes, `thread` hands out.
+//! Client errors and server errors have separate buffers of [`KEPT_MAX`] entries, so that one kind cannot
+//! evict the other. At most [`RECORDED_PER_TICK_MAX`] of each kind are recorded per tick, which keeps a flood cheap.
 
 use std::{
     cell::{Cell, RefCell},
@@ -14,17 +13,17 @@ use http::StatusCode;
 
 use crate::telemetry::failures::FailedRequest;
 
-/// Requests that are kept: so many that ended with 5xx, and as many others.
+/// Maximum number of stored 5xx failures, and separately of other failures.
 pub(crate) const KEPT_MAX: usize = 200;
-/// Requests of each kind that are noted between two ticks of the worker's clock.
-const NOTED_MAX: u32 = 20;
+/// Maximum number of failures recorded per timer tick, separately for 5xx and others.
+const RECORDED_PER_TICK_MAX: u32 = 20;
 
 #[derive(Debug)]
 pub(crate) struct Failures {
     refused: RefCell<VecDeque<FailedRequest>>,
     failed: RefCell<VecDeque<FailedRequest>>,
-    /// The tick, and how many of each kind were noted in it.
-    noted: [Cell<(Instant, u32)>; 2],
+    /// The current tick and its failure count, for client errors and for server errors.
+    recorded: [Cell<(Instant, u32)>; 2],
 }
 
 // === impl Failures ===
@@ -34,28 +33,28 @@ impl Failures {
         Self {
             refused: RefCell::default(),
             failed: RefCell::default(),
-            noted: [(); 2].map(|()| Cell::new((Instant::now(), 0))),
+            recorded: [(); 2].map(|()| Cell::new((Instant::now(), 0))),
         }
     }
 
-    /// Whether another one with this status is noted in this tick.
+    /// Counts a failure, and returns whether this tick's quota allows recording it.
     pub(crate) fn wants(&self, status: StatusCode, tick: Instant) -> bool {
-        let kind = &self.noted[usize::from(status.is_server_error())];
-        let (last, noted) = kind.get();
-        let noted = if last == tick { noted } else { 0 };
-        kind.set((tick, noted + 1));
-        noted < NOTED_MAX
+        let kind = &self.recorded[usize::from(status.is_server_error())];
+        let (last, recorded) = kind.get();
+        let recorded = if last == tick { recorded } else { 0 };
+        kind.set((tick, recorded + 1));
+        recorded < RECORDED_PER_TICK_MAX
     }
 
     pub(crate) fn add(&self, request: FailedRequest) {
-        let mut kept = if request.status < 500 { &self.refused } else { &self.failed }.borrow_mut();
-        if kept.len() == KEPT_MAX {
-            kept.pop_front();
+        let mut stored = if request.status < 500 { &self.refused } else { &self.failed }.borrow_mut();
+        if stored.len() == KEPT_MAX {
+            stored.pop_front();
         }
-        kept.push_back(request);
+        stored.push_back(request);
     }
 
-    /// All that are kept.
+    /// Returns copies of all stored failures.
     pub(crate) fn copy(&self) -> Vec<FailedRequest> {
         self.refused.borrow().iter().chain(&*self.failed.borrow()).cloned().collect()
     }
@@ -85,26 +84,26 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_do_wrong_does_not_drive_out_what_endpoints_do_wrong() {
+    fn client_errors_do_not_evict_server_errors() {
         let failures = Failures::new();
         failures.add(request(503, 0));
         (1..=2 * KEPT_MAX).for_each(|id| failures.add(request(404, id)));
-        let kept = failures.copy();
-        assert_eq!(kept.len(), KEPT_MAX + 1);
-        assert!(kept.iter().any(|request| request.status == 503));
+        let stored = failures.copy();
+        assert_eq!(stored.len(), KEPT_MAX + 1);
+        assert!(stored.iter().any(|request| request.status == 503));
         assert!(
-            kept.iter().any(|request| request.request_id == (2 * KEPT_MAX).to_string()),
+            stored.iter().any(|request| request.request_id == (2 * KEPT_MAX).to_string()),
             "the last ones stay"
         );
     }
 
     #[test]
-    fn a_flood_costs_a_few_notes_a_tick() {
+    fn recorded_failures_are_limited_per_tick() {
         let (failures, tick) = (Failures::new(), Instant::now());
-        let noted = |status, tick| (0..1000).filter(|_| failures.wants(status, tick)).count();
+        let recorded = |status, tick| (0..1000).filter(|_| failures.wants(status, tick)).count();
         for tick in [tick, tick + Duration::from_millis(25)] {
-            assert_eq!(noted(StatusCode::TOO_MANY_REQUESTS, tick), NOTED_MAX as usize);
-            assert_eq!(noted(StatusCode::BAD_GATEWAY, tick), NOTED_MAX as usize, "each kind has its own");
+            assert_eq!(recorded(StatusCode::TOO_MANY_REQUESTS, tick), RECORDED_PER_TICK_MAX as usize);
+            assert_eq!(recorded(StatusCode::BAD_GATEWAY, tick), RECORDED_PER_TICK_MAX as usize, "5xx has its own quota");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! What was counted for routes, services, endpoints and budgets that the table no longer has.
+//! Retains the metrics of removed routes, services, endpoints and budgets, so that the next scrapes see their
+//! final values and the counters resume if the object returns.
 //!
-//! Job: [`Gone`] keeps it for the scrapes that follow a deployment, and for the day that its subject returns. Invariants: at
-//! most [`SUBJECTS_MAX`], for [`KEPT_FOR`]; all workers order them alike, so that what the node shows is the sum of all workers
-//! or nothing: a part of a sum would look like a counter that began anew. Neighbours: `metrics` has one for a worker,
-//! `crate::proxy` adds them up.
+//! At most [`SUBJECTS_MAX`] objects are retained, for [`RETENTION`]. All workers evict in the same order, so a
+//! series is either the sum of all workers or absent. A partial sum would look like a counter reset.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -13,24 +12,24 @@ use std::{
 
 use crate::telemetry::traffic::Traffic;
 
-const KEPT_FOR: Duration = Duration::from_secs(300);
-/// Beyond, those that are gone for longest are forgotten.
+const RETENTION: Duration = Duration::from_secs(300);
+/// Maximum number of removed objects whose metrics are retained. The oldest are evicted first.
 const SUBJECTS_MAX: usize = 1000;
-/// How much longer a worker keeps them than the node shows them: more than a scrape takes.
+/// Extra retention time on workers, so that no counter expires in the middle of a scrape.
 const SCRAPE_MAX: Duration = Duration::from_secs(10);
 
-/// What is counted for.
+/// The object to which a set of counters belongs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
-    /// A route's name and its service's.
+    /// The route name and the service name.
     Route(Arc<str>, Arc<str>),
-    /// A service's name and an address.
+    /// The service name and the endpoint address.
     Endpoint(Arc<str>, Arc<str>),
     Service(Arc<str>),
     Budget(Arc<str>),
 }
 
-/// Counters, each with the time of the table that first lacked its subject.
+/// The counters of removed objects, each with its removal time.
 #[derive(Debug)]
 pub(crate) struct Gone<T>(BTreeMap<Subject, (Instant, T)>);
 
@@ -56,17 +55,17 @@ impl<T> Gone<T> {
         matches!(first, Some((Subject::Endpoint(name, _), _)) if name == service)
     }
 
-    /// The counters of a subject that is there again.
+    /// Takes back the counters of an object that was added again.
     pub(crate) fn take(&mut self, subject: &Subject) -> Option<T> {
         self.0.remove(subject).map(|(_, counters)| counters)
     }
 
-    /// Forgets what no scrape will show any more.
+    /// Drops expired and surplus counters.
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.keep_newest(KEPT_FOR + SCRAPE_MAX, now);
+        self.keep_newest(RETENTION + SCRAPE_MAX, now);
     }
 
-    /// A worker's copy for a scrape.
+    /// Copies this worker's counters for a scrape.
     pub(crate) fn copy(&self, copy_to: impl Fn(&Subject, &T, &mut Traffic)) -> Gone<Traffic> {
         let copies = self.0.iter().map(|(subject, (since, counters))| {
             let mut traffic = Traffic::default();
@@ -91,19 +90,19 @@ impl<T> Gone<T> {
 }
 
 impl Gone<Traffic> {
-    /// Adds another worker's copy.
+    /// Merges the counters of another worker.
     pub(crate) fn add(&mut self, other: Self) {
         for (subject, more) in other.0 {
             match self.0.entry(subject) {
                 Entry::Occupied(sum) => sum.into_mut().1.add(&more.1),
-                Entry::Vacant(place) => drop(place.insert(more)),
+                Entry::Vacant(entry) => drop(entry.insert(more)),
             }
         }
     }
 
-    /// Adds what is still shown to the counts of what is there.
+    /// Adds the unexpired counters to `traffic`.
     pub(crate) fn show_in(mut self, traffic: &mut Traffic, now: Instant) {
-        self.keep_newest(KEPT_FOR, now);
+        self.keep_newest(RETENTION, now);
         self.0.values().for_each(|(_, more)| traffic.add(more));
     }
 }
@@ -112,7 +111,8 @@ impl Gone<Traffic> {
 mod tests {
     use super::*;
 
-    /// A worker that has counted one request for each of these budgets, which went a millisecond apart.
+    /// Returns a worker's metrics with one request for each budget. Budget `n` was removed `n` milliseconds
+    /// after `start`.
     fn worker(budgets: impl Iterator<Item = u64>, start: Instant, now: Instant) -> Gone<Traffic> {
         let mut gone = Gone::default();
         for number in budgets {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_are_shown_for_five_minutes_each_with_the_counts_of_all_workers() {
+    fn the_newest_removed_series_are_summed_over_workers_for_five_minutes() {
         let start = Instant::now();
         let shown = |seconds| {
             let now = start + Duration::from_secs(seconds);

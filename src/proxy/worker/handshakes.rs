@@ -1,7 +1,4 @@
-//! TLS handshakes of one thread.
-//!
-//! Job: [`Handshakes`] has them take turns, and counts them. Neighbours: `tls` computes in its turn, `downstream::tls`
-//! bounds their number.
+//! Counts a worker's TLS handshakes and serializes their expensive steps.
 
 use std::cell::Cell;
 
@@ -9,12 +6,12 @@ use tokio::sync::Semaphore;
 
 #[derive(Debug)]
 pub(crate) struct Handshakes {
-    /// For what a handshake computes.
+    /// Lets one handshake at a time do its cryptographic work.
     pub(crate) turns: Semaphore,
     count: Cell<usize>,
 }
 
-/// One of them; it is over when this is dropped.
+/// Counts a handshake as in progress until it is dropped.
 #[derive(Debug)]
 pub(crate) struct UnderWay<'a>(&'a Cell<usize>);
 
@@ -25,7 +22,7 @@ impl Handshakes {
         Self { turns: Semaphore::new(1), count: Cell::new(0) }
     }
 
-    /// Counts another one.
+    /// Registers a new handshake in progress.
     pub(crate) fn under_way(&self) -> UnderWay<'_> {
         self.count.set(self.count.get() + 1);
         UnderWay(&self.count)
@@ -35,7 +32,7 @@ impl Handshakes {
 // === impl UnderWay ===
 
 impl UnderWay<'_> {
-    /// How many there are, this one included.
+    /// Returns the number of handshakes in progress, including this one.
     pub(crate) fn count(&self) -> usize {
         self.0.get()
     }

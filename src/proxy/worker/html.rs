@@ -1,23 +1,20 @@
-//! What people see who call a gateway by a browser and get no response of a service.
-//!
-//! Job: [`page`] says the facts of a problem+json as a page, [`wants_page`] who gets it. Neighbours: `error` has the facts,
-//! `exchange` asks.
+//! HTML error pages for browsers, with the same information as the JSON error responses.
 
 use http::{HeaderMap, StatusCode, header};
 
-/// No scripts, and nothing to be fetched: whoever sees it has trouble enough.
+/// The stylesheet is inline, because further requests might fail too.
 const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:36rem;margin:20vh auto;padding:0 1.5rem;color:#1c2024;background:#fff}\
     h1{font-size:1.5rem;margin:0 0 .5rem}p{margin:.25rem 0}small,code{color:#60646c}\
     @media(prefers-color-scheme:dark){body{color:#edeef0;background:#111113}small,code{color:#b0b4ba}}";
 
-/// Whether a client takes HTML, and before JSON: so do browsers that open a page, and nobody else.
+/// Returns whether the Accept header lists HTML before JSON, as a navigating browser does.
 pub(crate) fn wants_page(headers: &HeaderMap) -> bool {
     let Some(accept) = headers.get(header::ACCEPT) else { return false };
-    let place = |word: &[u8]| memchr::memmem::find(accept.as_bytes(), word);
-    place(b"text/html").is_some_and(|html| place(b"json").is_none_or(|json| html < json))
+    let offset_of = |word: &[u8]| memchr::memmem::find(accept.as_bytes(), word);
+    offset_of(b"text/html").is_some_and(|html| offset_of(b"json").is_none_or(|json| html < json))
 }
 
-/// A page that says `detail`, in lower case as in JSON.
+/// Renders an error page. The first letter of `detail` is capitalized.
 pub(crate) fn page(status: StatusCode, detail: &str, request_id: &str) -> String {
     let (code, title) = (status.as_str(), status.canonical_reason().unwrap_or("Error"));
     let mut letters = detail.chars();
@@ -30,7 +27,7 @@ pub(crate) fn page(status: StatusCode, detail: &str, request_id: &str) -> String
     )
 }
 
-/// `text` as HTML has it.
+/// Escapes the HTML special characters in `text`.
 pub(crate) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -51,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_takes_html_before_json_gets_a_page() {
+    fn html_is_chosen_only_if_accepted_before_json() {
         let accepts =
             |value: &str| wants_page(&HeaderMap::from_iter([(header::ACCEPT, value.parse().unwrap())]));
         assert!(accepts("text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"));
@@ -63,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_called_its_request_is_no_markup() {
+    fn the_request_id_is_html_escaped() {
         let page = page(StatusCode::BAD_GATEWAY, "no endpoint took the connection", "<script>&'\"");
         assert!(page.contains("<code>&lt;script&gt;&amp;&#39;&quot;</code>"), "{page}");
         assert!(page.contains("<p>No endpoint took the connection.</p>"), "{page}");

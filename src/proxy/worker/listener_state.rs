@@ -1,7 +1,4 @@
-//! A listener as its connections know it.
-//!
-//! Job: [`ListenerState`] is one worker's part of a listener: its names, and what is counted for it. Neighbours:
-//! `listener` counts connections, `relay` bytes, `thread` tells the metrics.
+//! Per-worker identity and counters of a listener.
 
 use std::{
     cell::{Cell, RefCell},
@@ -12,26 +9,26 @@ use std::{
 
 use crate::proxy::worker::metrics::Counter;
 
-/// A listener as its connections know it: one worker's part.
+/// One worker's state for a listener, shared by the listener's connections.
 #[derive(Debug)]
 pub(crate) struct ListenerState {
-    /// What tables know it by.
+    /// Identifies the listener in routing tables.
     pub(crate) id: u64,
-    /// The name in the document in force, for the metrics.
+    /// The listener's name in the active configuration, used as a metric label.
     pub(crate) name: RefCell<Arc<str>>,
-    /// Bytes of streams, from clients.
+    /// The bytes received from clients on relayed connections.
     pub(crate) bytes_in: Counter,
-    /// Bytes of streams, to clients.
+    /// The bytes sent to clients on relayed connections.
     pub(crate) bytes_out: Counter,
     accepted: Cell<u64>,
     open: Cell<u64>,
     streams: Cell<u64>,
     filled: Counter,
-    /// By version and result: few.
+    /// TLS handshake counts by version and result.
     handshakes: RefCell<BTreeMap<(&'static str, &'static str), u64>>,
 }
 
-/// A stream of HTTP/2, counted as long as this lives.
+/// Counts an HTTP/2 stream as open until it is dropped.
 #[derive(Debug)]
 pub(crate) struct OpenStream(Rc<ListenerState>);
 
@@ -67,33 +64,33 @@ impl ListenerState {
         })
     }
 
-    /// Connections accepted so far and open now.
+    /// Returns the numbers of accepted and currently open connections.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.accepted.get(), self.open.get())
     }
 
-    /// Streams of HTTP/2 that are open now.
+    /// Returns the number of open HTTP/2 streams.
     pub(crate) fn streams(&self) -> u64 {
         self.streams.get()
     }
 
-    /// Counts a request that took the last stream of its connection.
+    /// Records that an HTTP/2 connection reached its stream limit.
     pub(crate) fn filled_connection(&self) {
         self.filled.add(1);
     }
 
-    /// How often that happened.
+    /// Returns how often an HTTP/2 connection reached its stream limit.
     pub(crate) fn filled_connections(&self) -> u64 {
         self.filled.get()
     }
 
-    /// Counts a connection that begins.
+    /// Counts a newly accepted connection.
     pub(crate) fn opened(&self) {
         self.accepted.set(self.accepted.get() + 1);
         self.open.set(self.open.get() + 1);
     }
 
-    /// Counts a TLS handshake by the version that was agreed on, if any was, and by what it came to.
+    /// Counts a TLS handshake by negotiated version and result.
     pub(crate) fn shook_hands(&self, version: &'static str, result: &'static str) {
         *self.handshakes.borrow_mut().entry((version, result)).or_default() += 1;
     }

@@ -1,9 +1,8 @@
-//! How much memory this process may use, and how much of it connections have.
+//! Memory accounting for connections.
 //!
-//! Job: [`memory_max`] says what the machine has, or the control group that the process runs in, as containers and systemd
-//! units do. Bounds on what strangers can make the process hold are derived from it. [`UsedMemory`] counts what connections
-//! hold; the more that is, the less of a body is read at once ([`read_max`]), and before the system would end the process,
-//! clients are refused ([`is_spent`]).
+//! [`memory_max`] is the machine's memory or the cgroup limit, and bounds what clients can make the process
+//! hold. [`UsedMemory`] counts what connections hold. As usage grows, reads become smaller ([`read_max`]),
+//! and requests are refused ([`is_spent`]) before the kernel would kill the process.
 
 use std::{
     fs,
@@ -14,19 +13,20 @@ use std::{
     },
 };
 
-/// What connections may have of the memory: one part in so many. The system counts its own buffers for them, too.
+/// Connections may use the memory limit divided by this number, because the kernel's socket buffers count
+/// against the limit too.
 const SHARE: usize = 2;
-/// For so many slow clients there is enough of it.
+/// Reads are sized so that this many slow clients fit in the free memory.
 const SLOW_CLIENTS: usize = 2_048;
-/// What is read of a body at once however little there is.
+/// The minimum read size, even when memory is exhausted.
 const READ_MIN: usize = 4 << 10;
 /// The smallest buffer that is counted.
 const COUNTED_MIN: usize = 4 << 10;
 
-/// What connections have, of all workers.
+/// The bytes that connections hold, across all workers.
 static USED: AtomicUsize = AtomicUsize::new(0);
 
-/// Memory that a connection or a piece of a body has, counted as long as it has it.
+/// Counts bytes against the connection memory limit until it is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct UsedMemory(usize);
 
@@ -64,9 +64,9 @@ pub(crate) fn counted(bytes: usize) -> usize {
     if bytes < COUNTED_MIN { 0 } else { bytes }
 }
 
-// === what is left ===
+// === Memory pressure ===
 
-/// Whether what can do with less should.
+/// Returns whether half of the connection memory is used, so that optional buffers should be avoided.
 pub(crate) fn is_tight() -> bool {
     USED.load(Ordering::Relaxed) > connections_max() / 2
 }
@@ -76,12 +76,12 @@ pub(crate) fn spare() -> usize {
     (connections_max() / 2).saturating_sub(USED.load(Ordering::Relaxed))
 }
 
-/// Whether a new client gets memory only in the place of one that waits.
+/// Returns whether memory is so scarce that a new client must evict an idle connection.
 pub(crate) fn is_scarce() -> bool {
     USED.load(Ordering::Relaxed) > connections_max() / 4 * 3
 }
 
-/// Whether there is none for another request.
+/// Returns whether new requests must be refused for lack of memory.
 pub(crate) fn is_spent() -> bool {
     USED.load(Ordering::Relaxed) > connections_max()
 }
@@ -91,12 +91,13 @@ pub(crate) fn is_exhausted() -> bool {
     USED.load(Ordering::Relaxed) > connections_max() / 16 * 17
 }
 
-/// How much of a body may be read at once: it is held as long as its receiver is slow.
+/// Returns the maximum size of one body read. It shrinks under memory pressure, because a slow receiver keeps
+/// the chunk allocated.
 pub(crate) fn read_max() -> usize {
     read_max_of(connections_max(), USED.load(Ordering::Relaxed))
 }
 
-/// How much may wait in one place for a slow client, beside what was read of a body.
+/// Returns the maximum size of one output buffer for a slow peer.
 pub(crate) fn waiting_max() -> u32 {
     u32::try_from(read_max_of(connections_max(), 0)).unwrap_or(u32::MAX)
 }
@@ -109,12 +110,12 @@ fn connections_max() -> usize {
     memory_max() / SHARE
 }
 
-/// Tells the log when memory becomes scarce, and not again before that is over.
+/// Logs one warning each time memory becomes scarce.
 pub(crate) fn report() {
-    static IS_TOLD: AtomicBool = AtomicBool::new(false);
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
     if !is_scarce() {
-        IS_TOLD.store(false, Ordering::Relaxed);
-    } else if !IS_TOLD.swap(true, Ordering::Relaxed) {
+        HAS_WARNED.store(false, Ordering::Relaxed);
+    } else if !HAS_WARNED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             memory_max = memory_max(),
             "clients use most of the memory that they may: idle ones are closed for new ones, and if that is not enough, requests get 503; raise the limit of the container or service"
@@ -122,15 +123,16 @@ pub(crate) fn report() {
     }
 }
 
-// === what there is ===
+// === Detecting the memory limit ===
 
-/// Bytes that this process may use, before the system ends it.
+/// Returns the process's memory limit in bytes, which is the lower of the machine's memory and its cgroup
+/// limits.
 pub fn memory_max() -> usize {
     static MAX: OnceLock<usize> = OnceLock::new();
-    *MAX.get_or_init(|| found(Path::new("/")))
+    *MAX.get_or_init(|| detect_limit(Path::new("/")))
 }
 
-fn found(root: &Path) -> usize {
+fn detect_limit(root: &Path) -> usize {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let machine = read(Path::new("proc/meminfo"));
     let machine = machine.lines().find_map(|line| {
@@ -138,21 +140,21 @@ fn found(root: &Path) -> usize {
         Some(kib.parse::<usize>().ok()? << 10)
     });
     let mut max = machine.unwrap_or(usize::MAX);
-    // cgroups(7): number, controllers (none in version 2) and path.
+    // Each line is `id:controllers:path`, with no controllers in cgroup v2. See cgroups(7).
     for line in read(Path::new("proc/self/cgroup")).lines() {
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(own)) = (parts.next(), parts.next()) else { continue };
-        let (folder, file) = match controllers {
+        let (directory, file) = match controllers {
             "" => ("sys/fs/cgroup", "memory.max"),
             _ if controllers.split(',').any(|name| name == "memory") => {
                 ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
             }
             _ => continue,
         };
-        // The groups around it have bounds, too. A container sees its own group as the root.
+        // The limits of ancestor cgroups apply too. A container sees its own cgroup as the root.
         for group in Path::new(own.trim_start_matches('/')).ancestors() {
-            // `max` is no number.
-            let bound = read(&Path::new(folder).join(group).join(file)).trim().parse();
+            // The value `max` fails to parse, and means unlimited.
+            let bound = read(&Path::new(directory).join(group).join(file)).trim().parse();
             max = max.min(bound.unwrap_or(usize::MAX));
         }
     }
@@ -164,27 +166,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_of_machine_and_control_groups_counts() {
+    fn the_limit_is_the_lowest_of_machine_and_cgroups() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         };
-        assert_eq!(found(root.path()), usize::MAX);
+        assert_eq!(detect_limit(root.path()), usize::MAX);
         write("proc/meminfo", "MemTotal:        2097152 kB\nMemFree: 1 kB\n");
-        assert_eq!(found(root.path()), 2 << 30);
+        assert_eq!(detect_limit(root.path()), 2 << 30);
         write("proc/self/cgroup", "5:cpu,memory:/docker/1\n0::/system.slice/gogate.service\n");
         write("sys/fs/cgroup/system.slice/gogate.service/memory.max", "max\n");
-        assert_eq!(found(root.path()), 2 << 30);
+        assert_eq!(detect_limit(root.path()), 2 << 30);
         write("sys/fs/cgroup/system.slice/gogate.service/memory.max", "536870912\n");
-        assert_eq!(found(root.path()), 512 << 20);
+        assert_eq!(detect_limit(root.path()), 512 << 20);
         write("sys/fs/cgroup/system.slice/memory.max", "268435456\n");
-        assert_eq!(found(root.path()), 256 << 20);
+        assert_eq!(detect_limit(root.path()), 256 << 20);
         write("sys/fs/cgroup/memory/memory.limit_in_bytes", "134217728\n");
-        assert_eq!(found(root.path()), 128 << 20);
+        assert_eq!(detect_limit(root.path()), 128 << 20);
         write("sys/fs/cgroup/memory/docker/1/memory.limit_in_bytes", "67108864\n");
-        assert_eq!(found(root.path()), 64 << 20);
+        assert_eq!(detect_limit(root.path()), 64 << 20);
     }
 
     #[test]
@@ -196,6 +198,6 @@ mod tests {
         }
         assert!(used <= max, "{used}");
         assert_eq!(read_max_of(max, 2 * max), READ_MIN);
-        assert!(read_max_of(256 << 20, 0) >= 128 << 10, "nothing is smaller where there is enough");
+        assert!(read_max_of(256 << 20, 0) >= 128 << 10, "reads have their full size with ample memory");
     }
 }

@@ -1,8 +1,7 @@
-//! What a worker counts.
+//! Per-worker metrics.
 //!
-//! Job: plain integers that only one thread touches, keyed by what requests already hold; strings and label sets are
-//! made at the scrape. Neighbours: `exchange` and `forward` count, `thread` turns it into [`Traffic`], `gone` has
-//! what was counted for things that a table before had.
+//! Counters are plain integers that only one thread touches, keyed by values that a request already holds.
+//! Labels are built only when a scrape copies the counters into [`Traffic`].
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,14 +24,14 @@ use crate::telemetry::{
     traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
 };
 
-/// What can be decided about a request that spends a budget: the last one passes all the same.
+/// The labels of rate limit decisions. `tolerated` means over a limit that is not enforced.
 const DECISIONS: [&str; 3] = ["allowed", "refused", "tolerated"];
 
-/// A number that goes up.
+/// A single-threaded monotonic counter.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(Cell<u64>);
 
-/// What is counted for the worker as a whole.
+/// The metrics of a worker as a whole.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerMetrics {
     pub(crate) bytes: BodyBytes,
@@ -42,7 +41,7 @@ pub(crate) struct WorkerMetrics {
     gone: RefCell<Gone<Counters>>,
 }
 
-/// What was counted for a [`Subject`].
+/// The retained counters of a removed route, endpoint, service or budget.
 #[derive(Debug)]
 enum Counters {
     Route(Rc<RouteMetrics>),
@@ -51,45 +50,43 @@ enum Counters {
     Budget(BudgetMetrics),
 }
 
-/// Each of [`DECISIONS`].
+/// A budget's counters, one per entry of [`DECISIONS`].
 #[derive(Debug, Default)]
 struct BudgetMetrics([Counter; DECISIONS.len()]);
 
-/// What is counted for a service.
+/// A service's retry and mirror counts.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceMetrics {
     retries: RefCell<BTreeMap<&'static str, u64>>,
     mirrors: RefCell<BTreeMap<&'static str, u64>>,
 }
 
-/// Bytes of bodies that went between clients and endpoints.
+/// The body bytes transferred between clients and endpoints.
 #[derive(Debug, Default)]
 pub(crate) struct BodyBytes {
     pub(crate) request: Counter,
     pub(crate) response: Counter,
 }
 
-/// What is counted for an endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointMetrics {
-    /// By status.
+    /// Response counts by status code.
     responses: RefCell<Vec<(u16, u64)>>,
     durations: RefCell<Histogram>,
     pub(crate) bytes: BodyBytes,
 }
 
-/// What is counted for a route.
 #[derive(Debug)]
 pub(crate) struct RouteMetrics {
     route: Arc<str>,
     service: Arc<str>,
     pub(crate) bytes: BodyBytes,
-    /// A route sees few methods and codes: a short list is cheaper than a map.
+    /// Response counts by method and status. A route has few combinations, so a list is cheaper than a map.
     responses: RefCell<Vec<(&'static str, u16, u64)>>,
-    /// By `grpc-status`.
+    /// Call counts by `grpc-status`.
     grpc: RefCell<Vec<(u8, u64)>>,
     durations: RefCell<Histogram>,
-    /// Few routes have any.
+    /// The durations of WebSockets and other streams, allocated lazily because few routes have any.
     streams: RefCell<Option<Box<StreamDurations>>>,
 }
 
@@ -113,7 +110,7 @@ impl WorkerMetrics {
         *self.rejections.borrow_mut().entry(reason).or_default() += 1;
     }
 
-    /// Counts a decision about a budget, which may only be tried out.
+    /// Counts a rate limit decision. `enforced` is false for a dry-run limit.
     pub(crate) fn decide(&self, budget: &Arc<str>, allowed: bool, enforced: bool) {
         let count =
             |metrics: &BudgetMetrics| metrics.0[if allowed { 0 } else { 1 + usize::from(!enforced) }].add(1);
@@ -127,7 +124,7 @@ impl WorkerMetrics {
         }
     }
 
-    /// The document has these budgets, since then.
+    /// Updates the set of configured budgets, and retains the counters of those removed at `since`.
     pub(crate) fn follow_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
         let (mut budgets, mut gone) = (self.budgets.borrow_mut(), self.gone.borrow_mut());
         for (name, metrics) in std::mem::take(&mut *budgets) {
@@ -140,16 +137,17 @@ impl WorkerMetrics {
         }
     }
 
-    /// The table has a route no longer, since then.
+    /// Retains the counters of a route that was removed at `since`.
     pub(crate) fn keep_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
-        // A request that is under way holds them, too.
+        // Another reference means that a request in flight may still update the counters.
         if metrics.durations.borrow().count() > 0 || Rc::strong_count(metrics) > 1 {
             let subject = Subject::Route(Arc::clone(&metrics.route), Arc::clone(&metrics.service));
             self.gone.borrow_mut().put(subject, since, Counters::Route(Rc::clone(metrics)));
         }
     }
 
-    /// For a route that is new in the table: they go on if it was there lately.
+    /// Returns the counters for an added route, resuming those of a recently removed route with the same
+    /// names.
     pub(crate) fn take_route(&self, route: &Arc<str>, service: &Arc<str>) -> Rc<RouteMetrics> {
         match self.gone.borrow_mut().take(&Subject::Route(Arc::clone(route), Arc::clone(service))) {
             Some(Counters::Route(metrics)) => metrics,
@@ -197,7 +195,7 @@ impl WorkerMetrics {
         }
     }
 
-    /// Forgets what has been gone for long, or is too much.
+    /// Drops expired and surplus counters of removed objects.
     pub(crate) fn sweep(&self, now: Instant) {
         self.gone.borrow_mut().sweep(now);
     }
@@ -209,7 +207,7 @@ impl WorkerMetrics {
         self.budgets.borrow().iter().for_each(|(name, metrics)| metrics.copy_to(name, traffic));
     }
 
-    /// The same of what is gone.
+    /// Copies the metrics of removed objects for a scrape.
     pub(crate) fn copy_gone(&self) -> Gone<Traffic> {
         self.gone.borrow().copy(|subject, counters, traffic| match (subject, counters) {
             (_, Counters::Route(metrics)) => metrics.copy_to(traffic),
@@ -235,12 +233,12 @@ impl BudgetMetrics {
 }
 
 impl ServiceMetrics {
-    /// Counts a request that is sent again.
+    /// Counts a retry by its reason.
     pub(crate) fn retry(&self, reason: &'static str) {
         *self.retries.borrow_mut().entry(reason).or_default() += 1;
     }
 
-    /// Counts what became of a copy of a request.
+    /// Counts the result of a mirrored request.
     pub(crate) fn mirror(&self, result: &'static str) {
         *self.mirrors.borrow_mut().entry(result).or_default() += 1;
     }
@@ -274,7 +272,7 @@ impl EndpointMetrics {
         }
     }
 
-    /// The metrics for a scrape.
+    /// Copies the endpoint's metrics for a scrape.
     pub(crate) fn traffic(&self) -> RequestTotals {
         RequestTotals {
             codes: self.responses.borrow().iter().copied().collect(),
@@ -300,7 +298,7 @@ impl RouteMetrics {
         }
     }
 
-    /// The route's and the service's name.
+    /// Returns the route name and the service name.
     pub(crate) fn names(&self) -> (&Arc<str>, &Arc<str>) {
         (&self.route, &self.service)
     }
@@ -330,7 +328,7 @@ impl RouteMetrics {
         }
     }
 
-    /// Counts what a gRPC call came to.
+    /// Counts a gRPC call by its status.
     pub(crate) fn count_grpc(&self, status: u8) {
         let mut grpc = self.grpc.borrow_mut();
         match grpc.iter_mut().find(|(seen, _)| *seen == status) {
@@ -359,7 +357,7 @@ impl RouteMetrics {
     }
 }
 
-/// A method as a label: from a closed set.
+/// Returns the metric label of a method. Non-standard methods share one label, to bound the cardinality.
 pub(crate) fn method_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "GET",

@@ -1,8 +1,7 @@
-//! What everything on one thread of the data plane shares.
+//! The resources that all connections on one data plane thread share.
 //!
-//! Job: [`Worker`] has the deadlines, counters, buffers and random numbers of one core, so that a request crosses no
-//! thread and takes no lock. Invariant: it is never seen by another thread, and knows nothing of requests or tables.
-//! Neighbours: `thread` makes it, all that serves clients uses it.
+//! Each [`Worker`] has its own timers, counters, buffers and random numbers, so that a request stays on one
+//! thread and takes no lock. This module does not depend on routing or request handling.
 
 pub(super) mod activity;
 pub(super) mod buffers;
@@ -34,26 +33,26 @@ use crate::{
     telemetry::{access_log, traces},
 };
 
-/// One thread's part of everything.
+/// The thread-local resources of one data plane thread.
 #[derive(Debug)]
 pub(crate) struct Worker {
-    /// Its place among the workers.
+    /// The index of this worker.
     pub(crate) number: usize,
     pub(crate) deadlines: Deadlines,
     pub(crate) metrics: WorkerMetrics,
     pub(crate) failures: Failures,
-    /// None: requests are not logged.
+    /// `None` if the access log is disabled.
     pub(crate) access_log: Option<access_log::Lines>,
-    /// None: nothing is traced.
+    /// `None` if tracing is disabled.
     pub(crate) spans: Option<traces::Spans>,
     pub(crate) copying: Copying,
-    /// Requests that no route took.
+    /// The metrics of requests that matched no route.
     pub(crate) unrouted: Rc<RouteMetrics>,
-    /// Copies of requests under way.
+    /// The number of mirrored requests in flight.
     pub(crate) mirrors: Cell<usize>,
-    /// An idle connection is being evicted, and has not had a turn since.
+    /// Whether an idle connection was evicted but its task has not run yet.
     pub(crate) is_evicting: Cell<bool>,
-    /// Descriptors were scarce since the last sweep.
+    /// Whether file descriptors were scarce since the last sweep of the connection pools.
     pub(crate) is_short: Cell<bool>,
     pub(crate) buffers: Rc<Buffers>,
     pub(crate) handshakes: Handshakes,
@@ -68,7 +67,7 @@ impl Worker {
         access_log: Option<&access_log::Handle>,
         traces: Option<&traces::Handle>,
     ) -> Rc<Self> {
-        let nobody = "".into();
+        let unnamed = "".into();
         Rc::new(Self {
             number,
             deadlines: Deadlines::new(),
@@ -77,7 +76,7 @@ impl Worker {
             access_log: access_log.map(access_log::Handle::lines),
             spans: traces.map(traces::Handle::spans),
             copying: Copying::new(),
-            unrouted: Rc::new(RouteMetrics::new(&nobody, &nobody)),
+            unrouted: Rc::new(RouteMetrics::new(&unnamed, &unnamed)),
             mirrors: Cell::new(0),
             is_evicting: Cell::new(false),
             is_short: Cell::new(false),
@@ -94,23 +93,23 @@ impl Worker {
         self.draining.get()
     }
 
-    /// From now on responses close their connections.
+    /// Starts draining, so that each connection closes after its current response.
     pub(crate) fn drain(&self) {
         self.draining.set(true);
         self.deadlines.wake_all();
     }
 
-    /// Whether what is still under way is cut off: the drain's deadline has passed.
+    /// Returns whether the drain deadline has passed, so that remaining requests are aborted.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut.get()
     }
 
-    /// Cuts off what is still under way.
+    /// Marks the remaining requests as aborted by the drain deadline.
     pub(crate) fn cut(&self) {
         self.cut.set(true);
     }
 
-    /// The next of a sequence that nobody outside can guess to be wrong about (splitmix64): ids, not secrets.
+    /// Returns a pseudo-random number (SplitMix64). It is suitable for ids, but not for secrets.
     pub(crate) fn random(&self) -> u64 {
         let state = self.random.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
         self.random.set(state);

@@ -1,9 +1,8 @@
-//! Whose requests each budget has refused lately, on one worker.
+//! Tracks the keys that each rate limit has refused most often, per worker.
 //!
-//! Job: [`RefusedKeys`] answers "who uses up this budget?". Invariants: requests within their budget never come here; a budget
-//! has [`KEYS_MAX`] keys at most, found as Misra and Gries do, so that a count may be too low, by a seventeenth of the budget's
-//! refusals at most, and is never too high; everything is forgotten within two [`WINDOW`]s. Neighbours: `policy::rate_limit`
-//! counts, `thread` hands out.
+//! The Misra-Gries algorithm keeps at most [`KEYS_MAX`] keys per budget. A count is never too high, and too
+//! low by at most 1/17 of the budget's refusals. Counts expire within two [`WINDOW`]s. Admitted requests are
+//! not tracked.
 
 use std::{
     cell::RefCell,
@@ -16,7 +15,7 @@ use std::{
 const KEYS_MAX: usize = 16;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Refusals by budget, and by the name under which operators see a key.
+/// Refusal counts by budget name and by the display name of the key.
 pub type Refusals = BTreeMap<Arc<str>, BTreeMap<Arc<str>, u64>>;
 
 #[derive(Debug, Default)]
@@ -27,7 +26,7 @@ pub(crate) struct RefusedKeys {
 
 #[derive(Debug, Default)]
 struct Windows {
-    /// Of the current one.
+    /// The start of the current window.
     began: Option<Instant>,
     current: BTreeMap<Arc<str>, Vec<RefusedKey>>,
     previous: BTreeMap<Arc<str>, Vec<RefusedKey>>,
@@ -43,7 +42,7 @@ struct RefusedKey {
 // === impl RefusedKeys ===
 
 impl RefusedKeys {
-    /// Counts a refusal. `name` is asked only when the key is new.
+    /// Counts a refusal. `name` is called only for a new key.
     pub(crate) fn count(
         &self,
         budget: &Arc<str>,
@@ -55,14 +54,14 @@ impl RefusedKeys {
         let mut windows = self.windows.borrow_mut();
         windows.advance(now);
         let keys = windows.current.entry(Arc::clone(budget)).or_default();
-        if let Some(known) = keys.iter_mut().find(|known| known.hash == hash) {
-            known.count += 1;
+        if let Some(tracked) = keys.iter_mut().find(|tracked| tracked.hash == hash) {
+            tracked.count += 1;
         } else if keys.len() < KEYS_MAX {
             keys.push(RefusedKey { hash, name: name().into(), count: 1 });
         } else {
-            keys.retain_mut(|known| {
-                known.count -= 1;
-                known.count > 0
+            keys.retain_mut(|tracked| {
+                tracked.count -= 1;
+                tracked.count > 0
             });
         }
     }
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heavy_key_is_found_among_many_light_ones_and_forgotten_later() {
+    fn a_frequent_key_is_found_among_rare_keys_and_later_expires() {
         let (keys, budget, now) = (RefusedKeys::default(), Arc::<str>::from("free"), Instant::now());
         for light in 1..=10_000 {
             for key in [Some(light), (light % 4 == 0).then_some(0)].into_iter().flatten() {

@@ -1,24 +1,25 @@
-//! How much a client may send that asks for nothing.
+//! Flood protection for HTTP/2 connections.
 //!
-//! Job: [`Credit`] grows with requests and with bodies in both directions, and shrinks with every byte that comes.
-//! Neighbours: `receive` and `session` count.
+//! Every received byte costs [`Credit`]. A client earns credit with requests and with body data in either
+//! direction, so a client that sends mostly control frames runs out.
 
 use std::time::{Duration, Instant};
 
 use crate::proxy::framing::http2::{frame, stream::Stream};
 
-/// Bytes that a connection may send for nothing within [`PERIOD`], and the most that one may have earned.
+/// The bytes that a connection may send per [`PERIOD`] without earning credit.
 pub(super) const FREE: usize = 256 << 10;
 const EARNED_MAX: usize = 64 << 20;
-/// A quiet connection of weeks has sent any number of pings.
+/// How often exhausted credit can be renewed, so that the PINGs of a long-lived connection do not add up to a
+/// flood.
 pub(super) const PERIOD: Duration = Duration::from_secs(60);
-/// Bytes that a request may cost beside its head and body.
-const REQUEST: usize = 128 << 10;
+/// The credit earned per request, in addition to the credit for its headers and body.
+const CREDIT_PER_REQUEST: usize = 128 << 10;
 
 #[derive(Debug)]
 pub(super) struct Credit {
     left: usize,
-    /// When it last got some for nothing.
+    /// The time at which free credit was last granted.
     since: Instant,
 }
 
@@ -27,19 +28,21 @@ impl Credit {
         Self { left: FREE, since: now }
     }
 
-    /// A request came with a field block of so many bytes.
+    /// Adds credit for a request whose header block is `bytes` long.
     pub(super) fn count_request(&mut self, bytes: usize) {
-        self.earn(REQUEST + bytes);
+        self.earn(CREDIT_PER_REQUEST + bytes);
     }
 
-    /// A frame had so much of a body. Many small messages are no flood, so their frames count as well.
+    /// Adds credit for a DATA frame. The frame header counts too, so that many small messages are not taken
+    /// for a flood.
     pub(super) fn count_data(&mut self, bytes: usize) {
         if bytes > 0 {
             self.earn(2 * (frame::HEAD + bytes));
         }
     }
 
-    /// This side has reset a stream, of whose body a whole window may be on its way.
+    /// Adds credit for a stream that we reset, because a full window of its request body may still be in
+    /// flight.
     pub(super) fn count_reset(&mut self, stream: &Stream) {
         if !stream.has_received_all {
             self.earn(stream.body.credit() as usize);
@@ -50,7 +53,7 @@ impl Credit {
         self.left = (self.left + bytes).min(EARNED_MAX);
     }
 
-    /// So many bytes came. False: lately that was far more than requests and bodies explain.
+    /// Deducts received bytes. Returns false if the credit is exhausted, which indicates a flood.
     pub(super) fn spend(&mut self, bytes: usize, now: Instant) -> bool {
         self.left = self.left.saturating_sub(bytes);
         if self.left == 0 && now.saturating_duration_since(self.since) >= PERIOD {

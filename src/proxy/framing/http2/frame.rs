@@ -1,17 +1,17 @@
-//! The frames of HTTP/2 (RFC 9113, sections 4 and 6).
+//! Parses and serializes HTTP/2 frames (RFC 9113, sections 4 and 6).
 //!
-//! Job: [`read`] judges what a frame says by itself, and [`write()`] makes one. Neighbours: `receive` knows whether it may come now.
+//! [`read`] validates each frame in isolation. Checks that depend on the connection state are in `receive`.
 
-/// How a client begins (section 3.4).
+/// The client connection preface (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// What stands before a payload.
+/// The size of a frame header.
 pub(super) const HEAD: usize = 9;
-/// In both directions: the size that everybody takes.
+/// Maximum frame payload in both directions. Every HTTP/2 implementation must accept this size.
 pub(super) const PAYLOAD_MAX: usize = 16 << 10;
-/// Every window, until it is changed.
+/// The protocol's initial size of a flow-control window.
 pub(super) const WINDOW_DEFAULT: u32 = 65_535;
-/// The largest window, and the last stream.
+/// The largest window size and the largest stream id.
 pub(super) const NUMBER_MAX: u32 = u32::MAX >> 1;
 
 pub(super) const DATA: u8 = 0;
@@ -36,10 +36,10 @@ pub(super) const MAX_CONCURRENT_STREAMS: u16 = 3;
 pub(super) const INITIAL_WINDOW_SIZE: u16 = 4;
 pub(super) const MAX_FRAME_SIZE: u16 = 5;
 pub(super) const MAX_HEADER_LIST_SIZE: u16 = 6;
-/// RFC 8441, section 3.
+/// The setting that enables WebSockets over HTTP/2 (RFC 8441, section 3).
 pub(super) const ENABLE_CONNECT_PROTOCOL: u16 = 8;
 
-/// Why a stream or a connection ends (section 7).
+/// The error code in RST_STREAM and GOAWAY (RFC 9113, section 7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Code {
     NoError = 0,
@@ -54,10 +54,10 @@ pub(crate) enum Code {
     EnhanceYourCalm = 11,
 }
 
-/// A frame of a client.
+/// A parsed frame received from a client.
 #[derive(Debug)]
 pub(super) enum Frame<'a> {
-    /// `length`: what it takes of the windows, padding included.
+    /// A DATA frame. `length` is the flow-controlled size, which includes padding.
     Data {
         id: u32,
         data: &'a [u8],
@@ -92,20 +92,21 @@ pub(super) enum Frame<'a> {
         id: u32,
         increment: u32,
     },
-    /// Of an extension.
+    /// An extension frame, which is ignored.
     Unknown,
 }
 
-/// What the first frame of a field block says.
+/// The stream id and flags of the HEADERS frame that starts a header block.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BlockStart {
     pub(super) id: u32,
-    /// The client sends nothing more on this stream.
+    /// Whether END_STREAM is set.
     pub(super) is_last: bool,
     pub(super) depends_on_itself: bool,
 }
 
-/// How long the frame is that begins like this; at least, as long as these bytes do not tell.
+/// Returns the total length of the frame that starts with `begin`, or the header size if the length field is
+/// incomplete.
 pub(super) fn length(begin: &[u8]) -> Result<usize, Code> {
     let [high, middle, low, ..] = *begin else { return Ok(HEAD) };
     let payload = u32::from_be_bytes([0, high, middle, low]) as usize;
@@ -116,8 +117,8 @@ pub(super) fn length(begin: &[u8]) -> Result<usize, Code> {
 pub(super) fn read(frame: &[u8]) -> Result<Frame<'_>, Code> {
     let (&[_, _, _, kind, flags, id @ ..], payload) =
         frame.split_first_chunk::<HEAD>().ok_or(Code::FrameSize)?;
-    let (id, has) = (number(id), |flag: u8| flags & flag != 0);
-    let depends_on_itself = |fields: &[u8]| fields.first_chunk().is_some_and(|other| number(*other) == id);
+    let (id, has) = (read_u31(id), |flag: u8| flags & flag != 0);
+    let depends_on_itself = |fields: &[u8]| fields.first_chunk().is_some_and(|other| read_u31(*other) == id);
     Ok(match (kind, id, payload) {
         (DATA, 1.., _) => {
             let (_, data) = unpad(payload, has(PADDED), 0)?;
@@ -138,7 +139,7 @@ pub(super) fn read(frame: &[u8]) -> Result<Frame<'_>, Code> {
         (SETTINGS, 0, _) if !has(ACK) && payload.len() % 6 == 0 => Frame::Settings(payload.as_chunks().0),
         (PING, 0, _) if payload.len() == 8 => Frame::Ping { payload, is_ack: has(ACK) },
         (GOAWAY, 0, _) if payload.len() >= 8 => Frame::GoAway,
-        (WINDOW_UPDATE, _, &[a, b, c, d]) => Frame::WindowUpdate { id, increment: number([a, b, c, d]) },
+        (WINDOW_UPDATE, _, &[a, b, c, d]) => Frame::WindowUpdate { id, increment: read_u31([a, b, c, d]) },
         (PRIORITY | RST_STREAM, 1.., _) | (SETTINGS | PING | GOAWAY, 0, _) | (WINDOW_UPDATE, ..) => {
             return Err(Code::FrameSize);
         }
@@ -155,12 +156,12 @@ fn unpad(mut payload: &[u8], is_padded: bool, fixed: usize) -> Result<(&[u8], &[
     Ok((fields, &rest[..rest.len().checked_sub(padding.into()).ok_or(Code::Protocol)?]))
 }
 
-/// A number behind a reserved bit.
-fn number(bytes: [u8; 4]) -> u32 {
+/// Decodes a 31-bit integer, ignoring the reserved top bit.
+fn read_u31(bytes: [u8; 4]) -> u32 {
     u32::from_be_bytes(bytes) & NUMBER_MAX
 }
 
-/// What stands before a payload of at most [`PAYLOAD_MAX`] bytes.
+/// Encodes a frame header. `length` must not exceed [`PAYLOAD_MAX`].
 pub(super) fn head(kind: u8, flags: u8, id: u32, length: usize) -> [u8; HEAD] {
     let ([high, low], [a, b, c, d]) = ((length as u16).to_be_bytes(), id.to_be_bytes());
     [0, high, low, kind, flags, a, b, c, d]

@@ -1,7 +1,7 @@
-//! The rules of requests for those that HTTP/2 has framed.
+//! Validates HTTP/2 request headers and trailers.
 //!
-//! Job: [`Fields`] collects a field block, and makes of it what a head or trailers of HTTP/1.1 would have been, by the same rules.
-//! Neighbours: `hpack` has judged each field by itself, `receive` asks.
+//! [`Fields`] collects a decoded header block, applies the same rules as for HTTP/1.1, and converts the block
+//! to the HTTP/1.1 form. `hpack` has already checked the characters of each header.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version, header, request::Parts};
@@ -19,30 +19,30 @@ use crate::{
     },
 };
 
-/// A request's head, and what it says of the body that follows it.
+/// A validated request head, with information about the request body.
 #[derive(Debug)]
 pub(crate) struct RequestHead {
     pub(crate) parts: Parts,
-    /// None: only its end says how long it is.
+    /// The Content-Length, if the request has one.
     pub(crate) length: Option<u64>,
-    /// The client sends it once it is told to go on.
+    /// Whether the client waits for `100 Continue` before it sends the body.
     pub(crate) expects_continue: bool,
-    /// It has no body: the data of a WebSocket follows.
+    /// Whether this is an extended CONNECT, whose DATA frames carry a WebSocket instead of a body.
     pub(crate) opens_websocket: bool,
 }
 
-/// What has come of a field block.
+/// The headers decoded so far from one header block.
 #[derive(Debug, Default)]
 pub(super) struct Fields {
     pseudo: [Option<Bytes>; Pseudo::ALL.len()],
     headers: HeaderMap,
-    /// As SETTINGS_MAX_HEADER_LIST_SIZE counts it.
+    /// The size of the headers, as defined for SETTINGS_MAX_HEADER_LIST_SIZE.
     pub(super) size: usize,
-    /// The block is read to its end all the same: the next one builds on it.
+    /// The reason to reject the request. Decoding continues after an error, to keep the HPACK table in sync.
     refusal: Option<ProxyError>,
 }
 
-/// Whether HTTP/2 forbids a field, because it says something of a connection (RFC 9113, section 8.2.2).
+/// Returns whether a header is connection-specific, and so forbidden in HTTP/2 (RFC 9113, section 8.2.2).
 pub(super) fn is_of_connection(name: &HeaderName, value: &HeaderValue) -> bool {
     match name.as_str() {
         "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade" => true,
@@ -59,11 +59,11 @@ impl Fields {
         if self.size > limits.header_bytes {
             self.refusal = Some(ProxyError::HeadTooLarge);
         } else if self.refusal.is_none() {
-            self.refusal = self.keep(field).err();
+            self.refusal = self.validate_and_store(field).err();
         }
     }
 
-    fn keep(&mut self, field: Field) -> Result<(), ProxyError> {
+    fn validate_and_store(&mut self, field: Field) -> Result<(), ProxyError> {
         let (name, value) = match field {
             Field::Regular(name, value) => (name, value),
             Field::Invalid { .. } => {
@@ -79,7 +79,8 @@ impl Fields {
         if is_of_connection(&name, &value) {
             return Err(ProxyError::Malformed("a field is one of HTTP/1's connections"));
         }
-        // Section 8.2.1: HTTP/1 would take it off, and somebody would have judged another value.
+        // An HTTP/1 service would trim the whitespace and see a different value than our policies did (RFC
+        // 9113, section 8.2.1).
         if matches!(value.as_bytes(), [b' ' | b'\t', ..] | [.., b' ' | b'\t']) {
             return Err(ProxyError::Malformed("a field's value begins or ends with space"));
         }
@@ -89,36 +90,37 @@ impl Fields {
         self.headers.try_append(name, value).map(drop).map_err(|_| ProxyError::HeadTooLarge)
     }
 
-    /// Whether no response to it has a body.
+    /// Returns whether the method is HEAD.
     pub(super) fn is_head(&self) -> bool {
         self.pseudo[Pseudo::Method as usize].as_deref() == Some(b"HEAD")
     }
 
-    /// None: they are malformed or too large.
+    /// Returns the headers as trailers, or `None` if they are malformed or too large.
     pub(super) fn into_trailers(self) -> Option<HeaderMap> {
         (self.refusal.is_none() && self.pseudo.iter().all(Option::is_none)).then_some(self.headers)
     }
 
-    /// Judges a head and gives it the form of HTTP/1.1's: a target in origin-form, one Host, one Cookie. `is_last`: no body follows.
+    /// Validates the request and converts it to the HTTP/1.1 form, with an origin-form target, one Host and
+    /// at most one Cookie header. `is_last` is the END_STREAM flag.
     pub(super) fn into_request(self, is_last: bool, limits: &Limits) -> Result<RequestHead, ProxyError> {
-        const NO_REQUEST: ProxyError =
+        const BAD_PSEUDO_HEADERS: ProxyError =
             ProxyError::Malformed("the pseudo-header fields are not those of a request");
         let Self { pseudo, mut headers, refusal, .. } = self;
         refusal.map_or(Ok(()), Err)?;
-        let [Some(method), scheme, authority, path, protocol, None] = pseudo else { return Err(NO_REQUEST) };
+        let [Some(method), scheme, authority, path, protocol, None] = pseudo else { return Err(BAD_PSEUDO_HEADERS) };
         let is_connect = method == "CONNECT";
         let (scheme, path) = match (scheme, path) {
-            // Section 8.5.
+            // A plain CONNECT has neither scheme nor path (RFC 9113, section 8.5).
             (None, None) if is_connect && protocol.is_none() => (Bytes::new(), Bytes::new()),
             (Some(scheme), Some(path))
                 if is_connect == protocol.is_some() && is_scheme(&scheme) && is_path(&path) =>
             {
                 (scheme, path)
             }
-            _ => return Err(NO_REQUEST),
+            _ => return Err(BAD_PSEUDO_HEADERS),
         };
         let opens_websocket = protocol.is_some_and(|protocol| protocol.eq_ignore_ascii_case(b"websocket"));
-        // RFC 8441, section 5: it is what a GET with an Upgrade is to HTTP/1.1.
+        // An extended CONNECT corresponds to an HTTP/1.1 GET with Upgrade (RFC 8441, section 5).
         let method = if opens_websocket { &b"GET"[..] } else { &method };
         let mut head = Head { http_11: true, ..Head::default() };
         head.target(method, &path, limits)?;
@@ -141,11 +143,11 @@ impl Fields {
             return Err(ProxyError::Malformed("the request ends before its body"));
         }
         if let Some(authority) = authority {
-            headers.insert(header::HOST, HeaderValue::from_maybe_shared(authority).map_err(|_| NO_REQUEST)?);
+            headers.insert(header::HOST, HeaderValue::from_maybe_shared(authority).map_err(|_| BAD_PSEUDO_HEADERS)?);
         }
         let (mut parts, ()) = Request::new(()).into_parts();
-        parts.method = Method::from_bytes(method).map_err(|_| NO_REQUEST)?;
-        parts.uri = Uri::from_maybe_shared(path).map_err(|_| NO_REQUEST)?;
+        parts.method = Method::from_bytes(method).map_err(|_| BAD_PSEUDO_HEADERS)?;
+        parts.uri = Uri::from_maybe_shared(path).map_err(|_| BAD_PSEUDO_HEADERS)?;
         (parts.version, parts.headers) = (Version::HTTP_2, headers);
         Ok(RequestHead {
             parts,
@@ -156,18 +158,18 @@ impl Fields {
     }
 }
 
-/// RFC 3986, section 3.1.
+/// Checks the syntax of a URI scheme (RFC 3986, section 3.1).
 fn is_scheme(scheme: &[u8]) -> bool {
     scheme.first().is_some_and(u8::is_ascii_alphabetic)
         && scheme.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
 }
 
-/// Not a whole URI, which HTTP/1.1 would take.
+/// Checks that `:path` is an absolute path or `*`. Unlike HTTP/1.1, HTTP/2 does not allow a full URI here.
 fn is_path(path: &[u8]) -> bool {
     matches!(path, [b'/', ..] | b"*")
 }
 
-/// RFC 9113, section 8.2.3: a cookie may come in crumbs, which HTTP/1.1 does not know.
+/// Joins multiple Cookie headers, because HTTP/1.1 allows only one (RFC 9113, section 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
     if headers.get_all(header::COOKIE).iter().nth(1).is_none() {
         return;
@@ -190,33 +192,33 @@ mod tests {
         let limits = Limits { headers: 5, uri_bytes: 30, ..Limits::default() };
         let mut fields = Fields::default();
         for (name, value) in lines {
-            fields.add(Field::named(name.as_bytes()).with(value.as_bytes()), &limits);
+            fields.add(Field::named(name.as_bytes()).with_value(value.as_bytes()), &limits);
         }
         fields.into_request(false, &limits).map_err(|error| error.row().status.as_u16())
     }
 
-    /// A good request with these lines, in place of its own where it has them.
-    fn with(lines: &[Line]) -> Result<RequestHead, u16> {
+    /// Parses a valid GET request after adding or overriding the given headers.
+    fn get_with(lines: &[Line]) -> Result<RequestHead, u16> {
         let own = GET.iter().filter(|(name, _)| lines.iter().all(|(other, _)| other != name));
         read(&own.chain(lines).copied().collect::<Vec<_>>())
     }
 
     #[test]
-    fn a_head_becomes_one_of_http_1() {
+    fn a_request_head_is_converted_to_the_http1_form() {
         let lines =
             [(":authority", "a.example:8443"), (":path", "/x?y=1"), ("cookie", "a=1"), ("cookie", "b=2")];
-        let RequestHead { parts, length, expects_continue, .. } = with(&lines).unwrap();
+        let RequestHead { parts, length, expects_continue, .. } = get_with(&lines).unwrap();
         assert_eq!(parts.uri, "/x?y=1");
         assert_eq!(parts.headers["host"], "a.example:8443");
         assert_eq!(parts.headers["cookie"], "a=1; b=2");
         assert_eq!((length, expects_continue), (None, false));
-        let head = with(&[("content-length", "7"), ("expect", "100-continue")]).unwrap();
+        let head = get_with(&[("content-length", "7"), ("expect", "100-continue")]).unwrap();
         assert_eq!((head.length, head.expects_continue), (Some(7), true));
-        assert!(with(&[("cookie", "a=1"); 9]).is_ok(), "the crumbs of a cookie are one field");
+        assert!(get_with(&[("cookie", "a=1"); 9]).is_ok(), "the crumbs of a cookie are one field");
     }
 
     #[test]
-    fn no_input_panics_and_what_is_let_through_names_one_host() {
+    fn no_input_panics_and_accepted_requests_have_one_host() {
         const LINES: [Line; 20] = [
             (":method", "CONNECT"),
             (":protocol", "websocket"),
@@ -242,7 +244,7 @@ mod tests {
         bolero::check!().for_each(|choices: &[u8]| {
             let lines: Vec<_> =
                 choices.iter().take(6).map(|choice| LINES[usize::from(choice % 20)]).collect();
-            if let Ok(RequestHead { parts, .. }) = with(&lines) {
+            if let Ok(RequestHead { parts, .. }) = get_with(&lines) {
                 assert!(parts.uri.authority().is_none(), "{parts:?}");
                 for name in [header::HOST, header::COOKIE] {
                     let most = parts.headers.get_all(&name).iter().count();
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_of_requests_hold() {
+    fn invalid_requests_are_rejected_with_the_right_status() {
         for (lines, expected) in [
             (&[("host", "b")][..], 400),
             (&[("host", "a"), ("host", "a")], 400),
@@ -272,10 +274,10 @@ mod tests {
             (&[(":method", "TRACE")], 501),
             (&[("x", "1"); 6], 431),
         ] {
-            assert_eq!(with(lines).map(drop), Err(expected), "{lines:?}");
+            assert_eq!(get_with(lines).map(drop), Err(expected), "{lines:?}");
         }
         assert_eq!(read(&[GET[0], GET[1], GET[3]]).map(drop), Err(400));
         assert_eq!(read(&[(":method", "CONNECT"), (":authority", "a:80")]).map(drop), Err(501));
-        assert!(with(&[("host", "A:443")]).is_ok());
+        assert!(get_with(&[("host", "A:443")]).is_ok());
     }
 }

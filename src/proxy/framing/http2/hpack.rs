@@ -1,7 +1,7 @@
-//! Fields as HTTP/2 compresses them (RFC 7541).
+//! HPACK header compression (RFC 7541).
 //!
-//! Job: [`Decoder`] reads the field blocks of a client, and [`Encoder`] writes ours. Invariant: each has a table of at most
-//! [`TABLE_MAX`] bytes, whose fields own their bytes. Neighbours: `head` judges what is read, `output` frames what is written.
+//! [`Decoder`] and [`Encoder`] each have a dynamic table of at most [`TABLE_MAX`] bytes. Table entries own
+//! their bytes, so that they do not keep a read buffer alive.
 
 use std::collections::VecDeque;
 
@@ -10,23 +10,23 @@ use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 
 use crate::proxy::framing::{http2::huffman, line::is_token};
 
-/// What a table holds unless somebody asks for less.
+/// Maximum size of a dynamic table. The client may choose a smaller size.
 const TABLE_MAX: usize = 4096;
-/// What a field counts for beside its name and value (section 4.1).
+/// The size that HPACK adds to each entry's name and value (RFC 7541, section 4.1).
 const OVERHEAD: usize = 32;
 
-/// How a field's first byte begins, and the bits that are left there for a number (section 6).
+/// The bit pattern of a first byte, and the width of its integer prefix in bits (RFC 7541, section 6).
 type Form = (u8, u32);
 const INDEXED: Form = (0x80, 7);
 const INCREMENTAL_INDEXING: Form = (0x40, 6);
 const TABLE_SIZE: Form = (0x20, 5);
 const NEVER_INDEXED: Form = (0x10, 4);
 const LITERAL: Form = (0x00, 4);
-/// The same for a string.
+/// The length prefix of a Huffman-coded string.
 const HUFFMAN: Form = (0x80, 7);
 const PLAIN: Form = (0x00, 7);
 
-/// What seldom comes twice would push out of the table what does.
+/// Headers whose values rarely repeat. Indexing them would evict useful table entries.
 static NOT_INDEXED: [HeaderName; 6] = [
     header::CONTENT_LENGTH,
     header::ETAG,
@@ -36,7 +36,7 @@ static NOT_INDEXED: [HeaderName; 6] = [
     header::LOCATION,
 ];
 
-/// Appendix A.
+/// The static table (RFC 7541, appendix A).
 static STATIC: [Field; 61] = [
     pseudo(Pseudo::Authority, ""),
     pseudo(Pseudo::Method, "GET"),
@@ -100,10 +100,10 @@ static STATIC: [Field; 61] = [
     regular("via", ""),
     regular("www-authenticate", ""),
 ];
-/// The index of the first `:status` there.
+/// The index of `:status: 200` in the static table.
 const STATUS: usize = 8;
 
-/// A decoded field.
+/// A decoded header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Field {
     Pseudo(Pseudo, Bytes),
@@ -116,7 +116,7 @@ pub(super) enum Field {
     },
 }
 
-/// The names that begin with a colon.
+/// The name of a pseudo-header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pseudo {
     Method,
@@ -127,7 +127,7 @@ pub(super) enum Pseudo {
     Status,
 }
 
-/// The fields that both sides remember, the newest first.
+/// An HPACK dynamic table, with the newest entry first.
 #[derive(Debug)]
 struct Table {
     fields: VecDeque<Field>,
@@ -141,7 +141,7 @@ pub(super) struct Decoder(Table);
 #[derive(Debug, Default)]
 pub(super) struct Encoder {
     table: Table,
-    /// The client has changed the table's size, and the next block has to say so.
+    /// Whether the next header block must start with a table size update.
     is_resized: bool,
 }
 
@@ -170,13 +170,13 @@ impl Field {
         let field = if name.iter().all(|byte| is_token(*byte) && !byte.is_ascii_uppercase()) {
             HeaderName::from_bytes(name).ok().map(|name| Self::Regular(name, HeaderValue::from_static("")))
         } else {
-            Pseudo::ALL.into_iter().find(|known| known.name().as_bytes() == name).map(|name| pseudo(name, ""))
+            Pseudo::ALL.into_iter().find(|entry| entry.name().as_bytes() == name).map(|name| pseudo(name, ""))
         };
         field.unwrap_or_else(|| Self::invalid(name, b""))
     }
 
     /// Returns a field with the same name and this value.
-    pub(super) fn with(&self, value: &[u8]) -> Self {
+    pub(super) fn with_value(&self, value: &[u8]) -> Self {
         match self {
             Self::Regular(name, _) => match HeaderValue::from_bytes(value) {
                 Ok(value) => Self::Regular(name.clone(), value),
@@ -195,7 +195,7 @@ impl Field {
             }
             Self::Invalid { name, .. } => match Self::named(name) {
                 Self::Invalid { .. } => Self::invalid(name, value),
-                valid => valid.with(value),
+                valid => valid.with_value(value),
             },
         }
     }
@@ -205,7 +205,7 @@ impl Field {
         Self::Invalid { name: Bytes::copy_from_slice(name), value_length: value.len() as u32 }
     }
 
-    /// What it counts for, in a table and in a head.
+    /// Returns the size that counts against the dynamic table and the header list limit.
     pub(super) fn size(&self) -> usize {
         match self {
             Self::Pseudo(name, value) => OVERHEAD + name.name().len() + value.len(),
@@ -225,11 +225,11 @@ impl Default for Table {
 
 impl Table {
     fn get(&self, index: usize) -> Option<&Field> {
-        let place = index.checked_sub(1)?;
-        STATIC.get(place).or_else(|| self.fields.get(place - STATIC.len()))
+        let offset = index.checked_sub(1)?;
+        STATIC.get(offset).or_else(|| self.fields.get(offset - STATIC.len()))
     }
 
-    /// One that is larger than the table empties it (section 4.4).
+    /// Inserts an entry. An entry larger than the table empties the table (RFC 7541, section 4.4).
     fn add(&mut self, field: Field) {
         self.size += field.size();
         self.fields.push_front(field);
@@ -249,20 +249,20 @@ impl Table {
 // === impl Decoder ===
 
 impl Decoder {
-    /// Hands each field of a whole block to `take`, as long as that wants more. None: the block is broken or not read to its end, and so
-    /// the table is not the client's any more.
+    /// Decodes a complete header block and passes each header to `take`. Returns `None` if the block is
+    /// malformed or `take` returns false; the dynamic table is then out of sync with the client.
     pub(super) fn read(&mut self, mut block: &[u8], mut take: impl FnMut(Field) -> bool) -> Option<()> {
         let (table, block, mut scratch) = (&mut self.0, &mut block, Vec::new());
         while begins_with(block, TABLE_SIZE) {
-            table.resize(number(block, TABLE_SIZE).filter(|size| *size <= TABLE_MAX)?);
+            table.resize(read_number(block, TABLE_SIZE).filter(|size| *size <= TABLE_MAX)?);
         }
         while !block.is_empty() {
             let forms = [INDEXED, INCREMENTAL_INDEXING, LITERAL, NEVER_INDEXED];
             let form = forms.into_iter().find(|form| begins_with(block, *form))?;
-            let field = match number(block, form)? {
+            let field = match read_number(block, form)? {
                 index if form == INDEXED => table.get(index)?.clone(),
-                0 => Field::named(string(block, &mut scratch)?).with(string(block, &mut scratch)?),
-                index => table.get(index)?.with(string(block, &mut scratch)?),
+                0 => Field::named(read_string(block, &mut scratch)?).with_value(read_string(block, &mut scratch)?),
+                index => table.get(index)?.with_value(read_string(block, &mut scratch)?),
             };
             if form == INCREMENTAL_INDEXING {
                 table.add(field.clone());
@@ -277,11 +277,11 @@ fn begins_with(block: &[u8], (mark, bits): Form) -> bool {
     block.first().is_some_and(|first| first >> bits == mark >> bits)
 }
 
-/// Section 5.1. No block has room for what a longer one would count.
-fn number(block: &mut &[u8], (_, bits): Form) -> Option<usize> {
-    let most = (1 << bits) - 1;
-    let mut value = usize::from(*block.split_off_first()?) & most;
-    if value < most {
+/// Decodes an integer (RFC 7541, section 5.1). Four continuation bytes suffice for any valid length or index.
+fn read_number(block: &mut &[u8], (_, bits): Form) -> Option<usize> {
+    let prefix_max = (1 << bits) - 1;
+    let mut value = usize::from(*block.split_off_first()?) & prefix_max;
+    if value < prefix_max {
         return Some(value);
     }
     for shift in [0, 7, 14, 21] {
@@ -294,10 +294,10 @@ fn number(block: &mut &[u8], (_, bits): Form) -> Option<usize> {
     None
 }
 
-/// Section 5.2.
-fn string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+/// Decodes a string literal (RFC 7541, section 5.2).
+fn read_string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let is_coded = begins_with(block, HUFFMAN);
-    let length = number(block, PLAIN)?;
+    let length = read_number(block, PLAIN)?;
     let bytes = block.split_off(..length)?;
     if !is_coded {
         return Some(bytes);
@@ -311,7 +311,7 @@ fn string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<
 // === impl Encoder ===
 
 impl Encoder {
-    /// The client keeps no larger table than this.
+    /// Applies the client's SETTINGS_HEADER_TABLE_SIZE.
     pub(super) fn allow(&mut self, size: usize) {
         let size_max = size.min(TABLE_MAX);
         if size_max != self.table.size_max {
@@ -319,10 +319,11 @@ impl Encoder {
         }
     }
 
-    /// Begins a block: of a response, or of trailers.
+    /// Starts a header block. `status` is `None` for trailers.
     pub(super) fn begin(&mut self, out: &mut Vec<u8>, status: Option<StatusCode>) {
         if std::mem::take(&mut self.is_resized) {
-            // The smallest size since the last block has to come first (section 4.2), and none is smaller than this.
+            // The smallest table size since the previous block must be sent first (RFC 7541, section 4.2).
+            // Sending 0 always satisfies that rule.
             write_number(out, TABLE_SIZE, 0);
             write_number(out, TABLE_SIZE, self.table.size_max);
         }
@@ -338,7 +339,8 @@ impl Encoder {
 
     pub(super) fn write(&mut self, out: &mut Vec<u8>, name: &HeaderName, value: &HeaderValue) {
         let form = match name {
-            // Who shares the connection could guess at it by the sizes of responses (section 7.1).
+            // Never index secrets, because an attacker who shares the connection could guess them from
+            // response sizes (RFC 7541, section 7.1).
             _ if value.is_sensitive() || name == header::SET_COOKIE || name == header::AUTHORIZATION => {
                 NEVER_INDEXED
             }
@@ -347,21 +349,21 @@ impl Encoder {
             _ => INCREMENTAL_INDEXING,
         };
         let is_same =
-            |field: &Field| matches!(field, Field::Regular(known, said) if known == name && said == value);
+            |field: &Field| matches!(field, Field::Regular(entry, entry_value) if entry == name && entry_value == value);
         if form == INCREMENTAL_INDEXING
-            && let Some(place) = self.table.fields.iter().position(is_same)
+            && let Some(offset) = self.table.fields.iter().position(is_same)
         {
-            return write_number(out, INDEXED, 1 + STATIC.len() + place);
+            return write_number(out, INDEXED, 1 + STATIC.len() + offset);
         }
-        let has_name = |field: &Field| matches!(field, Field::Regular(known, _) if known == name);
-        let index = STATIC.iter().chain(&self.table.fields).position(has_name).map_or(0, |place| 1 + place);
+        let has_name = |field: &Field| matches!(field, Field::Regular(entry, _) if entry == name);
+        let index = STATIC.iter().chain(&self.table.fields).position(has_name).map_or(0, |offset| 1 + offset);
         write_number(out, form, index);
         if index == 0 {
             write_string(out, name.as_str().as_bytes());
         }
         write_string(out, value.as_bytes());
         if form == INCREMENTAL_INDEXING {
-            // A copy: the value holds all that was read with it.
+            // Copy the value, because it would otherwise keep its whole read buffer alive.
             let copy = HeaderValue::from_bytes(value.as_bytes()).unwrap_or_else(|_| value.clone());
             self.table.add(Field::Regular(name.clone(), copy));
         }
@@ -369,9 +371,9 @@ impl Encoder {
 }
 
 fn write_number(out: &mut Vec<u8>, (mark, bits): Form, value: usize) {
-    let most = (1 << bits) - 1;
-    out.push(mark | value.min(most) as u8);
-    let Some(mut rest) = value.checked_sub(most) else { return };
+    let prefix_max = (1 << bits) - 1;
+    out.push(mark | value.min(prefix_max) as u8);
+    let Some(mut rest) = value.checked_sub(prefix_max) else { return };
     while rest >= 0x80 {
         out.push(0x80 | rest as u8);
         rest >>= 7;
@@ -379,7 +381,8 @@ fn write_number(out: &mut Vec<u8>, (mark, bits): Form, value: usize) {
     out.push(rest as u8);
 }
 
-/// Without the Huffman code: what repeats is in the table, and the rest is sent a little larger to save CPU time.
+/// Writes a string without Huffman coding, to save CPU time. Repeated values are compressed by the table
+/// anyway.
 fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     write_number(out, PLAIN, text.len());
     out.extend_from_slice(text);
@@ -400,9 +403,9 @@ mod tests {
         read.map(|()| fields)
     }
 
-    /// RFC 7541, appendix C.4.
+    /// The examples are from RFC 7541, appendix C.4.
     #[test]
-    fn the_requests_of_the_standard_are_read() {
+    fn the_rfc_example_requests_are_decoded() {
         let mut decoder = Decoder::default();
         let first = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
         let mut expected = vec![
@@ -434,7 +437,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_whatever_the_tables_size(
+        fn headers_round_trip_at_any_table_size(
             blocks in prop::collection::vec(
                 (prop::option::weighted(0.2, 0..5000_usize), prop::collection::vec((0..4_usize, 0..12_usize), 0..20)),
                 0..20,

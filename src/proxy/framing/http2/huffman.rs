@@ -1,9 +1,9 @@
-//! The Huffman code of HPACK (RFC 7541, section 5.2).
+//! Decodes the Huffman code of HPACK (RFC 7541, section 5.2).
 //!
-//! Job: [`decode`]. The code is canonical, so the lengths say all of it: shorter codes come first, and those of one length are in the
-//! order of their symbols.
+//! The code is canonical, so it can be derived from the code lengths: shorter codes come first, and codes of
+//! equal length are ordered by symbol.
 
-/// The bits of each byte's code, and of the symbol that no string may have (appendix B).
+/// The code length in bits of each byte value and of the EOS symbol (RFC 7541, appendix B).
 const LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28,
     28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6,
@@ -17,29 +17,29 @@ const LENGTHS: [u8; 257] = [
     27, 27, 26, 30,
 ];
 const LONGEST: usize = 30;
-/// That symbol's code. Strings are padded with its beginning.
-const END: u32 = (1 << LONGEST) - 1;
+/// The code of the EOS symbol. Strings are padded with its leading bits.
+const EOS: u32 = (1 << LONGEST) - 1;
 
-/// Codes are compared by their beginnings, as numbers of [`LONGEST`] bits.
+/// Decoding tables. Codes are left-aligned to [`LONGEST`] bits, so that they can be compared as integers.
 struct Codes {
-    /// In the order of their codes.
+    /// All symbols, sorted by code.
     symbols: [u16; 257],
-    /// By length: the first code, and the place of its symbol.
+    /// For each code length, the first code and the index of its symbol.
     firsts: [(u32, usize); LONGEST + 2],
-    /// By the first eight bits: the shortest code that begins with them.
+    /// For each 8-bit prefix, the length of the shortest matching code.
     shortest: [u8; 256],
 }
 
 static CODES: Codes = {
-    let mut codes = Codes { symbols: [0; 257], firsts: [(END + 1, 0); LONGEST + 2], shortest: [0; 256] };
-    let (mut code, mut place, mut length, mut begin) = (0, 0, 1, 0);
+    let mut codes = Codes { symbols: [0; 257], firsts: [(EOS + 1, 0); LONGEST + 2], shortest: [0; 256] };
+    let (mut code, mut index, mut length, mut begin) = (0, 0, 1, 0);
     while length <= LONGEST {
-        codes.firsts[length] = (code, place);
+        codes.firsts[length] = (code, index);
         let mut symbol = 0;
         while symbol < LENGTHS.len() {
             if LENGTHS[symbol] as usize == length {
-                codes.symbols[place] = symbol as u16;
-                place += 1;
+                codes.symbols[index] = symbol as u16;
+                index += 1;
                 code += 1 << (LONGEST - length);
             }
             symbol += 1;
@@ -53,9 +53,9 @@ static CODES: Codes = {
     codes
 };
 
-/// Appends what these bytes stand for. None: they are no string of this code.
+/// Appends the decoded bytes to `out`. Returns `None` if the encoding is invalid.
 pub(super) fn decode(mut coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    // The next `count` bits, from the highest one down.
+    // `bits` holds the next `count` input bits, left-aligned.
     let (mut bits, mut count) = (0_u64, 0);
     loop {
         while count < 56
@@ -70,10 +70,10 @@ pub(super) fn decode(mut coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
             length += 1;
         }
         if length > count {
-            return (count < 8 && next == END).then_some(());
+            return (count < 8 && next == EOS).then_some(());
         }
-        let (first, place) = CODES.firsts[length];
-        let symbol = CODES.symbols[place + ((next - first) >> (LONGEST - length)) as usize];
+        let (first, index) = CODES.firsts[length];
+        let symbol = CODES.symbols[index + ((next - first) >> (LONGEST - length)) as usize];
         out.push(u8::try_from(symbol).ok()?);
         (bits, count) = (bits << length, count - length);
     }
@@ -88,7 +88,7 @@ mod tests {
         decode(coded, &mut text).map(|()| text)
     }
 
-    /// Bit by bit, and without the tables of `decode`.
+    /// A bit-by-bit reference encoder that is independent of the decoding tables.
     fn encoded(text: &[u8]) -> Vec<u8> {
         let mut bits = Vec::new();
         for symbol in text.iter().map(|byte| usize::from(*byte)) {
@@ -102,8 +102,8 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_is_read_as_the_standard_writes_it() {
-        // RFC 7541, appendix C.4.1.
+    fn the_rfc_example_and_all_byte_values_are_decoded() {
+        // The example is from RFC 7541, appendix C.4.1.
         let example = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
         assert_eq!(decoded(example).unwrap(), b"www.example.com");
         let all: Vec<u8> = (0..=255).collect();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn no_input_is_read_that_would_be_written_otherwise() {
+    fn no_input_decodes_unless_canonically_encoded() {
         for wrong in [&b"\xff"[..], b"\xff\xff\xff\xff", b"\x18", b"\x1f\xff"] {
             assert_eq!(decoded(wrong), None, "{wrong:x?}");
         }

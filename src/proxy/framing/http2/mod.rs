@@ -1,8 +1,8 @@
-//! HTTP/2 as a server speaks it (RFC 9113), without a socket or a clock.
+//! The server side of HTTP/2 (RFC 9113), as a state machine without I/O or timers.
 //!
-//! Job: [`session::Session`] takes a client's bytes, gives back requests and their bodies, and makes bytes of responses.
-//! `frame`, `hpack` and `huffman` are the wire format, `head` has the rules of requests, `receive` acts on the client's frames, `output`
-//! writes ours, and `credit` tells a flood from work. Neighbours: `downstream::http2` moves the bytes, `exchange::stream` is one request's side.
+//! [`session::Session`] turns a client's bytes into requests and serializes responses. `frame`, `hpack` and
+//! `huffman` implement the wire format, `head` validates requests, `receive` handles incoming frames,
+//! `output` buffers outgoing frames, and `credit` detects floods.
 
 mod credit;
 pub(crate) mod frame;

@@ -1,7 +1,7 @@
-//! The frames that wait to be sent to a client.
+//! Buffers the outgoing frames of a connection, so that one system call sends them all.
 //!
-//! Job: [`Output`] puts all that a turn has to say into one buffer, for one system call. Invariants: data is added only while less than
-//! its bound waits, and within both windows; an idle connection holds no buffer. Neighbours: `session` and `receive` write.
+//! DATA frames are added only while the buffer is below its limit, and within the stream and connection
+//! windows. An idle connection holds no buffer.
 
 use bytes::Buf;
 use http::{HeaderMap, StatusCode};
@@ -16,12 +16,11 @@ use crate::proxy::{
     worker::memory,
 };
 
-/// What may wait of bodies, beside what the system holds.
+/// The buffer size at which no more DATA frames are added.
 const DATA_MAX: usize = 64 << 10;
-/// With so much beyond that, a client has to read before more is read of it.
-const OTHERS_MAX: usize = 64 << 10;
-/// Room for what a turn usually writes.
-const USUAL: usize = 16 << 10;
+/// Extra buffer space for frames other than DATA. When it is used up, we stop reading from the client.
+const CONTROL_BYTES_MAX: usize = 64 << 10;
+const INITIAL_CAPACITY: usize = 16 << 10;
 
 #[derive(Debug)]
 pub(super) struct Output {
@@ -30,7 +29,7 @@ pub(super) struct Output {
     data_max: usize,
     has_data: bool,
     pub(super) encoder: Encoder,
-    /// What the client takes of all streams together.
+    /// The connection-level send window.
     pub(super) window: u32,
 }
 
@@ -46,12 +45,12 @@ impl Output {
         }
     }
 
-    /// What the client has not taken. It only grows at its end.
+    /// Returns the bytes not yet written to the client. New frames are only ever appended.
     pub(super) fn unsent(&self) -> &[u8] {
         &self.bytes[self.sent..]
     }
 
-    /// The client has taken so much of it.
+    /// Marks `bytes` bytes as written.
     pub(super) fn advance(&mut self, bytes: usize) {
         self.sent += bytes;
         if self.sent == self.bytes.len() {
@@ -60,7 +59,7 @@ impl Output {
         }
     }
 
-    /// Gives the buffer back if nothing waits there, and says how large it is then.
+    /// Frees the buffer if it is empty, and returns its capacity.
     pub(super) fn shrink(&mut self) -> usize {
         if self.bytes.is_empty() {
             self.bytes = Vec::new();
@@ -78,7 +77,7 @@ impl Output {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes.len() >= self.data_max + OTHERS_MAX
+        self.bytes.len() >= self.data_max + CONTROL_BYTES_MAX
     }
 
     pub(super) fn write(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) {
@@ -104,7 +103,7 @@ impl Output {
         self.write(frame::SETTINGS, 0, 0, &pairs.collect::<Vec<_>>());
     }
 
-    /// A head or, without a status, trailers.
+    /// Writes response headers, or trailers if `status` is `None`.
     pub(super) fn write_fields(
         &mut self,
         id: u32,
@@ -114,7 +113,7 @@ impl Output {
     ) {
         let Self { bytes, encoder, data_max, .. } = self;
         if bytes.capacity() == 0 {
-            bytes.reserve(USUAL.min(*data_max));
+            bytes.reserve(INITIAL_CAPACITY.min(*data_max));
         }
         let begin = bytes.len();
         bytes.extend_from_slice(&[0; frame::HEAD]);
@@ -133,7 +132,7 @@ impl Output {
         }
     }
 
-    /// One frame of what a stream has to send, as large as the windows allow; its bytes.
+    /// Writes one DATA frame, as large as the windows allow, and returns its payload length.
     pub(super) fn write_data(&mut self, id: u32, stream: &mut Stream) -> usize {
         let room = stream.window.clamp(0, self.window.into()) as usize;
         let length = stream.unsent.len().min(room).min(frame::PAYLOAD_MAX);
@@ -142,7 +141,7 @@ impl Output {
         self.has_data |= length > 0;
         stream.unsent.advance(length);
         if stream.unsent.is_empty() {
-            // Even empty it would hold the block that it was read with.
+            // Even an empty slice would keep its read buffer alive.
             stream.unsent = bytes::Bytes::new();
         }
         stream.window -= length as i64;

@@ -1,8 +1,8 @@
-//! What a client of HTTP/2 sends, frame by frame.
+//! Handles the frames that an HTTP/2 client sends.
 //!
-//! Job: [`Session::receive`] takes what was read, in pieces of any size. What breaks the framing or the table of fields ends the connection; a
-//! malformed request ends its stream. Invariants: every field block is decoded, also one that is not wanted; every byte of DATA goes back to the
-//! connection's window once. Neighbours: `frame` and `head` judge what stands by itself, `session` has the state.
+//! Framing and HPACK errors fail the connection, while a malformed request fails only its stream. Every
+//! header block is decoded, even on a refused stream, to keep the HPACK table in sync. Every DATA byte is
+//! returned to the connection window exactly once.
 
 use std::{mem, time::Instant};
 
@@ -17,23 +17,24 @@ use crate::proxy::{
     worker::memory,
 };
 
-/// A field block of up to so many times `limits.header_bytes` gets 431; a larger one is not worth reading.
+/// An oversized header block gets 431 up to this multiple of `limits.header_bytes`. A larger block fails the
+/// connection.
 const OVERSIZE_MAX: usize = 4;
 
 impl Session {
-    /// Acts on the client's next bytes. An error: the connection has failed by them.
+    /// Processes the next bytes from the client. An error means that the connection has failed.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) -> Result<(), Code> {
         if self.has_failed() {
             return Ok(());
         }
         self.received_at = now;
         let received = self
-            .take_frames(bytes)
+            .receive_frames(bytes)
             .and_then(|()| check(self.credit.spend(bytes.len(), now), Code::EnhanceYourCalm));
         received.inspect_err(|code| _ = self.fail(Some(*code)))
     }
 
-    fn take_frames(&mut self, mut bytes: &[u8]) -> Result<(), Code> {
+    fn receive_frames(&mut self, mut bytes: &[u8]) -> Result<(), Code> {
         let preface = self.input.preface;
         let length = preface.len().min(bytes.len());
         check(bytes[..length] == preface[..length], Code::Protocol)?;
@@ -43,7 +44,7 @@ impl Session {
             if partial.is_empty()
                 && let Some(whole) = bytes.split_off(..frame::length(bytes)?)
             {
-                self.take_frame(whole)?;
+                self.handle_frame(whole)?;
                 continue;
             }
             let (piece, rest) = bytes.split_at(bytes.len().min(frame::length(partial)? - partial.len()));
@@ -51,31 +52,31 @@ impl Session {
             bytes = rest;
             if partial.len() == frame::length(partial)? {
                 let whole = mem::take(partial);
-                self.take_frame(&whole)?;
+                self.handle_frame(&whole)?;
             }
         }
         Ok(())
     }
 
-    fn take_frame(&mut self, bytes: &[u8]) -> Result<(), Code> {
+    fn handle_frame(&mut self, bytes: &[u8]) -> Result<(), Code> {
         let frame = frame::read(bytes)?;
         check(self.input.has_settings || matches!(frame, Frame::Settings(_)), Code::Protocol)?;
         if let Some((start, mut block, size)) = self.input.block.take() {
             let Frame::Continuation { id, piece, is_whole } = frame else { return Err(Code::Protocol) };
             check(id == start.id, Code::Protocol)?;
-            // With the frames' heads, so that empty ones count.
+            // Include the frame headers, so that a flood of empty CONTINUATION frames reaches the limit too.
             let size = size + bytes.len();
             check(size <= OVERSIZE_MAX * self.limits.header_bytes, Code::EnhanceYourCalm)?;
             block.extend_from_slice(piece);
             if is_whole {
-                return self.take_block(start, &block);
+                return self.handle_header_block(start, &block);
             }
             self.input.block = Some((start, block, size));
             return Ok(());
         }
         match frame {
-            Frame::Data { id, data, length, is_last } => self.take_data(id, data, length, is_last)?,
-            Frame::Headers { start, piece, is_whole: true } => self.take_block(start, piece)?,
+            Frame::Data { id, data, length, is_last } => self.handle_data(id, data, length, is_last)?,
+            Frame::Headers { start, piece, is_whole: true } => self.handle_header_block(start, piece)?,
             Frame::Headers { start, piece, .. } => {
                 self.input.block = Some((start, piece.to_vec(), bytes.len()));
             }
@@ -91,11 +92,11 @@ impl Session {
                 }
                 self.give_up(id);
             }
-            Frame::Settings(settings) => self.take_settings(settings)?,
+            Frame::Settings(settings) => self.handle_settings(settings)?,
             Frame::Ping { payload, is_ack: false } => self.output.write(frame::PING, frame::ACK, 0, payload),
             Frame::Ping { payload: LAST_PING, .. } if self.phase == Phase::Closing => self.accept_no_more(),
             Frame::GoAway if self.phase == Phase::Open => self.phase = Phase::Leaving,
-            Frame::WindowUpdate { id, increment } => self.open_window(id, increment)?,
+            Frame::WindowUpdate { id, increment } => self.handle_window_update(id, increment)?,
             Frame::SettingsAck
             | Frame::Priority { .. }
             | Frame::Ping { .. }
@@ -105,20 +106,20 @@ impl Session {
         Ok(())
     }
 
-    /// Whether the client has not begun this stream. Even ones are a server's.
+    /// Returns whether the client has not opened this stream. Even ids are reserved for servers.
     fn is_idle(&self, id: u32) -> bool {
         id > self.last_id || id.is_multiple_of(2)
     }
 
     /// Returns the stream that a frame continues, or `None` if it is closed. Resets a stream whose request has already ended.
-    fn receiving(&mut self, id: u32) -> Option<&mut Stream> {
+    fn receiving_stream(&mut self, id: u32) -> Option<&mut Stream> {
         if self.streams.get(&id)?.has_received_all {
             self.reset(id, Code::StreamClosed);
         }
         self.streams.get_mut(&id).filter(|stream| !stream.is_closed())
     }
 
-    fn take_block(&mut self, start: BlockStart, block: &[u8]) -> Result<(), Code> {
+    fn handle_header_block(&mut self, start: BlockStart, block: &[u8]) -> Result<(), Code> {
         let (id, mut fields) = (start.id, Fields::default());
         let size_max = OVERSIZE_MAX * self.limits.header_bytes;
         let read = self.input.decoder.read(block, |field| {
@@ -130,11 +131,11 @@ impl Session {
         check(id % 2 == 1, Code::Protocol)?;
         if id > self.last_id {
             self.last_id = id;
-            self.begin(start, fields, block.len());
+            self.open_stream(start, fields, block.len());
             return Ok(());
         }
-        let Some(stream) = self.receiving(id) else {
-            return check(self.reset.contains(&id), Code::Protocol);
+        let Some(stream) = self.receiving_stream(id) else {
+            return check(self.recently_reset.contains(&id), Code::Protocol);
         };
         match fields.into_trailers() {
             Some(trailers) if start.is_last && !start.depends_on_itself && stream.add(&[], true) => {
@@ -146,14 +147,14 @@ impl Session {
         Ok(())
     }
 
-    fn begin(
+    fn open_stream(
         &mut self,
         BlockStart { id, is_last, depends_on_itself }: BlockStart,
         fields: Fields,
         bytes: usize,
     ) {
-        // PRIORITY has had it reset before it began.
-        if self.reset.back() == Some(&id) {
+        // An invalid PRIORITY frame already reset this stream while it was idle.
+        if self.recently_reset.back() == Some(&id) {
             return;
         }
         if depends_on_itself {
@@ -170,11 +171,11 @@ impl Session {
         self.credit.count_request(bytes);
     }
 
-    fn take_data(&mut self, id: u32, data: &[u8], length: u32, is_last: bool) -> Result<(), Code> {
+    fn handle_data(&mut self, id: u32, data: &[u8], length: u32, is_last: bool) -> Result<(), Code> {
         check(!self.is_idle(id), Code::Protocol)?;
         self.renew_connection_window(length);
-        let Some(stream) = self.receiving(id) else {
-            if !self.reset.contains(&id) {
+        let Some(stream) = self.receiving_stream(id) else {
+            if !self.recently_reset.contains(&id) {
                 self.refuse(id, Code::StreamClosed);
             }
             return Ok(());
@@ -197,7 +198,7 @@ impl Session {
         Ok(())
     }
 
-    fn take_settings(&mut self, settings: &[[u8; 6]]) -> Result<(), Code> {
+    fn handle_settings(&mut self, settings: &[[u8; 6]]) -> Result<(), Code> {
         let before = self.initial_window;
         for &[high, low, value @ ..] in settings {
             match (u16::from_be_bytes([high, low]), u32::from_be_bytes(value)) {
@@ -217,13 +218,13 @@ impl Session {
         if change != 0 {
             for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.is_closed()) {
                 check(stream.widen(change), Code::FlowControl)?;
-                stream.join(*id, &mut self.queue);
+                stream.enqueue(*id, &mut self.queue);
             }
         }
         Ok(())
     }
 
-    fn open_window(&mut self, id: u32, increment: u32) -> Result<(), Code> {
+    fn handle_window_update(&mut self, id: u32, increment: u32) -> Result<(), Code> {
         if id == 0 {
             check(increment > 0, Code::Protocol)?;
             self.output.window += increment;

@@ -139,10 +139,10 @@ impl RequestBody {
         self.recent
     }
 
-    /// Counts all that the buffer can come to hold, and one chunk on its way to the service.
+    /// Reserves memory for a full window, plus one chunk in flight to the service.
     ///
-    /// A body is counted only while it buffers data or has a grown window. Otherwise idle WebSockets, or requests that never send
-    /// their bodies, could use up the limit without using any memory.
+    /// A body is counted only while it buffers data or has a grown window. Otherwise idle WebSockets, or
+    /// requests that never send their bodies, could use up the limit without using any memory.
     fn count_memory(&mut self) {
         let buffered = self.buffered as usize;
         let window = (self.credit + self.consumed) as usize + buffered;
@@ -216,7 +216,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn buffered_data_is_counted_and_a_client_never_waits_for_a_service_that_has_read_everything(
+        fn buffered_data_is_counted_and_an_empty_buffer_has_an_open_window(
             length in prop::option::of(0..20_u64 << 20),
             steps in prop::collection::vec((0..300_u32 << 10, 0..12_usize, 0..3_u64, 0..16_usize << 20), 0..40),
         ) {

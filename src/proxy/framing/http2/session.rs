@@ -1,8 +1,8 @@
-//! A client's connection of HTTP/2 as a state: its streams, its windows, how it ends.
+//! The state of one HTTP/2 client connection: streams, flow control and shutdown.
 //!
-//! Job: [`Session`] hands out requests and their bodies, and takes their responses. Invariants: a stream that stands still holds up no
-//! other, in either direction; streams send in turns, a frame each; a stream is known from its head until [`Session::finish`]; one task
-//! does all this, and asks for [`Session::unsent`] afterwards. Neighbours: `receive` acts on what the client sends.
+//! A stalled stream never blocks another stream, in either direction. Streams send round-robin, one frame
+//! each. A stream is tracked from its request headers until [`Session::finish`]. A single task drives the
+//! [`Session`], and must write out [`Session::unsent`] after using it.
 
 use std::{
     collections::VecDeque,
@@ -39,13 +39,14 @@ use crate::{
 /// The connection's receive window. Each stream's own window limits its buffer, so this window is as large as the protocol
 /// allows and is renewed when data arrives. Otherwise stalled streams could use it up.
 const CONNECTION_WINDOW: u32 = frame::NUMBER_MAX;
-/// Streams of which it is remembered that this side has reset them.
+/// Maximum number of locally reset streams to remember.
 const RESET_MAX: usize = 256;
-/// What the tables of fields may take.
+/// The memory reserved for both HPACK tables.
 const TABLES_BYTES: usize = 8 << 10;
 /// The estimated memory of a running request's state and endpoint connection. Bodies are counted separately.
 const STREAM_BYTES: usize = 12 << 10;
-/// The PING whose reply says that the client knows of the end.
+/// The payload of the PING sent after the first GOAWAY. Its ACK shows that the client has received the
+/// GOAWAY.
 pub(super) const LAST_PING: &[u8] = b"last ids";
 
 #[derive(Debug)]
@@ -57,20 +58,20 @@ pub(crate) struct Session {
     pub(super) input: Input,
 
     pub(super) streams: HashMap<u32, Stream>,
-    /// Those of them that are open for the client, too.
+    /// The number of streams that count against the concurrency limit.
     pub(super) open: usize,
-    /// Requests that have not been handed out, the oldest first.
+    /// Requests not yet returned by `next_request`, oldest first.
     pub(super) requests: VecDeque<Request>,
-    /// How many were reset before that.
+    /// The number of requests that were reset before `next_request` returned them.
     early_resets: u32,
-    /// Streams that wait to send.
+    /// The round-robin queue of streams that have data to send.
     pub(super) queue: VecDeque<u32>,
-    /// Frames for these may be on their way, and are passed over (RFC 9113, section 5.1).
-    pub(super) reset: VecDeque<u32>,
-    /// The last stream that the client has begun, and the last that was not refused.
+    /// Streams that we reset. Frames still in flight for these streams are ignored (RFC 9113, section 5.1).
+    pub(super) recently_reset: VecDeque<u32>,
+    /// The highest stream id that the client has opened, including refused streams.
     pub(super) last_id: u32,
     pub(super) last_accepted: u32,
-    /// What the client takes of a new stream.
+    /// The send window of a new stream, from the client's SETTINGS.
     pub(super) initial_window: u32,
 
     /// The bytes of DATA frames that arrived since the connection's window was renewed.
@@ -81,51 +82,51 @@ pub(crate) struct Session {
     data_sent_at: Instant,
     /// The number of streams that were reset for lack of memory and are not reported yet.
     pub(super) shed_streams: u32,
-    /// Counts what waits here between two turns.
+    /// Counts this connection's buffers against the node's memory limit.
     memory: UsedMemory,
 }
 
-/// How near its end a connection is.
+/// The shutdown state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Open,
-    /// The client has said that it leaves, which it does after its last request.
+    /// The client has sent GOAWAY. The connection closes when its streams have finished.
     Leaving,
-    /// The client was asked to begin no more requests. Some may be on their way.
+    /// We have sent the first GOAWAY, and still accept requests that were in flight.
     Closing,
-    /// It was told which one is the last.
+    /// We have sent the final GOAWAY, which names the last accepted stream.
     Closed,
-    /// All streams were given up.
+    /// The connection has failed, and all streams were aborted.
     Failed,
 }
 
-/// The place in the client's stream of bytes.
+/// The state of the parser for incoming frames.
 #[derive(Debug, Default)]
 pub(super) struct Input {
-    /// What is still to come of the preface.
+    /// The bytes of the connection preface that have not arrived yet.
     pub(super) preface: &'static [u8],
     pub(super) has_settings: bool,
-    /// A frame that has not come whole.
+    /// A partially received frame.
     pub(super) partial: Vec<u8>,
-    /// The same for a field block, and the bytes of its frames.
+    /// A header block that awaits CONTINUATION frames, with the total size of its frames so far.
     pub(super) block: Option<(BlockStart, Vec<u8>, usize)>,
     pub(super) decoder: Decoder,
 }
 
-/// A stream that the client has begun.
+/// A request on a newly opened stream.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) id: u32,
-    /// Its method is HEAD, even if it is refused.
+    /// Whether the method is HEAD. This is also set for rejected requests.
     pub(crate) is_head: bool,
     pub(crate) head: Result<RequestHead, ProxyError>,
 }
 
-/// The stream was reset, or its connection is over.
+/// The error returned when a stream was reset or its connection has closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reset;
 
-// === the connection ===
+// === Connection operations ===
 
 impl Session {
     pub(crate) fn new(limits: Arc<Limits>, now: Instant) -> Self {
@@ -148,7 +149,7 @@ impl Session {
             requests: VecDeque::new(),
             early_resets: 0,
             queue: VecDeque::new(),
-            reset: VecDeque::new(),
+            recently_reset: VecDeque::new(),
             last_id: 0,
             last_accepted: 0,
             initial_window: frame::WINDOW_DEFAULT,
@@ -160,12 +161,12 @@ impl Session {
         }
     }
 
-    /// Whether the client has said that it speaks HTTP/2.
+    /// Returns whether the complete connection preface has arrived.
     pub(crate) fn is_greeted(&self) -> bool {
         self.input.preface.is_empty()
     }
 
-    /// False: the client asks faster than it reads, and has to wait.
+    /// Returns whether to read more from the client. A full output buffer pauses reading, as backpressure.
     pub(crate) fn takes_input(&self) -> bool {
         !self.output.is_full() && !self.has_failed()
     }
@@ -174,7 +175,7 @@ impl Session {
         self.requests.pop_front()
     }
 
-    /// How many requests were reset before they were handed out, since the last call.
+    /// Returns how many requests were reset before being dispatched, since the last call.
     pub(crate) fn take_early_resets(&mut self) -> u32 {
         mem::take(&mut self.early_resets)
     }
@@ -184,10 +185,11 @@ impl Session {
         mem::take(&mut self.shed_streams)
     }
 
-    /// What is to be sent now. Until [`Session::sent`], the next call begins with the same bytes.
+    /// Returns the bytes to write to the client. They stay at the front of the buffer until [`Session::sent`]
+    /// is called.
     pub(crate) fn unsent(&mut self) -> &[u8] {
         if !self.has_failed() {
-            self.send_in_turns();
+            self.send_round_robin();
         }
         if self.phase == Phase::Leaving && self.streams.is_empty() {
             self.accept_no_more();
@@ -203,18 +205,18 @@ impl Session {
         self.output.advance(bytes);
     }
 
-    /// Gives back what an idle connection does not need, and counts the rest.
+    /// Frees unused buffers and updates the memory accounting. Call this at the end of each poll.
     pub(crate) fn end_turn(&mut self) {
         if self.streams.is_empty() {
             (self.streams, self.requests, self.queue) = Default::default();
         }
         let block = self.input.block.as_ref().map_or(0, |(_, block, _)| block.capacity());
-        // Encrypted, what is being sent is there twice.
+        // The output counts twice, because TLS holds an encrypted copy.
         let bytes = TABLES_BYTES + 2 * self.output.shrink() + self.input.partial.capacity() + block;
         self.memory.resize(bytes + self.streams.len() * STREAM_BYTES);
     }
 
-    /// Asks the client to begin no more requests, without losing those that are on their way (RFC 9113, section 6.8).
+    /// Starts a graceful shutdown that still accepts requests in flight (RFC 9113, section 6.8).
     pub(crate) fn close(&mut self) {
         if matches!(self.phase, Phase::Open | Phase::Leaving) {
             self.phase = Phase::Closing;
@@ -228,7 +230,8 @@ impl Session {
         self.output.write_go_away(self.last_accepted, Code::NoError);
     }
 
-    /// Gives up all streams, and tells the client why, unless it is gone. False: that has happened before.
+    /// Aborts all streams and sends GOAWAY with `code`, which is `None` if the client has disconnected.
+    /// Returns false if the connection had already failed.
     pub(crate) fn fail(&mut self, code: Option<Code>) -> bool {
         if self.has_failed() {
             return false;
@@ -250,13 +253,13 @@ impl Session {
         self.phase == Phase::Failed
     }
 
-    /// Whether nothing more is to come of it.
+    /// Returns whether the connection has failed or completed its graceful shutdown.
     pub(crate) fn is_over(&self) -> bool {
         self.has_failed()
             || (self.phase == Phase::Closed && self.streams.is_empty() && self.output.unsent().is_empty())
     }
 
-    fn send_in_turns(&mut self) {
+    fn send_round_robin(&mut self) {
         while self.output.takes_data()
             && let Some(id) = self.queue.pop_front()
         {
@@ -279,18 +282,18 @@ impl Session {
     }
 }
 
-// === a stream ===
+// === Stream operations ===
 
 impl Session {
-    /// The next piece of a request's body, none at its end.
+    /// Polls for the next frame of a request body. Yields `None` at the end of the body.
     pub(crate) fn poll_body(
         &mut self,
         id: u32,
         cx: &Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, Reset>> {
         let stream = self.streams.get_mut(&id).ok_or(Reset)?;
-        // What came before a reset counts: it may be the last message of a WebSocket.
-        let Some(piece) = stream.body.pop() else {
+        // Deliver data received before a reset, because it may be the last message of a WebSocket.
+        let Some(chunk) = stream.body.pop() else {
             if stream.is_reset {
                 return Poll::Ready(Err(Reset));
             }
@@ -301,22 +304,23 @@ impl Session {
             return Poll::Pending;
         };
         self.update_window(id);
-        Poll::Ready(Ok(Some(Frame::data(piece.into()))))
+        Poll::Ready(Ok(Some(Frame::data(chunk.into()))))
     }
 
-    /// Whether all of a request's body was given back.
+    /// Returns whether the whole request body has been consumed.
     pub(crate) fn is_read(&self, id: u32) -> bool {
         self.streams.get(&id).is_some_and(Stream::is_read)
     }
 
-    /// Whether the client has reset a stream, or has left.
+    /// Returns whether the client has reset the stream or disconnected.
     pub(crate) fn is_cancelled(&self, id: u32) -> bool {
         self.streams.get(&id).is_some_and(|stream| stream.is_cancelled)
     }
 
-    /// How much of its last piece a response has still to send. Its task is woken when that changes, or the stream is reset.
+    /// Returns the number of unsent bytes in the current response chunk. The task is woken when that number
+    /// changes or the stream is reset.
     pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<usize, Reset> {
-        let stream = live(&mut self.streams, id)?;
+        let stream = live_stream(&mut self.streams, id)?;
         stream.wait(cx.waker());
         Ok(stream.unsent.len())
     }
@@ -327,7 +331,7 @@ impl Session {
         self.streams.get(&id).filter(|stream| stream.can_send()).map(|_| self.data_sent_at)
     }
 
-    /// Sends a head or, without a status, trailers. All data before them must have been sent.
+    /// Sends response headers, or trailers if `status` is `None`. All preceding data must have been sent.
     pub(crate) fn send_fields(
         &mut self,
         id: u32,
@@ -335,7 +339,7 @@ impl Session {
         fields: &HeaderMap,
         is_last: bool,
     ) -> Result<(), Reset> {
-        live(&mut self.streams, id)?.has_sent_all = is_last;
+        live_stream(&mut self.streams, id)?.has_sent_all = is_last;
         // Hints are optional, and a service may send any number of them to a client that does not read.
         if status == Some(StatusCode::EARLY_HINTS) && self.output.is_full() {
             return Ok(());
@@ -347,9 +351,9 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the next piece of a response, and says how much of it has to wait.
+    /// Sends a chunk of the response body, and returns how many of its bytes remain queued.
     pub(crate) fn send_data(&mut self, id: u32, data: Bytes, is_last: bool) -> Result<usize, Reset> {
-        let stream = live(&mut self.streams, id)?;
+        let stream = live_stream(&mut self.streams, id)?;
         (stream.unsent, stream.is_last) = (data, is_last);
         if is_last && stream.unsent.is_empty() {
             self.output.write_data(id, stream);
@@ -362,7 +366,7 @@ impl Session {
         Ok(unsent)
     }
 
-    /// Ends a stream before its time, unless it is over.
+    /// Resets a stream unless it is already closed.
     pub(crate) fn reset(&mut self, id: u32, code: Code) {
         if let Some(stream) = self.streams.get(&id).filter(|stream| !stream.is_closed()) {
             self.credit.count_reset(stream);
@@ -373,12 +377,13 @@ impl Session {
 
     /// Reports a malformed request as an error of its stream, after the response (RFC 9113, section 8.1.1).
     pub(crate) fn report_malformed(&mut self, id: u32) {
-        if live(&mut self.streams, id).is_ok_and(|stream| stream.is_closed()) {
+        if live_stream(&mut self.streams, id).is_ok_and(|stream| stream.is_closed()) {
             self.refuse(id, Code::Protocol);
         }
     }
 
-    /// Forgets a stream that was handed out. A client that has its response is asked to send no more (RFC 9113, section 8.1).
+    /// Removes a stream, and resets it if it is still open. After a complete response the code is NO_ERROR,
+    /// which only stops the client's upload (RFC 9113, section 8.1).
     pub(crate) fn finish(&mut self, id: u32) {
         let Some(stream) = self.streams.remove(&id) else { return };
         if !stream.is_closed() {
@@ -391,23 +396,23 @@ impl Session {
         }
     }
 
-    /// Tells the client that nothing more is taken on a stream.
+    /// Sends RST_STREAM and remembers the stream id.
     pub(super) fn refuse(&mut self, id: u32, code: Code) {
         self.output.write_reset(id, code);
-        if self.reset.len() == RESET_MAX {
-            self.reset.pop_front();
+        if self.recently_reset.len() == RESET_MAX {
+            self.recently_reset.pop_front();
         }
-        self.reset.push_back(id);
+        self.recently_reset.push_back(id);
     }
 
-    /// A stream was reset, by either side.
+    /// Marks a stream as reset by either side, and discards its unsent data.
     pub(super) fn give_up(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed()) else { return };
         (stream.is_reset, stream.unsent) = (true, Bytes::new());
         stream.wake();
         self.settle(id);
-        if let Ok(place) = self.requests.binary_search_by_key(&id, |request| request.id) {
-            self.requests.remove(place);
+        if let Ok(index) = self.requests.binary_search_by_key(&id, |request| request.id) {
+            self.requests.remove(index);
             self.early_resets += 1;
             self.finish(id);
         }
@@ -415,7 +420,7 @@ impl Session {
 
     /// Sends a WINDOW_UPDATE for a stream, if one is due.
     pub(super) fn update_window(&mut self, id: u32) {
-        if let Ok(stream) = live(&mut self.streams, id)
+        if let Ok(stream) = live_stream(&mut self.streams, id)
             && !stream.has_received_all
             && let Some(increment) = stream.body.update_window(self.received_at, memory::spare)
         {
@@ -423,16 +428,16 @@ impl Session {
         }
     }
 
-    /// After a stream has changed: it may wait for its turn now, or have closed.
+    /// Queues a stream if it can now send, and releases its concurrency slot if it has closed.
     pub(super) fn settle(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        stream.join(id, &mut self.queue);
+        stream.enqueue(id, &mut self.queue);
         if stream.is_closed() && mem::take(&mut stream.is_open) {
             self.open -= 1;
         }
     }
 }
 
-fn live(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, Reset> {
+fn live_stream(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, Reset> {
     streams.get_mut(&id).filter(|stream| !stream.is_reset).ok_or(Reset)
 }

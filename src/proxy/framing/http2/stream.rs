@@ -11,13 +11,13 @@ use crate::proxy::framing::http2::{frame, request_body::RequestBody};
 
 #[derive(Debug)]
 pub(super) struct Stream {
-    /// By either side, or with its connection.
+    /// Whether either side reset the stream, or the connection failed.
     pub(super) is_reset: bool,
-    /// By the client, which has broken no rule.
+    /// Whether the client reset the stream or disconnected, without a protocol error.
     pub(super) is_cancelled: bool,
-    /// It counts towards `limits.streams`.
+    /// Whether the stream counts against `limits.streams`.
     pub(super) is_open: bool,
-    /// Of the request's future, whatever that waits for.
+    /// Wakes the request's future, for both reading and writing.
     waker: Option<Waker>,
 
     pub(super) has_received_all: bool,
@@ -25,12 +25,12 @@ pub(super) struct Stream {
     pub(super) trailers: Option<Box<HeaderMap>>,
 
     pub(super) has_sent_all: bool,
-    /// What the client takes. SETTINGS may make it less than nothing.
+    /// The stream's send window. A SETTINGS frame can make it negative.
     pub(super) window: i64,
     pub(super) unsent: Bytes,
-    /// The response ends with that.
+    /// Whether `unsent` is the last chunk of the response.
     pub(super) is_last: bool,
-    /// It waits for its turn to send.
+    /// Whether the stream is in the session's send queue.
     pub(super) is_queued: bool,
 }
 
@@ -57,30 +57,30 @@ impl Stream {
         self.is_reset || (self.has_received_all && self.has_sent_all)
     }
 
-    /// Whether all of the request was given back.
+    /// Returns whether the request body and trailers have been consumed.
     pub(super) fn is_read(&self) -> bool {
         self.has_received_all && !self.is_reset && self.body.is_empty() && self.trailers.is_none()
     }
 
-    /// Whether it has data that its own window has room for.
+    /// Returns whether the stream has unsent data and an open send window.
     pub(super) fn can_send(&self) -> bool {
         !self.unsent.is_empty() && self.window > 0
     }
 
-    /// Has it wait for its turn, if it can send and does not wait yet.
-    pub(super) fn join(&mut self, id: u32, queue: &mut VecDeque<u32>) {
+    /// Adds the stream to the send queue, if it can send and is not queued yet.
+    pub(super) fn enqueue(&mut self, id: u32, queue: &mut VecDeque<u32>) {
         if self.can_send() && !std::mem::replace(&mut self.is_queued, true) {
             queue.push_back(id);
         }
     }
 
-    /// False: no window may be so large.
+    /// Adjusts the send window. Returns false if the window exceeds the protocol's maximum.
     pub(super) fn widen(&mut self, bytes: i64) -> bool {
         self.window += bytes;
         self.window <= frame::NUMBER_MAX.into()
     }
 
-    /// Takes some of the body. False: Content-Length says otherwise (RFC 9113, section 8.1.1).
+    /// Buffers request data. Returns false if the data contradicts Content-Length (RFC 9113, section 8.1.1).
     pub(super) fn add(&mut self, data: &[u8], is_last: bool) -> bool {
         if !self.body.push(data, is_last) {
             return false;
@@ -92,7 +92,7 @@ impl Stream {
 
     pub(super) fn wait(&mut self, waker: &Waker) {
         match &mut self.waker {
-            Some(known) => known.clone_from(waker),
+            Some(stored) => stored.clone_from(waker),
             None => self.waker = Some(waker.clone()),
         }
     }

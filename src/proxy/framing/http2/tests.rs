@@ -1,4 +1,4 @@
-//! A session as its client and its requests meet it.
+//! Tests that drive a `Session` with a simulated client.
 
 use std::{
     collections::BTreeMap,
@@ -21,22 +21,22 @@ use super::{
 };
 use crate::config::document::Limits;
 
-/// `POST /` of the host `a`.
+/// The HPACK block of `POST /` with the authority `a`.
 const POST: &[u8] = b"\x83\x86\x84\x01\x01a";
 
-/// Kind, flags, stream and payload.
+/// A frame's type, flags, stream id and payload.
 type Frame = (u8, u8, u32, Vec<u8>);
 
-/// A client that keeps to its windows, and a session with it.
-struct Pair {
+/// A session and a simulated client that respects flow control.
+struct TestConnection {
     session: Session,
     now: Instant,
-    /// What it may send: by stream, 0 being the connection; and on a new one.
+    /// The client's send windows by stream id. Id 0 is the connection window.
     windows: BTreeMap<u32, i64>,
     initial: i64,
 }
 
-fn bytes_of(kind: u8, flags: u8, id: u32, payload: &[u8]) -> Vec<u8> {
+fn encode_frame(kind: u8, flags: u8, id: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     frame::write(&mut bytes, kind, flags, id, payload);
     bytes
@@ -54,11 +54,11 @@ fn cx() -> Context<'static> {
     Context::from_waker(Waker::noop())
 }
 
-impl Pair {
+impl TestConnection {
     fn new(streams: u32) -> Self {
         let now = Instant::now();
         let mut session = Session::new(Arc::new(Limits { streams, ..Limits::default() }), now);
-        session.receive(&[frame::PREFACE, &bytes_of(SETTINGS, 0, 0, &[])].concat(), now).unwrap();
+        session.receive(&[frame::PREFACE, &encode_frame(SETTINGS, 0, 0, &[])].concat(), now).unwrap();
         let initial = frame::WINDOW_DEFAULT.into();
         let mut pair = Self { session, now, windows: BTreeMap::from([(0, initial)]), initial };
         pair.read();
@@ -66,23 +66,23 @@ impl Pair {
     }
 
     fn send(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) -> Result<(), Code> {
-        self.session.receive(&bytes_of(kind, flags, id, payload), self.now)
+        self.session.receive(&encode_frame(kind, flags, id, payload), self.now)
     }
 
-    /// Begins a request, and has it handed out.
+    /// Opens a stream and takes its request from the session.
     fn begin(&mut self, id: u32, flags: u8) {
         self.send(HEADERS, END_HEADERS | flags, id, POST).unwrap();
         self.windows.insert(id, self.initial);
         assert_eq!(self.session.next_request().map(|request| request.id), Some(id));
     }
 
-    /// Begins a response with so many bytes.
+    /// Starts a response whose body is `bytes` long.
     fn respond(&mut self, id: u32, bytes: usize) {
         self.session.send_fields(id, Some(StatusCode::OK), &HeaderMap::new(), false).unwrap();
         self.session.send_data(id, vec![0; bytes].into(), true).unwrap();
     }
 
-    /// All that the session has to say, of which what concerns windows is also acted on.
+    /// Returns all pending frames of the session, and applies their window changes to the client.
     fn read(&mut self) -> Vec<Frame> {
         let mut frames = Vec::new();
         while let bytes @ [_, ..] = self.session.unsent() {
@@ -111,7 +111,7 @@ impl Pair {
         frames
     }
 
-    /// The streams and lengths of the DATA that comes.
+    /// Returns the stream id and length of each pending DATA frame.
     fn data(&mut self) -> Vec<(u32, usize)> {
         self.read()
             .into_iter()
@@ -120,7 +120,7 @@ impl Pair {
             .collect()
     }
 
-    /// Sends as much of so many bytes as the windows allow, and says how much that was.
+    /// Sends up to `bytes` bytes, as the windows allow, and returns the number sent.
     fn upload(&mut self, id: u32, bytes: usize) -> usize {
         self.read();
         let bytes = bytes.min(self.windows[&0].min(self.windows[&id]).max(0) as usize);
@@ -131,7 +131,7 @@ impl Pair {
         bytes
     }
 
-    /// Takes what is there of a body, and says how much that was.
+    /// Consumes the buffered request body and returns its length.
     fn take(&mut self, id: u32) -> usize {
         let mut bytes = 0;
         while let Poll::Ready(Ok(Some(frame))) = self.session.poll_body(id, &cx()) {
@@ -142,8 +142,8 @@ impl Pair {
 }
 
 #[test]
-fn responses_are_sent_in_turns_and_within_the_windows() {
-    let mut pair = Pair::new(10);
+fn responses_are_sent_round_robin_within_the_windows() {
+    let mut pair = TestConnection::new(10);
     pair.send(SETTINGS, 0, 0, &initial_window(0)).unwrap();
     for id in [1, 3, 5] {
         pair.begin(id, END_STREAM);
@@ -162,8 +162,8 @@ fn responses_are_sent_in_turns_and_within_the_windows() {
 }
 
 #[test]
-fn bodies_that_nobody_takes_hold_up_no_other() {
-    let mut pair = Pair::new(4);
+fn unread_request_bodies_do_not_block_other_streams() {
+    let mut pair = TestConnection::new(4);
     for id in [1, 3, 5] {
         pair.begin(id, 0);
         assert_eq!(pair.upload(id, 1 << 20), INITIAL_WINDOW as usize);
@@ -181,7 +181,7 @@ fn bodies_that_nobody_takes_hold_up_no_other() {
 
 #[test]
 fn uploads_that_stall_with_large_windows_block_no_other_upload() {
-    let mut pair = Pair::new(128);
+    let mut pair = TestConnection::new(128);
     for id in (1..20).step_by(2) {
         pair.begin(id, 0);
         for _ in 0..2 {
@@ -200,7 +200,7 @@ fn uploads_that_stall_with_large_windows_block_no_other_upload() {
 
 #[test]
 fn the_connection_window_is_renewed_for_uploads_that_exceed_it() {
-    let mut pair = Pair::new(1);
+    let mut pair = TestConnection::new(1);
     for _ in 0..3 * (frame::NUMBER_MAX >> 14) {
         pair.session.renew_connection_window(1 << 14);
         *pair.windows.get_mut(&0).unwrap() -= 1 << 14;
@@ -211,7 +211,7 @@ fn the_connection_window_is_renewed_for_uploads_that_exceed_it() {
 
 #[test]
 fn an_invalid_header_fails_only_its_request_and_keeps_the_table_intact() {
-    let mut pair = Pair::new(10);
+    let mut pair = TestConnection::new(10);
     // Both invalid fields enter the table. The last two requests refer to the first of them: whole, and by its name.
     let fields: [&[u8]; 4] = [b"\x40\x03x-a\x02a\x1b", b"\x40\x03X-B\x01b", b"\xbf", b"\x0f\x30\x02ok"];
     let heads = [1, 3, 5, 7].into_iter().zip(fields).map(|(id, field)| {
@@ -235,7 +235,7 @@ fn broken_frames_are_reported_with_their_own_error_codes() {
         (WINDOW_UPDATE, 0, 0, &[0; 5], Code::FrameSize),
         (WINDOW_UPDATE, 0, 0, &[0; 4], Code::Protocol),
     ] {
-        let mut pair = Pair::new(10);
+        let mut pair = TestConnection::new(10);
         pair.begin(1, 0);
         assert_eq!(pair.send(kind, flags, id, payload), Err(expected), "{kind} {payload:?}");
     }
@@ -246,7 +246,7 @@ fn an_error_of_one_stream_resets_only_that_stream() {
     for (kind, payload, code) in
         [(DATA, &b"late"[..], Code::StreamClosed), (WINDOW_UPDATE, &[0; 4], Code::Protocol)]
     {
-        let mut pair = Pair::new(10);
+        let mut pair = TestConnection::new(10);
         pair.begin(1, END_STREAM);
         pair.send(kind, 0, 1, payload).unwrap();
         assert_eq!(pair.read(), [(RST_STREAM, 0, 1, vec![0, 0, 0, code as u8])]);
@@ -255,7 +255,7 @@ fn an_error_of_one_stream_resets_only_that_stream() {
 
 #[test]
 fn only_response_data_counts_as_progress_for_a_stream_that_waits_for_its_turn() {
-    let (mut pair, minute) = (Pair::new(10), Duration::from_secs(60));
+    let (mut pair, minute) = (TestConnection::new(10), Duration::from_secs(60));
     let start = pair.now;
     for id in [1, 3] {
         pair.begin(id, END_STREAM);
@@ -272,16 +272,16 @@ fn only_response_data_counts_as_progress_for_a_stream_that_waits_for_its_turn() 
 }
 
 #[test]
-fn who_sends_more_than_a_window_allows_is_sent_away() {
-    let mut pair = Pair::new(2);
+fn exceeding_a_window_is_a_flow_control_error() {
+    let mut pair = TestConnection::new(2);
     pair.begin(1, 0);
     pair.upload(1, 1 << 20);
     assert_eq!(pair.send(DATA, 0, 1, b"x"), Err(Code::FlowControl));
 }
 
 #[test]
-fn an_upload_that_was_on_its_way_when_it_was_refused_is_no_flood() {
-    let mut pair = Pair::new(128);
+fn data_in_flight_on_a_reset_stream_is_not_a_flood() {
+    let mut pair = TestConnection::new(128);
     for id in [3, 5] {
         pair.begin(id, 0);
         for _ in 0..2 {
@@ -297,8 +297,8 @@ fn an_upload_that_was_on_its_way_when_it_was_refused_is_no_flood() {
 }
 
 #[test]
-fn what_came_before_a_reset_is_given_back_and_is_no_whole_body() {
-    let mut pair = Pair::new(1);
+fn data_before_a_reset_is_delivered_as_an_incomplete_body() {
+    let mut pair = TestConnection::new(1);
     pair.begin(1, 0);
     pair.send(DATA, END_STREAM, 1, b"bye").unwrap();
     pair.send(RST_STREAM, 0, 1, &[0; 4]).unwrap();
@@ -307,8 +307,8 @@ fn what_came_before_a_reset_is_given_back_and_is_no_whole_body() {
 }
 
 #[test]
-fn a_stream_has_its_place_until_the_client_knows_that_it_is_over() {
-    let mut pair = Pair::new(1);
+fn a_stream_holds_its_concurrency_slot_until_it_closes() {
+    let mut pair = TestConnection::new(1);
     pair.begin(1, END_STREAM);
     pair.send(HEADERS, END_HEADERS, 3, POST).unwrap();
     pair.send(DATA, 0, 3, b"on its way").unwrap();
@@ -322,12 +322,12 @@ fn a_stream_has_its_place_until_the_client_knows_that_it_is_over() {
     pair.respond(7, 0);
     pair.read();
     [1, 5, 7].into_iter().for_each(|id| pair.session.finish(id));
-    assert_eq!(pair.read(), [(RST_STREAM, 0, 7, vec![0; 4])], "only who still sends is told");
+    assert_eq!(pair.read(), [(RST_STREAM, 0, 7, vec![0; 4])], "only the stream that is still uploading is reset");
 }
 
 #[test]
-fn a_request_that_is_reset_at_once_is_counted_and_not_handed_out() {
-    let mut pair = Pair::new(2);
+fn an_immediately_reset_request_is_counted_but_not_dispatched() {
+    let mut pair = TestConnection::new(2);
     for id in (1..20).step_by(2) {
         pair.send(HEADERS, END_HEADERS | END_STREAM, id, POST).unwrap();
         pair.send(RST_STREAM, 0, id, &[0; 4]).unwrap();
@@ -337,11 +337,11 @@ fn a_request_that_is_reset_at_once_is_counted_and_not_handed_out() {
 }
 
 #[test]
-fn a_connection_that_closes_takes_the_requests_that_were_on_their_way() {
-    let mut pair = Pair::new(10);
+fn graceful_shutdown_accepts_requests_in_flight() {
+    let mut pair = TestConnection::new(10);
     pair.session.close();
     let [(GOAWAY, _, _, first), (PING, _, _, ping)] = &pair.read()[..] else {
-        panic!("it says nothing else")
+        panic!("expected exactly GOAWAY and PING")
     };
     assert_eq!(number(first), frame::NUMBER_MAX);
     pair.begin(1, END_STREAM);
@@ -357,8 +357,8 @@ fn a_connection_that_closes_takes_the_requests_that_were_on_their_way() {
 }
 
 #[test]
-fn what_asks_for_nothing_is_a_flood_by_its_rate_not_by_its_total() {
-    let mut pair = Pair::new(10);
+fn flood_detection_limits_the_rate_and_not_the_total() {
+    let mut pair = TestConnection::new(10);
     let start = pair.now;
     for (periods, expected) in [(1, Ok(())), (2, Ok(())), (3, Ok(())), (3, Err(Code::EnhanceYourCalm))] {
         pair.now = start + credit::PERIOD * periods;
@@ -369,7 +369,7 @@ fn what_asks_for_nothing_is_a_flood_by_its_rate_not_by_its_total() {
 
 #[test]
 fn early_hints_do_not_accumulate_for_a_client_that_does_not_read() {
-    let mut pair = Pair::new(1);
+    let mut pair = TestConnection::new(1);
     pair.begin(1, END_STREAM);
     for _ in 0..50_000 {
         pair.session.send_fields(1, Some(StatusCode::EARLY_HINTS), &HeaderMap::new(), false).unwrap();
@@ -380,8 +380,8 @@ fn early_hints_do_not_accumulate_for_a_client_that_does_not_read() {
 }
 
 #[test]
-fn who_asks_and_does_not_read_has_to_wait() {
-    let mut pair = Pair::new(10);
+fn input_pauses_while_the_client_does_not_read() {
+    let mut pair = TestConnection::new(10);
     while pair.session.takes_input() {
         pair.send(PING, 0, 0, &[0; 8]).unwrap();
     }
@@ -390,9 +390,9 @@ fn who_asks_and_does_not_read_has_to_wait() {
 }
 
 #[test]
-fn no_input_panics_and_it_does_not_matter_how_it_is_cut() {
+fn no_input_panics_or_depends_on_read_boundaries() {
     bolero::check!().for_each(|input: &[u8]| {
-        // Frames of few kinds, streams and bytes, so that they meet.
+        // Use few frame types and stream ids, so that the frames interact.
         let mut bytes = Vec::new();
         for piece in input.split(|byte| *byte == 0xff) {
             let [kind, flags, id, payload @ ..] = piece else { continue };
@@ -402,7 +402,7 @@ fn no_input_panics_and_it_does_not_matter_how_it_is_cut() {
             frame::write(&mut bytes, kind % 11, *flags, u32::from(id % 6), &payload);
         }
         let [whole, cut] = [bytes.len().max(1), 1].map(|length| {
-            let mut pair = Pair::new(2);
+            let mut pair = TestConnection::new(2);
             let received = bytes.chunks(length).try_for_each(|piece| pair.session.receive(piece, pair.now));
             let requests: Vec<_> = std::iter::from_fn(|| pair.session.next_request()).collect();
             (received, format!("{requests:?}"), pair.read())
@@ -412,10 +412,10 @@ fn no_input_panics_and_it_does_not_matter_how_it_is_cut() {
 }
 
 #[test]
-fn no_input_in_any_order_loses_a_place_or_a_byte_of_the_window() {
+fn no_input_leaks_a_stream_slot_or_window_bytes() {
     const STREAMS: u32 = 4;
     bolero::check!().for_each(|input: &[u8]| {
-        let (mut pair, mut next, mut responded) = (Pair::new(STREAMS), 1_u32, Vec::new());
+        let (mut pair, mut next, mut responded) = (TestConnection::new(STREAMS), 1_u32, Vec::new());
         let (mut allowed, mut sent) = (frame::WINDOW_DEFAULT as usize, 0);
         for &[step, choice] in input.as_chunks().0 {
             let (id, size) =

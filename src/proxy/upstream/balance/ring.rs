@@ -1,24 +1,24 @@
-//! Consistent hashing: the same key goes to the same endpoint, on every worker and every node.
+//! Multi-probe consistent hashing (Appleton and O'Reilly, 2015).
 //!
-//! Multi-probe consistent hashing (Appleton and O'Reilly, "Multi-probe consistent hashing", 2015): a key is
-//! hashed several times and the endpoint whose point follows most closely on one of the hashes has it. Endpoints
-//! need few points to have even shares, so thousands of them are compiled in milliseconds; and as on Karger's
-//! ring a key changes hands only if its new endpoint was added or its old one is gone or may not be used:
-//! adding one to n - 1 moves 1/n of the keys. Maglev's table would be looked up once and moves about twice as many.
-//! Invariant: nothing here depends on anything but ids and weights.
+//! A key is hashed several times, and goes to the endpoint whose ring point follows any of the hashes most
+//! closely. Few points per endpoint give even shares, so a ring of thousands of endpoints builds in
+//! milliseconds. As on Karger's ring, adding the n-th endpoint moves only 1/n of the keys; Maglev needs just
+//! one lookup, but moves about twice as many.
+//!
+//! The result depends only on endpoint ids and weights, so all workers and nodes agree.
 
-/// Points of the heaviest endpoint, which has from half of them to all.
+/// Maximum number of ring points per endpoint. The heaviest endpoint gets at least half as many.
 const POINTS: u64 = 64;
-/// Hashes of a key.
+/// The number of times that each key is hashed.
 const PROBES: u64 = 5;
-/// 2^64 divided by the golden ratio: multiples of it are far apart.
+/// 2^64 divided by the golden ratio, the increment of SplitMix64.
 pub(super) const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The endpoints' points in order.
+/// A hash ring with the sorted points of all endpoints.
 #[derive(Debug)]
 pub(crate) struct Ring {
     points: Vec<(u64, u32)>,
-    /// By the leading bits of a hash: the first point that is not before all hashes with these bits.
+    /// For each hash prefix, the index of the first point with that prefix or a higher one.
     starts: Vec<u32>,
     shift: u32,
 }
@@ -26,15 +26,16 @@ pub(crate) struct Ring {
 // === impl Ring ===
 
 impl Ring {
-    /// Each endpoint's id and weight.
+    /// Builds a ring from the id and weight of each endpoint.
     pub(crate) fn new(endpoints: impl Iterator<Item = (u64, u32)> + Clone) -> Self {
         let heaviest = endpoints.clone().map(|(_, weight)| weight).max().unwrap_or(1);
-        // A power of two: a new weight seldom changes how many points the others have.
+        // Round to a power of two, so that changing one weight rarely changes the point counts of other
+        // endpoints.
         let unit = u64::from(heaviest).next_power_of_two();
         let mut points = Vec::new();
-        for (place, (id, weight)) in endpoints.enumerate() {
+        for (index, (id, weight)) in endpoints.enumerate() {
             let count = (POINTS * u64::from(weight) / unit).max(1);
-            points.extend((1..=count).map(|point| (mix(id ^ mix(point)), place as u32)));
+            points.extend((1..=count).map(|point| (mix(id ^ mix(point)), index as u32)));
         }
         points.sort_unstable();
         let bits = points.len().max(2).next_power_of_two().trailing_zeros();
@@ -50,8 +51,8 @@ impl Ring {
         Self { points, starts, shift }
     }
 
-    /// The place of the key's endpoint. While it is not `usable` or not `admit`ted, the next closest has its
-    /// keys, so that they spread over all others.
+    /// Returns the index of the key's endpoint. If `usable` or `admit` rejects an endpoint, its keys go to
+    /// the next closest, which spreads them over all others.
     pub(crate) fn find(
         &self,
         key: u64,
@@ -60,34 +61,34 @@ impl Ring {
     ) -> Option<usize> {
         let mut refused: Vec<usize> = Vec::new();
         loop {
-            let is_passed_over = |place: usize| !usable(place) || refused.contains(&place);
+            let is_skipped = |index: usize| !usable(index) || refused.contains(&index);
             let probes =
-                (0..PROBES).filter_map(|probe| self.after(mix(key ^ mix(probe << 32)), is_passed_over));
-            let place = probes.min()?.1 as usize;
-            if admit(place) {
-                return Some(place);
+                (0..PROBES).filter_map(|probe| self.after(mix(key ^ mix(probe << 32)), is_skipped));
+            let index = probes.min()?.1 as usize;
+            if admit(index) {
+                return Some(index);
             }
-            refused.push(place);
+            refused.push(index);
         }
     }
 
-    /// The first point after `hash` that is not passed over: how far, and whose.
-    fn after(&self, hash: u64, is_passed_over: impl Fn(usize) -> bool) -> Option<(u64, u32)> {
+    /// Returns the distance and endpoint of the first point after `hash` that is not skipped.
+    fn after(&self, hash: u64, is_skipped: impl Fn(usize) -> bool) -> Option<(u64, u32)> {
         let start = self.starts[(hash >> self.shift) as usize] as usize;
         let start = start + self.points[start..].iter().take_while(|(point, _)| *point < hash).count();
         let mut around = self.points[start..].iter().chain(&self.points[..start]);
-        let (point, place) = around.find(|(_, place)| !is_passed_over(*place as usize))?;
-        Some((point.wrapping_sub(hash), *place))
+        let (point, index) = around.find(|(_, index)| !is_skipped(*index as usize))?;
+        Some((point.wrapping_sub(hash), *index))
     }
 }
 
-/// FNV-1a, its bits mixed: the same on every machine and in every build.
+/// Hashes with FNV-1a and a final mix. The result is stable across machines and releases.
 pub(crate) fn hash_of(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     mix(bytes.iter().fold(0xcbf2_9ce4_8422_2325, step))
 }
 
-/// The end of splitmix64: every bit depends on every bit.
+/// The SplitMix64 finalizer, which makes every output bit depend on every input bit.
 pub(super) fn mix(bits: u64) -> u64 {
     let bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -106,7 +107,7 @@ mod tests {
 
     fn ring(weights: &[u32]) -> Ring {
         let endpoints: Vec<_> =
-            weights.iter().enumerate().map(|(place, weight)| (id(place), *weight)).collect();
+            weights.iter().enumerate().map(|(index, weight)| (id(index), *weight)).collect();
         Ring::new(endpoints.into_iter())
     }
 
@@ -144,10 +145,10 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_endpoint_s_keys_spread_over_the_others_and_come_back() {
+    fn keys_of_an_unusable_endpoint_spread_over_the_others() {
         let ring = ring(&[1; 5]);
         let all = owners(&ring, |_| true);
-        let without = owners(&ring, |place| place != 2);
+        let without = owners(&ring, |index| index != 2);
         for (before, after) in all.iter().zip(&without) {
             assert!(before == after || *before == 2);
         }
@@ -160,7 +161,7 @@ mod tests {
 
     #[test]
     fn the_hash_never_changes() {
-        // Nodes of different builds serve together.
+        // Nodes of different releases must map a key to the same endpoint.
         assert_eq!(hash_of(b"10.0.0.1:8080"), 16_626_783_001_958_982_370);
         let owners: Vec<_> =
             (0..8).map(|key| ring(&[1; 4]).find(mix(key), |_| true, |_| true).unwrap()).collect();

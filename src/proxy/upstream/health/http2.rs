@@ -1,4 +1,4 @@
-//! Probes over HTTP/2: a connection for one request.
+//! HTTP/2 and gRPC health probes. Each probe uses its own connection.
 
 use std::future::poll_fn;
 
@@ -13,10 +13,10 @@ use crate::proxy::framing::response::HEAD_BYTES_MAX;
 
 /// `HealthCheckResponse { status: SERVING }` as a gRPC message.
 const SERVING: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
-/// A longer response is none.
+/// Maximum size to read of a gRPC health response.
 const BYTES_MAX: usize = 64;
 
-/// The status of the response to GET of a URL.
+/// Sends a GET and returns the response status.
 pub(super) async fn get(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     url: &str,
@@ -24,14 +24,15 @@ pub(super) async fn get(
 ) -> Result<u16, String> {
     let mut request = Request::get(url).body(()).map_err(|error| error.to_string())?;
     *request.headers_mut() = fields.clone();
-    ask(stream, async |requests| {
+    with_connection(stream, async |requests| {
         let (response, _) = requests.send_request(request, true)?;
         Ok(response.await?.status().as_u16())
     })
     .await
 }
 
-/// Whether `grpc.health.v1.Health/Check` says that a service is served; none: that the server as a whole is well.
+/// Calls `grpc.health.v1.Health/Check` and succeeds on `SERVING`. Without `service`, it checks the whole
+/// server.
 pub(crate) async fn ask_grpc(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     scheme: &str,
@@ -40,7 +41,7 @@ pub(crate) async fn ask_grpc(
     fields: &HeaderMap,
 ) -> Result<(), String> {
     let question = HealthCheckRequest { service: service.unwrap_or_default().to_owned() }.encode_to_vec();
-    // Not compressed, and its length.
+    // The gRPC message prefix is a compression flag and the length.
     let mut framed = vec![0];
     framed.extend(u32::try_from(question.len()).unwrap_or(u32::MAX).to_be_bytes());
     framed.extend(question);
@@ -50,7 +51,7 @@ pub(crate) async fn ask_grpc(
         .body(());
     let mut request = request.map_err(|error| error.to_string())?;
     request.headers_mut().extend(fields.clone());
-    let (message, status) = ask(stream, async |requests| {
+    let (message, status) = with_connection(stream, async |requests| {
         let (response, mut sending) = requests.send_request(request, false)?;
         sending.send_data(framed.into(), true)?;
         read(response).await
@@ -59,14 +60,14 @@ pub(crate) async fn ask_grpc(
     match (status.as_deref(), service) {
         (Some("0"), _) if message == SERVING => Ok(()),
         (Some("0"), _) => Err("it does not serve".to_owned()),
-        // NOT_FOUND
+        // gRPC status 5 is NOT_FOUND.
         (Some("5"), Some(service)) => Err(format!("it does not know the service `{service}`")),
         (Some(status), _) => Err(format!("it responded with grpc-status {status}")),
         (None, _) => Err("the response is not gRPC".to_owned()),
     }
 }
 
-/// A response's message, and its `grpc-status`.
+/// Reads the message and the `grpc-status` of a response.
 async fn read(response: ResponseFuture) -> Result<(Vec<u8>, Option<String>), h2::Error> {
     let status = |fields: &HeaderMap| Some(fields.get("grpc-status")?.to_str().ok()?.to_owned());
     let (head, mut body) = response.await?.into_parts();
@@ -80,8 +81,8 @@ async fn read(response: ResponseFuture) -> Result<(Vec<u8>, Option<String>), h2:
     Ok((message, trailers.as_ref().and_then(status).or_else(|| status(&head.headers))))
 }
 
-/// Runs one exchange on a connection of its own.
-async fn ask<T>(
+/// Performs the HTTP/2 handshake and drives the connection until `exchange` completes.
+async fn with_connection<T>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     exchange: impl AsyncFnOnce(&mut SendRequest<Bytes>) -> Result<T, h2::Error>,
 ) -> Result<T, String> {
