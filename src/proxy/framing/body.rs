@@ -5,7 +5,9 @@ use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
 
-use crate::proxy::framing::line::{Lines, Wrong, field, name_of, shared, value_of, without_end};
+use crate::proxy::framing::line::{
+    Lines, ParseError, field, parse_name, parse_value, shared, strip_line_ending,
+};
 
 /// Splits the bytes of a body into data and trailer frames.
 #[derive(Debug, Default)]
@@ -20,7 +22,7 @@ pub(super) struct BodyReader {
 /// A state machine that validates the framing of a body and finds its end.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Body {
-    left: Left,
+    left: Remaining,
     /// The total size of the chunk extensions in this body.
     extension_bytes: usize,
     /// The size of the current chunk's extension.
@@ -41,7 +43,7 @@ enum ByteKind {
 
 /// The unread remainder of a body, and how it is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Left {
+pub(super) enum Remaining {
     #[default]
     Nothing,
     Length(u64),
@@ -82,18 +84,16 @@ const TRAILERS_MAX: usize = 64;
 /// The length of the CRLF that ends the trailer section.
 const END_OF_TRAILERS: usize = 2;
 
-const MALFORMED: Wrong = Wrong::Malformed("a chunk of the body is malformed");
-
-// === impl BodyReader ===
+const MALFORMED: ParseError = ParseError::Malformed("a chunk of the body is malformed");
 
 impl BodyReader {
-    pub(super) fn begin(&mut self, left: Left) {
+    pub(super) fn begin(&mut self, left: Remaining) {
         self.body.begin(left);
         self.open = !self.body.has_ended();
     }
 
     /// Starts a response body. Unlike requests, responses may pad their chunk sizes with spaces.
-    pub(super) fn begin_response(&mut self, left: Left) {
+    pub(super) fn begin_response(&mut self, left: Remaining) {
         self.body.allows_padding = true;
         self.begin(left);
     }
@@ -114,8 +114,8 @@ impl BodyReader {
 
     /// Validates the body bytes that arrived with the head, without consuming them, so that a malformed
     /// message can be rejected before any of it is forwarded.
-    pub(super) fn judge(&self, bytes: &[u8]) -> Result<(), Wrong> {
-        if matches!(self.body.left, Left::Chunk(_)) {
+    pub(super) fn validate_buffered(&self, bytes: &[u8]) -> Result<(), ParseError> {
+        if matches!(self.body.left, Remaining::Chunk(_)) {
             let (mut trial, mut rest) = (self.body.clone(), bytes);
             while !rest.is_empty() && !trial.has_ended() {
                 rest = trial.take(rest)?;
@@ -126,14 +126,14 @@ impl BodyReader {
 
     /// Handles EOF, which completes the body only if it has neither a length nor chunked encoding.
     pub(super) fn end(&mut self) {
-        self.open &= self.body.left != Left::UntilClose;
+        self.open &= self.body.left != Remaining::UntilClose;
     }
 
     /// Consumes and returns the next frame. Returns `None` if the body has ended or more input is needed.
-    pub(super) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, Wrong> {
-        if self.body.left == Left::Length(bytes.len() as u64) {
+    pub(super) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ParseError> {
+        if self.body.left == Remaining::Length(bytes.len() as u64) {
             // Move the whole buffer out, because sharing it would cost an allocation.
-            self.begin(Left::Nothing);
+            self.begin(Remaining::Nothing);
             return Ok(Some(Frame::data(std::mem::take(bytes))));
         }
         let mut data = None;
@@ -169,71 +169,67 @@ impl BodyReader {
         let trailers = Bytes::from(std::mem::take(&mut self.trailers));
         let mut fields = HeaderMap::new();
         for line in trailers.split_inclusive(|byte| *byte == b'\n') {
-            let line = without_end(line)?;
+            let line = strip_line_ending(line)?;
             if !line.is_empty() {
                 let (name, value) = field(line)?;
-                fields.append(name_of(name)?, value_of(shared(value, &trailers))?);
+                fields.append(parse_name(name)?, parse_value(shared(value, &trailers))?);
             }
         }
         Ok(Some(Frame::trailers(fields)))
     }
 }
 
-// === impl Left ===
-
-impl Left {
+impl Remaining {
     /// The state at the start of a chunked body.
-    pub(super) const CHUNKS: Left = Left::Chunk(Chunk::Size { value: 0, digits: 0 });
+    pub(super) const CHUNKS: Remaining = Remaining::Chunk(Chunk::Size { value: 0, digits: 0 });
 
-    pub(super) fn length(length: u64) -> Left {
-        if length == 0 { Left::Nothing } else { Left::Length(length) }
+    pub(super) fn length(length: u64) -> Remaining {
+        if length == 0 { Remaining::Nothing } else { Remaining::Length(length) }
     }
 }
 
-// === impl Body ===
-
 impl Body {
-    pub(super) fn begin(&mut self, left: Left) {
+    pub(super) fn begin(&mut self, left: Remaining) {
         self.left = left;
         self.extension_bytes = 0;
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        self.left == Left::Nothing
+        self.left == Remaining::Nothing
     }
 
     fn next_byte_kind(&self) -> ByteKind {
         match self.left {
-            Left::Length(_) | Left::UntilClose | Left::Chunk(Chunk::Data(_)) => ByteKind::Data,
-            Left::Chunk(Chunk::Trailers) => ByteKind::Trailers,
-            Left::Nothing | Left::Chunk(_) => ByteKind::Framing,
+            Remaining::Length(_) | Remaining::UntilClose | Remaining::Chunk(Chunk::Data(_)) => ByteKind::Data,
+            Remaining::Chunk(Chunk::Trailers) => ByteKind::Trailers,
+            Remaining::Nothing | Remaining::Chunk(_) => ByteKind::Framing,
         }
     }
 
     /// Returns the number of remaining data bytes, if known.
     fn data_left(&self) -> Option<u64> {
         match self.left {
-            Left::Nothing => Some(0),
-            Left::Length(left) => Some(left),
-            Left::Chunk(_) | Left::UntilClose => None,
+            Remaining::Nothing => Some(0),
+            Remaining::Length(left) => Some(left),
+            Remaining::Chunk(_) | Remaining::UntilClose => None,
         }
     }
 
     /// Consumes a prefix of `bytes`, which must not be empty, and returns the rest.
-    pub(super) fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], Wrong> {
+    pub(super) fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         match self.left {
-            Left::Nothing => Ok(bytes),
-            Left::UntilClose => Ok(&[]),
-            Left::Length(left) => {
+            Remaining::Nothing => Ok(bytes),
+            Remaining::UntilClose => Ok(&[]),
+            Remaining::Length(left) => {
                 let (left, rest) = skip_data(left, bytes);
-                self.left = Left::length(left);
+                self.left = Remaining::length(left);
                 Ok(rest)
             }
-            Left::Chunk(chunk) => self.take_chunk(chunk, bytes),
+            Remaining::Chunk(chunk) => self.take_chunk(chunk, bytes),
         }
     }
 
-    fn take_chunk<'a>(&mut self, chunk: Chunk, bytes: &'a [u8]) -> Result<&'a [u8], Wrong> {
+    fn take_chunk<'a>(&mut self, chunk: Chunk, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         let (byte, rest) = (bytes[0], &bytes[1..]);
         let next = match (chunk, byte) {
             (Chunk::Size { value, digits }, _) if byte.is_ascii_hexdigit() && digits < 15 => {
@@ -260,7 +256,7 @@ impl Body {
                 if self.chunk_extension_bytes > EXTENSION_BYTES_MAX
                     || self.extension_bytes > EXTENSIONS_BYTES_MAX
                 {
-                    return Err(Wrong::Malformed("the chunk extensions are too long"));
+                    return Err(ParseError::Malformed("the chunk extensions are too long"));
                 }
                 Chunk::Extension(size)
             }
@@ -273,7 +269,7 @@ impl Body {
             (Chunk::Data(left), _) => {
                 let (left, rest) = skip_data(left, bytes);
                 self.left =
-                    Left::Chunk(if left == 0 { Chunk::DataCarriageReturn } else { Chunk::Data(left) });
+                    Remaining::Chunk(if left == 0 { Chunk::DataCarriageReturn } else { Chunk::Data(left) });
                 return Ok(rest);
             }
             (Chunk::DataCarriageReturn, b'\r') => Chunk::DataLineFeed,
@@ -281,20 +277,20 @@ impl Body {
             (Chunk::Trailers, _) => return self.take_trailers(bytes),
             _ => return Err(MALFORMED),
         };
-        self.left = Left::Chunk(next);
+        self.left = Remaining::Chunk(next);
         Ok(rest)
     }
 
-    fn take_trailers<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], Wrong> {
+    fn take_trailers<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         if let Some(line) = self.lines.next(&mut bytes, TRAILERS_BYTES_MAX)? {
-            let line = without_end(line)?;
+            let line = strip_line_ending(line)?;
             if line.is_empty() {
-                self.left = Left::Nothing;
+                self.left = Remaining::Nothing;
             } else {
                 field(line)?;
                 self.trailers += 1;
                 if self.trailers > TRAILERS_MAX {
-                    return Err(Wrong::TooLarge);
+                    return Err(ParseError::TooLarge);
                 }
             }
         }

@@ -129,8 +129,6 @@ fn host(list: &[u8]) -> Result<String, ()> {
     Ok(name.iter().map(|byte| byte.to_ascii_lowercase() as char).collect())
 }
 
-// === impl Reader ===
-
 impl<'a> Reader<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], ()> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or(())?;

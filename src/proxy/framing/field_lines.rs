@@ -79,7 +79,7 @@ mod tests {
     use http::{HeaderMap, HeaderName, header};
 
     use super::*;
-    use crate::proxy::framing::response::{Due, Part, ResponseFraming};
+    use crate::proxy::framing::response::{Part, ResponseFraming, ResponseKind};
 
     #[test]
     fn control_characters_are_found_at_every_offset() {
@@ -96,10 +96,10 @@ mod tests {
     fn check_fast_path(response: &[u8]) -> bool {
         let [(mut quick, mut rest), (mut usual, mut usual_rest)] = [(); 2].map(|()| {
             let mut framing = ResponseFraming::default();
-            framing.begin(Due::Response);
+            framing.begin(ResponseKind::Response);
             (framing, Bytes::copy_from_slice(response))
         });
-        let Some(read) = quick.next_in_lines(&mut rest, |name, _| name == b"x-read") else {
+        let Some(read) = quick.next_head_fast(&mut rest, |name, _| name == b"x-read") else {
             assert_eq!(rest, response);
             return false;
         };

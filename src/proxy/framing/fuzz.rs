@@ -22,7 +22,7 @@ use crate::{
     config::document::Limits,
     proxy::framing::{
         request,
-        response::{Due, read},
+        response::{ResponseKind, read},
     },
 };
 
@@ -171,15 +171,18 @@ fn request_tokens_parse_consistently() {
         // Most token sequences fail on the first line, so also try them after a valid prefix.
         check_requests(&[b"POST / HTTP/1.1\r\nHost: a\r\n", &token_sequence(choices)[..]].concat());
         check_requests(
-            &[b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", &token_sequence(choices)[..]]
-                .concat(),
+            &[
+                b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n",
+                &token_sequence(choices)[..],
+            ]
+            .concat(),
         );
     });
 }
 
 // === responses ===
 
-fn check_responses(bytes: &[u8], due: Due) {
+fn check_responses(bytes: &[u8], due: ResponseKind) {
     let whole = read(&mut [bytes].into_iter(), due);
     // Ignore the kind of error, because with two defects it depends on how the input is split.
     let found = |pieces: &mut dyn Iterator<Item = &[u8]>| read(pieces, due).map_err(drop);
@@ -198,7 +201,7 @@ fn check_responses(bytes: &[u8], due: Due) {
         panic!("the handshake waits")
     };
     let mut request = Request::new(Empty::new());
-    if due == Due::ResponseToHead {
+    if due == ResponseKind::ResponseToHead {
         *request.method_mut() = Method::HEAD;
     }
     let mut response = pin!(async { sender.send_request(request).await?.into_body().collect().await });
@@ -219,8 +222,8 @@ fn check_responses(bytes: &[u8], due: Due) {
 #[test]
 fn responses_parse_consistently() {
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
-        check_responses(bytes, Due::Response);
-        check_responses(bytes, Due::ResponseToHead);
+        check_responses(bytes, ResponseKind::Response);
+        check_responses(bytes, ResponseKind::ResponseToHead);
     });
 }
 
@@ -228,7 +231,7 @@ fn responses_parse_consistently() {
 fn response_tokens_parse_consistently() {
     bolero::check!().with_iterations(5000).for_each(|choices: &[u8]| {
         let choices = &choices[..choices.len().min(24)];
-        for due in [Due::Response, Due::ResponseToHead] {
+        for due in [ResponseKind::Response, ResponseKind::ResponseToHead] {
             check_responses(&token_sequence(choices), due);
             check_responses(&[b"HTTP/1.1 200 OK\r\n", &token_sequence(choices)[..]].concat(), due);
             let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";

@@ -7,7 +7,7 @@ use crate::proxy::worker::error::ProxyError;
 
 /// The reason why a request or response cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wrong {
+pub(crate) enum ParseError {
     Malformed(&'static str),
     TooLarge,
     /// The peer uses TLS or HTTP/2. The text suggests the configuration change.
@@ -25,18 +25,14 @@ pub(super) struct Lines {
     pub(super) bytes: usize,
 }
 
-// === impl Wrong ===
-
-impl From<Wrong> for ProxyError {
-    fn from(wrong: Wrong) -> Self {
+impl From<ParseError> for ProxyError {
+    fn from(wrong: ParseError) -> Self {
         match wrong {
-            Wrong::Malformed(why) | Wrong::OtherProtocol(why) => Self::Malformed(why),
-            Wrong::TooLarge => Self::HeadTooLarge,
+            ParseError::Malformed(why) | ParseError::OtherProtocol(why) => Self::Malformed(why),
+            ParseError::TooLarge => Self::HeadTooLarge,
         }
     }
 }
-
-// === impl Lines ===
 
 impl Lines {
     /// Returns the next line including its LF, or `None` if the line is incomplete. Fails if all lines
@@ -45,7 +41,7 @@ impl Lines {
         &'a mut self,
         bytes: &mut &'b [u8],
         bytes_max: usize,
-    ) -> Result<Option<&'a [u8]>, Wrong> {
+    ) -> Result<Option<&'a [u8]>, ParseError> {
         if std::mem::take(&mut self.taken) {
             self.partial.clear();
         }
@@ -54,7 +50,7 @@ impl Lines {
         *bytes = rest;
         self.bytes += piece.len();
         if self.bytes > bytes_max {
-            return Err(Wrong::TooLarge);
+            return Err(ParseError::TooLarge);
         }
         if end.is_some() && self.partial.is_empty() {
             return Ok(Some(piece));
@@ -75,13 +71,13 @@ impl Lines {
     }
 }
 
-pub(super) const BAD_FIELD: Wrong = Wrong::Malformed("a field's name or value cannot be passed on");
+pub(super) const BAD_FIELD: ParseError = ParseError::Malformed("a header's name or value is invalid");
 
-pub(super) fn name_of(name: &[u8]) -> Result<HeaderName, Wrong> {
+pub(super) fn parse_name(name: &[u8]) -> Result<HeaderName, ParseError> {
     HeaderName::from_bytes(name).map_err(|_| BAD_FIELD)
 }
 
-pub(super) fn value_of(value: Bytes) -> Result<HeaderValue, Wrong> {
+pub(super) fn parse_value(value: Bytes) -> Result<HeaderValue, ParseError> {
     HeaderValue::from_maybe_shared(value).map_err(|_| BAD_FIELD)
 }
 
@@ -94,32 +90,32 @@ pub(super) fn shared(part: &[u8], whole: &Bytes) -> Bytes {
 
 /// Strips the CRLF from a line. A bare LF is rejected although RFC 9112, section 2.2 allows it, because
 /// parsers that disagree about line endings enable request smuggling.
-pub(super) fn without_end(line: &[u8]) -> Result<&[u8], Wrong> {
-    line.strip_suffix(b"\r\n").ok_or(Wrong::Malformed("a line does not end with CRLF"))
+pub(super) fn strip_line_ending(line: &[u8]) -> Result<&[u8], ParseError> {
+    line.strip_suffix(b"\r\n").ok_or(ParseError::Malformed("a line does not end with CRLF"))
 }
 
 /// Validates a header line and returns its name and trimmed value.
-pub(super) fn field(line: &[u8]) -> Result<(&[u8], &[u8]), Wrong> {
+pub(super) fn field(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
     let (name, value) = split_field(line)?;
     if name.is_empty() || !name.iter().all(|byte| is_token(*byte)) {
-        return Err(Wrong::Malformed("a field's name is not a token"));
+        return Err(ParseError::Malformed("a field's name is not a token"));
     }
     // A fold has no early exit, so the compiler can vectorize it.
     let control =
         value.iter().fold(false, |bad, byte| bad | (*byte < 0x20) & (*byte != b'\t') | (*byte == 0x7f));
     if control {
-        return Err(Wrong::Malformed("a field's value has a control character"));
+        return Err(ParseError::Malformed("a field's value has a control character"));
     }
     Ok((name, value))
 }
 
-/// Splits a header line at its colon. The caller must validate the results with [`name_of`] and [`value_of`].
-pub(super) fn split_field(line: &[u8]) -> Result<(&[u8], &[u8]), Wrong> {
+/// Splits a header line at its colon. The caller must validate the results with [`parse_name`] and [`parse_value`].
+pub(super) fn split_field(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
     if matches!(line.first(), Some(b' ' | b'\t')) {
-        return Err(Wrong::Malformed("a field is folded over more than one line"));
+        return Err(ParseError::Malformed("a field is folded over more than one line"));
     }
     let Some(colon) = memchr::memchr(b':', line) else {
-        return Err(Wrong::Malformed("a field has no colon"));
+        return Err(ParseError::Malformed("a field has no colon"));
     };
     Ok((&line[..colon], trim_whitespace(&line[colon + 1..])))
 }
@@ -152,12 +148,12 @@ const TOKEN: [bool; 256] = {
 
 /// Parses a Content-Length of at most 15 digits. Signs, leading zeros, lists and longer numbers are rejected,
 /// because another parser could read them differently.
-pub(super) fn content_length(value: &[u8]) -> Result<u64, Wrong> {
+pub(super) fn content_length(value: &[u8]) -> Result<u64, ParseError> {
     let plain = (1..=15).contains(&value.len())
         && value.iter().all(u8::is_ascii_digit)
         && (value.len() == 1 || value[0] != b'0');
     if !plain {
-        return Err(Wrong::Malformed("Content-Length is not one plain number"));
+        return Err(ParseError::Malformed("Content-Length is not one plain number"));
     }
     Ok(value.iter().fold(0, |length, digit| length * 10 + u64::from(digit - b'0')))
 }

@@ -1,13 +1,13 @@
-//! Where one message ends and the next begins, read strictly and once.
+//! Strict parsers that determine where each message begins and ends.
 //!
-//! Job: [`request::RequestFraming`] reads requests out of a client's bytes, and [`response::ResponseFraming`] responses
-//! out of an endpoint's. Both refuse what two parsers could read in two ways (RFC 9112, section 11.2): Content-Length
-//! with Transfer-Encoding, two Content-Lengths, obs-fold, a bare LF, space before the colon, a broken chunk, more than
-//! one Host, a target that names another host. They also hold the bounds on a head. [`Framing`] checks the same for a
-//! server that reads its requests itself; `line`, `body` and `target` are what all of them are made of. `http2` holds its
-//! requests to the same rules. Invariant: the
-//! cost is linear in the bytes, however they are cut into pieces. Neighbours: `reader` and `connection` feed them,
-//! `control::admin` has its own calls checked; docs/security.md has the rules for users.
+//! To prevent request smuggling (RFC 9112, section 11.2), [`request::RequestFraming`] rejects requests that
+//! two parsers could read differently: Content-Length with Transfer-Encoding, a repeated Content-Length or
+//! Host, obs-fold, a bare LF, whitespace before a colon, a malformed chunk, or a target that contradicts
+//! Host. `http2` applies the same rules, and [`Framing`] applies them for servers with their own parser.
+//! [`response::ResponseFraming`] also rejects ambiguity, but normalizes harmless irregularities.
+//!
+//! All parsers enforce size limits, and take linear time however the input is split. docs/security.md
+//! describes the rules for users.
 
 pub(super) mod client_hello;
 pub(super) mod proxy_protocol;
@@ -26,22 +26,22 @@ mod target;
 use std::sync::Arc;
 
 use self::{
-    body::{Body, Left},
-    line::{Lines, Wrong, field, is_token, without_end},
+    body::{Body, Remaining},
+    line::{Lines, ParseError, field, is_token, strip_line_ending},
     target::Authority,
 };
 use crate::{config::document::Limits, proxy::worker::error::ProxyError};
 
-/// The place in a client's stream of bytes, for a server that reads them itself.
+/// Validates a stream of HTTP/1 requests for a server that parses them with another library.
 #[derive(Debug)]
 pub struct Framing {
     head: Head,
-    /// Ended, unless one is under way.
+    /// The framing state of the current request body.
     body: Body,
     limits: Arc<Limits>,
 }
 
-/// The head being read.
+/// The validation state of the request head being parsed.
 #[derive(Debug, Default)]
 struct Head {
     bytes: Lines,
@@ -49,7 +49,7 @@ struct Head {
     fields: usize,
     empty_lines: usize,
     http_11: bool,
-    /// Of a target in absolute-form.
+    /// The authority of the target, if the target is in absolute-form.
     authority: Option<Authority>,
     has_host: bool,
     has_authorization: bool,
@@ -60,25 +60,24 @@ struct Head {
     expects_continue: bool,
 }
 
-/// A line of a head that holds the rules.
+/// A validated line of a request head.
 enum Line<'a> {
     Request { method: &'a [u8], target: &'a [u8] },
     Field { name: &'a [u8], value: &'a [u8] },
 }
 
-// === impl Framing ===
-
 impl Framing {
-    /// Of a connection that begins.
+    /// Creates a validator for a new connection.
     #[must_use]
     pub fn new(limits: Arc<Limits>) -> Self {
         Self { head: Head::default(), body: Body::default(), limits }
     }
 
-    /// Takes the next bytes.
+    /// Validates the next bytes from the client.
     ///
     /// # Errors
-    /// What two parsers could read in two ways; what follows is no better.
+    /// Returns the reason if a request is malformed, ambiguous or too large. The caller must then close the
+    /// connection.
     pub fn check(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -95,32 +94,30 @@ impl Framing {
     }
 }
 
-// === impl Head ===
-
 const NO_METHOD: ProxyError = ProxyError::Malformed("the method is not a token");
 const METHOD_BYTES_MAX: usize = 32;
-/// Two spaces, the version and CRLF.
+/// The length of a request line apart from method and target: two spaces, the version and CRLF.
 const VERSION_BYTES: usize = 12;
-/// RFC 9112, section 2.2: at least one empty line before a request line is passed over. Old clients send one
-/// after a body.
+/// Maximum number of blank lines ignored before a request (RFC 9112, section 2.2). Old clients send one after
+/// a body.
 const EMPTY_LINES_MAX: usize = 2;
 
 impl Head {
-    /// Whether any of it is here.
+    /// Returns whether any byte of the head has arrived.
     fn has_begun(&self) -> bool {
         self.bytes.bytes > 0
     }
 
-    /// Takes lines and hands each to `read`, up to the empty one that ends the head: then it says what follows.
+    /// Validates lines and passes each to `read`. Returns the body's framing once the head is complete.
     fn take(
         &mut self,
         bytes: &mut &[u8],
         limits: &Limits,
-        mut read: impl FnMut(Line<'_>) -> Result<(), Wrong>,
-    ) -> Result<Option<Left>, ProxyError> {
+        mut read: impl FnMut(Line<'_>) -> Result<(), ParseError>,
+    ) -> Result<Option<Remaining>, ProxyError> {
         let mut lines = std::mem::take(&mut self.bytes);
         while let Some(line) = lines.next(bytes, limits.header_bytes)? {
-            let line = without_end(line)?;
+            let line = strip_line_ending(line)?;
             if !line.is_empty() {
                 read(self.line(line, limits)?)?;
             } else if self.lines > 0 {
@@ -134,7 +131,8 @@ impl Head {
             if unfinished.len() > limits.uri_bytes + METHOD_BYTES_MAX + VERSION_BYTES {
                 return Err(ProxyError::UriTooLong);
             }
-            // Who speaks another protocol here, TLS for one, waits for a word after its first one.
+            // Reject other protocols, such as TLS, on the first byte, because such a client waits for a reply
+            // and may never send a line feed.
             if unfinished.first().is_some_and(|first| !is_token(*first) && *first != b'\r') {
                 return Err(NO_METHOD);
             }
@@ -151,7 +149,7 @@ impl Head {
         Ok(())
     }
 
-    /// Takes one line without its end.
+    /// Validates one line, given without its CRLF.
     fn line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<Line<'a>, ProxyError> {
         self.lines += 1;
         if self.lines == 1 {
@@ -162,7 +160,7 @@ impl Head {
         Ok(Line::Field { name, value })
     }
 
-    /// Takes a field, whose form is judged.
+    /// Applies the count limit and the header-specific rules to a syntactically valid header.
     fn field(&mut self, name: &[u8], value: &[u8], fields_max: usize) -> Result<(), ProxyError> {
         self.fields += 1;
         if self.fields > fields_max {
@@ -201,7 +199,7 @@ impl Head {
         Ok(Line::Request { method, target })
     }
 
-    /// Takes what is asked for, and how.
+    /// Validates the method and the request target.
     fn target(&mut self, method: &[u8], target: &[u8], limits: &Limits) -> Result<(), ProxyError> {
         if target.len() > limits.uri_bytes {
             return Err(ProxyError::UriTooLong);
@@ -212,7 +210,7 @@ impl Head {
         }
         match method {
             b"CONNECT" => return Err(ProxyError::NotImplemented("CONNECT is for forward proxies")),
-            // It would show the client the fields that are added on the way.
+            // TRACE would reveal to the client the headers that the gateway adds.
             b"TRACE" => return Err(ProxyError::NotImplemented("TRACE is not forwarded")),
             _ => {}
         }
@@ -233,7 +231,7 @@ impl Head {
         Ok(())
     }
 
-    /// RFC 9110, section 10.1.1; HTTP/1.0 does not know it.
+    /// Handles the Expect header, which is ignored in HTTP/1.0 (RFC 9110, section 10.1.1).
     fn expect(&mut self, value: &[u8]) -> Result<(), ProxyError> {
         if self.http_11 && !value.eq_ignore_ascii_case(b"100-continue") {
             return Err(ProxyError::ExpectationFailed);
@@ -242,7 +240,8 @@ impl Head {
         Ok(())
     }
 
-    /// What checks the first and what serves by the last would let another one in.
+    /// Rejects a second Authorization header, because the gateway could verify one while the service uses the
+    /// other.
     fn authorization(&mut self) -> Result<(), ProxyError> {
         if std::mem::replace(&mut self.has_authorization, true) {
             return Err(ProxyError::Malformed("there is more than one Authorization"));
@@ -258,7 +257,7 @@ impl Head {
         Ok(())
     }
 
-    /// RFC 9112, sections 6.1 and 6.3.
+    /// Accepts only a single `chunked` coding (RFC 9112, sections 6.1 and 6.3).
     fn transfer_encoding(&mut self, value: &[u8]) -> Result<(), ProxyError> {
         if self.chunked || !self.http_11 {
             return Err(ProxyError::Malformed("Transfer-Encoding is repeated or not allowed in HTTP/1.0"));
@@ -277,8 +276,8 @@ impl Head {
         Ok(())
     }
 
-    /// What follows this head.
-    fn body(&self) -> Result<Left, ProxyError> {
+    /// Validates the complete head and returns how the body is delimited.
+    fn body(&self) -> Result<Remaining, ProxyError> {
         if self.http_11 && !self.has_host {
             return Err(ProxyError::Malformed("there is no Host"));
         }
@@ -286,8 +285,8 @@ impl Head {
             (Some(_), true) => {
                 Err(ProxyError::Malformed("there are both Content-Length and Transfer-Encoding"))
             }
-            (None, true) => Ok(Left::CHUNKS),
-            (length, false) => Ok(Left::length(length.unwrap_or(0))),
+            (None, true) => Ok(Remaining::CHUNKS),
+            (length, false) => Ok(Remaining::length(length.unwrap_or(0))),
         }
     }
 }

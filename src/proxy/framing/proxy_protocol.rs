@@ -221,7 +221,10 @@ mod tests {
             from("[2001:db8::1]:0", "[2001:db8::2]:65535", 44)
         );
         for unknown in ["PROXY UNKNOWN\r\n", "PROXY UNKNOWN ffff:: whatever\r\n"] {
-            assert_eq!(parse_complete(unknown.as_bytes()), Header::Whole { length: unknown.len(), addresses: None });
+            assert_eq!(
+                parse_complete(unknown.as_bytes()),
+                Header::Whole { length: unknown.len(), addresses: None }
+            );
         }
     }
 

@@ -15,14 +15,14 @@ use crate::{
         framing::{
             Head, Line,
             body::BodyReader,
-            line::{BAD_FIELD, Wrong, name_of, shared, value_of},
+            line::{BAD_FIELD, ParseError, parse_name, parse_value, shared},
         },
         worker::error::ProxyError,
     },
 };
 
 /// The header map capacity for a typical request, including the headers that the proxy adds.
-pub(super) const FIELDS_USUAL: usize = 24;
+pub(super) const TYPICAL_HEADER_COUNT: usize = 24;
 /// A low estimate of a header line's length, used to allocate a smaller map for a short head.
 const FIELD_BYTES: usize = 16;
 
@@ -54,8 +54,6 @@ pub(crate) struct RequestHead {
     pub(crate) expects_continue: bool,
 }
 
-// === impl RequestFraming ===
-
 impl RequestFraming {
     pub(crate) fn new(limits: Arc<Limits>) -> Self {
         Self { unfinished: None, body: BodyReader::default(), limits }
@@ -86,11 +84,11 @@ impl RequestFraming {
                 Line::Request { method: name, target: text } => {
                     *method = Method::from_bytes(name).map_err(|_| BAD_FIELD)?;
                     *target = Uri::from_maybe_shared(shared(text, bytes))
-                        .map_err(|_| Wrong::Malformed("the request target is malformed"))?;
-                    headers.reserve((bytes.len() / FIELD_BYTES).min(FIELDS_USUAL));
+                        .map_err(|_| ParseError::Malformed("the request target is malformed"))?;
+                    headers.reserve((bytes.len() / FIELD_BYTES).min(TYPICAL_HEADER_COUNT));
                 }
                 Line::Field { name, value } => {
-                    headers.append(name_of(name)?, value_of(shared(value, bytes))?);
+                    headers.append(parse_name(name)?, parse_value(shared(value, bytes))?);
                 }
             }
             Ok(())
@@ -103,7 +101,7 @@ impl RequestFraming {
         };
         let PartialHead { head, method, target, headers } = read;
         self.body.begin(left);
-        self.body.judge(bytes)?;
+        self.body.validate_buffered(bytes)?;
         let (mut parts, ()) = Request::new(()).into_parts();
         (parts.method, parts.uri, parts.headers) = (method, target, headers);
         parts.version = if head.http_11 { Version::HTTP_11 } else { Version::HTTP_10 };

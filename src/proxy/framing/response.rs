@@ -11,9 +11,9 @@ use http_body::Frame;
 use hyper::ext::ReasonPhrase;
 
 use crate::proxy::framing::{
-    body::{BodyReader, Left},
+    body::{BodyReader, Remaining},
     field_lines::FieldLines,
-    line::{self, Lines, Wrong, name_of, shared, split_field, value_of},
+    line::{self, Lines, ParseError, parse_name, parse_value, shared, split_field},
 };
 
 /// The response parser state of one endpoint connection.
@@ -38,7 +38,7 @@ pub(crate) enum Part {
 
 /// The kind of response that the parser expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Due {
+pub(crate) enum ResponseKind {
     #[default]
     Response,
     /// A response to HEAD, which has no body regardless of its headers.
@@ -50,7 +50,7 @@ enum ResponseState {
     /// No response is outstanding.
     #[default]
     Idle,
-    Head(Due),
+    Head(ResponseKind),
     Body,
     /// After `101 Switching Protocols`, the connection no longer carries HTTP.
     Switched,
@@ -78,16 +78,14 @@ const SPEAKS_HTTP2: &str =
     "the endpoint speaks HTTP/2: write `protocol: h2c` for its service (`h2` with `tls`)";
 const SPEAKS_TLS: &str = "the endpoint speaks TLS: write `tls: {}` for its service";
 
-const DIFFERENT_LENGTHS: Wrong = Wrong::Malformed("there are different Content-Lengths");
+const DIFFERENT_LENGTHS: ParseError = ParseError::Malformed("there are different Content-Lengths");
 
 /// The header map capacity for a typical response, so that the map is allocated only once.
-const FIELDS_USUAL: usize = 12;
-
-// === impl ResponseFraming ===
+const TYPICAL_HEADER_COUNT: usize = 12;
 
 impl ResponseFraming {
     /// Prepares to parse the response to a new request.
-    pub(crate) fn begin(&mut self, due: Due) {
+    pub(crate) fn begin(&mut self, due: ResponseKind) {
         self.state = ResponseState::Head(due);
         self.lines.restart();
     }
@@ -114,7 +112,7 @@ impl ResponseFraming {
 
     /// Consumes and returns the next head or body frame. Returns `None` if the response has ended, the
     /// protocol has switched, or more input is needed.
-    pub(crate) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Part>, Wrong> {
+    pub(crate) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Part>, ParseError> {
         match self.state {
             ResponseState::Idle | ResponseState::Switched => Ok(None),
             ResponseState::Head(due) => self.next_head(bytes, due),
@@ -133,11 +131,11 @@ impl ResponseFraming {
         self.has_ended()
     }
 
-    fn next_head(&mut self, bytes: &mut Bytes, due: Due) -> Result<Option<Part>, Wrong> {
+    fn next_head(&mut self, bytes: &mut Bytes, due: ResponseKind) -> Result<Option<Part>, ParseError> {
         let mut rest = &bytes[..];
         let mut head = None;
         while let Some(line) = self.lines.next(&mut rest, HEAD_BYTES_MAX)? {
-            let line = self.head.without_end(line)?;
+            let line = self.head.strip_line_ending(line)?;
             if !line.is_empty() || self.head.lines == 0 {
                 self.head.line(line, bytes)?;
                 continue;
@@ -174,12 +172,12 @@ impl ResponseFraming {
     ///
     /// Only headers that `is_read` selects, by lower-case name and value, enter the header map. Framing
     /// headers are dropped, and the rest are returned as raw lines.
-    pub(crate) fn next_in_lines(
+    pub(crate) fn next_head_fast(
         &mut self,
         bytes: &mut Bytes,
         is_read: impl Fn(&[u8], &[u8]) -> bool,
-    ) -> Option<Result<(response::Parts, FieldLines), Wrong>> {
-        if self.state != ResponseState::Head(Due::Response) || self.lines.bytes > 0 {
+    ) -> Option<Result<(response::Parts, FieldLines), ParseError>> {
+        if self.state != ResponseState::Head(ResponseKind::Response) || self.lines.bytes > 0 {
             return None;
         }
         let all = &bytes[..bytes.len().min(HEAD_BYTES_MAX)];
@@ -199,7 +197,7 @@ impl ResponseFraming {
                 b"connection" if value.eq_ignore_ascii_case(b"keep-alive") => {}
                 b"content-length" | b"transfer-encoding" | b"connection" => return None,
                 _ if is_read(name, value) => {
-                    let (name, value) = (name_of(name).ok()?, value_of(shared(value, bytes)).ok()?);
+                    let (name, value) = (parse_name(name).ok()?, parse_value(shared(value, bytes)).ok()?);
                     head.headers.try_append(name, value).ok()?;
                 }
                 _ => return Some(true),
@@ -207,11 +205,16 @@ impl ResponseFraming {
             Some(false)
         })?;
         bytes.advance(all.len() - rest.len());
-        Some(self.end_head(head, bytes, Due::Response).map(|head| (head, lines)))
+        Some(self.end_head(head, bytes, ResponseKind::Response).map(|head| (head, lines)))
     }
 
     /// Completes a head and starts the body. `bytes` is the input that has arrived after the head.
-    fn end_head(&mut self, head: Head, bytes: &[u8], due: Due) -> Result<response::Parts, Wrong> {
+    fn end_head(
+        &mut self,
+        head: Head,
+        bytes: &[u8],
+        due: ResponseKind,
+    ) -> Result<response::Parts, ParseError> {
         self.body.begin_response(head.body_framing(due)?);
         self.persistent = head.is_persistent();
         self.state = match head.status {
@@ -220,7 +223,7 @@ impl ResponseFraming {
             _ => ResponseState::Body,
         };
         if self.state == ResponseState::Body {
-            self.body.judge(bytes)?;
+            self.body.validate_buffered(bytes)?;
         }
         head.into_parts()
     }
@@ -232,11 +235,9 @@ impl ResponseFraming {
     }
 }
 
-// === impl Head ===
-
 impl Head {
     /// Parses a line without its line ending. The header value shares memory with `source` where possible.
-    fn line(&mut self, line: &[u8], source: &Bytes) -> Result<(), Wrong> {
+    fn line(&mut self, line: &[u8], source: &Bytes) -> Result<(), ParseError> {
         self.lines += 1;
         if self.lines == 1 {
             return self.status_line(line);
@@ -268,37 +269,39 @@ impl Head {
             }
             17 if name.eq_ignore_ascii_case(b"transfer-encoding") => {
                 if self.chunked || !self.http_11 || !value.eq_ignore_ascii_case(b"chunked") {
-                    return Err(Wrong::Malformed("Transfer-Encoding is not chunked, once, in HTTP/1.1"));
+                    return Err(ParseError::Malformed(
+                        "Transfer-Encoding requires HTTP/1.1 and must be `chunked`",
+                    ));
                 }
                 self.chunked = true;
             }
             _ => {}
         }
         if self.headers.is_empty() {
-            self.headers.reserve(FIELDS_USUAL);
+            self.headers.reserve(TYPICAL_HEADER_COUNT);
         }
-        let added = self.headers.try_append(name_of(name)?, value_of(shared(value, source))?);
-        added.map(drop).map_err(|_| Wrong::TooLarge)
+        let added = self.headers.try_append(parse_name(name)?, parse_value(shared(value, source))?);
+        added.map(drop).map_err(|_| ParseError::TooLarge)
     }
 
     /// Strips CRLF or a bare LF (RFC 9112, section 2.2). All header lines must end the same way, because a
     /// lone LF may have been injected into a value. The status line is exempt, as a different program often
     /// writes it.
-    fn without_end<'a>(&mut self, line: &'a [u8]) -> Result<&'a [u8], Wrong> {
+    fn strip_line_ending<'a>(&mut self, line: &'a [u8]) -> Result<&'a [u8], ParseError> {
         let (line, ends_with_lf) = match line {
             [line @ .., b'\r', b'\n'] => (line, false),
             [line @ .., _] => (line, true),
             [] => (line, false),
         };
         if self.lines > 0 && *self.ends_with_lf.get_or_insert(ends_with_lf) != ends_with_lf {
-            return Err(Wrong::Malformed("some lines end with CRLF and some with LF"));
+            return Err(ParseError::Malformed("some lines end with CRLF and some with LF"));
         }
         Ok(line)
     }
 
     /// Parses the status line (RFC 9112, section 4). The space before an empty reason may be missing.
-    fn status_line(&mut self, line: &[u8]) -> Result<(), Wrong> {
-        const MALFORMED: Wrong = Wrong::Malformed("the status line is not `HTTP/1.1 200 reason`");
+    fn status_line(&mut self, line: &[u8]) -> Result<(), ParseError> {
+        const MALFORMED: ParseError = ParseError::Malformed("the status line is not `HTTP/1.1 200 reason`");
         reject_other_protocol(line)?;
         let (version, rest) = line.split_at_checked(9).ok_or(MALFORMED)?;
         self.http_11 = match version {
@@ -325,15 +328,17 @@ impl Head {
     }
 
     /// Determines how the body is delimited (RFC 9112, section 6.3).
-    fn body_framing(&self, due: Due) -> Result<Left, Wrong> {
+    fn body_framing(&self, due: ResponseKind) -> Result<Remaining, ParseError> {
         if self.content_length.is_some() && self.chunked {
-            return Err(Wrong::Malformed("there are both Content-Length and Transfer-Encoding"));
+            return Err(ParseError::Malformed("there are both Content-Length and Transfer-Encoding"));
         }
         Ok(match (self.content_length, self.chunked) {
-            _ if due == Due::ResponseToHead || matches!(self.status, 101 | 204 | 304) => Left::Nothing,
-            (_, true) => Left::CHUNKS,
-            (Some(length), false) => Left::length(length),
-            (None, false) => Left::UntilClose,
+            _ if due == ResponseKind::ResponseToHead || matches!(self.status, 101 | 204 | 304) => {
+                Remaining::Nothing
+            }
+            (_, true) => Remaining::CHUNKS,
+            (Some(length), false) => Remaining::length(length),
+            (None, false) => Remaining::UntilClose,
         })
     }
 
@@ -342,10 +347,10 @@ impl Head {
         !self.close && (self.http_11 || self.keep_alive)
     }
 
-    fn into_parts(self) -> Result<response::Parts, Wrong> {
+    fn into_parts(self) -> Result<response::Parts, ParseError> {
         let status = StatusCode::from_u16(self.status);
         let (mut parts, ()) = http::Response::new(()).into_parts();
-        parts.status = status.map_err(|_| Wrong::Malformed("there is no such status"))?;
+        parts.status = status.map_err(|_| ParseError::Malformed("there is no such status"))?;
         parts.version = if self.http_11 { Version::HTTP_11 } else { Version::HTTP_10 };
         parts.headers = self.headers;
         if let Some(reason) = self.reason {
@@ -356,7 +361,7 @@ impl Head {
 }
 
 /// Parses a Content-Length that may be a list of identical values (RFC 9110, section 8.6).
-fn parse_length_list(value: &[u8]) -> Result<u64, Wrong> {
+fn parse_length_list(value: &[u8]) -> Result<u64, ParseError> {
     let mut lengths =
         value.split(|byte| *byte == b',').map(|length| line::content_length(length.trim_ascii()));
     let first = lengths.next().unwrap_or(Err(DIFFERENT_LENGTHS))?;
@@ -364,19 +369,22 @@ fn parse_length_list(value: &[u8]) -> Result<u64, Wrong> {
 }
 
 /// Fails with a configuration hint if the response starts like TLS or HTTP/2.
-fn reject_other_protocol(beginning: &[u8]) -> Result<(), Wrong> {
+fn reject_other_protocol(beginning: &[u8]) -> Result<(), ParseError> {
     match beginning {
         // An HTTP/2 server starts with a SETTINGS frame (RFC 9113, section 3.4).
-        [0, 0, _, 4, ..] => Err(Wrong::OtherProtocol(SPEAKS_HTTP2)),
+        [0, 0, _, 4, ..] => Err(ParseError::OtherProtocol(SPEAKS_HTTP2)),
         // A TLS alert or handshake record (RFC 8446, section 5.1).
-        [0x15 | 0x16, 3, ..] => Err(Wrong::OtherProtocol(SPEAKS_TLS)),
+        [0x15 | 0x16, 3, ..] => Err(ParseError::OtherProtocol(SPEAKS_TLS)),
         _ => Ok(()),
     }
 }
 
 #[cfg(test)]
 /// Parses a response from `pieces`. Returns its body, or `None` if the response is incomplete.
-pub(super) fn read(pieces: &mut dyn Iterator<Item = &[u8]>, due: Due) -> Result<Option<Vec<u8>>, Wrong> {
+pub(super) fn read(
+    pieces: &mut dyn Iterator<Item = &[u8]>,
+    due: ResponseKind,
+) -> Result<Option<Vec<u8>>, ParseError> {
     let mut framing = ResponseFraming::default();
     framing.begin(due);
     let mut data = Vec::new();
@@ -390,7 +398,7 @@ pub(super) fn read(pieces: &mut dyn Iterator<Item = &[u8]>, due: Due) -> Result<
             }
         }
         if framing.has_ended() && !bytes.is_empty() {
-            return Err(Wrong::Malformed("there are bytes that belong to no request"));
+            return Err(ParseError::Malformed("there are bytes that belong to no request"));
         }
     }
     Ok(framing.has_ended().then_some(data))
@@ -402,7 +410,7 @@ mod tests {
 
     /// Asserts the same result for input fed whole and byte by byte. `Ok(None)` means an incomplete response.
     #[track_caller]
-    fn check(bytes: &[u8], due: Due, expected: Result<Option<&str>, ()>) {
+    fn check(bytes: &[u8], due: ResponseKind, expected: Result<Option<&str>, ()>) {
         let expected = expected.map(|data| data.map(|data| data.as_bytes().to_vec()));
         let text = String::from_utf8_lossy(bytes);
         let whole = read(&mut [bytes].into_iter(), due).map_err(drop);
@@ -412,7 +420,8 @@ mod tests {
 
     #[test]
     fn response_boundaries_follow_status_length_and_chunks() {
-        let ends = |response: &str, data: &str| check(response.as_bytes(), Due::Response, Ok(Some(data)));
+        let ends =
+            |response: &str, data: &str| check(response.as_bytes(), ResponseKind::Response, Ok(Some(data)));
         ends("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", "abc");
         ends("HTTP/1.1 200\r\nContent-Length: 0\r\n\r\n", "");
         let chunked = "HTTP/1.1 200 \r\nTransfer-Encoding: Chunked\r\n\r\n3;x=y\r\nabc\r\n2\r\nde\r\n0\r\n";
@@ -421,8 +430,8 @@ mod tests {
         ends("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early\r\nLink: a\r\n\r\nHTTP/1.1 204 No\r\n\r\n", "");
         ends("HTTP/1.1 304 Not Modified\r\nContent-Length: 100\r\n\r\n", "");
         ends("HTTP/1.0 999 What\r\nContent-Length: 0\r\n\r\n", "");
-        check(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n", Due::ResponseToHead, Ok(Some("")));
-        let goes_on = |response: &str| check(response.as_bytes(), Due::Response, Ok(None));
+        check(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n", ResponseKind::ResponseToHead, Ok(Some("")));
+        let goes_on = |response: &str| check(response.as_bytes(), ResponseKind::Response, Ok(None));
         goes_on("HTTP/1.1 200 OK\r\n\r\nuntil the end");
         goes_on("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab");
         goes_on("HTTP/1.1 101 Switching Protocols\r\n\r\n\0any\nthing");
@@ -450,8 +459,8 @@ mod tests {
             "X: a\0b",
             "no colon",
         ] {
-            check(&head(fields), Due::Response, Err(()));
-            check(&head(fields), Due::ResponseToHead, Err(()));
+            check(&head(fields), ResponseKind::Response, Err(()));
+            check(&head(fields), ResponseKind::ResponseToHead, Err(()));
         }
         for response in [
             "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n",
@@ -470,9 +479,9 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nabc",
             "HTTP/1.1 204 No Content\r\nContent-Length: 3\r\n\r\nabc",
         ] {
-            check(response.as_bytes(), Due::Response, Err(()));
+            check(response.as_bytes(), ResponseKind::Response, Err(()));
         }
-        check(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", Due::ResponseToHead, Err(()));
+        check(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", ResponseKind::ResponseToHead, Err(()));
     }
 
     #[test]
@@ -485,9 +494,9 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX: 1\r\nContent-Length: 2\r\n\r\nok",
             "HTTP/1.1 200 OK\r\nContent-Length: 2, 2\r\nX: 1\r\n\r\nok",
         ] {
-            check(response.as_bytes(), Due::Response, Ok(Some("ok")));
+            check(response.as_bytes(), ResponseKind::Response, Ok(Some("ok")));
             let mut framing = ResponseFraming::default();
-            framing.begin(Due::Response);
+            framing.begin(ResponseKind::Response);
             let mut bytes = Bytes::copy_from_slice(response.as_bytes());
             let Ok(Some(Part::Head(head))) = framing.next(&mut bytes) else { panic!("{response}") };
             assert_eq!(
@@ -497,15 +506,15 @@ mod tests {
             assert_eq!(head.headers.len(), 2, "{response}");
         }
         let chunks = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2   \r\nok\r\n0 \r\n\r\n";
-        check(chunks.as_bytes(), Due::Response, Ok(Some("ok")));
+        check(chunks.as_bytes(), ResponseKind::Response, Ok(Some("ok")));
         for size in ["2 2", " 2", "2\t", &format!("2{}", " ".repeat(40))] {
             let chunks = chunks.replace("2   ", size);
-            check(chunks.as_bytes(), Due::Response, Err(()));
+            check(chunks.as_bytes(), ResponseKind::Response, Err(()));
         }
         let many = "Link: </a>\r\n".repeat(1_000);
         check(
             format!("HTTP/1.1 200 OK\r\n{many}Content-Length: 2\r\n\r\nok").as_bytes(),
-            Due::Response,
+            ResponseKind::Response,
             Ok(Some("ok")),
         );
     }
@@ -516,9 +525,9 @@ mod tests {
             [(&b"\0\0\x12\x04\0\0\0\0\0"[..], SPEAKS_HTTP2), (b"\x15\x03\x01\0\x02\x02\x46", SPEAKS_TLS)]
         {
             let mut framing = ResponseFraming::default();
-            framing.begin(Due::Response);
+            framing.begin(ResponseKind::Response);
             let read = framing.next(&mut Bytes::copy_from_slice(bytes));
-            assert!(matches!(read, Err(Wrong::OtherProtocol(why)) if why == expected), "{read:?}");
+            assert!(matches!(read, Err(ParseError::OtherProtocol(why)) if why == expected), "{read:?}");
         }
     }
 
@@ -526,7 +535,7 @@ mod tests {
     fn bytes_after_a_response_are_not_consumed() {
         let mut bytes = Bytes::from_static(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\naHTTP/1.1 200");
         let mut framing = ResponseFraming::default();
-        framing.begin(Due::Response);
+        framing.begin(ResponseKind::Response);
         assert!(matches!(framing.next(&mut bytes), Ok(Some(Part::Head(_)))));
         assert!(
             matches!(framing.next(&mut bytes), Ok(Some(Part::Body(frame))) if frame.data_ref().unwrap() == "a")
@@ -540,7 +549,7 @@ mod tests {
         let mut bytes =
             Bytes::from_static(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\nx\r\n");
         let mut framing = ResponseFraming::default();
-        framing.begin(Due::Response);
+        framing.begin(ResponseKind::Response);
         assert!(framing.next(&mut bytes).is_err());
     }
 
@@ -550,7 +559,7 @@ mod tests {
             b"HTTP/1.1 200 Fine\r\nSet-Cookie: a\r\nX-Odd:\t \xff\xfe \r\nset-cookie: b\r\nContent-Length: 0\r\n\r\n",
         );
         let mut framing = ResponseFraming::default();
-        framing.begin(Due::Response);
+        framing.begin(ResponseKind::Response);
         let Ok(Some(Part::Head(head))) = framing.next(&mut bytes) else { panic!("no head") };
         let cookies: Vec<_> = head.headers.get_all("set-cookie").iter().collect();
         assert_eq!(cookies, ["a", "b"]);
@@ -567,7 +576,7 @@ mod tests {
             ("HTTP/1.0 204 No\r\nConnection: Keep-Alive\r\n\r\n", true),
         ] {
             let mut framing = ResponseFraming::default();
-            framing.begin(Due::Response);
+            framing.begin(ResponseKind::Response);
             assert!(framing.next(&mut Bytes::from_static(head.as_bytes())).unwrap().is_some());
             assert_eq!(framing.is_persistent(), expected, "{head}");
         }
@@ -582,7 +591,7 @@ mod tests {
             ("HTTP/1.1 200 OK\r\n", false),
         ] {
             let mut framing = ResponseFraming::default();
-            framing.begin(Due::Response);
+            framing.begin(ResponseKind::Response);
             let mut bytes = Bytes::from_static(response.as_bytes());
             while framing.next(&mut bytes).unwrap().is_some() {}
             assert_eq!(framing.end(), expected, "{response}");
@@ -592,10 +601,10 @@ mod tests {
     #[test]
     fn oversized_response_heads_are_rejected() {
         let fields = "X: 1\r\n".repeat(HEAD_BYTES_MAX / 6);
-        check(format!("HTTP/1.1 200 OK\r\n{fields}\r\n").as_bytes(), Due::Response, Err(()));
+        check(format!("HTTP/1.1 200 OK\r\n{fields}\r\n").as_bytes(), ResponseKind::Response, Err(()));
         let long = "x".repeat(HEAD_BYTES_MAX);
-        check(format!("HTTP/1.1 200 OK\r\nX: {long}").as_bytes(), Due::Response, Err(()));
+        check(format!("HTTP/1.1 200 OK\r\nX: {long}").as_bytes(), ResponseKind::Response, Err(()));
         let interim = "HTTP/1.1 100 Continue\r\n\r\n".repeat(HEAD_BYTES_MAX / 25 + 1);
-        check(interim.as_bytes(), Due::Response, Err(()));
+        check(interim.as_bytes(), ResponseKind::Response, Err(()));
     }
 }

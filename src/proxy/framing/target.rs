@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use crate::proxy::framing::line::Wrong;
+use crate::proxy::framing::line::ParseError;
 
 /// The authority of an absolute-form target, stored for comparison with the Host header.
 #[derive(Debug)]
@@ -11,16 +11,16 @@ pub(super) struct Authority {
     default_port: &'static [u8],
 }
 
-const MALFORMED: Wrong = Wrong::Malformed("the request target is malformed");
+const MALFORMED: ParseError = ParseError::Malformed("the request target is malformed");
 
 /// Validates a request target (RFC 9112, section 3.2) and returns its authority, if any.
-pub(super) fn target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, Wrong> {
+pub(super) fn target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, ParseError> {
     let query = memchr::memchr(b'?', target).unwrap_or(target.len());
     let is_plain = |byte: &u8| TARGET[usize::from(*byte)];
     if !target[..query].iter().all(is_plain)
         || !target[query..].iter().all(|byte| is_plain(byte) || *byte == b'\\')
     {
-        return Err(Wrong::Malformed("the request target has a character that must be encoded"));
+        return Err(ParseError::Malformed("the request target has a character that must be encoded"));
     }
     match target {
         [b'/', ..] => Ok(None),
@@ -29,7 +29,7 @@ pub(super) fn target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, 
     }
 }
 
-fn parse_absolute_form(target: &[u8]) -> Result<Authority, Wrong> {
+fn parse_absolute_form(target: &[u8]) -> Result<Authority, ParseError> {
     let after = |scheme: &[u8]| {
         let (start, rest) = target.split_at_checked(scheme.len())?;
         start.eq_ignore_ascii_case(scheme).then_some(rest)
@@ -72,12 +72,10 @@ fn is_host_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b'~' | b':')
 }
 
-// === impl Authority ===
-
 impl Authority {
-    pub(super) fn new(host: &[u8], is_secure: bool) -> Result<Self, Wrong> {
+    pub(super) fn new(host: &[u8], is_secure: bool) -> Result<Self, ParseError> {
         if !is_host(host) {
-            return Err(Wrong::Malformed("the host of the request target is malformed"));
+            return Err(ParseError::Malformed("the host of the request target is malformed"));
         }
         Ok(Self { host: host.into(), default_port: if is_secure { b":443" } else { b":80" } })
     }

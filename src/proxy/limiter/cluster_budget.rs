@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use super::{BudgetShare, Limiter, OwnerQuestion, Spent, WHOLE};
+use super::{BudgetShare, Limiter, OwnerQuestion, Usage, WHOLE};
 use crate::config::document::Budget;
 
 /// A handle to this node's limiter for a cluster-wide budget.
@@ -25,8 +25,6 @@ pub struct ClusterBudgets {
     all: Vec<ClusterBudget>,
     by_key: Vec<ClusterBudget>,
 }
-
-// === impl ClusterBudgets ===
 
 impl ClusterBudgets {
     pub(crate) fn new(mut all: Vec<ClusterBudget>) -> Self {
@@ -59,8 +57,6 @@ impl ClusterBudgets {
     }
 }
 
-// === impl ClusterBudget ===
-
 impl ClusterBudget {
     pub(crate) fn new(budget: &str, route: Option<&str>, limiter: &Arc<Limiter>) -> Self {
         let name = route.map_or_else(|| budget.into(), |route| format!("{budget}@{route}").into());
@@ -81,7 +77,7 @@ impl ClusterBudget {
     /// Returns whether the budget limits each key separately.
     #[must_use]
     pub fn is_by_key(&self) -> bool {
-        matches!(self.limiter.spent, Spent::ByKey(_))
+        matches!(self.limiter.spent, Usage::ByKey(_))
     }
 
     /// Sets the channel for admission queries to the owner node, if the budget is too small to divide among
@@ -96,12 +92,12 @@ impl ClusterBudget {
     /// admitted. Returns `None` if this node's lease has expired, as in a partition.
     #[must_use]
     pub fn admit(&self, requests: u32, now: Instant) -> Option<u32> {
-        let (pace, now_ns) = (self.limiter.pace.as_ref()?.load(), self.limiter.ns(now));
-        if now_ns > pace.until_ns {
+        let (schedule, now_ns) = (self.limiter.schedule.as_ref()?.load(), self.limiter.ns(now));
+        if now_ns > schedule.until_ns {
             return None;
         }
-        let credit = pace.at(now_ns);
-        let admitted = (0..requests).take_while(|_| self.limiter.spend_of((), credit).allowed).count();
+        let credit = schedule.at(now_ns);
+        let admitted = (0..requests).take_while(|_| self.limiter.spend_credit((), credit).allowed).count();
         Some(u32::try_from(admitted).unwrap_or(requests))
     }
 
@@ -109,9 +105,9 @@ impl ClusterBudget {
     /// 2^24. Returns `None` for a rate budget.
     #[must_use]
     pub fn under_way(&self, places: u32) -> Option<(u32, u32)> {
-        let Spent::AtATime(slots) = &self.limiter.spent else { return None };
+        let Usage::InFlight(slots) = &self.limiter.spent else { return None };
         let now = slots.now.load(Ordering::Acquire);
-        let peak = slots.peak.swap(now, Ordering::Relaxed) + slots.in_vain.swap(0, Ordering::Relaxed);
+        let peak = slots.peak.swap(now, Ordering::Relaxed) + slots.rejected.swap(0, Ordering::Relaxed);
         // Each node is guaranteed one request in addition to its lease.
         let shared = self.limiter.burst_ns.saturating_sub(u64::from(places)).max(1);
         let part = |requests: u64| {
@@ -125,8 +121,8 @@ impl ClusterBudget {
     #[must_use]
     pub fn take_recent(&self) -> Vec<(u64, u32)> {
         match &self.limiter.spent {
-            Spent::ByKey(keys) => keys.take_recent(),
-            Spent::One(_) | Spent::AtATime(_) => Vec::new(),
+            Usage::ByKey(keys) => keys.take_recent(),
+            Usage::One(_) | Usage::InFlight(_) => Vec::new(),
         }
     }
 
@@ -151,7 +147,7 @@ impl ClusterBudget {
     /// Returns whether this node has ever held a lease of the budget.
     #[must_use]
     pub fn was_leased(&self) -> bool {
-        self.limiter.pace.as_ref().is_none_or(|pace| pace.load().was_leased)
+        self.limiter.schedule.as_ref().is_none_or(|schedule| schedule.load().was_leased)
     }
 
     /// Returns the numbers of requests that this node has admitted and refused.
@@ -182,13 +178,14 @@ impl ClusterBudget {
     /// Returns this node's current share, out of 2^24. For a keyed budget, the share applies to each key.
     #[must_use]
     pub fn part(&self, now: Instant) -> u32 {
-        let pace = self.limiter.pace.as_ref().map(|pace| pace.load().at(self.limiter.ns(now)));
-        pace.map_or(WHOLE, |credit| credit.growth.part)
+        let schedule =
+            self.limiter.schedule.as_ref().map(|schedule| schedule.load().at(self.limiter.ns(now)));
+        schedule.map_or(WHOLE, |credit| credit.refill.part)
     }
 
     /// Returns whether this node has no valid lease, so that `on_partition` applies.
     #[must_use]
     pub fn is_on_floor(&self, now: Instant) -> bool {
-        self.limiter.pace.as_ref().is_some_and(|pace| pace.load().until_ns < self.limiter.ns(now))
+        self.limiter.schedule.as_ref().is_some_and(|schedule| schedule.load().until_ns < self.limiter.ns(now))
     }
 }

@@ -89,15 +89,14 @@ pub(super) fn update<T>(number: &AtomicU64, change: impl Fn(u64) -> (Option<u64>
     }
 }
 
-// === impl Keys ===
-
 impl Keys {
     pub(super) fn new(is_shared: bool, pages: usize) -> Self {
         Self { is_shared, pages, used: OnceLock::new() }
     }
 
     fn used(&self) -> &(Table, Option<RecentAdmissions>) {
-        let make = || (Table::new(self.pages, self.is_shared), self.is_shared.then(RecentAdmissions::default));
+        let make =
+            || (Table::new(self.pages, self.is_shared), self.is_shared.then(RecentAdmissions::default));
         self.used.get_or_init(make)
     }
 
@@ -111,7 +110,7 @@ impl Keys {
     }
 
     /// Records an admitted request, to be reported to the other nodes.
-    pub(super) fn note(&self, key: u64) {
+    pub(super) fn record_admission(&self, key: u64) {
         if let Some(recent) = &self.used().1 {
             recent.add(key);
         }
@@ -123,8 +122,6 @@ impl Keys {
         recent.map(RecentAdmissions::take).unwrap_or_default()
     }
 }
-
-// === impl Table, Set ===
 
 impl Table {
     /// Creates a table. Hashing is randomly keyed against collision attacks, unless other nodes must compute
@@ -219,8 +216,6 @@ impl Set {
         }
     }
 }
-
-// === impl Recent, Slots ===
 
 impl Default for RecentAdmissions {
     fn default() -> Self {

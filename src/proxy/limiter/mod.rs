@@ -49,10 +49,10 @@ pub(crate) struct Limiter {
     interval_ns: u64,
     burst_ns: u64,
     /// The rate at which this node gains credit. `None` for a node-local budget.
-    pace: Option<ArcSwap<CreditSchedule>>,
+    schedule: Option<ArcSwap<CreditSchedule>>,
     /// Whether no node can have used the budget yet, so that the first lease starts with a full bucket.
     is_unspent: AtomicBool,
-    spent: Spent,
+    spent: Usage,
     /// The channel for queries to the owner node of a budget that is too small to divide.
     owner: OnceLock<OwnerQueue>,
     /// The number of admitted requests. Node-local rate budgets do not update it.
@@ -108,14 +108,14 @@ struct Refill {
 #[derive(Debug, Clone, Copy)]
 struct Credit {
     total: u64,
-    growth: Refill,
+    refill: Refill,
 }
 
 #[derive(Debug)]
-enum Spent {
+enum Usage {
     One(AtomicU64),
     ByKey(Keys),
-    AtATime(Arc<InFlightCounters>),
+    InFlight(Arc<InFlightCounters>),
 }
 
 /// A query to the owner node of an undivided budget, to admit one request.
@@ -135,34 +135,32 @@ struct InFlightCounters {
     now: AtomicU64,
     /// The highest number of requests in flight since the last report.
     peak: AtomicU64,
-    in_vain: AtomicU64,
+    rejected: AtomicU64,
 }
-
-// === impl Limiter ===
 
 impl Limiter {
     /// Creates a rate limiter with a single bucket.
     pub(crate) fn single(budget: Budget) -> Limiter {
-        Self::new(budget, Spent::One(AtomicU64::new(0)))
+        Self::new(budget, Usage::One(AtomicU64::new(0)))
     }
 
     /// Creates a rate limiter with one bucket per key.
     pub(crate) fn keyed(budget: Budget) -> Limiter {
         let keys = Keys::new(budget.scope == BudgetScope::Cluster, PAGES);
-        Self::new(budget, Spent::ByKey(keys))
+        Self::new(budget, Usage::ByKey(keys))
     }
 
     /// Creates a concurrency limiter. It shares the counters of `before`, so that requests in flight still
     /// count after a configuration change.
     pub(crate) fn at_a_time(budget: Budget, before: Option<&Limiter>) -> Limiter {
         let slots = match before.map(|before| &before.spent) {
-            Some(Spent::AtATime(slots)) => Arc::clone(slots),
+            Some(Usage::InFlight(slots)) => Arc::clone(slots),
             _ => Arc::default(),
         };
-        Self::new(budget, Spent::AtATime(slots))
+        Self::new(budget, Usage::InFlight(slots))
     }
 
-    fn new(budget: Budget, spent: Spent) -> Limiter {
+    fn new(budget: Budget, spent: Usage) -> Limiter {
         let rate = u128::from(budget.rate.max(1));
         let interval = budget.per.as_nanos().div_ceil(rate).clamp(1, FILL_NS_MAX);
         let burst = (interval * u128::from(budget.burst.max(1))).min(FILL_NS_MAX);
@@ -178,13 +176,13 @@ impl Limiter {
             floor: none,
             was_leased: false,
         };
-        let pace = (budget.scope == BudgetScope::Cluster).then(|| ArcSwap::from_pointee(nothing_yet()));
+        let schedule = (budget.scope == BudgetScope::Cluster).then(|| ArcSwap::from_pointee(nothing_yet()));
         Limiter {
             budget,
             epoch: Instant::now(),
             interval_ns,
             burst_ns,
-            pace,
+            schedule,
             is_unspent: AtomicBool::new(false),
             spent,
             owner: OnceLock::new(),
@@ -200,17 +198,17 @@ impl Limiter {
     /// Admits one request if the key has enough credit. A single-bucket limiter ignores the key.
     pub(crate) fn spend(&self, key: impl Hash, at: Instant) -> Decision {
         let now = self.ns(at);
-        let Some(pace) = &self.pace else {
-            let growth = Refill { part: WHOLE, burst: self.burst_ns };
-            return self.spend_of(key, Credit { total: FIRST_CREDIT + now, growth });
+        let Some(schedule) = &self.schedule else {
+            let refill = Refill { part: WHOLE, burst: self.burst_ns };
+            return self.spend_credit(key, Credit { total: FIRST_CREDIT + now, refill });
         };
-        let pace = pace.load();
+        let schedule = schedule.load();
         let mut decision = match self.budget.on_partition {
-            OnPartition::Allow if now > pace.until_ns => Decision::ALLOWED,
-            OnPartition::Deny if now > pace.until_ns => Decision::REFUSED,
-            _ => self.spend_of(key, pace.at(now)),
+            OnPartition::Allow if now > schedule.until_ns => Decision::ALLOWED,
+            OnPartition::Deny if now > schedule.until_ns => Decision::REFUSED,
+            _ => self.spend_credit(key, schedule.at(now)),
         };
-        if !decision.allowed && matches!(self.spent, Spent::One(_)) {
+        if !decision.allowed && matches!(self.spent, Usage::One(_)) {
             // Cap the advertised wait, because the lease will grow with demand.
             decision.wait = decision.wait.min(self.interval() + Duration::from_secs(1));
         }
@@ -240,14 +238,14 @@ impl Limiter {
 
     /// Tries to acquire a concurrency slot. On success, the caller must release it with [`Self::leave`].
     pub(crate) fn enter(&self, at: Instant) -> bool {
-        let Spent::AtATime(slots) = &self.spent else { return true };
+        let Usage::InFlight(slots) = &self.spent else { return true };
         let now = self.ns(at);
-        let most = match &self.pace {
+        let most = match &self.schedule {
             None => self.burst_ns,
-            Some(pace) => match (pace.load(), self.budget.on_partition) {
-                (pace, OnPartition::Allow) if now > pace.until_ns => u64::MAX,
-                (pace, OnPartition::Deny) if now > pace.until_ns => 0,
-                (pace, _) => pace.at(now).growth.burst,
+            Some(schedule) => match (schedule.load(), self.budget.on_partition) {
+                (schedule, OnPartition::Allow) if now > schedule.until_ns => u64::MAX,
+                (schedule, OnPartition::Deny) if now > schedule.until_ns => 0,
+                (schedule, _) => schedule.at(now).refill.burst,
             },
         };
         let before = slots.now.fetch_add(1, Ordering::AcqRel);
@@ -257,42 +255,42 @@ impl Limiter {
             return true;
         }
         self.leave();
-        slots.in_vain.fetch_add(1, Ordering::Relaxed);
+        slots.rejected.fetch_add(1, Ordering::Relaxed);
         self.refused.fetch_add(1, Ordering::Relaxed);
         false
     }
 
     /// Releases a concurrency slot.
     pub(crate) fn leave(&self) {
-        if let Spent::AtATime(slots) = &self.spent {
+        if let Usage::InFlight(slots) = &self.spent {
             slots.now.fetch_sub(1, Ordering::AcqRel);
         }
     }
 
-    fn spend_of(&self, key: impl Hash, credit: Credit) -> Decision {
+    fn spend_credit(&self, key: impl Hash, credit: Credit) -> Decision {
         match &self.spent {
-            Spent::One(spent) => update(spent, |spent| self.decide(spent, credit)),
-            Spent::ByKey(keys) => {
+            Usage::One(spent) => update(spent, |spent| self.decide(spent, credit)),
+            Usage::ByKey(keys) => {
                 let key = keys.hash(key);
                 let decision = keys.update(key, |spent| self.decide(spent, credit));
                 if decision.allowed {
-                    keys.note(key);
+                    keys.record_admission(key);
                 }
                 decision
             }
             // Concurrency limits are enforced by `enter`.
-            Spent::AtATime(_) => Decision::ALLOWED,
+            Usage::InFlight(_) => Decision::ALLOWED,
         }
     }
 
     /// Applies `change` to the used portion of a key's burst, and returns the new value.
     fn change(&self, key: u64, now: Instant, change: impl Fn(u64) -> u64) -> u64 {
-        let (Some(pace), Spent::ByKey(keys)) = (&self.pace, &self.spent) else { return 0 };
-        let Credit { total, growth } = pace.load().at(self.ns(now));
-        let full = total - growth.burst.min(total);
+        let (Some(schedule), Usage::ByKey(keys)) = (&self.schedule, &self.spent) else { return 0 };
+        let Credit { total, refill } = schedule.load().at(self.ns(now));
+        let full = total - refill.burst.min(total);
         keys.update(key, |spent| {
             let used =
-                change(spent.max(full) - full).min(growth.burst.saturating_mul(BURSTS_MAX).min(1 << 62));
+                change(spent.max(full) - full).min(refill.burst.saturating_mul(BURSTS_MAX).min(1 << 62));
             (Some(full + used), used)
         })
     }
@@ -303,21 +301,21 @@ impl Limiter {
 
     /// Performs one GCRA step. Returns the new spent credit, if the request is admitted, and the decision.
     fn decide(&self, spent: u64, credit: Credit) -> (Option<u64>, Decision) {
-        let Credit { total, growth } = credit;
-        let full = total - growth.burst.min(total);
+        let Credit { total, refill } = credit;
+        let full = total - refill.burst.min(total);
         let next = spent.max(full) + self.interval_ns;
         if next > total {
-            return (None, Decision { allowed: false, remaining: 0, wait: growth.time_for(next - total) });
+            return (None, Decision { allowed: false, remaining: 0, wait: refill.time_for(next - total) });
         }
         let remaining = (total - next) / self.interval_ns;
-        (Some(next), Decision { allowed: true, remaining, wait: growth.time_for(next - full) })
+        (Some(next), Decision { allowed: true, remaining, wait: refill.time_for(next - full) })
     }
 
     /// Applies this node's new share of the budget.
     fn share(&self, share: BudgetShare, now: Instant) {
-        let Some(pace) = &self.pace else { return };
+        let Some(schedule) = &self.schedule else { return };
         let now_ns = self.ns(now);
-        let before = pace.load();
+        let before = schedule.load();
         let is_alone = share.places == 1;
         let part = share.part.saturating_add(share.floor).min(WHOLE);
         let (leased, until_ns) = match share.until {
@@ -329,10 +327,10 @@ impl Limiter {
         let credit = before.at(now_ns);
         let nothing = AtomicU64::new(0);
         let spent = match &self.spent {
-            Spent::One(_) if self.budget.is_small() => None,
-            Spent::One(spent) => Some(spent),
-            Spent::AtATime(_) => Some(&nothing),
-            Spent::ByKey(_) => None,
+            Usage::One(_) if self.budget.is_small() => None,
+            Usage::One(spent) => Some(spent),
+            Usage::InFlight(_) => Some(&nothing),
+            Usage::ByKey(_) => None,
         };
         let Some(spent) = spent else {
             // Keyed and small budgets are not divided while the cluster is reachable. In a partition, each
@@ -344,16 +342,23 @@ impl Limiter {
             };
             let (from_ns, credit) = (now_ns, credit.total);
             let was_leased = before.was_leased || until_ns > 0;
-            pace.store(Arc::new(CreditSchedule { from_ns, credit, lease: all, until_ns, floor: alone, was_leased }));
+            schedule.store(Arc::new(CreditSchedule {
+                from_ns,
+                credit,
+                lease: all,
+                until_ns,
+                floor: alone,
+                was_leased,
+            }));
             return;
         };
         if !before.was_leased && is_leased && (is_alone || self.is_unspent.load(Ordering::Relaxed)) {
             spent.store(0, Ordering::Release);
         } else {
             // Discard the credit beyond the old burst, so that a larger burst does not restore it.
-            spent.fetch_max(credit.total - credit.growth.burst.min(credit.total), Ordering::AcqRel);
+            spent.fetch_max(credit.total - credit.refill.burst.min(credit.total), Ordering::AcqRel);
         }
-        pace.store(Arc::new(CreditSchedule {
+        schedule.store(Arc::new(CreditSchedule {
             from_ns: now_ns,
             credit: credit.total,
             lease: Refill { part: leased, burst: self.burst_of(share.part, share.places) },
@@ -379,14 +384,12 @@ fn scaled(credit: u64, part: u32) -> u64 {
     ((u128::from(credit) * u128::from(part)) / u128::from(WHOLE)) as u64
 }
 
-// === impl Pace, Growth ===
-
 impl CreditSchedule {
     fn at(&self, now_ns: u64) -> Credit {
         let leased_ns = now_ns.min(self.until_ns).saturating_sub(self.from_ns);
         let after_ns = now_ns.saturating_sub(self.until_ns.max(self.from_ns));
         let total = self.credit + scaled(leased_ns, self.lease.part) + scaled(after_ns, self.floor.part);
-        Credit { total, growth: if now_ns <= self.until_ns { self.lease } else { self.floor } }
+        Credit { total, refill: if now_ns <= self.until_ns { self.lease } else { self.floor } }
     }
 }
 
@@ -396,8 +399,6 @@ impl Refill {
         Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
     }
 }
-
-// === impl Decision ===
 
 impl Decision {
     const ALLOWED: Decision = Decision { allowed: true, remaining: 0, wait: Duration::ZERO };

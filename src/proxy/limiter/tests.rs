@@ -46,7 +46,7 @@ fn workers_together_never_admit_more_than_burst_and_rate() {
     const KEYS: u64 = 50;
     let (rate, burst) = (2_000, 50);
     // Use a single page, so that the threads contend when they insert keys.
-    let spent = Spent::ByKey(Keys::new(false, 1));
+    let spent = Usage::ByKey(Keys::new(false, 1));
     let limiter = Arc::new(Limiter::new(per_second(rate, burst), spent));
     let one = Arc::new(Limiter::single(per_second(rate, burst)));
     let admitted: Arc<Vec<AtomicUsize>> = Arc::new((0..=KEYS).map(|_| AtomicUsize::new(0)).collect());
@@ -162,7 +162,8 @@ fn a_node_without_a_lease_applies_on_partition() {
 fn prints_what_a_decision_costs() {
     // The high rate admits every request, and the low rate admits only the first.
     for (rate, what) in [(1_000_000_000, "admitted"), (1, "refused")] {
-        let (of_node, by_key) = (Limiter::single(per_second(rate, rate)), Limiter::keyed(per_second(rate, rate)));
+        let (of_node, by_key) =
+            (Limiter::single(per_second(rate, rate)), Limiter::keyed(per_second(rate, rate)));
         let of_cluster = shared(rate, rate);
         let by_key_of_cluster = Limiter::keyed(of_cluster.budget().clone());
         let (start, later) = (after(&by_key_of_cluster, 0), after(&of_cluster, 9_000));

@@ -24,8 +24,6 @@ pub(crate) enum Io {
     Tls(Box<TlsStream>),
 }
 
-// === impl Io ===
-
 impl Io {
     /// Returns the underlying socket, for socket options and addresses.
     pub(crate) fn tcp(&self) -> &TcpStream {

@@ -26,7 +26,7 @@ use crate::proxy::{
     worker::{
         Worker,
         buffers::ByteSource,
-        copying::{BUFFER_BYTES, Copying, Pipe},
+        copying::{BUFFER_BYTES, Pipe, RelayBuffers},
         deadline::{Deadline, Wait},
         error::ProxyError,
         listener_state::ListenerState,
@@ -121,8 +121,6 @@ enum CopyStep {
     Again,
 }
 
-// === impl Relay ===
-
 impl Relay {
     /// Creates a relay that closes when no bytes are transferred for `idle`.
     pub(crate) fn new(
@@ -136,7 +134,8 @@ impl Relay {
         let (up, down) = (Direction::new(), Direction::new());
         let wait = Wait::default();
         let keep_alive_at = Some(worker.deadlines.coarse_now() + KEEP_ALIVE_AFTER);
-        let state = RelayState { worker, listener, deadline, wait, idle, keep_alive_at, up, down, carried: None };
+        let state =
+            RelayState { worker, listener, deadline, wait, idle, keep_alive_at, up, down, carried: None };
         Self { client, endpoint, state }
     }
 
@@ -172,8 +171,6 @@ impl Relay {
         .await
     }
 }
-
-// === impl Ways ===
 
 impl RelayState {
     fn poll(
@@ -236,8 +233,6 @@ impl RelayState {
     }
 }
 
-// === impl Direction ===
-
 impl Direction {
     fn new() -> Self {
         Self {
@@ -288,7 +283,7 @@ impl Direction {
         from: &Io,
         to: &Io,
         other: DirectionState,
-        copying: &Copying,
+        copying: &RelayBuffers,
         count: &Counter,
     ) -> io::Result<bool> {
         let mut moved = false;
@@ -338,7 +333,7 @@ impl Direction {
         cx: &mut Context<'_>,
         from: &Io,
         to: &Io,
-        copying: &Copying,
+        copying: &RelayBuffers,
     ) -> Poll<io::Result<CopyStep>> {
         let mut buffer = copying.buffer.borrow_mut();
         let mut read = ReadBuf::new(&mut buffer);
@@ -364,16 +359,18 @@ impl Direction {
     }
 
     /// Writes the pending data to the receiver.
-    fn flush(&mut self, cx: &mut Context<'_>, to: &Io, copying: &Copying) -> Poll<io::Result<CopyStep>> {
+    fn flush(&mut self, cx: &mut Context<'_>, to: &Io, copying: &RelayBuffers) -> Poll<io::Result<CopyStep>> {
         let (written, done) = match &mut self.held {
             PendingData::Nothing => return Poll::Ready(Ok(CopyStep::Again)),
-            PendingData::Bytes { bytes, written, .. } => match ready!(to.poll_write(cx, &bytes[*written..])) {
-                Ok(more) => {
-                    *written += more;
-                    (more, *written == bytes.len())
+            PendingData::Bytes { bytes, written, .. } => {
+                match ready!(to.poll_write(cx, &bytes[*written..])) {
+                    Ok(more) => {
+                        *written += more;
+                        (more, *written == bytes.len())
+                    }
+                    Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
                 }
-                Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
-            },
+            }
             PendingData::Pipe(pipe) => match ready!(pipe.poll_drain(cx, to.tcp())) {
                 Ok(more) => (more, pipe.is_empty()),
                 Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
@@ -390,7 +387,7 @@ impl Direction {
         &mut self,
         cx: &mut Context<'_>,
         from: &TcpStream,
-        copying: &Copying,
+        copying: &RelayBuffers,
     ) -> Poll<io::Result<CopyStep>> {
         loop {
             ready!(from.poll_read_ready(cx))?;

@@ -50,7 +50,7 @@ pub(crate) enum Framing {
 
 /// The reason why a message could not be sent completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unsent {
+pub(crate) enum SendError {
     /// Writing to the connection failed.
     Closed,
     /// Reading the body from its source failed.
@@ -79,8 +79,6 @@ pub(crate) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-// === impl Framing ===
-
 impl Framing {
     /// Returns chunked framing that permits the trailers named in the `Trailer` header.
     pub(crate) fn chunks(head: &HeaderMap) -> Self {
@@ -90,8 +88,6 @@ impl Framing {
         Self::Chunks(names.take(ANNOUNCED_TRAILERS_MAX).collect())
     }
 }
-
-// === impl Sending ===
 
 impl<B> Sending<B> {
     pub(crate) fn nothing() -> Self {
@@ -155,7 +151,7 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
         io: &Io,
         cx: &mut Context<'_>,
         scratch: &SharedBuffer,
-    ) -> Poll<Result<(), Unsent>> {
+    ) -> Poll<Result<(), SendError>> {
         (self.is_blocked, self.has_progressed) = (false, false);
         while !self.is_done() {
             if let Some(body) = &mut self.body {
@@ -183,7 +179,7 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
             };
             self.is_blocked = written.is_pending();
             self.has_progressed |= self.is_blocked && io.has_moved();
-            let taken = ready!(written).map_err(|_| Unsent::Closed)?;
+            let taken = ready!(written).map_err(|_| SendError::Closed)?;
             self.has_progressed |= taken > 0;
             self.has_begun |= taken > 0;
             self.written += taken;
@@ -207,22 +203,20 @@ fn unwritten(pieces: [&[u8]; 4], written: usize) -> [IoSlice<'_>; 4] {
     })
 }
 
-// === impl Framed ===
-
 impl<B: Body<Data = Bytes> + Unpin> BodyEncoder<B> {
     /// Polls the body for the next chunk, unless a chunk is still pending.
-    fn fill(&mut self, cx: &mut Context<'_>) -> Result<(), Unsent> {
+    fn fill(&mut self, cx: &mut Context<'_>) -> Result<(), SendError> {
         if !self.data.is_empty() || !self.prefix.is_empty() {
             return Ok(());
         }
         if self.failed {
-            return Err(Unsent::Body);
+            return Err(SendError::Body);
         }
         while !self.ended && self.data.is_empty() && self.prefix.len() < COALESCED_BYTES_MAX {
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else { break };
             let frame = match frame.transpose() {
                 Ok(frame) => frame,
-                Err(_) if self.prefix.is_empty() => return Err(Unsent::Body),
+                Err(_) if self.prefix.is_empty() => return Err(SendError::Body),
                 Err(_) => {
                     self.failed = true;
                     break;
@@ -235,7 +229,7 @@ impl<B: Body<Data = Bytes> + Unpin> BodyEncoder<B> {
             };
             let trailers = match frame.map(|frame| frame.into_data()) {
                 Some(Ok(data)) if !data.is_empty() => {
-                    write!(self.prefix, "{:x}\r\n", data.len()).map_err(|_| Unsent::Body)?;
+                    write!(self.prefix, "{:x}\r\n", data.len()).map_err(|_| SendError::Body)?;
                     if data.len() <= SMALL_CHUNK_MAX && !self.ended {
                         self.prefix.extend_from_slice(&data);
                         self.prefix.extend_from_slice(b"\r\n");

@@ -48,8 +48,6 @@ enum WatchState<'a> {
     Disconnected(ErrorKind),
 }
 
-// === impl Watch ===
-
 impl<'a> Watch<'a> {
     pub(crate) fn new(tcp: &'a TcpStream) -> Self {
         Self { tcp, state: WatchState::Unregistered }

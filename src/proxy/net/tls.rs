@@ -48,8 +48,6 @@ pub(crate) struct TlsStream {
 /// Adapts the socket to the `Read` and `Write` traits for rustls.
 struct SocketAdapter<'a>(&'a TlsStream);
 
-// === impl TlsStream ===
-
 impl TlsStream {
     pub(crate) fn new(tcp: TcpStream, mut session: Connection) -> Self {
         session.set_buffer_limit(Some(UNSENT_MAX));
@@ -248,8 +246,6 @@ fn take_plaintext(session: &mut Connection, buffer: &mut impl BufMut) -> Option<
     }
     (taken > 0).then_some(Ok(taken))
 }
-
-// === impl Wire ===
 
 impl Read for SocketAdapter<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

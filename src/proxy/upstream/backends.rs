@@ -63,8 +63,6 @@ pub struct Backend {
 #[derive(Debug)]
 pub struct ServiceView(pub(crate) Arc<Upstream>);
 
-// === impl Backends, Backend ===
-
 impl Backends {
     /// Collects the endpoint status of each service.
     pub(crate) fn of(upstreams: &[Arc<Upstream>], now: Instant) -> Vec<Self> {
@@ -109,8 +107,6 @@ impl Backend {
         }
     }
 }
-
-// === impl ServiceView ===
 
 impl ServiceView {
     /// The service's name.

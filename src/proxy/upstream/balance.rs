@@ -15,7 +15,7 @@ use std::{net::IpAddr, time::Instant};
 
 use http::HeaderMap;
 
-use self::{least::Least, ring::hash_of, smooth::Smooth};
+use self::{least::LeastConnections, ring::hash_of, smooth::SmoothRoundRobin};
 use crate::{
     config::document::{Balance, HashOn},
     proxy::{head::cookie, upstream::local_endpoint::Candidate},
@@ -27,9 +27,11 @@ const PICKS_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) enum Balancer {
     /// Implements `round_robin`, and `consistent_hash` for requests without a key.
-    RoundRobin { next: usize },
-    Smooth(Smooth),
-    Least(Least),
+    RoundRobin {
+        next: usize,
+    },
+    SmoothRoundRobin(SmoothRoundRobin),
+    LeastConnections(LeastConnections),
     /// Picks the lower-cost of two random endpoints.
     PeakEwma,
     Random(AliasTable),
@@ -42,7 +44,7 @@ pub(crate) struct AliasTable(Vec<(u32, u32)>);
 
 /// A fast, non-cryptographic random number generator.
 #[derive(Debug)]
-pub(crate) struct Dice(u64);
+pub(crate) struct FastRng(u64);
 
 /// Hashes the request's key for `consistent_hash`. Returns `None` if the header or cookie is missing.
 pub(crate) fn hash_key(
@@ -67,8 +69,6 @@ pub(crate) fn hash_client(client: IpAddr) -> u64 {
     }
 }
 
-// === impl Balancer ===
-
 impl Balancer {
     /// Creates a balancer. `start` offsets the rotation, so that the workers do not all begin with the first
     /// endpoint.
@@ -79,11 +79,13 @@ impl Balancer {
             }
             Balance::WeightedRoundRobin => {
                 let owed = |candidate: &Candidate| (candidate.weight, candidate.endpoint.load.owed.get());
-                Self::Smooth(Smooth::new(candidates.iter().map(owed), start))
+                Self::SmoothRoundRobin(SmoothRoundRobin::new(candidates.iter().map(owed), start))
             }
-            Balance::LeastConnections => Self::Least(Least::new(candidates)),
+            Balance::LeastConnections => Self::LeastConnections(LeastConnections::new(candidates)),
             Balance::PeakEwma => Self::PeakEwma,
-            Balance::Random => Self::Random(AliasTable::new(candidates.iter().map(|candidate| candidate.weight))),
+            Balance::Random => {
+                Self::Random(AliasTable::new(candidates.iter().map(|candidate| candidate.weight)))
+            }
         }
     }
 
@@ -103,10 +105,10 @@ impl Balancer {
                     waiting.iter().chain(had_turn).filter_map(|own| own.endpoint.load.candidate());
                 start = staying.next().unwrap_or(start);
             }
-            Self::Smooth(smooth) => {
+            Self::SmoothRoundRobin(smooth) => {
                 smooth.owed().for_each(|(index, owed)| before[index].endpoint.load.owed.set(owed));
             }
-            Self::Least(_) | Self::PeakEwma | Self::Random(_) => {}
+            Self::LeastConnections(_) | Self::PeakEwma | Self::Random(_) => {}
         }
         *self = Self::new(balance, candidates, start);
     }
@@ -115,29 +117,29 @@ impl Balancer {
     pub(crate) fn pick(
         &mut self,
         candidates: &[Candidate],
-        dice: &mut Dice,
+        rng: &mut FastRng,
         now: Instant,
         is_retry: bool,
         mut admit: impl FnMut(&Candidate) -> bool,
     ) -> Option<usize> {
-        if let Self::Least(least) = self {
+        if let Self::LeastConnections(least) = self {
             return least.pick(candidates, |index| admit(&candidates[index]));
         }
         // A retry must not advance the rotation. Otherwise, with two endpoints, every request would try the
         // failing endpoint first.
         let picks = if is_retry && matches!(self, Self::RoundRobin { .. }) { 0 } else { PICKS_MAX };
         for _ in 0..picks {
-            let index = self.next(candidates, dice, now)?;
+            let index = self.next(candidates, rng, now)?;
             if admit(&candidates[index]) {
                 return Some(index);
             }
         }
         // Fall back to trying each candidate once, from a random offset.
-        let start = dice.below(candidates.len());
+        let start = rng.below(candidates.len());
         (start..candidates.len()).chain(0..start).find(|index| admit(&candidates[*index]))
     }
 
-    fn next(&mut self, candidates: &[Candidate], dice: &mut Dice, now: Instant) -> Option<usize> {
+    fn next(&mut self, candidates: &[Candidate], rng: &mut FastRng, now: Instant) -> Option<usize> {
         let count = candidates.len();
         if count == 0 {
             return None;
@@ -148,12 +150,12 @@ impl Balancer {
                 *next = if turn + 1 == count { 0 } else { turn + 1 };
                 turn
             }
-            Self::Smooth(smooth) => smooth.next(),
-            Self::Random(alias) => alias.sample(dice),
+            Self::SmoothRoundRobin(smooth) => smooth.next(),
+            Self::Random(alias) => alias.sample(rng),
             Self::PeakEwma if count == 1 => 0,
             Self::PeakEwma => {
-                let one = dice.below(count);
-                let other = dice.below(count - 1);
+                let one = rng.below(count);
+                let other = rng.below(count - 1);
                 let other = if other >= one { other + 1 } else { other };
                 let cost = |index: usize| {
                     let candidate = &candidates[index];
@@ -161,24 +163,22 @@ impl Balancer {
                 };
                 if cost(other) < cost(one) { other } else { one }
             }
-            Self::Least(_) => return None,
+            Self::LeastConnections(_) => return None,
         })
     }
 
     pub(crate) fn began(&mut self, index: usize, candidates: &[Candidate]) {
-        if let Self::Least(least) = self {
-            least.went_up(index, candidates);
+        if let Self::LeastConnections(least) = self {
+            least.request_started(index, candidates);
         }
     }
 
     pub(crate) fn ended(&mut self, index: usize, candidates: &[Candidate]) {
-        if let Self::Least(least) = self {
-            least.went_down(index, candidates);
+        if let Self::LeastConnections(least) = self {
+            least.request_ended(index, candidates);
         }
     }
 }
-
-// === impl Alias ===
 
 impl AliasTable {
     fn new(weights: impl Iterator<Item = u32>) -> Self {
@@ -199,16 +199,14 @@ impl AliasTable {
         Self(slots)
     }
 
-    fn sample(&self, dice: &mut Dice) -> usize {
-        let index = dice.below(self.0.len());
+    fn sample(&self, rng: &mut FastRng) -> usize {
+        let index = rng.below(self.0.len());
         let (own, other) = self.0[index];
-        if (dice.next() as u32) <= own { index } else { other as usize }
+        if (rng.next() as u32) <= own { index } else { other as usize }
     }
 }
 
-// === impl Dice ===
-
-impl Dice {
+impl FastRng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -254,7 +252,7 @@ mod tests {
     struct Fixture {
         candidates: Vec<Candidate>,
         balancer: Balancer,
-        dice: Dice,
+        rng: FastRng,
         now: Instant,
     }
 
@@ -262,11 +260,11 @@ mod tests {
         fn new(balance: &Balance, weights: &[u32]) -> Self {
             let candidates = candidates(weights);
             let balancer = Balancer::new(balance, &candidates, 0);
-            Self { candidates, balancer, dice: Dice::new(7), now: Instant::now() }
+            Self { candidates, balancer, rng: FastRng::new(7), now: Instant::now() }
         }
 
         fn pick(&mut self, admit: impl Fn(&Candidate) -> bool) -> Option<usize> {
-            self.balancer.pick(&self.candidates, &mut self.dice, self.now, false, admit)
+            self.balancer.pick(&self.candidates, &mut self.rng, self.now, false, admit)
         }
 
         fn begin(&mut self) -> usize {

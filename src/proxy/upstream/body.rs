@@ -33,8 +33,6 @@ pub(crate) trait Streamed: fmt::Debug {
     fn can_begin_again(&self) -> bool;
 }
 
-// === impl RequestBody ===
-
 impl RequestBody {
     /// Creates a body from buffered bytes.
     pub(crate) fn whole(bytes: Bytes) -> Self {

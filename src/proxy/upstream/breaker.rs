@@ -6,7 +6,7 @@
 //! failure.
 //!
 //! The phase and its data share one atomic word, so they always change together. A success on a closed
-//! breaker writes only the worker's own [`Successes`].
+//! breaker writes only the worker's own [`SuccessCounter`].
 
 use std::sync::{
     Arc, Weak,
@@ -32,13 +32,13 @@ pub(crate) struct Breaker {
     word: AtomicU64,
     failures: Window,
     /// The success counters of the workers that have used this endpoint.
-    successes: ArcSwapOption<Vec<Weak<Successes>>>,
+    successes: ArcSwapOption<Vec<Weak<SuccessCounter>>>,
 }
 
 /// One worker's count of successful requests, aligned to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-pub(crate) struct Successes(Window);
+pub(crate) struct SuccessCounter(Window);
 
 /// A sliding-window counter. Each word packs a bucket number and a count.
 #[derive(Debug, Default)]
@@ -66,8 +66,6 @@ pub(crate) enum Entry {
     Refused,
 }
 
-// === impl Phase ===
-
 impl Phase {
     fn word(self) -> u64 {
         match self {
@@ -88,8 +86,6 @@ impl Phase {
         }
     }
 }
-
-// === impl Breaker ===
 
 impl Breaker {
     /// Returns the phase at `now_ms`. An open breaker becomes half-open when its time expires.
@@ -166,8 +162,8 @@ impl Breaker {
 
     /// Registers a worker and returns its own success counter. The breaker reads the counter until the worker
     /// drops it.
-    pub(crate) fn add_worker(&self) -> Arc<Successes> {
-        let own = Arc::<Successes>::default();
+    pub(crate) fn add_worker(&self) -> Arc<SuccessCounter> {
+        let own = Arc::<SuccessCounter>::default();
         self.successes.rcu(|all| {
             let others = all.iter().flat_map(|all| all.iter()).filter(|other| other.strong_count() > 0);
             Some(Arc::new(others.cloned().chain([Arc::downgrade(&own)]).collect::<Vec<_>>()))
@@ -178,7 +174,10 @@ impl Breaker {
     /// Counts a failure, and returns whether the thresholds for opening are reached.
     fn count_failure(&self, now_ms: u64, settings: &CircuitBreaker) -> bool {
         let number = bucket_number(now_ms, settings);
-        let _ = self.failures.bucket(number).fetch_update(AcqRel, Acquire, |word| Some(increment_bucket(word, number)));
+        let _ = self
+            .failures
+            .bucket(number)
+            .fetch_update(AcqRel, Acquire, |word| Some(increment_bucket(word, number)));
         let failures = self.failures.sum(number);
         if failures < u64::from(settings.failures) {
             return false;
@@ -190,9 +189,7 @@ impl Breaker {
     }
 }
 
-// === impl Successes, Window ===
-
-impl Successes {
+impl SuccessCounter {
     pub(crate) fn count(&self, now_ms: u64, settings: &CircuitBreaker) {
         let number = bucket_number(now_ms, settings);
         let bucket = self.0.bucket(number);
@@ -216,7 +213,10 @@ impl Window {
     /// Returns the total count of the window that ends with bucket `number`.
     fn sum(&self, number: u64) -> u64 {
         let buckets = self.0.iter().map(|bucket| bucket.load(Acquire));
-        buckets.filter(|word| number.wrapping_sub(word >> 32) & COUNT_MASK < BUCKETS).map(|word| word & COUNT_MASK).sum()
+        buckets
+            .filter(|word| number.wrapping_sub(word >> 32) & COUNT_MASK < BUCKETS)
+            .map(|word| word & COUNT_MASK)
+            .sum()
     }
 }
 

@@ -25,8 +25,6 @@ pub(crate) enum Connection {
     Http2(Http2),
 }
 
-// === impl Connection ===
-
 impl Connection {
     /// Returns whether the connection can carry another request.
     pub(crate) fn is_usable(&self) -> bool {
@@ -64,9 +62,9 @@ impl Connection {
 
     /// Returns how long the connection may be idle and still be reused, given the endpoint's keep-alive
     /// timeout.
-    pub(crate) fn kept_for(&self) -> Duration {
+    pub(crate) fn idle_reuse_limit(&self) -> Duration {
         match self {
-            Self::Http1(connection) => connection.kept_for,
+            Self::Http1(connection) => connection.idle_reuse_limit,
             Self::Http2(_) => Duration::MAX,
         }
     }
@@ -76,7 +74,7 @@ impl Connection {
         match (self, &request.head) {
             (Self::Http1(connection), Head::Http1(head)) => connection.begin(request, head),
             (Self::Http2(stream), Head::Http2(head)) => {
-                stream.begin(head, request.body.clone(), request.logs_in);
+                stream.begin(head, request.body.clone(), request.authenticates_connection);
             }
             _ => unreachable!("a service speaks one protocol, and its requests are written for it"),
         }

@@ -46,7 +46,7 @@ pub(crate) struct EndpointState {
     pub(crate) outlier: Outlier,
     pub(crate) breaker: Breaker,
     /// Whether the endpoint must pass a health check before it receives requests.
-    must_prove: AtomicBool,
+    require_health_check: AtomicBool,
     /// The number of connect back-offs since the last success.
     refused: AtomicU32,
     /// The end of the back-off after a connect failure, in milliseconds.
@@ -111,8 +111,6 @@ pub(crate) fn ejected_max(settings: &OutlierSettings, endpoints: usize) -> usize
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-// === impl ServiceState ===
-
 impl ServiceState {
     /// Returns a counter that increases whenever an event may have changed an endpoint's availability.
     pub(crate) fn version(&self) -> u64 {
@@ -124,8 +122,6 @@ impl ServiceState {
     }
 }
 
-// === impl EndpointState ===
-
 impl EndpointState {
     pub(crate) fn new(service: Arc<ServiceState>) -> Self {
         Self {
@@ -136,7 +132,7 @@ impl EndpointState {
             last_error_ms: AtomicU64::new(0),
             outlier: Outlier::default(),
             breaker: Breaker::default(),
-            must_prove: AtomicBool::new(false),
+            require_health_check: AtomicBool::new(false),
             refused: AtomicU32::new(0),
             refuses_until_ms: AtomicU64::new(0),
             epoch: AtomicU64::new(0),
@@ -150,7 +146,9 @@ impl EndpointState {
         if settings.health_check.is_some() {
             match self.health() {
                 Health::Unhealthy => return Availability::Unhealthy,
-                Health::Unknown if self.must_prove.load(Ordering::Relaxed) => return Availability::Unproven,
+                Health::Unknown if self.require_health_check.load(Ordering::Relaxed) => {
+                    return Availability::Unproven;
+                }
                 Health::Unknown | Health::Healthy => {}
             }
         }
@@ -170,8 +168,8 @@ impl EndpointState {
     }
 
     /// Withholds requests from the endpoint until a health check succeeds.
-    pub(crate) fn must_prove(&self) {
-        self.must_prove.store(true, Ordering::Relaxed);
+    pub(crate) fn require_health_check(&self) {
+        self.require_health_check.store(true, Ordering::Relaxed);
         self.set_health(Health::Unknown);
     }
 

@@ -51,8 +51,6 @@ struct Nodes {
     ports: BTreeSet<u16>,
 }
 
-// === impl Forbidden ===
-
 impl Forbidden {
     /// Set `allows_loopback` if only local callers can register, because they can reach loopback services
     /// anyway.
@@ -64,7 +62,8 @@ impl Forbidden {
     pub fn set_nodes(&self, advertised: Vec<String>, listeners: impl IntoIterator<Item = SocketAddr>) {
         let mut ports: BTreeSet<u16> =
             advertised.iter().filter_map(|address| split_host_port(address)?.1.parse().ok()).collect();
-        let hosts: BTreeSet<&str> = advertised.iter().filter_map(|address| Some(split_host_port(address)?.0)).collect();
+        let hosts: BTreeSet<&str> =
+            advertised.iter().filter_map(|address| Some(split_host_port(address)?.0)).collect();
         let mut own = Vec::new();
         for listener in listeners {
             if listener.ip().is_unspecified() {
@@ -202,7 +201,10 @@ mod tests {
             assert_eq!(forbidden.reason(near), Some(INTERNAL_ADDRESS), "{near}");
             assert_eq!(forbidden.reason_now(near.parse().unwrap()).await, Some(INTERNAL_ADDRESS), "{near}");
         }
-        assert_eq!(["localhost:80", "a.localhost:80"].map(|name| forbidden.reason(name)), [Some(INTERNAL_ADDRESS); 2]);
+        assert_eq!(
+            ["localhost:80", "a.localhost:80"].map(|name| forbidden.reason(name)),
+            [Some(INTERNAL_ADDRESS); 2]
+        );
         for node in ["10.0.0.1:7070", "[::ffff:10.0.0.1]:7070", "n2:7170", "n2:8080", "10.0.0.1:8081"] {
             assert_eq!(forbidden.reason(node), Some(NODE_ADDRESS), "{node}");
         }

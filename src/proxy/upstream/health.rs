@@ -96,8 +96,6 @@ struct Streak {
     bad: u32,
 }
 
-// === impl Prober ===
-
 impl Prober {
     /// Starts the health check thread without any services.
     pub(crate) fn start(forbidden: Arc<Forbidden>) -> io::Result<Prober> {
@@ -128,8 +126,6 @@ impl Prober {
         self.services.send_replace(services);
     }
 }
-
-// === impl Checks ===
 
 impl Checks {
     /// Starts and stops tasks to match `services`.
@@ -163,7 +159,7 @@ impl Checks {
             self.permits.insert(Arc::clone(&upstream.name), permits);
         }
         // A removed endpoint must pass a health check again if it returns.
-        before.values().for_each(|gone| gone.state.must_prove());
+        before.values().for_each(|gone| gone.state.require_health_check());
     }
 
     fn spawn_check(
@@ -187,8 +183,6 @@ impl Checks {
         CheckTask { state, target, check: check.clone(), announce, transport, task }
     }
 }
-
-// === impl Places ===
 
 impl ProbePermits {
     fn pools() -> Arc<[Semaphore; 2]> {
@@ -258,7 +252,8 @@ async fn run_checks(
         }
         // A new endpoint becomes healthy after a single successful probe.
         let is_first_good = outcome.is_ok() && is_new;
-        if let Some(health) = streak.record(outcome.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
+        if let Some(health) =
+            streak.record(outcome.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
             && health != state.health()
         {
             match &outcome {
@@ -385,8 +380,6 @@ fn status_of(response: &[u8]) -> Option<u16> {
 fn jittered(interval: Duration) -> Duration {
     interval.mul_f64(rand::random_range(0.9..1.1))
 }
-
-// === impl Streak ===
 
 impl Streak {
     /// Records a probe result, and returns the health once enough consecutive results agree.

@@ -17,8 +17,8 @@ use socket2::SockRef;
 use crate::proxy::{
     framing::{
         field_lines::FieldLines,
-        line::Wrong,
-        response::{Due, Part, ResponseFraming},
+        line::ParseError,
+        response::{Part, ResponseFraming, ResponseKind},
     },
     head::{
         connection_login,
@@ -26,7 +26,7 @@ use crate::proxy::{
     },
     net::{
         io::Io,
-        sending::{Sending, Unsent},
+        sending::{SendError, Sending},
     },
     upstream::{
         body::RequestBody,
@@ -58,10 +58,8 @@ pub(crate) struct Http1 {
     pub(crate) reused: bool,
     pub(crate) idle_since: Instant,
     /// How long the connection may be idle and still be reused.
-    pub(crate) kept_for: Duration,
+    pub(crate) idle_reuse_limit: Duration,
 }
-
-// === impl Http1 ===
 
 impl Http1 {
     pub(crate) fn new(io: Io, buffers: &Rc<Buffers>) -> Self {
@@ -79,7 +77,7 @@ impl Http1 {
             is_private: false,
             reused: false,
             idle_since: Instant::now(),
-            kept_for: Duration::MAX,
+            idle_reuse_limit: Duration::MAX,
         }
     }
 
@@ -88,11 +86,11 @@ impl Http1 {
         let body = (!request.body.is_none()).then(|| (request.body.clone(), request.framing.clone()));
         self.request = Sending::new(Rc::clone(head), body);
         (self.received, self.keeps_lines, self.lines) = (false, request.keeps_lines, None);
-        self.is_private |= request.logs_in;
+        self.is_private |= request.authenticates_connection;
         self.responses.begin(if request.method == Method::HEAD {
-            Due::ResponseToHead
+            ResponseKind::ResponseToHead
         } else {
-            Due::Response
+            ResponseKind::Response
         });
     }
 
@@ -127,11 +125,11 @@ impl Http1 {
     /// end.
     pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ResponseError>> {
         match self.request.poll(&self.io, cx, &self.buffers.scratch) {
-            Poll::Ready(Err(Unsent::Closed)) => {
+            Poll::Ready(Err(SendError::Closed)) => {
                 self.request.give_up();
                 self.write_closed = true;
             }
-            Poll::Ready(Err(Unsent::Body)) => {
+            Poll::Ready(Err(SendError::Body)) => {
                 self.is_closed = true;
                 return Poll::Ready(Err(ResponseError::Body));
             }
@@ -143,7 +141,7 @@ impl Http1 {
                 Ok(part) => {
                     if let Some(Part::Head(head)) = &part {
                         self.is_private |= connection_login::is_wanted(head.status, &head.headers);
-                        self.kept_for = kept_for(keep_alive_timeout(&head.headers));
+                        self.idle_reuse_limit = idle_reuse_limit(keep_alive_timeout(&head.headers));
                         if self.read.is_empty() && !self.responses.has_ended() {
                             // Acknowledge the head now, because Nagle's algorithm may hold back the
                             // endpoint's body until the ACK arrives.
@@ -153,12 +151,12 @@ impl Http1 {
                     return Poll::Ready(Ok(part));
                 }
                 Err(wrong) => {
-                    tracing::debug!(?wrong, "the endpoint's response is refused");
+                    tracing::debug!(?wrong, "invalid response from an endpoint");
                     self.is_closed = true;
                     return Poll::Ready(Err(match wrong {
-                        Wrong::Malformed(_) => ResponseError::Malformed,
-                        Wrong::TooLarge => ResponseError::TooLarge,
-                        Wrong::OtherProtocol(hint) => ResponseError::OtherProtocol(hint),
+                        ParseError::Malformed(_) => ResponseError::Malformed,
+                        ParseError::TooLarge => ResponseError::TooLarge,
+                        ParseError::OtherProtocol(hint) => ResponseError::OtherProtocol(hint),
                     }));
                 }
             }
@@ -175,10 +173,10 @@ impl Http1 {
     }
 
     /// Parses the next head or frame from the buffered input, trying the fast path first.
-    fn next_part(&mut self) -> Result<Option<Part>, Wrong> {
+    fn next_part(&mut self) -> Result<Option<Part>, ParseError> {
         if self.keeps_lines
             && !self.read.is_empty()
-            && let Some(read) = self.responses.next_in_lines(&mut self.read, is_read_in_response)
+            && let Some(read) = self.responses.next_head_fast(&mut self.read, is_read_in_response)
         {
             let (head, lines) = read?;
             self.lines = Some(lines);
@@ -212,7 +210,7 @@ impl Reusable for Http1 {
             is_private: _,
             reused: _,
             idle_since: _,
-            kept_for: _,
+            idle_reuse_limit: _,
         } = self;
         let is_free = responses.has_ended() && responses.is_persistent() && request.is_done();
         is_free && !write_closed && !is_closed && read.is_empty() && io.is_reusable()
@@ -221,7 +219,7 @@ impl Reusable for Http1 {
 
 /// Returns how long an idle connection may be reused, given the endpoint's keep-alive timeout. The limit is
 /// up to a second shorter, so that a request does not race with the endpoint closing the connection.
-fn kept_for(timeout: Option<Duration>) -> Duration {
+fn idle_reuse_limit(timeout: Option<Duration>) -> Duration {
     timeout.map_or(Duration::MAX, |timeout| timeout - (timeout / 2).min(Duration::from_secs(1)))
 }
 

@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 use crate::proxy::{
     framing::response::{HEAD_BYTES_MAX, Part},
     net::io::Io,
-    upstream::{body::RequestBody, gathering::Gathering, outgoing::ResponseError},
+    upstream::{body::RequestBody, coalescing_writer::CoalescingWriter, outgoing::ResponseError},
     worker::memory::{self, UsedMemory},
 };
 
@@ -54,7 +54,7 @@ const SPEAKS_HTTP1: &str = "the endpoint speaks HTTP/1.1: write `protocol: http1
 #[derive(Debug)]
 pub(crate) struct Session {
     requests: SendRequest<Bytes>,
-    wire: Gathering,
+    wire: CoalescingWriter,
     streams: Cell<usize>,
     /// The total number of requests assigned to this connection.
     carried: Cell<u64>,
@@ -102,8 +102,6 @@ enum Response {
     Ended,
 }
 
-// === impl Session ===
-
 impl Session {
     /// Performs the HTTP/2 handshake. The guard that `settling` returns is dropped when the endpoint's
     /// SETTINGS arrive or time out, or the connection closes.
@@ -113,10 +111,11 @@ impl Session {
     ) -> Result<Rc<Self>, h2::Error> {
         let socket = SockRef::from(io.tcp());
         // Ignore errors, because without these options a dead peer is merely detected later.
-        let _ =
-            socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL));
+        let _ = socket.set_tcp_keepalive(
+            &TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL),
+        );
         let _ = socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT));
-        let wire = Gathering::new(io);
+        let wire = CoalescingWriter::new(io);
         let mut greeting = pin!(
             Builder::new()
                 .enable_push(false)
@@ -153,7 +152,7 @@ impl Session {
     }
 
     /// Returns whether the endpoint's stream limit allows another request.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_stream_capacity(&self) -> bool {
         match self.requests.current_max_send_streams() {
             STREAM_LIMIT_UNKNOWN => self.streams.get() == 0,
             streams_max => self.streams.get() < streams_max,
@@ -203,8 +202,8 @@ fn stream_window() -> u32 {
 
 /// Drives the connection's I/O until it closes.
 async fn drive<T>(
-    mut connection: Connection<Gathering, Bytes>,
-    wire: Gathering,
+    mut connection: Connection<CoalescingWriter, Bytes>,
+    wire: CoalescingWriter,
     is_over: Rc<Cell<bool>>,
     settling: T,
 ) {
@@ -229,15 +228,13 @@ async fn drive<T>(
     is_over.set(true);
 }
 
-// === impl Http2 ===
-
 impl Http2 {
     pub(crate) fn is_reused(&self) -> bool {
         self.is_reused
     }
 
-    pub(crate) fn begin(&mut self, head: &Request<()>, body: RequestBody, logs_in: bool) {
-        if logs_in {
+    pub(crate) fn begin(&mut self, head: &Request<()>, body: RequestBody, authenticates_connection: bool) {
+        if authenticates_connection {
             // Retire the connection, because the endpoint could attribute later requests to the authenticated
             // user.
             self.session.is_over.set(true);
@@ -368,8 +365,6 @@ impl Drop for Http2 {
         self.session.idle_since.set(Instant::now());
     }
 }
-
-// === impl Sending ===
 
 impl BodySender {
     /// Sends body data as flow control permits. Fails only if reading the body fails.

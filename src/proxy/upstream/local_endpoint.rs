@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     proxy::{
-        upstream::{breaker::Successes, endpoint::EndpointState, pool::Pool, target::Target},
+        upstream::{breaker::SuccessCounter, endpoint::EndpointState, pool::Pool, target::Target},
         worker::metrics::{EndpointMetrics, WorkerMetrics},
     },
     telemetry::traffic::{RequestTotals, UpstreamConnections},
@@ -25,7 +25,8 @@ const UNKNOWN_LATENCY_NS: f64 = 1e15;
 /// Thresholds for an unresponsive endpoint, as pairs of unanswered requests and delay. The delay runs from
 /// the first unanswered request to the start of a request that another endpoint has answered. One request
 /// never suffices, because it may be a long poll.
-const UNRESPONSIVE_THRESHOLDS: [(u32, Duration); 2] = [(2, Duration::from_millis(750)), (8, Duration::from_millis(50))];
+const UNRESPONSIVE_THRESHOLDS: [(u32, Duration); 2] =
+    [(2, Duration::from_millis(750)), (8, Duration::from_millis(50))];
 
 /// One worker's state for an endpoint.
 #[derive(Debug)]
@@ -35,22 +36,22 @@ pub(crate) struct LocalEndpoint {
     pub(crate) address: Arc<str>,
     /// The pool is created on first use, because many endpoints of a large registry get no requests.
     pool: OnceCell<Rc<Pool>>,
-    has_left: Cell<bool>,
+    is_removed: Cell<bool>,
     pub(crate) load: Load,
     /// The metrics are allocated on the first request.
     metrics: OnceCell<Rc<EndpointMetrics>>,
     /// This worker's success counter for the circuit breaker, allocated on first use.
-    successes: OnceCell<Arc<Successes>>,
+    successes: OnceCell<Arc<SuccessCounter>>,
     pub(crate) state: Arc<EndpointState>,
     /// Whether selecting the endpoint needs extra checks, for a half-open breaker or slow start.
-    pub(crate) special: Cell<bool>,
+    pub(crate) needs_admission_check: Cell<bool>,
     pub(crate) was_up: Cell<bool>,
-    pub(crate) ramp: Cell<Option<Ramp>>,
+    pub(crate) ramp: Cell<Option<SlowStart>>,
 }
 
 /// The progress of an endpoint's slow start.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ramp {
+pub(crate) struct SlowStart {
     pub(crate) since: Instant,
     /// Accumulated credit. The endpoint accepts a request each time this reaches 1.
     pub(crate) earned: f64,
@@ -82,8 +83,6 @@ pub(crate) struct Load {
     since_response: Cell<(u32, Instant)>,
 }
 
-// === impl LocalEndpoint ===
-
 impl LocalEndpoint {
     /// Creates the state. `metrics` continues the counters of an earlier endpoint with the same address.
     pub(crate) fn new(
@@ -95,12 +94,12 @@ impl LocalEndpoint {
             id: target.id,
             address: Arc::clone(&target.address),
             pool: OnceCell::new(),
-            has_left: Cell::new(false),
+            is_removed: Cell::new(false),
             load: Load::default(),
             metrics: metrics.map_or_else(OnceCell::new, OnceCell::from),
             successes: OnceCell::new(),
             state,
-            special: Cell::new(false),
+            needs_admission_check: Cell::new(false),
             was_up: Cell::new(false),
             ramp: Cell::new(None),
         }
@@ -116,7 +115,7 @@ impl LocalEndpoint {
         self.pool.get_or_init(|| {
             let pool = new();
             // A request that started before a reload can still select a removed endpoint.
-            if self.has_left.get() {
+            if self.is_removed.get() {
                 pool.close();
             }
             pool
@@ -128,13 +127,13 @@ impl LocalEndpoint {
     }
 
     /// Returns this worker's success counter for the circuit breaker.
-    pub(crate) fn successes(&self) -> &Successes {
+    pub(crate) fn successes(&self) -> &SuccessCounter {
         self.successes.get_or_init(|| self.state.breaker.add_worker())
     }
 
     /// Closes the idle connections and stops pooling new ones.
     pub(crate) fn close(&self) {
-        self.has_left.set(true);
+        self.is_removed.set(true);
         if let Some(pool) = self.pool() {
             pool.close();
         }
@@ -159,18 +158,16 @@ impl LocalEndpoint {
 
     /// Returns whether the endpoint accepts this pick. During slow start, the accepted fraction grows
     /// linearly.
-    pub(crate) fn takes_turn(&self, now: Instant, slow_start: Duration) -> bool {
+    pub(crate) fn passes_slow_start(&self, now: Instant, slow_start: Duration) -> bool {
         let Some(ramp) = self.ramp.get() else { return true };
         let share = now.saturating_duration_since(ramp.since).as_secs_f64() / slow_start.as_secs_f64();
         let earned = ramp.earned + share.max(RAMP_MIN);
         let taken = earned >= 1.0;
         let earned = if taken { earned - 1.0 } else { earned };
-        self.ramp.set((share < 1.0).then_some(Ramp { earned, ..ramp }));
+        self.ramp.set((share < 1.0).then_some(SlowStart { earned, ..ramp }));
         taken
     }
 }
-
-// === impl Load ===
 
 impl Default for Load {
     fn default() -> Self {
@@ -214,10 +211,12 @@ impl Load {
     /// Returns whether the endpoint appears to hang. `served` is the start time of the newest request that
     /// any endpoint has answered. An endpoint without waiting requests gets one request, so that it can
     /// recover.
-    pub(crate) fn is_silent(&self, served: Instant) -> bool {
+    pub(crate) fn is_unresponsive(&self, served: Instant) -> bool {
         let (requests, first) = self.since_response.get();
         self.waiting.get() > 0
-            && UNRESPONSIVE_THRESHOLDS.iter().any(|(least, time)| requests >= *least && served > first + *time)
+            && UNRESPONSIVE_THRESHOLDS
+                .iter()
+                .any(|(least, time)| requests >= *least && served > first + *time)
     }
 
     pub(crate) fn remove_request(&self) {
@@ -229,7 +228,8 @@ impl Load {
         let latency = latency.as_nanos() as f64;
         let old_weight = self.decay(now);
         let before = self.latency_ns.get();
-        let mean = if latency > before { latency } else { before * old_weight + latency * (1.0 - old_weight) };
+        let mean =
+            if latency > before { latency } else { before * old_weight + latency * (1.0 - old_weight) };
         self.latency_ns.set(mean);
         self.measured.set(now);
     }
@@ -262,7 +262,11 @@ mod tests {
         {
             let (load, now) = (Load::default(), Instant::now());
             (0..requests).for_each(|_| load.add_request(now));
-            assert_eq!(load.is_silent(now + Duration::from_millis(ms)), expected, "{requests} in {ms} ms");
+            assert_eq!(
+                load.is_unresponsive(now + Duration::from_millis(ms)),
+                expected,
+                "{requests} in {ms} ms"
+            );
         }
     }
 
@@ -273,13 +277,13 @@ mod tests {
         load.add_request(now);
         for _ in 0..3 {
             load.settle_request(false);
-            assert!(!load.is_silent(later));
+            assert!(!load.is_unresponsive(later));
             load.add_request(later);
-            assert!(load.is_silent(later));
+            assert!(load.is_unresponsive(later));
         }
         load.settle_request(true);
         (0..10).for_each(|_| load.add_request(later));
-        assert!(!load.is_silent(later));
+        assert!(!load.is_unresponsive(later));
     }
 
     #[test]

@@ -10,10 +10,10 @@ pub(super) mod backends;
 pub(super) mod balance;
 pub(super) mod body;
 pub(super) mod breaker;
+mod coalescing_writer;
 pub(super) mod connection;
 pub(super) mod endpoint;
 pub(super) mod forbidden;
-mod gathering;
 pub(super) mod health;
 pub(super) mod http1;
 pub(super) mod http2;
@@ -43,10 +43,10 @@ use crate::{
     config::document::Balance,
     proxy::{
         upstream::{
-            balance::{Balancer, Dice},
+            balance::{Balancer, FastRng},
             breaker::Entry,
             endpoint::{Availability, moment, ms},
-            local_endpoint::{Candidate, LocalEndpoint, Ramp},
+            local_endpoint::{Candidate, LocalEndpoint, SlowStart},
             plan::{PlannedEndpoint, Upstream},
             pool::Pool,
             retry::{Budget, RetryReason},
@@ -108,7 +108,7 @@ struct EndpointSelector {
     endpoints: Rc<[Rc<LocalEndpoint>]>,
     candidates: Vec<Candidate>,
     balancer: Balancer,
-    dice: Dice,
+    rng: FastRng,
     /// The worker's number, so that workers begin at different endpoints.
     start: usize,
     /// The indexes of the next priority's endpoints, used when no candidate accepts a request.
@@ -124,12 +124,10 @@ struct EndpointSelector {
     /// requests on most workers.
     is_used: bool,
     /// Whether the service was removed or its transport has changed.
-    has_left: bool,
+    is_removed: bool,
     /// The start time of the newest request that received a response.
     served: Instant,
 }
-
-// === impl LocalUpstream ===
 
 impl LocalUpstream {
     /// Creates a worker's state for `plan`, which became active at `since`, reusing what is unchanged from
@@ -189,11 +187,9 @@ impl LocalUpstream {
     }
 }
 
-// === impl SelectedEndpoint ===
-
 impl SelectedEndpoint {
     pub(crate) fn pool(&self) -> &Rc<Pool> {
-        self.endpoint.pool().expect("it was made when the endpoint was selected")
+        self.endpoint.pool().expect("the pool is created when the endpoint is selected")
     }
 
     pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
@@ -226,7 +222,7 @@ impl SelectedEndpoint {
         self.failed(error);
     }
 
-    fn settle(&self, has_response: bool) {
+    fn stop_waiting(&self, has_response: bool) {
         if self.waits.take() {
             self.endpoint.load.settle_request(has_response);
         }
@@ -246,7 +242,7 @@ impl SelectedEndpoint {
     /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `ticked` is
     /// the worker's cached time.
     pub(crate) fn succeeded(&self, ticked: Instant) {
-        self.settle(true);
+        self.stop_waiting(true);
         let Some(selector) = self.selector.upgrade() else { return };
         let mut selector = selector.borrow_mut();
         selector.note_served(self.since);
@@ -264,7 +260,7 @@ impl SelectedEndpoint {
     /// Records a connect error, reset, timeout, malformed response, or a 502, 503 or 504.
     pub(crate) fn failed(&self, error: &str) {
         let had_response = !self.waits.get();
-        self.settle(false);
+        self.stop_waiting(false);
         let Some(selector) = self.selector.upgrade() else { return };
         let plan = &selector.borrow().plan;
         let (service, state) = (&*plan.service, &self.endpoint.state);
@@ -295,15 +291,13 @@ impl Drop for SelectedEndpoint {
         if self.probe.get() {
             self.endpoint.state.breaker.give_back();
         }
-        self.settle(false);
+        self.stop_waiting(false);
         self.endpoint.load.remove_request();
         if let Some(selector) = self.selector.upgrade() {
             selector.borrow_mut().ended(&self.endpoint);
         }
     }
 }
-
-// === impl Choice ===
 
 impl EndpointSelector {
     fn new(plan: &Arc<Upstream>, start: usize) -> Self {
@@ -313,14 +307,14 @@ impl EndpointSelector {
             candidates: Vec::new(),
             spares: Vec::new(),
             balancer: Balancer::new(&plan.service.balance, &[], 0),
-            dice: Dice::new(rand::random()),
+            rng: FastRng::new(rand::random()),
             start,
             version: 0,
             until: None,
             has_tripped_breaker: false,
             ramping: false,
             is_used: false,
-            has_left: false,
+            is_removed: false,
             served: Instant::now(),
         }
     }
@@ -343,7 +337,7 @@ impl EndpointSelector {
                 let PlannedEndpoint { target, state, .. } = &plan.endpoints[*index];
                 *target == was.target && Arc::ptr_eq(state, &endpoint.state)
             };
-            match plan.place_at(&endpoint.address).filter(is_same) {
+            match plan.index_of_address(&endpoint.address).filter(is_same) {
                 Some(index) => reused[index] = Some(Rc::clone(endpoint)),
                 None => endpoint.leave(&plan.name, metrics, since),
             }
@@ -362,7 +356,7 @@ impl EndpointSelector {
             // The initial endpoints skip slow start.
             endpoint.was_up.set(true);
             // A request that started before a reload can still select from a removed service.
-            if self.has_left {
+            if self.is_removed {
                 endpoint.close();
             }
         }
@@ -377,7 +371,7 @@ impl EndpointSelector {
     }
 
     fn leave(&mut self, metrics: &WorkerMetrics, since: Instant) {
-        self.has_left = true;
+        self.is_removed = true;
         self.endpoints.iter().for_each(|endpoint| endpoint.leave(&self.plan.name, metrics, since));
     }
 
@@ -407,13 +401,13 @@ impl EndpointSelector {
             }
             let is_up = availability == Availability::Up;
             if is_up && !endpoint.was_up.get() && settings.slow_start.is_some() {
-                endpoint.ramp.set(Some(Ramp { since: now, earned: 0.0 }));
+                endpoint.ramp.set(Some(SlowStart { since: now, earned: 0.0 }));
             } else if !is_up || settings.slow_start.is_none() {
                 endpoint.ramp.set(None);
             }
             endpoint.was_up.set(is_up);
             self.ramping |= endpoint.ramp.get().is_some();
-            endpoint.special.set(!is_up || endpoint.ramp.get().is_some());
+            endpoint.needs_admission_check.set(!is_up || endpoint.ramp.get().is_some());
             if planned.priority > last {
                 endpoint.load.set_candidate(None);
                 if is_up && planned.priority <= spare_priority {
@@ -495,8 +489,9 @@ impl EndpointSelector {
     fn began(&mut self, endpoint: &LocalEndpoint, now: Instant) {
         let plan = &self.plan;
         endpoint.make_pool(|| {
-            let index =
-                plan.place_at(&endpoint.address).expect("an endpoint is first selected from its plan");
+            let index = plan
+                .index_of_address(&endpoint.address)
+                .expect("an endpoint is first selected from its plan");
             Pool::new(plan.endpoints[index].target.clone(), plan.transport.clone())
         });
         endpoint.load.add_request(now);
@@ -507,7 +502,7 @@ impl EndpointSelector {
 
     /// Returns a random untried endpoint of the next priority.
     fn spare(&mut self, tried: &[u64]) -> Option<Rc<LocalEndpoint>> {
-        let start = self.dice.below(self.spares.len());
+        let start = self.rng.below(self.spares.len());
         let (before, after) = self.spares.split_at(start);
         let mut spares = after.iter().chain(before).map(|index| &self.endpoints[*index]);
         spares.find(|endpoint| !tried.contains(&endpoint.id)).cloned()
@@ -529,14 +524,14 @@ impl EndpointSelector {
             if query.tried.contains(&endpoint.id) {
                 return false;
             }
-            if skips_left.get() > 0 && endpoint.load.is_silent(self.served) {
+            if skips_left.get() > 0 && endpoint.load.is_unresponsive(self.served) {
                 skips_left.set(skips_left.get() - 1);
                 return false;
             }
-            if !endpoint.special.get() {
+            if !endpoint.needs_admission_check.get() {
                 return true;
             }
-            if slow_start.is_some_and(|slow_start| !endpoint.takes_turn(query.now, slow_start)) {
+            if slow_start.is_some_and(|slow_start| !endpoint.passes_slow_start(query.now, slow_start)) {
                 return false;
             }
             if self.plan.service.circuit_breaker.is_none() {
@@ -547,7 +542,7 @@ impl EndpointSelector {
             entry != Entry::Refused
         };
         let usable = |index: usize| self.endpoints[index].load.candidate().is_some();
-        if let Some(index) = query.pinned.and_then(|pin| self.plan.place_of(pin))
+        if let Some(index) = query.pinned.and_then(|pin| self.plan.index_of_pin(pin))
             && usable(index)
             && admit(&self.endpoints[index], None)
         {
@@ -562,7 +557,8 @@ impl EndpointSelector {
                 skips_left.set(skips_max);
                 let admit = |candidate: &Candidate| admit(&candidate.endpoint, slow_start);
                 let is_retry = !query.tried.is_empty();
-                let index = self.balancer.pick(&self.candidates, &mut self.dice, query.now, is_retry, admit)?;
+                let index =
+                    self.balancer.pick(&self.candidates, &mut self.rng, query.now, is_retry, admit)?;
                 &self.candidates[index].endpoint
             }
         };

@@ -28,8 +28,6 @@ pub struct Found {
     pub priority: u16,
 }
 
-// === impl Names ===
-
 impl Names {
     /// Creates an empty set of DNS results.
     #[must_use]

@@ -26,7 +26,7 @@ pub(crate) struct Outgoing {
     pub(crate) body: RequestBody,
     pub(crate) framing: Framing,
     /// Whether the request uses connection-based authentication, such as NTLM.
-    pub(crate) logs_in: bool,
+    pub(crate) authenticates_connection: bool,
     /// Whether the response headers may stay raw lines, because the client uses HTTP/1 and no policy inspects
     /// them.
     pub(crate) keeps_lines: bool,
@@ -54,8 +54,6 @@ pub(crate) enum ResponseError {
     Body,
 }
 
-// === impl Outgoing ===
-
 impl Outgoing {
     /// Encodes a request, using `scratch` as a temporary buffer. `target` must be in origin-form.
     pub(crate) fn new(
@@ -67,7 +65,7 @@ impl Outgoing {
         scratch: &SharedBuffer,
         transport: &Transport,
     ) -> Self {
-        let (logs_in, keeps_lines) = (connection_login::is_sent(headers), false);
+        let (authenticates_connection, keeps_lines) = (connection_login::is_sent(headers), false);
         if transport.is_http2 {
             let mut head = http2_head(&method, target, headers, body.length(), transport.tls.is_some());
             client.inspect(|client| client.add_to(head.headers_mut()));
@@ -76,7 +74,7 @@ impl Outgoing {
                 head: Head::Http2(Box::new(head)),
                 body,
                 framing: Framing::Plain,
-                logs_in,
+                authenticates_connection,
                 keeps_lines,
             };
         }
@@ -101,7 +99,14 @@ impl Outgoing {
         }
         head.extend_from_slice(b"\r\n");
         let framing = if length.is_none() { Framing::chunks(headers) } else { Framing::Plain };
-        Self { method, head: Head::Http1(Rc::from(&head[..])), body, framing, logs_in, keeps_lines }
+        Self {
+            method,
+            head: Head::Http1(Rc::from(&head[..])),
+            body,
+            framing,
+            authenticates_connection,
+            keeps_lines,
+        }
     }
 
     /// Updates the `traceparent` header, unless a policy has removed it or made it invalid.

@@ -28,8 +28,6 @@ pub(crate) struct Outlier {
     until_ms: AtomicU64,
 }
 
-// === impl Outlier ===
-
 impl Outlier {
     /// Returns the end of the current ejection in milliseconds, or `None` if the endpoint is not ejected.
     pub(crate) fn ejected_until(&self, now_ms: u64) -> Option<u64> {

@@ -77,8 +77,6 @@ const ABSENT_FOR: Duration = Duration::from_secs(300);
 /// Maximum number of removed endpoints to remember per service.
 const ABSENT_MAX: usize = 1000;
 
-// === impl Upstream ===
-
 impl Upstream {
     /// Returns the first declared endpoint address that cannot be parsed.
     pub(crate) fn bad_address(service: &Service) -> Option<&str> {
@@ -107,7 +105,7 @@ impl Upstream {
             let state = existing.cloned().unwrap_or_else(|| {
                 let new = EndpointState::new(Arc::clone(&state));
                 if joins_checked {
-                    new.must_prove();
+                    new.require_health_check();
                 }
                 Arc::new(new)
             });
@@ -189,7 +187,7 @@ impl Upstream {
     /// Returns the existing state of an address. A removed endpoint that returns with a newer `epoch` starts
     /// afresh.
     fn state_of(&self, address: &str, epoch: u64, now: Instant) -> Option<&Arc<EndpointState>> {
-        if let Some(index) = self.place_at(address) {
+        if let Some(index) = self.index_of_address(address) {
             return Some(&self.endpoints[index].state);
         }
         let (since, state) = self.absent.get(address)?;
@@ -208,20 +206,23 @@ impl Upstream {
         let retained = leaving.chain(absent).filter(|(address, since, _)| {
             !next.contains_key(*address) && now.saturating_duration_since(*since) < ABSENT_FOR
         });
-        retained.take(ABSENT_MAX)
+        retained
+            .take(ABSENT_MAX)
             .map(|(address, since, state)| (Arc::clone(address), (since, Arc::clone(state))))
             .collect()
     }
 
     /// Returns the index of the endpoint with this address.
-    pub(crate) fn place_at(&self, address: &str) -> Option<usize> {
+    pub(crate) fn index_of_address(&self, address: &str) -> Option<usize> {
         self.indexes.get(address).copied()
     }
 
     /// Applies a repeated registration with the same address and weight. Returns false if the service must be
     /// recompiled.
     pub(crate) fn note_registration(&self, address: &str, epoch: u64, is_checked: bool) -> bool {
-        let Some(endpoint) = self.place_at(address).map(|index| &self.endpoints[index]) else { return false };
+        let Some(endpoint) = self.index_of_address(address).map(|index| &self.endpoints[index]) else {
+            return false;
+        };
         endpoint.state.note_registration(epoch, ms(Instant::now()));
         endpoint.target.is_checked == (is_checked && !self.service.allow_loopback)
     }
@@ -263,7 +264,7 @@ impl Upstream {
     }
 
     /// Returns the index of the endpoint that a sticky-cookie value names.
-    pub(crate) fn place_of(&self, pin: u64) -> Option<usize> {
+    pub(crate) fn index_of_pin(&self, pin: u64) -> Option<usize> {
         self.pins.get(&pin).copied()
     }
 }

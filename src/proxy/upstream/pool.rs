@@ -28,7 +28,7 @@ use crate::{
             http1::Http1,
             http2::Session,
             target::Target,
-            transport::{Refused, Transport},
+            transport::{HandshakeError, Transport},
         },
         worker::{
             Worker,
@@ -105,8 +105,6 @@ struct WaiterGuard {
     waiter: Rc<Waiter>,
 }
 
-// === impl Pool ===
-
 impl Pool {
     pub(crate) fn new(target: Target, transport: Transport) -> Rc<Self> {
         Rc::new(Self {
@@ -151,9 +149,9 @@ impl Pool {
             Some(tls) => {
                 let connected = Box::pin(tls.connect(&self.target.host, tcp, &worker.handshakes.turns)).await;
                 let had_failed = self.tls_failed.replace(connected.is_err());
-                connected.map_err(|Refused { error, reason }| {
+                connected.map_err(|HandshakeError { error, reason }| {
                     if !had_failed {
-                        tracing::warn!(endpoint = %self.target.address, %reason, "no TLS connection to an endpoint");
+                        tracing::warn!(endpoint = %self.target.address, %reason, "TLS handshake with an endpoint failed");
                     }
                     error
                 })
@@ -180,7 +178,7 @@ impl Pool {
                 self.idle.borrow_mut().push(connection);
                 return None;
             }
-            if idle_for < connection.kept_for() && connection.is_usable() {
+            if idle_for < connection.idle_reuse_limit() && connection.is_usable() {
                 return Some(PooledConnection::new(self, Some(connection), bounds.max_idle > 0));
             }
             drop(PooledConnection::new(self, None, bounds.max_idle > 0));
@@ -220,7 +218,7 @@ impl Pool {
         let before = sessions.len();
         sessions.retain(|session| !session.is_over());
         self.open.remove(before - sessions.len());
-        let session = sessions.iter().find(|session| session.has_room())?;
+        let session = sessions.iter().find(|session| session.has_stream_capacity())?;
         Some(Box::new(Connection::Http2(session.stream())))
     }
 
@@ -293,7 +291,7 @@ impl Pool {
             };
             surplus = surplus.saturating_sub(1);
             let idle_for = now.saturating_duration_since(connection.idle_since());
-            idle_for < timeout.min(connection.kept_for()) && connection.is_usable()
+            idle_for < timeout.min(connection.idle_reuse_limit()) && connection.is_usable()
         });
         self.open.remove(before - idle.len());
         let mut sessions = self.sessions.borrow_mut();
@@ -338,8 +336,6 @@ impl Pool {
         Ok(())
     }
 }
-
-// === impl PooledConnection ===
 
 impl PooledConnection {
     fn new(pool: &Rc<Pool>, connection: Option<Box<Connection>>, reusable: bool) -> Self {
@@ -462,8 +458,6 @@ impl Drop for PooledConnection {
     }
 }
 
-// === impl Settling ===
-
 impl Drop for SettingsGuard {
     fn drop(&mut self) {
         if let Some(pool) = self.0.upgrade() {
@@ -473,15 +467,11 @@ impl Drop for SettingsGuard {
     }
 }
 
-// === impl StreamPlace ===
-
 impl Drop for StreamPlace {
     fn drop(&mut self) {
         self.0.streams.remove(1);
     }
 }
-
-// === impl Waiting ===
 
 impl Drop for WaiterGuard {
     fn drop(&mut self) {

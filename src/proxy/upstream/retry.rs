@@ -53,8 +53,6 @@ pub(crate) enum RetryReason {
     Grpc(u8),
 }
 
-// === impl RetryReason ===
-
 impl RetryReason {
     /// Classifies an error. Returns `None` if the endpoint did not cause it.
     pub(crate) fn of(error: &ProxyError) -> Option<RetryReason> {
@@ -108,8 +106,6 @@ pub(crate) fn pause(retries: &Retries, retry: u32, random: u64) -> Duration {
     let longest_us = u64::try_from((retries.backoff * times).as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(((u128::from(random) * u128::from(longest_us)) >> 64) as u64)
 }
-
-// === impl Budget ===
 
 impl Budget {
     /// Counts a request, which increases the retry budget.

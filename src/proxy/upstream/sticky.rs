@@ -31,7 +31,7 @@ impl<'a> Session<'a> {
     pub(crate) fn of(sticky: &'a Sticky, upstream: &Upstream, headers: &HeaderMap, is_https: bool) -> Self {
         let mut session = Self { sticky, pinned: None, others: Vec::new(), is_https };
         for pin in pins(sticky, headers) {
-            match upstream.place_of(pin) {
+            match upstream.index_of_pin(pin) {
                 Some(_) => session.pinned = session.pinned.or(Some(pin)),
                 None => session.others.push(pin),
             }
@@ -44,7 +44,7 @@ impl<'a> Session<'a> {
         if self.pinned == Some(pin) {
             return;
         }
-        self.others.retain(|other| all.iter().any(|upstream| upstream.place_of(*other).is_some()));
+        self.others.retain(|other| all.iter().any(|upstream| upstream.index_of_pin(*other).is_some()));
         self.others.push(pin);
         set(self.sticky, &self.others[self.others.len().saturating_sub(PINS_MAX)..], self.is_https, response);
     }
@@ -64,7 +64,7 @@ fn pins<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64
 pub(crate) fn owner<'a>(upstreams: impl Iterator<Item = &'a Upstream>, headers: &HeaderMap) -> Option<usize> {
     let matches = upstreams.enumerate().filter_map(|(index, upstream)| {
         let mut pins = pins(upstream.service.sticky.as_ref()?, headers);
-        Some((pins.position(|pin| upstream.place_of(pin).is_some())?, index))
+        Some((pins.position(|pin| upstream.index_of_pin(pin).is_some())?, index))
     });
     matches.min().map(|(_, index)| index)
 }

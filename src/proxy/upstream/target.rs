@@ -60,8 +60,6 @@ pub(crate) enum Location {
     Unknown,
 }
 
-// === impl Target ===
-
 impl Target {
     pub(crate) fn new(endpoint: &Endpoint) -> Option<Target> {
         let address: Arc<str> = Arc::from(endpoint.address.as_str());
@@ -130,7 +128,7 @@ impl Target {
             if self.is_checked
                 && let Some(reason) = forbidden.reason_now(address).await
             {
-                debug!(endpoint = %self.address, %address, reason, "a registered endpoint may not have this address");
+                debug!(endpoint = %self.address, %address, reason, "registered endpoint resolves to a forbidden address");
                 let reason = format!("{address}: {reason}");
                 failure = io::Error::new(io::ErrorKind::PermissionDenied, reason).into();
                 continue;
@@ -159,8 +157,6 @@ fn has_route_to(address: SocketAddr) -> bool {
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     UdpSocket::bind((own, 0)).is_ok_and(|socket| socket.connect(address).is_ok())
 }
-
-// === impl ConnectError ===
 
 impl ConnectError {
     /// Returns whether this node ran out of file descriptors or ports, which is not the endpoint's fault.

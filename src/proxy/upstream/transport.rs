@@ -1,9 +1,8 @@
-//! How a service's endpoints are spoken to: in clear text or by TLS, over HTTP/1.1 or HTTP/2.
+//! The protocol and TLS settings for connections to a service's endpoints.
 //!
-//! Job: [`ServiceTls`] has the settings of services that want TLS, kept fresh from their files; [`Transport`] is one
-//! service's. Invariants: services with equal settings share one, with its sessions; a certificate that cannot be verified
-//! ends the connection before any request is on it. Neighbours: `plan` has a transport for each service, `pool` opens
-//! connections by it.
+//! Services with equal TLS settings share one client configuration and its session cache. Certificate files
+//! are reloaded when they change. A certificate that fails verification ends the connection before any
+//! request is sent.
 
 use std::{io, sync::Arc};
 
@@ -24,14 +23,14 @@ use crate::{
     },
 };
 
-/// What all services together want of TLS.
+/// The distinct TLS client configurations of all services.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTls(Vec<Arc<Tls>>);
 
-/// How one service's endpoints are spoken to.
+/// The TLS configuration and HTTP version used for a service's endpoints.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Transport {
-    /// None: clear text.
+    /// `None` for plain TCP.
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) is_http2: bool,
 }
@@ -43,17 +42,16 @@ pub(crate) struct Tls {
     config: Arc<Watched<Arc<ClientConfig>>>,
 }
 
-/// Why there is no TLS connection to an endpoint.
+/// A failed TLS handshake with an endpoint, with a reason for the log.
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(super) struct HandshakeError {
     pub(super) error: ProxyError,
     pub(super) reason: String,
 }
 
-// === impl ServiceTls ===
-
 impl ServiceTls {
-    /// The transport of a service. Files are read unless `previous` has them.
+    /// Returns a service's transport. Certificate files are read only if `previous` has no matching
+    /// configuration.
     pub(crate) fn transport(
         &mut self,
         service: &document::Service,
@@ -62,24 +60,22 @@ impl ServiceTls {
         let is_http2 = service.protocol != ServiceProtocol::Http1;
         let Some(settings) = &service.tls else { return Ok(Transport { tls: None, is_http2 }) };
         let is_same = |tls: &&Arc<Tls>| tls.settings == *settings && tls.is_http2 == is_http2;
-        if let Some(known) = self.0.iter().find(is_same) {
-            return Ok(Transport { tls: Some(Arc::clone(known)), is_http2 });
+        if let Some(existing) = self.0.iter().find(is_same) {
+            return Ok(Transport { tls: Some(Arc::clone(existing)), is_http2 });
         }
         let tls = match previous.0.iter().find(is_same) {
-            Some(known) => Arc::clone(known),
+            Some(existing) => Arc::clone(existing),
             None => Arc::new(Tls::open(settings, is_http2)?),
         };
         self.0.push(Arc::clone(&tls));
         Ok(Transport { tls: Some(tls), is_http2 })
     }
 
-    /// What must be kept fresh for them.
+    /// Returns the configurations whose files must be watched for changes.
     pub(crate) fn kept(&self) -> impl Iterator<Item = Arc<dyn Kept>> {
         self.0.iter().map(|tls| Arc::clone(&tls.config) as Arc<dyn Kept>)
     }
 }
-
-// === impl Transport ===
 
 impl PartialEq for Transport {
     fn eq(&self, other: &Self) -> bool {
@@ -87,8 +83,6 @@ impl PartialEq for Transport {
         self.is_http2 == other.is_http2 && tls(self) == tls(other)
     }
 }
-
-// === impl Tls ===
 
 impl Tls {
     fn open(settings: &document::ServiceTls, is_http2: bool) -> Result<Self, String> {
@@ -104,7 +98,8 @@ impl Tls {
         Ok(Self { settings: settings.clone(), is_http2, config })
     }
 
-    /// For whom a connection to `address`, a `host:port`, is.
+    /// Returns the name to use for SNI and certificate verification when connecting to `address`, a
+    /// `host:port`.
     pub(crate) fn server_name(&self, address: &str) -> Result<ServerName<'static>, String> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let name = self.settings.server_name.as_deref().unwrap_or(host);
@@ -115,19 +110,19 @@ impl Tls {
         Arc::clone(&self.config.value())
     }
 
-    /// Shakes hands with an endpoint; the caller minds the time.
+    /// Performs the TLS handshake with an endpoint. The caller must apply a timeout.
     pub(super) async fn connect(
         &self,
         address: &str,
         tcp: TcpStream,
         turns: &Semaphore,
-    ) -> Result<Io, Refused> {
-        let refused = |error, reason: String| Refused { error, reason };
+    ) -> Result<Io, HandshakeError> {
+        let refused = |error, reason: String| HandshakeError { error, reason };
         let name = self.server_name(address).map_err(|why| refused(ProxyError::TlsCertificate, why))?;
         let session = ClientConnection::new(self.config(), name)
             .map_err(|error| refused(ProxyError::TlsFailed, error.to_string()))?;
         let stream = TlsStream::new(tcp, Connection::Client(session));
-        stream.handshake(turns).await.map_err(|error| Refused::of(&error))?;
+        stream.handshake(turns).await.map_err(|error| HandshakeError::of(&error))?;
         let speaks_http2 = stream.with_session(|session| session.alpn_protocol() == Some(b"h2"));
         if self.is_http2 && !speaks_http2 {
             return Err(refused(ProxyError::TlsFailed, "it does not speak HTTP/2".to_owned()));
@@ -136,9 +131,7 @@ impl Tls {
     }
 }
 
-// === impl Refused ===
-
-impl Refused {
+impl HandshakeError {
     fn of(error: &io::Error) -> Self {
         let reason = |text: &str| text.to_owned();
         let (error, reason) = match error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>()) {

@@ -1,8 +1,7 @@
-//! What a worker reads and writes with.
+//! The read and write buffers that all HTTP connections of a worker share, so that a connection holds memory
+//! only for data in transit.
 //!
-//! Job: one block to read into and one buffer to put small writes together in, for all of a worker's HTTP
-//! connections, so that a connection holds memory only for what is on its way. Invariant: no call sees what another
-//! one has left there. Neighbours: `reader`, `http2` and `connection` read, `sending` writes.
+//! The buffers are always borrowed empty, so no connection sees another connection's bytes.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -18,10 +17,11 @@ use crate::proxy::worker::{
     reuse::SharedBuffer,
 };
 
-/// So much may be read at once, and so much at least there is room for.
+/// The size of the shared read buffer, and so the maximum size of one read.
 const BLOCK: usize = 128 << 10;
 const READ_MIN: usize = 64 << 10;
-/// A read of so many bytes is passed on with the block it is in, a smaller one as a copy: it must not hold the block.
+/// Reads of at least this size are passed on without copying. Smaller reads are copied, so that they do not
+/// keep the whole buffer alive.
 const SHARED_MIN: usize = 32 << 10;
 
 /// A connection from which [`Buffers`] can read.
@@ -32,7 +32,7 @@ pub(crate) trait ByteSource {
 
 #[derive(Debug)]
 pub(crate) struct Buffers {
-    /// Where small writes are put together.
+    /// A buffer for joining small writes.
     pub(crate) scratch: SharedBuffer,
     block: SharedBuffer<BytesMut>,
     /// Limits each read, in addition to the limit that the free memory sets.
@@ -40,19 +40,19 @@ pub(crate) struct Buffers {
     pub(crate) date: Date,
 }
 
-/// A piece that is counted until it is gone.
-struct Counted {
+/// A chunk that counts against the memory limit until it is dropped.
+struct CountedBytes {
     bytes: Bytes,
     _memory: UsedMemory,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for CountedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// The time as the field Date has it, put together once a second.
+/// Caches the value of the Date header, which is formatted at most once per second.
 #[derive(Debug, Default)]
 pub(crate) struct Date {
     second: Cell<u64>,
@@ -85,8 +85,7 @@ impl Buffers {
         }
     }
 
-    /// Reads some of what is there into `read`, which holds nothing any more, and at most `bytes_max`; 0: the other
-    /// side has ended.
+    /// Replaces `read` with up to `bytes_max` newly read bytes, and returns their number. Returns 0 at EOF.
     pub(crate) fn poll_read(
         &self,
         source: &impl ByteSource,
@@ -94,7 +93,7 @@ impl Buffers {
         read: &mut Bytes,
         bytes_max: usize,
     ) -> Poll<io::Result<usize>> {
-        // Even empty it would hold the block that it was read with.
+        // Even an empty slice would keep its read buffer alive.
         *read = Bytes::new();
         let mut block = self.block();
         let bytes_max = bytes_max.min(self.read_max).min(memory::read_max());
@@ -102,12 +101,12 @@ impl Buffers {
         *read = if taken >= SHARED_MIN { block.split().freeze() } else { Bytes::copy_from_slice(&block) };
         if memory::counted(taken) > 0 {
             let bytes = std::mem::take(read);
-            *read = Bytes::from_owner(Counted { bytes, _memory: UsedMemory::new(taken) });
+            *read = Bytes::from_owner(CountedBytes { bytes, _memory: UsedMemory::new(taken) });
         }
         Poll::Ready(Ok(taken))
     }
 
-    /// The same for somebody who keeps nothing of it.
+    /// Reads into the shared buffer and lends the bytes to `consume`, without copying.
     pub(crate) fn poll_read_with(
         &self,
         source: &impl ByteSource,
@@ -121,10 +120,10 @@ impl Buffers {
         Poll::Ready(Ok(taken))
     }
 
-    /// The block, empty.
+    /// Borrows the shared read buffer, which is empty.
     fn block(&self) -> RefMut<'_, BytesMut> {
         let mut block = self.block.borrow_empty();
-        // It is this worker's again once everything that was passed on with it is gone.
+        // The allocation can be reclaimed once all slices of it are dropped.
         if block.capacity() < READ_MIN && !block.try_reclaim(READ_MIN) {
             *block = BytesMut::with_capacity(BLOCK);
         }
@@ -145,7 +144,7 @@ mod tests {
     use crate::proxy::net::io::Io;
 
     #[tokio::test]
-    async fn a_connection_that_reads_on_holds_no_block_of_what_it_read_before() {
+    async fn consecutive_reads_reuse_one_allocation() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut sender = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (tcp, _) = listener.accept().await.unwrap();
@@ -154,7 +153,7 @@ mod tests {
         let (mut read, mut blocks) = (Bytes::new(), Vec::new());
         for _ in 0..4 {
             sender.write_all(&[7; SHARED_MIN]).await.unwrap();
-            // All of it is here before it is read.
+            // Wait until all bytes have arrived, so that one read returns them.
             while io.tcp().peek(&mut [0; SHARED_MIN]).await.unwrap() < SHARED_MIN {}
             let taken = poll_fn(|cx| buffers.poll_read(&io, cx, &mut read, usize::MAX)).await.unwrap();
             assert_eq!((taken, read.len()), (SHARED_MIN, SHARED_MIN));

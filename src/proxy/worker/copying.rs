@@ -28,7 +28,7 @@ const SPLICE_FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE)
 
 /// The buffer and the pipe pool that a worker's relays share.
 #[derive(Debug)]
-pub(crate) struct Copying {
+pub(crate) struct RelayBuffers {
     pub(crate) buffer: RefCell<Box<[u8]>>,
     pipes: RefCell<Vec<Pipe>>,
 }
@@ -42,8 +42,6 @@ pub(crate) struct Pipe {
     _used: Used,
     _memory: UsedMemory,
 }
-
-// === impl Pipe ===
 
 impl Pipe {
     fn open() -> io::Result<Self> {
@@ -92,9 +90,7 @@ impl Reusable for Pipe {
     }
 }
 
-// === impl Copying ===
-
-impl Copying {
+impl RelayBuffers {
     pub(crate) fn new() -> Self {
         Self { buffer: RefCell::new(vec![0; BUFFER_BYTES].into()), pipes: RefCell::default() }
     }

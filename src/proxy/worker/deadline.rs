@@ -113,8 +113,6 @@ struct WheelEntry {
     generation: u64,
 }
 
-// === impl Limit, Wait ===
-
 impl From<Duration> for Limit {
     fn from(time: Duration) -> Self {
         Self { time, until: None }
@@ -138,8 +136,6 @@ impl Wait {
         self.until = None;
     }
 }
-
-// === impl Deadline ===
 
 impl Deadline {
     /// Runs `work` with a timeout. Returns `None` if the timeout expires or the connection is evicted.
@@ -221,8 +217,6 @@ impl Drop for Deadline {
         self.wheel.deadlines.borrow_mut().release(self.index);
     }
 }
-
-// === impl Deadlines ===
 
 impl Deadlines {
     pub(crate) fn new() -> Self {
@@ -323,15 +317,12 @@ impl Deadlines {
 
     /// Wakes every registered task, for example to start draining.
     pub(crate) fn wake_all(&self) {
-        for deadline in
-            self.wheel.deadlines.borrow().taken.iter().filter_map(|slot| slot.deadline.upgrade())
+        for deadline in self.wheel.deadlines.borrow().taken.iter().filter_map(|slot| slot.deadline.upgrade())
         {
             deadline.wake();
         }
     }
 }
-
-// === impl Wheel, Places ===
 
 impl Wheel {
     fn new(began: Instant) -> Self {

@@ -55,8 +55,6 @@ pub struct Descriptors {
 #[derive(Debug, Default)]
 pub(crate) struct Used(Cell<usize>);
 
-// === impl Descriptors ===
-
 impl Descriptors {
     /// Raises the open-file limit to its hard limit, and logs the resulting connection limits.
     pub fn take_all() {
@@ -130,8 +128,6 @@ impl Descriptors {
     }
 }
 
-// === impl Used ===
-
 impl Used {
     pub(crate) fn new(count: usize) -> Self {
         let used = Self::default();
@@ -171,8 +167,15 @@ mod tests {
                 Descriptors::of(found, usize::MAX);
             assert!(clients < idle_max && idle_max < proxy_max, "{found}: endpoints");
             assert!(admin >= found.min(ADMIN_MAX) / 4, "{found}: the admin API");
-            assert!(found - proxy_max - admin - strangers >= found.min(RESERVE_MAX) / 16, "{found}: the store");
+            assert!(
+                found - proxy_max - admin - strangers >= found.min(RESERVE_MAX) / 16,
+                "{found}: the store"
+            );
         }
-        assert_eq!(Descriptors::of(1 << 20, 512 << 20).admin, 1_024, "admin connections may use half of the memory");
+        assert_eq!(
+            Descriptors::of(1 << 20, 512 << 20).admin,
+            1_024,
+            "admin connections may use half of the memory"
+        );
     }
 }

@@ -154,8 +154,6 @@ pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-messag
 /// The default `Retry-After` value, in seconds.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
 
-// === impl Denial ===
-
 impl Denial {
     fn response(&self) -> Response<Bytes> {
         let mut response = Response::new(Bytes::new());
@@ -164,8 +162,6 @@ impl Denial {
         response
     }
 }
-
-// === impl ProxyError ===
 
 impl ProxyError {
     /// Creates a 401 error with `challenge` as its WWW-Authenticate value.

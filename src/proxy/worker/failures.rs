@@ -1,6 +1,6 @@
 //! A worker's most recent failed requests, for diagnosis without an access log.
 //!
-//! Client errors and server errors have separate buffers of [`KEPT_MAX`] entries, so that one kind cannot
+//! Client errors and server errors have separate buffers of [`STORED_MAX`] entries, so that one kind cannot
 //! evict the other. At most [`RECORDED_PER_TICK_MAX`] of each kind are recorded per tick, which keeps a flood cheap.
 
 use std::{
@@ -14,7 +14,7 @@ use http::StatusCode;
 use crate::telemetry::failures::FailedRequest;
 
 /// Maximum number of stored 5xx failures, and separately of other failures.
-pub(crate) const KEPT_MAX: usize = 200;
+pub(crate) const STORED_MAX: usize = 200;
 /// Maximum number of failures recorded per timer tick, separately for 5xx and others.
 const RECORDED_PER_TICK_MAX: u32 = 20;
 
@@ -25,8 +25,6 @@ pub(crate) struct Failures {
     /// The current tick and its failure count, for client errors and for server errors.
     recorded: [Cell<(Instant, u32)>; 2],
 }
-
-// === impl Failures ===
 
 impl Failures {
     pub(crate) fn new() -> Self {
@@ -48,7 +46,7 @@ impl Failures {
 
     pub(crate) fn add(&self, request: FailedRequest) {
         let mut stored = if request.status < 500 { &self.refused } else { &self.failed }.borrow_mut();
-        if stored.len() == KEPT_MAX {
+        if stored.len() == STORED_MAX {
             stored.pop_front();
         }
         stored.push_back(request);
@@ -87,12 +85,12 @@ mod tests {
     fn client_errors_do_not_evict_server_errors() {
         let failures = Failures::new();
         failures.add(request(503, 0));
-        (1..=2 * KEPT_MAX).for_each(|id| failures.add(request(404, id)));
+        (1..=2 * STORED_MAX).for_each(|id| failures.add(request(404, id)));
         let stored = failures.copy();
-        assert_eq!(stored.len(), KEPT_MAX + 1);
+        assert_eq!(stored.len(), STORED_MAX + 1);
         assert!(stored.iter().any(|request| request.status == 503));
         assert!(
-            stored.iter().any(|request| request.request_id == (2 * KEPT_MAX).to_string()),
+            stored.iter().any(|request| request.request_id == (2 * STORED_MAX).to_string()),
             "the last ones stay"
         );
     }
@@ -103,7 +101,11 @@ mod tests {
         let recorded = |status, tick| (0..1000).filter(|_| failures.wants(status, tick)).count();
         for tick in [tick, tick + Duration::from_millis(25)] {
             assert_eq!(recorded(StatusCode::TOO_MANY_REQUESTS, tick), RECORDED_PER_TICK_MAX as usize);
-            assert_eq!(recorded(StatusCode::BAD_GATEWAY, tick), RECORDED_PER_TICK_MAX as usize, "5xx has its own quota");
+            assert_eq!(
+                recorded(StatusCode::BAD_GATEWAY, tick),
+                RECORDED_PER_TICK_MAX as usize,
+                "5xx has its own quota"
+            );
         }
     }
 }

@@ -33,8 +33,6 @@ pub(crate) enum Subject {
 #[derive(Debug)]
 pub(crate) struct Gone<T>(BTreeMap<Subject, (Instant, T)>);
 
-// === impl Gone ===
-
 impl<T> Default for Gone<T> {
     fn default() -> Self {
         Self(BTreeMap::new())

@@ -13,9 +13,7 @@ pub(crate) struct Handshakes {
 
 /// Counts a handshake as in progress until it is dropped.
 #[derive(Debug)]
-pub(crate) struct UnderWay<'a>(&'a Cell<usize>);
-
-// === impl Handshakes ===
+pub(crate) struct HandshakeGuard<'a>(&'a Cell<usize>);
 
 impl Handshakes {
     pub(super) fn new() -> Self {
@@ -23,22 +21,20 @@ impl Handshakes {
     }
 
     /// Registers a new handshake in progress.
-    pub(crate) fn under_way(&self) -> UnderWay<'_> {
+    pub(crate) fn under_way(&self) -> HandshakeGuard<'_> {
         self.count.set(self.count.get() + 1);
-        UnderWay(&self.count)
+        HandshakeGuard(&self.count)
     }
 }
 
-// === impl UnderWay ===
-
-impl UnderWay<'_> {
+impl HandshakeGuard<'_> {
     /// Returns the number of handshakes in progress, including this one.
     pub(crate) fn count(&self) -> usize {
         self.0.get()
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for HandshakeGuard<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }

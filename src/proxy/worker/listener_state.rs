@@ -32,8 +32,6 @@ pub(crate) struct ListenerState {
 #[derive(Debug)]
 pub(crate) struct OpenStream(Rc<ListenerState>);
 
-// === impl OpenStream ===
-
 impl OpenStream {
     pub(crate) fn new(listener: &Rc<ListenerState>) -> Self {
         listener.streams.set(listener.streams.get() + 1);
@@ -46,8 +44,6 @@ impl Drop for OpenStream {
         self.0.streams.set(self.0.streams.get() - 1);
     }
 }
-
-// === impl ListenerState ===
 
 impl ListenerState {
     pub(crate) fn new(id: u64, name: Arc<str>) -> Rc<Self> {

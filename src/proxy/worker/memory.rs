@@ -30,8 +30,6 @@ static USED: AtomicUsize = AtomicUsize::new(0);
 #[derive(Debug, Default)]
 pub(crate) struct UsedMemory(usize);
 
-// === impl UsedMemory ===
-
 impl UsedMemory {
     pub(crate) fn new(bytes: usize) -> Self {
         USED.fetch_add(bytes, Ordering::Relaxed);
@@ -118,7 +116,7 @@ pub(crate) fn report() {
     } else if !HAS_WARNED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             memory_max = memory_max(),
-            "clients use most of the memory that they may: idle ones are closed for new ones, and if that is not enough, requests get 503; raise the limit of the container or service"
+            "connection memory is nearly exhausted: closing idle connections, and requests may get 503; raise the memory limit of the container or service"
         );
     }
 }

@@ -90,8 +90,6 @@ pub(crate) struct RouteMetrics {
     streams: RefCell<Option<Box<StreamDurations>>>,
 }
 
-// === impl Counter ===
-
 impl Counter {
     pub(crate) fn add(&self, more: u64) {
         self.0.set(self.0.get() + more);
@@ -101,8 +99,6 @@ impl Counter {
         self.0.get()
     }
 }
-
-// === impl WorkerMetrics ===
 
 impl WorkerMetrics {
     /// Counts a request that the gateway refused or that failed.
@@ -221,8 +217,6 @@ impl WorkerMetrics {
     }
 }
 
-// === impl BudgetMetrics, ServiceMetrics ===
-
 impl BudgetMetrics {
     fn copy_to(&self, budget: &Arc<str>, traffic: &mut Traffic) {
         let counts = DECISIONS.into_iter().zip(&self.0);
@@ -251,15 +245,11 @@ impl ServiceMetrics {
     }
 }
 
-// === impl BodyBytes ===
-
 impl BodyBytes {
     fn get(&self) -> Bytes {
         Bytes { request: self.request.get(), response: self.response.get() }
     }
 }
-
-// === impl EndpointMetrics ===
 
 impl EndpointMetrics {
     /// Counts a request by the status of its response.
@@ -282,8 +272,6 @@ impl EndpointMetrics {
         }
     }
 }
-
-// === impl RouteMetrics ===
 
 impl RouteMetrics {
     pub(crate) fn new(route: &Arc<str>, service: &Arc<str>) -> Self {

@@ -24,7 +24,7 @@ use std::{cell::Cell, rc::Rc};
 use crate::{
     proxy::worker::{
         buffers::Buffers,
-        copying::Copying,
+        copying::RelayBuffers,
         deadline::Deadlines,
         failures::Failures,
         handshakes::Handshakes,
@@ -45,7 +45,7 @@ pub(crate) struct Worker {
     pub(crate) access_log: Option<access_log::Lines>,
     /// `None` if tracing is disabled.
     pub(crate) spans: Option<traces::Spans>,
-    pub(crate) copying: Copying,
+    pub(crate) copying: RelayBuffers,
     /// The metrics of requests that matched no route.
     pub(crate) unrouted: Rc<RouteMetrics>,
     /// The number of mirrored requests in flight.
@@ -75,7 +75,7 @@ impl Worker {
             failures: Failures::new(),
             access_log: access_log.map(access_log::Handle::lines),
             spans: traces.map(traces::Handle::spans),
-            copying: Copying::new(),
+            copying: RelayBuffers::new(),
             unrouted: Rc::new(RouteMetrics::new(&unnamed, &unnamed)),
             mirrors: Cell::new(0),
             is_evicting: Cell::new(false),

@@ -39,8 +39,6 @@ struct RefusedKey {
     count: u64,
 }
 
-// === impl RefusedKeys ===
-
 impl RefusedKeys {
     /// Counts a refusal. `name` is called only for a new key.
     pub(crate) fn count(
@@ -77,8 +75,6 @@ impl RefusedKeys {
         }
     }
 }
-
-// === impl Windows ===
 
 impl Windows {
     fn advance(&mut self, now: Instant) {

@@ -12,7 +12,7 @@ use crate::{
         framing::{
             Head,
             http2::hpack::{Field, Pseudo},
-            request::FIELDS_USUAL,
+            request::TYPICAL_HEADER_COUNT,
             target::{self, Authority},
         },
         worker::error::ProxyError,
@@ -43,15 +43,13 @@ pub(super) struct Fields {
 }
 
 /// Returns whether a header is connection-specific, and so forbidden in HTTP/2 (RFC 9113, section 8.2.2).
-pub(super) fn is_of_connection(name: &HeaderName, value: &HeaderValue) -> bool {
+pub(super) fn is_connection_specific(name: &HeaderName, value: &HeaderValue) -> bool {
     match name.as_str() {
         "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade" => true,
         "te" => value != "trailers",
         _ => false,
     }
 }
-
-// === impl Fields ===
 
 impl Fields {
     pub(super) fn add(&mut self, field: Field, limits: &Limits) {
@@ -76,8 +74,8 @@ impl Fields {
                 return if is_new && self.headers.is_empty() { Ok(()) } else { Err(misplaced) };
             }
         };
-        if is_of_connection(&name, &value) {
-            return Err(ProxyError::Malformed("a field is one of HTTP/1's connections"));
+        if is_connection_specific(&name, &value) {
+            return Err(ProxyError::Malformed("connection-specific headers are not allowed in HTTP/2"));
         }
         // An HTTP/1 service would trim the whitespace and see a different value than our policies did (RFC
         // 9113, section 8.2.1).
@@ -85,7 +83,7 @@ impl Fields {
             return Err(ProxyError::Malformed("a field's value begins or ends with space"));
         }
         if self.headers.is_empty() {
-            self.headers.reserve(FIELDS_USUAL);
+            self.headers.reserve(TYPICAL_HEADER_COUNT);
         }
         self.headers.try_append(name, value).map(drop).map_err(|_| ProxyError::HeadTooLarge)
     }
@@ -107,7 +105,9 @@ impl Fields {
             ProxyError::Malformed("the pseudo-header fields are not those of a request");
         let Self { pseudo, mut headers, refusal, .. } = self;
         refusal.map_or(Ok(()), Err)?;
-        let [Some(method), scheme, authority, path, protocol, None] = pseudo else { return Err(BAD_PSEUDO_HEADERS) };
+        let [Some(method), scheme, authority, path, protocol, None] = pseudo else {
+            return Err(BAD_PSEUDO_HEADERS);
+        };
         let is_connect = method == "CONNECT";
         let (scheme, path) = match (scheme, path) {
             // A plain CONNECT has neither scheme nor path (RFC 9113, section 8.5).
@@ -143,7 +143,10 @@ impl Fields {
             return Err(ProxyError::Malformed("the request ends before its body"));
         }
         if let Some(authority) = authority {
-            headers.insert(header::HOST, HeaderValue::from_maybe_shared(authority).map_err(|_| BAD_PSEUDO_HEADERS)?);
+            headers.insert(
+                header::HOST,
+                HeaderValue::from_maybe_shared(authority).map_err(|_| BAD_PSEUDO_HEADERS)?,
+            );
         }
         let (mut parts, ()) = Request::new(()).into_parts();
         parts.method = Method::from_bytes(method).map_err(|_| BAD_PSEUDO_HEADERS)?;

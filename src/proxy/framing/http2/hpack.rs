@@ -153,8 +153,6 @@ const fn regular(name: &'static str, value: &'static str) -> Field {
     Field::Regular(HeaderName::from_static(name), HeaderValue::from_static(value))
 }
 
-// === impl Field ===
-
 impl Pseudo {
     pub(super) const ALL: [Self; 6] =
         [Self::Method, Self::Scheme, Self::Authority, Self::Path, Self::Protocol, Self::Status];
@@ -215,8 +213,6 @@ impl Field {
     }
 }
 
-// === impl Table ===
-
 impl Default for Table {
     fn default() -> Self {
         Self { fields: VecDeque::new(), size: 0, size_max: TABLE_MAX }
@@ -246,8 +242,6 @@ impl Table {
     }
 }
 
-// === impl Decoder ===
-
 impl Decoder {
     /// Decodes a complete header block and passes each header to `take`. Returns `None` if the block is
     /// malformed or `take` returns false; the dynamic table is then out of sync with the client.
@@ -261,7 +255,8 @@ impl Decoder {
             let form = forms.into_iter().find(|form| begins_with(block, *form))?;
             let field = match read_number(block, form)? {
                 index if form == INDEXED => table.get(index)?.clone(),
-                0 => Field::named(read_string(block, &mut scratch)?).with_value(read_string(block, &mut scratch)?),
+                0 => Field::named(read_string(block, &mut scratch)?)
+                    .with_value(read_string(block, &mut scratch)?),
                 index => table.get(index)?.with_value(read_string(block, &mut scratch)?),
             };
             if form == INCREMENTAL_INDEXING {
@@ -308,11 +303,9 @@ fn read_string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Op
     Some(scratch)
 }
 
-// === impl Encoder ===
-
 impl Encoder {
     /// Applies the client's SETTINGS_HEADER_TABLE_SIZE.
-    pub(super) fn allow(&mut self, size: usize) {
+    pub(super) fn set_table_size(&mut self, size: usize) {
         let size_max = size.min(TABLE_MAX);
         if size_max != self.table.size_max {
             (self.table, self.is_resized) = (Table { size_max, ..Table::default() }, true);
@@ -348,8 +341,7 @@ impl Encoder {
             _ if OVERHEAD + name.as_str().len() + value.len() > self.table.size_max / 4 * 3 => LITERAL,
             _ => INCREMENTAL_INDEXING,
         };
-        let is_same =
-            |field: &Field| matches!(field, Field::Regular(entry, entry_value) if entry == name && entry_value == value);
+        let is_same = |field: &Field| matches!(field, Field::Regular(entry, entry_value) if entry == name && entry_value == value);
         if form == INCREMENTAL_INDEXING
             && let Some(offset) = self.table.fields.iter().position(is_same)
         {
@@ -445,7 +437,7 @@ mod tests {
         ) {
             let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
             for (size, choices) in blocks {
-                size.into_iter().for_each(|size| encoder.allow(size));
+                size.into_iter().for_each(|size| encoder.set_table_size(size));
                 let (mut block, mut expected) = (Vec::new(), vec![pseudo(Pseudo::Status, "404")]);
                 encoder.begin(&mut block, Some(StatusCode::NOT_FOUND));
                 for (name, length) in choices {

@@ -9,7 +9,7 @@ use http::{HeaderMap, StatusCode};
 use crate::proxy::{
     framing::http2::{
         frame::{self, Code},
-        head::is_of_connection,
+        head::is_connection_specific,
         hpack::Encoder,
         stream::Stream,
     },
@@ -118,7 +118,7 @@ impl Output {
         let begin = bytes.len();
         bytes.extend_from_slice(&[0; frame::HEAD]);
         encoder.begin(bytes, status);
-        for (name, value) in fields.iter().filter(|(name, value)| !is_of_connection(name, value)) {
+        for (name, value) in fields.iter().filter(|(name, value)| !is_connection_specific(name, value)) {
             encoder.write(bytes, name, value);
         }
         let payload = begin + frame::HEAD;

@@ -90,11 +90,13 @@ impl Session {
                 if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed()) {
                     stream.is_cancelled = true;
                 }
-                self.give_up(id);
+                self.abort_stream(id);
             }
             Frame::Settings(settings) => self.handle_settings(settings)?,
             Frame::Ping { payload, is_ack: false } => self.output.write(frame::PING, frame::ACK, 0, payload),
-            Frame::Ping { payload: LAST_PING, .. } if self.phase == Phase::Closing => self.accept_no_more(),
+            Frame::Ping { payload: LAST_PING, .. } if self.phase == Phase::Closing => {
+                self.send_final_goaway()
+            }
             Frame::GoAway if self.phase == Phase::Open => self.phase = Phase::Leaving,
             Frame::WindowUpdate { id, increment } => self.handle_window_update(id, increment)?,
             Frame::SettingsAck
@@ -140,7 +142,7 @@ impl Session {
         match fields.into_trailers() {
             Some(trailers) if start.is_last && !start.depends_on_itself && stream.add(&[], true) => {
                 stream.trailers = Some(Box::new(trailers));
-                self.settle(id);
+                self.update_stream_state(id);
             }
             _ => self.reset(id, Code::Protocol),
         }
@@ -193,7 +195,7 @@ impl Session {
             if padding > 0 {
                 self.update_window(id);
             }
-            self.settle(id);
+            self.update_stream_state(id);
         }
         Ok(())
     }
@@ -202,7 +204,7 @@ impl Session {
         let before = self.initial_window;
         for &[high, low, value @ ..] in settings {
             match (u16::from_be_bytes([high, low]), u32::from_be_bytes(value)) {
-                (frame::HEADER_TABLE_SIZE, size) => self.output.encoder.allow(size as usize),
+                (frame::HEADER_TABLE_SIZE, size) => self.output.encoder.set_table_size(size as usize),
                 (frame::INITIAL_WINDOW_SIZE, window @ ..=frame::NUMBER_MAX) => self.initial_window = window,
                 (frame::INITIAL_WINDOW_SIZE, _) => return Err(Code::FlowControl),
                 (frame::ENABLE_PUSH, 2..) => return Err(Code::Protocol),
@@ -233,7 +235,7 @@ impl Session {
         check(!self.is_idle(id), Code::Protocol)?;
         match self.streams.get_mut(&id).map(|stream| stream.widen(increment.into())) {
             Some(true) if increment == 0 => self.reset(id, Code::Protocol),
-            Some(true) => self.settle(id),
+            Some(true) => self.update_stream_state(id),
             Some(false) => self.reset(id, Code::FlowControl),
             None => {}
         }

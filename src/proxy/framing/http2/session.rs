@@ -192,7 +192,7 @@ impl Session {
             self.send_round_robin();
         }
         if self.phase == Phase::Leaving && self.streams.is_empty() {
-            self.accept_no_more();
+            self.send_final_goaway();
         }
         self.output.unsent()
     }
@@ -225,7 +225,7 @@ impl Session {
         }
     }
 
-    pub(super) fn accept_no_more(&mut self) {
+    pub(super) fn send_final_goaway(&mut self) {
         self.phase = Phase::Closed;
         self.output.write_go_away(self.last_accepted, Code::NoError);
     }
@@ -268,7 +268,7 @@ impl Session {
             if stream.can_send() {
                 self.credit.count_data(self.output.write_data(id, stream));
                 stream.wake();
-                self.settle(id);
+                self.update_stream_state(id);
             }
         }
     }
@@ -346,7 +346,7 @@ impl Session {
         }
         self.output.write_fields(id, status, fields, is_last);
         if is_last {
-            self.settle(id);
+            self.update_stream_state(id);
         }
         Ok(())
     }
@@ -362,7 +362,7 @@ impl Session {
             self.credit.count_data(self.output.write_data(id, stream));
         }
         let unsent = stream.unsent.len();
-        self.settle(id);
+        self.update_stream_state(id);
         Ok(unsent)
     }
 
@@ -371,7 +371,7 @@ impl Session {
         if let Some(stream) = self.streams.get(&id).filter(|stream| !stream.is_closed()) {
             self.credit.count_reset(stream);
             self.refuse(id, code);
-            self.give_up(id);
+            self.abort_stream(id);
         }
     }
 
@@ -406,11 +406,11 @@ impl Session {
     }
 
     /// Marks a stream as reset by either side, and discards its unsent data.
-    pub(super) fn give_up(&mut self, id: u32) {
+    pub(super) fn abort_stream(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed()) else { return };
         (stream.is_reset, stream.unsent) = (true, Bytes::new());
         stream.wake();
-        self.settle(id);
+        self.update_stream_state(id);
         if let Ok(index) = self.requests.binary_search_by_key(&id, |request| request.id) {
             self.requests.remove(index);
             self.early_resets += 1;
@@ -429,7 +429,7 @@ impl Session {
     }
 
     /// Queues a stream if it can now send, and releases its concurrency slot if it has closed.
-    pub(super) fn settle(&mut self, id: u32) {
+    pub(super) fn update_stream_state(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.enqueue(id, &mut self.queue);
         if stream.is_closed() && mem::take(&mut stream.is_open) {

@@ -322,7 +322,11 @@ fn a_stream_holds_its_concurrency_slot_until_it_closes() {
     pair.respond(7, 0);
     pair.read();
     [1, 5, 7].into_iter().for_each(|id| pair.session.finish(id));
-    assert_eq!(pair.read(), [(RST_STREAM, 0, 7, vec![0; 4])], "only the stream that is still uploading is reset");
+    assert_eq!(
+        pair.read(),
+        [(RST_STREAM, 0, 7, vec![0; 4])],
+        "only the stream that is still uploading is reset"
+    );
 }
 
 #[test]

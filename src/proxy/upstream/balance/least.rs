@@ -11,7 +11,7 @@ const STRIDE: u64 = 1 << 20;
 
 /// A min-heap of candidates, ordered by load.
 #[derive(Debug)]
-pub(crate) struct Least {
+pub(crate) struct LeastConnections {
     heap: Vec<usize>,
     /// The heap position of each candidate.
     positions: Vec<usize>,
@@ -19,9 +19,7 @@ pub(crate) struct Least {
     turn: u64,
 }
 
-// === impl Least ===
-
-impl Least {
+impl LeastConnections {
     pub(super) fn new(candidates: &[Candidate]) -> Self {
         let last_turn = |Candidate { endpoint, weight }: &Candidate| {
             endpoint.load.turn.get().saturating_sub(STRIDE / u64::from(*weight))
@@ -64,7 +62,7 @@ impl Least {
     }
 
     /// Reorders the heap after a request to `candidate` has started.
-    pub(super) fn went_up(&mut self, candidate: usize, candidates: &[Candidate]) {
+    pub(super) fn request_started(&mut self, candidate: usize, candidates: &[Candidate]) {
         let Candidate { endpoint, weight } = &candidates[candidate];
         // Count from the current virtual time, so that a lagging endpoint gets no catch-up burst.
         self.turn = self.turn.max(endpoint.load.turn.get());
@@ -73,7 +71,7 @@ impl Least {
     }
 
     /// Reorders the heap after a request to `candidate` has ended.
-    pub(super) fn went_down(&mut self, candidate: usize, candidates: &[Candidate]) {
+    pub(super) fn request_ended(&mut self, candidate: usize, candidates: &[Candidate]) {
         self.sift_up(candidate, candidates);
     }
 

@@ -23,8 +23,6 @@ pub(crate) struct Ring {
     shift: u32,
 }
 
-// === impl Ring ===
-
 impl Ring {
     /// Builds a ring from the id and weight of each endpoint.
     pub(crate) fn new(endpoints: impl Iterator<Item = (u64, u32)> + Clone) -> Self {
@@ -62,8 +60,7 @@ impl Ring {
         let mut refused: Vec<usize> = Vec::new();
         loop {
             let is_skipped = |index: usize| !usable(index) || refused.contains(&index);
-            let probes =
-                (0..PROBES).filter_map(|probe| self.after(mix(key ^ mix(probe << 32)), is_skipped));
+            let probes = (0..PROBES).filter_map(|probe| self.after(mix(key ^ mix(probe << 32)), is_skipped));
             let index = probes.min()?.1 as usize;
             if admit(index) {
                 return Some(index);

@@ -12,7 +12,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 /// The state of a smooth weighted round-robin sequence.
 #[derive(Debug)]
-pub(crate) struct Smooth {
+pub(crate) struct SmoothRoundRobin {
     groups: Vec<Group>,
     total: i64,
     step: i64,
@@ -30,10 +30,8 @@ struct Group {
     rounds: i64,
 }
 
-// === impl Smooth ===
-
-impl Smooth {
-    /// Creates a sequence from each endpoint's weight and the requests that it is [owed](Smooth::owed).
+impl SmoothRoundRobin {
+    /// Creates a sequence from each endpoint's weight and the requests that it is [owed](Self::owed).
     /// `start` offsets the rotation among equal weights.
     pub(super) fn new(endpoints: impl Iterator<Item = (u32, f64)> + Clone, start: usize) -> Self {
         let total: i64 = endpoints.clone().map(|(weight, _)| i64::from(weight)).sum();
@@ -84,8 +82,6 @@ impl Smooth {
     }
 }
 
-// === impl Group ===
-
 impl Group {
     /// Returns a member's balance. Even a million endpoints of weight 2^16 keep the products below 2^53.
     fn account(&self, member: usize, step: i64, total: i64) -> i64 {
@@ -98,8 +94,8 @@ impl Group {
 mod tests {
     use super::*;
 
-    fn fresh(weights: &[u32], start: usize) -> Smooth {
-        Smooth::new(weights.iter().map(|weight| (*weight, 0.0)), start)
+    fn fresh(weights: &[u32], start: usize) -> SmoothRoundRobin {
+        SmoothRoundRobin::new(weights.iter().map(|weight| (*weight, 0.0)), start)
     }
 
     /// A reference implementation of nginx's `ngx_http_upstream_get_peer`.

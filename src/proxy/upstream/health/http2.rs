@@ -59,7 +59,7 @@ pub(crate) async fn ask_grpc(
     .await?;
     match (status.as_deref(), service) {
         (Some("0"), _) if message == SERVING => Ok(()),
-        (Some("0"), _) => Err("it does not serve".to_owned()),
+        (Some("0"), _) => Err("the gRPC health status is not SERVING".to_owned()),
         // gRPC status 5 is NOT_FOUND.
         (Some("5"), Some(service)) => Err(format!("it does not know the service `{service}`")),
         (Some(status), _) => Err(format!("it responded with grpc-status {status}")),

@@ -1,6 +1,6 @@
 //! The I/O adapter between `h2` and an endpoint connection.
 //!
-//! `h2` flushes after every DATA frame, so [`Gathering`] buffers the writes until [`Gathering::poll_send`] is
+//! `h2` flushes after every DATA frame, so [`CoalescingWriter`] buffers the writes until [`CoalescingWriter::poll_send`] is
 //! called, once per poll. The buffer holds at most [`BUFFERED_MAX`] bytes plus one frame.
 
 use std::{
@@ -29,7 +29,7 @@ const READ_BYTES_PER_POLL: usize = 32 << 10;
 
 /// A connection that buffers writes, shared by `h2` and the task that flushes it.
 #[derive(Debug, Clone)]
-pub(crate) struct Gathering(Rc<Inner>);
+pub(crate) struct CoalescingWriter(Rc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -38,7 +38,7 @@ struct Inner {
     buffered_max: usize,
     /// Whether the endpoint's first bytes were an HTTP/1 response. `None` before the first read.
     speaks_http1: Cell<Option<bool>>,
-    /// Bytes read since the last [`Gathering::poll_send`].
+    /// Bytes read since the last [`CoalescingWriter::poll_send`].
     read: Cell<usize>,
     _memory: UsedMemory,
 }
@@ -51,9 +51,7 @@ struct WriteBuffer {
     memory: Option<UsedMemory>,
 }
 
-// === impl Gathering ===
-
-impl Gathering {
+impl CoalescingWriter {
     pub(crate) fn new(io: Io) -> Self {
         Self(Rc::new(Inner {
             io,
@@ -89,7 +87,7 @@ impl Gathering {
     }
 }
 
-impl AsyncRead for Gathering {
+impl AsyncRead for CoalescingWriter {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -109,7 +107,7 @@ impl AsyncRead for Gathering {
     }
 }
 
-impl AsyncWrite for Gathering {
+impl AsyncWrite for CoalescingWriter {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.0.buffered.borrow().bytes.len() >= self.0.buffered_max {
             ready!(self.poll_send(cx))?;
