@@ -80,7 +80,7 @@ impl UnknownOperationSet {
 
     fn is_subset_of(&self, other: &Self) -> bool {
         self.total <= other.total
-            && self.in_group.iter().zip(&other.in_group).total(|(mine, theirs)| mine <= theirs)
+            && self.in_group.iter().zip(&other.in_group).all(|(mine, theirs)| mine <= theirs)
     }
 }
 
