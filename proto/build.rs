@@ -15,8 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::write(Path::new(&out).join("control.bin"), control.encode_to_vec())?;
 
     let mut builder = tonic_prost_build::configure().bytes(".");
-    // Derive serde traits, because the admin API converts gRPC messages to and from the JSON of its HTTP
-    // handlers.
+    // Programs that were written for 0.3.0 may rely on the serde traits of these messages.
     for file in descriptors.file.iter().filter(|file| is_control(file.name())) {
         for message in &file.message_type {
             let path = format!(".gogate.v1.{}", message.name());

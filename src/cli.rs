@@ -37,8 +37,6 @@ use clap::{
 use gogate_client::{self as client, Client};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::config::certificates;
-
 /// Where the admin API is unless told otherwise.
 const ADMIN_DEFAULT: &str = "http://127.0.0.1:7070";
 
@@ -316,7 +314,7 @@ impl Target {
         let Some(ca) = file(&self.ca, "GOGATE_CA") else {
             return Ok(Client::new(addresses, token)?);
         };
-        let tls = certificates::client(&ca, own, &["http/1.1"]);
+        let tls = crate::tls::client(&ca, own, &["http/1.1"]);
         Ok(Client::with_tls(addresses, token, tls.map_err(CliError::Failed)?)?)
     }
 }

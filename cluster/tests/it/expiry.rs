@@ -139,7 +139,7 @@ async fn a_leader_without_a_quorum_accepts_no_heartbeat() {
             // The node has noticed the lost quorum, so the failure is definite.
             Err(ProposeError::NotDone { .. }) => break,
             Err(ProposeError::Unknown { .. }) => {
-                assert!(Instant::now() < deadline, "the leader never noticed the lost quorum")
+                assert!(Instant::now() < deadline, "the leader never noticed the lost quorum");
             }
         }
     }

@@ -12,11 +12,11 @@ use super::{
     context::Context,
     error::ApiError,
     invocation::Invocation,
-    query::{Parameter, Query, decode},
+    query::{Parameter, Query},
     response::Response,
     server::auth::Caller,
 };
-use crate::config::tokens::Role;
+use crate::{config::percent::decode_strict, config::tokens::Role};
 
 /// Bytes of an id, a name, a tag, a key or a value of the metadata.
 pub(crate) const TEXT_MAX: usize = 255;
@@ -284,7 +284,7 @@ impl<'a> Request<'a> {
     pub(crate) fn id(&self) -> Result<Cow<'a, str>, ApiError> {
         let mut both = segments(self.call.path).zip(segments(self.head.uri.path()));
         let segment = both.find(|(own, _)| own.starts_with('{')).map(|(_, segment)| segment);
-        let id = segment.and_then(decode).filter(|id| (1..=TEXT_MAX).contains(&id.len()));
+        let id = segment.and_then(decode_strict).filter(|id| (1..=TEXT_MAX).contains(&id.len()));
         id.ok_or_else(|| {
             ApiError::Malformed(format!(
                 "the id in the path is empty, badly encoded or longer than {TEXT_MAX} bytes"

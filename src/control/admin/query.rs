@@ -8,7 +8,10 @@ use std::{borrow::Cow, time::Duration};
 use tokio::time::Instant;
 
 use super::error::ApiError;
-use crate::config::{parse_duration, problem::shown};
+use crate::{
+    config::percent::decode_strict,
+    config::{parse_duration, problem::shown},
+};
 
 /// A parameter of a call, as the table and the OpenAPI document have it.
 #[derive(Debug, Clone, Copy)]
@@ -155,7 +158,7 @@ impl<'a> Query<'a> {
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = Result<Cow<'a, str>, ApiError>> {
         let values = self.pairs().filter(move |(key, _)| *key == name);
         values.map(move |(_, value)| {
-            decode(value)
+            decode_strict(value)
                 .ok_or_else(|| ApiError::Malformed(format!("query parameter `{name}` is badly encoded")))
         })
     }
@@ -217,29 +220,6 @@ pub(crate) fn whole_number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|number| i64::try_from(*number).is_ok())
 }
 
-/// Percent-decodes a path segment or a query value; none if it is not well-formed UTF-8.
-pub(crate) fn decode(text: &str) -> Option<Cow<'_, str>> {
-    if !text.contains('%') {
-        return Some(Cow::Borrowed(text));
-    }
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'%' => {
-                let (high, low) = (hex(bytes.next()?)?, hex(bytes.next()?)?);
-                high << 4 | low
-            }
-            other => other,
-        });
-    }
-    String::from_utf8(decoded).ok().map(Cow::Owned)
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
-}
-
 /// What is left until the deadline, and at least a little, so that a response can still be taken.
 pub(crate) fn left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(10))
@@ -271,9 +251,9 @@ mod tests {
 
     #[test]
     fn bad_encodings_are_no_text() {
-        assert_eq!(decode("a%2Fb").as_deref(), Some("a/b"));
+        assert_eq!(decode_strict("a%2Fb").as_deref(), Some("a/b"));
         for bad in ["%", "%4", "%zz", "%ff"] {
-            assert_eq!(decode(bad), None, "{bad}");
+            assert_eq!(decode_strict(bad), None, "{bad}");
         }
     }
 }

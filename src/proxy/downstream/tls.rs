@@ -12,19 +12,16 @@ use rustix::net::{Shutdown, shutdown};
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{self, Connection, ServerConfig, ServerConnection, server::Acceptor};
 
-use crate::{
-    config::certificates,
-    proxy::{
-        downstream::postgres,
-        exchange::record,
-        head::headers::ClientTls,
-        net::{io::Io, tls::TlsStream},
-        routing::{
-            listener_tls::ListenerTls,
-            managed::{ACME_TLS, ChallengeResponses},
-        },
-        worker::{Worker, error::ProxyError, listener_state::ListenerState},
+use crate::proxy::{
+    downstream::postgres,
+    exchange::record,
+    head::headers::ClientTls,
+    net::{io::Io, tls::TlsStream},
+    routing::{
+        listener_tls::ListenerTls,
+        managed::{ACME_TLS, ChallengeResponses},
     },
+    worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
 
 /// Handshakes under way on one worker; a client beyond them is turned away.
@@ -117,7 +114,7 @@ pub(crate) async fn accept(
     let (certificate, is_http2) = stream.with_session(|session| {
         let Connection::Server(server) = session else { return (None, false) };
         let certificate = server.peer_certificates().and_then(|chain| chain.first());
-        let described = certificate.map(|certificate| certificates::described(certificate));
+        let described = certificate.map(|certificate| crate::tls::described(certificate));
         (
             described.and_then(|text| HeaderValue::from_maybe_shared(bytes::Bytes::from(text)).ok()),
             server.alpn_protocol() == Some(b"h2"),

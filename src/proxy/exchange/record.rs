@@ -15,6 +15,7 @@ use std::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request::Parts};
 
 use crate::{
+    clock::wall_clock_ms,
     proxy::{
         exchange::{
             client::Client,
@@ -28,7 +29,7 @@ use crate::{
         net::relay::Carried,
         policy::Credentials,
         routing::view::View,
-        upstream::{SelectedEndpoint, endpoint::unix_ms, local_endpoint::LocalEndpoint},
+        upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint},
         worker::{
             Worker,
             error::{ProxyError, Row},
@@ -361,7 +362,7 @@ impl FailureNote {
             None => text(record.client.peer.ip.as_bytes()),
         };
         FailedRequest {
-            at_ms: unix_ms(),
+            at_ms: wall_clock_ms(),
             request_id: text(self.request_id.as_bytes()),
             client,
             method: record.method.to_owned(),
@@ -608,7 +609,7 @@ pub(crate) fn refuse(
     if worker.failures.wants(row.status, worker.deadlines.ticked()) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         worker.failures.add(FailedRequest {
-            at_ms: unix_ms(),
+            at_ms: wall_clock_ms(),
             request_id: text(id.as_bytes()),
             client: text(client),
             method: String::new(),

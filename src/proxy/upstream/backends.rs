@@ -13,10 +13,11 @@ use std::{
 use prometheus::proto::MetricFamily;
 
 use crate::{
+    clock::wall_clock_ms,
     config::document::Service,
     proxy::upstream::{
         breaker::Phase,
-        endpoint::{Availability, Health, ms, unix_ms},
+        endpoint::{Availability, Health, ms},
         plan::{PlannedEndpoint, Source, Upstream},
     },
     telemetry::metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, gauge},
@@ -148,7 +149,7 @@ impl ServiceView {
 
 /// Returns the addresses of endpoints that failed within the last `time`, in services that use DNS names.
 pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<SocketAddr> {
-    let since_ms = unix_ms().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    let since_ms = wall_clock_ms().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     let named = upstreams.iter().filter(|upstream| !upstream.names.is_empty());
     let endpoints = named.flat_map(|upstream| &upstream.endpoints);
     let failed = endpoints.filter(|endpoint| endpoint.state.last_error_ms() >= Some(since_ms));

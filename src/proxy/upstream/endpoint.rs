@@ -9,13 +9,14 @@ use std::{
         Arc, LazyLock,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering},
     },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwapOption;
 use tokio::sync::Notify;
 
 use crate::{
+    clock::wall_clock_ms,
     config::document::{Outlier as OutlierSettings, Service},
     proxy::upstream::{
         breaker::{Breaker, Phase},
@@ -96,12 +97,6 @@ pub(crate) fn ms(now: Instant) -> u64 {
 /// Converts a result of [`ms`] back to an instant.
 pub(crate) fn moment(ms: u64) -> Instant {
     *START + Duration::from_millis(ms)
-}
-
-/// Returns the current Unix time in milliseconds.
-pub(crate) fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(0)
 }
 
 /// Returns how many of a service's endpoints may be ejected at once.
@@ -220,7 +215,7 @@ impl EndpointState {
 
     pub(crate) fn set_health(&self, health: Health) {
         if self.health.swap(health as u8, Ordering::AcqRel) != health as u8 {
-            self.health_since.store(unix_ms(), Ordering::Relaxed);
+            self.health_since.store(wall_clock_ms(), Ordering::Relaxed);
             self.service.bump_version();
         }
     }
@@ -238,7 +233,7 @@ impl EndpointState {
 
     /// Stores the latest error for status reports. Repeating the same error does not allocate.
     pub(crate) fn note_error(&self, error: &str) {
-        self.last_error_ms.store(unix_ms(), Ordering::Relaxed);
+        self.last_error_ms.store(wall_clock_ms(), Ordering::Relaxed);
         if self.last_error.load().as_ref().is_none_or(|last| **last != error) {
             self.last_error.store(Some(Arc::new(error.to_owned())));
         }
@@ -278,7 +273,7 @@ impl EndpointState {
             Some(breaker) if self.breaker.failed(probe, now_ms, breaker) => {
                 // A failed probe extends the outage, so its start time stays unchanged.
                 if !probe {
-                    self.out_since.store(unix_ms(), Ordering::Relaxed);
+                    self.out_since.store(wall_clock_ms(), Ordering::Relaxed);
                 }
                 self.service.bump_version();
             }
@@ -307,7 +302,7 @@ impl EndpointState {
         let time = ejects.then(|| self.outlier.eject(now_ms, settings));
         self.service.ejecting.store(false, Ordering::Release);
         if time.is_some() {
-            self.out_since.store(unix_ms(), Ordering::Relaxed);
+            self.out_since.store(wall_clock_ms(), Ordering::Relaxed);
             self.service.bump_version();
         }
         time

@@ -16,16 +16,13 @@ use tokio_rustls::rustls::{
     ClientConnection, ServerConfig, ServerConnection, crypto::aws_lc_rs, pki_types::PrivateKeyDer,
 };
 
-use crate::{
-    config::certificates,
-    proxy::{
-        framing::response::Part,
-        net::{io::Io, tls::TlsStream},
-        upstream::{
-            body::RequestBody, connection::Connection, http1::Http1, outgoing::Outgoing, transport::Transport,
-        },
-        worker::buffers::Buffers,
+use crate::proxy::{
+    framing::response::Part,
+    net::{io::Io, tls::TlsStream},
+    upstream::{
+        body::RequestBody, connection::Connection, http1::Http1, outgoing::Outgoing, transport::Transport,
     },
+    worker::buffers::Buffers,
 };
 
 const SURPLUS: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nsurplus";
@@ -78,7 +75,7 @@ impl Link {
         if !has_tls {
             return Self { gateway: Connection::Http1(Http1::new(Io::Tcp(tcp), buffers)), socket, tls: None };
         }
-        let config = certificates::for_service(false, None, None, &["http/1.1"]).unwrap();
+        let config = crate::tls::for_service(false, None, None, &["http/1.1"]).unwrap();
         let client = ClientConnection::new(config, "app".try_into().unwrap()).unwrap();
         let (stream, turns) = (TlsStream::new(tcp, client.into()), Semaphore::new(1));
         let mut server = ServerConnection::new(SERVER.clone()).unwrap();

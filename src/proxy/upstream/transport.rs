@@ -13,7 +13,7 @@ use tokio_rustls::rustls::{
 
 use crate::{
     config::{
-        certificates::{self, Certified},
+        certificates::Certified,
         document::{self, ServiceProtocol},
     },
     proxy::{
@@ -93,7 +93,7 @@ impl Tls {
         let config = Watched::open_all(files, move |texts| {
             let (ca, rest) = texts.split_at(usize::from(has_ca));
             let own = if has_own { Some(Certified::new(&rest[0], &rest[1])?) } else { None };
-            certificates::for_service(verify, ca.first().map(String::as_str), own, &[protocol])
+            crate::tls::for_service(verify, ca.first().map(String::as_str), own, &[protocol])
         })?;
         Ok(Self { settings: settings.clone(), is_http2, config })
     }

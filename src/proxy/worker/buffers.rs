@@ -7,14 +7,17 @@ use std::{
     cell::{Cell, RefCell, RefMut},
     io,
     task::{Context, Poll, ready},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::proxy::worker::{
-    memory::{self, UsedMemory},
-    reuse::SharedBuffer,
+use crate::{
+    clock::wall_clock,
+    proxy::worker::{
+        memory::{self, UsedMemory},
+        reuse::SharedBuffer,
+    },
 };
 
 /// The size of the shared read buffer, and so the maximum size of one read.
@@ -61,7 +64,7 @@ pub(crate) struct Date {
 
 impl Date {
     pub(crate) fn with(&self, write: impl FnOnce(&[u8])) {
-        let second = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let second = wall_clock().as_secs();
         if self.second.replace(second) != second {
             *self.text.borrow_mut() = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
         }

@@ -113,14 +113,23 @@ pub enum Part {
 // === impl Action ===
 
 impl Action {
-    /// The services that requests go to.
-    pub(super) fn services(&self) -> impl Iterator<Item = &str> {
+    /// Returns the status code of an action that always responds with the same status.
+    #[must_use]
+    pub fn status(&self) -> Option<u16> {
+        match self {
+            Self::Redirect(Redirect { status, .. }) | Self::Respond(Respond { status, .. }) => Some(*status),
+            Self::Service(_) | Self::Split(_) | Self::Unavailable => None,
+        }
+    }
+
+    /// Returns the services to which the action forwards requests.
+    pub fn services(&self) -> impl Iterator<Item = &String> {
         let (one, several) = match self {
-            Self::Service(service) => (Some(service.as_str()), &[][..]),
+            Self::Service(service) => (Some(service), &[][..]),
             Self::Split(shares) => (None, &shares[..]),
             Self::Redirect(_) | Self::Respond(_) | Self::Unavailable => (None, &[][..]),
         };
-        one.into_iter().chain(several.iter().map(|share| share.service.as_str()))
+        one.into_iter().chain(several.iter().map(|share| &share.service))
     }
 }
 

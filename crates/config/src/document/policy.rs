@@ -334,31 +334,17 @@ impl PolicyKind {
     /// Whether a route may have several of it, from several policies: they all hold.
     #[must_use]
     pub fn adds_up(&self) -> bool {
-        match self {
+        matches!(
+            self,
             Self::IpAllow(_)
-            | Self::IpDeny(_)
-            | Self::MaxInFlight(_)
-            | Self::InFlightOf(_)
-            | Self::RateLimit(_)
-            | Self::AnyOf(_)
-            | Self::RequestHeaders(_)
-            | Self::ResponseHeaders(_) => true,
-            Self::RequestId(_)
-            | Self::Cors(_)
-            | Self::Jwt(_)
-            | Self::ApiKey(_)
-            | Self::BasicAuth(_)
-            | Self::ForwardAuth(_)
-            | Self::BodyLimit(_)
-            | Self::Buffer(_)
-            | Self::ReplacePath(_)
-            | Self::StripPrefix(_)
-            | Self::AddPrefix(_)
-            | Self::Compress(_)
-            | Self::GrpcWeb
-            | Self::HttpsOnly
-            | Self::ErrorPages(_) => false,
-        }
+                | Self::IpDeny(_)
+                | Self::MaxInFlight(_)
+                | Self::InFlightOf(_)
+                | Self::RateLimit(_)
+                | Self::AnyOf(_)
+                | Self::RequestHeaders(_)
+                | Self::ResponseHeaders(_)
+        )
     }
 }
 

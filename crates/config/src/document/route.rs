@@ -115,16 +115,8 @@ impl Route {
 
     /// The services that its requests, and their copies, are sent to.
     pub fn services(&self) -> impl Iterator<Item = &String> {
-        let one = match &self.action {
-            Action::Service(service) => Some(service),
-            Action::Split(_) | Action::Redirect(_) | Action::Respond(_) | Action::Unavailable => None,
-        };
-        let shares = match &self.action {
-            Action::Split(shares) => &shares[..],
-            Action::Service(_) | Action::Redirect(_) | Action::Respond(_) | Action::Unavailable => &[],
-        };
         let mirror = self.mirror.as_ref().map(|mirror| &mirror.service);
-        one.into_iter().chain(shares.iter().map(|share| &share.service)).chain(mirror)
+        self.action.services().chain(mirror)
     }
 
     /// From now on it takes the same requests and refuses them, without asking anybody.

@@ -13,18 +13,20 @@ use http_body_util::Full;
 use tokio::time::Instant;
 
 use super::config::runs_on;
-use crate::control::{
-    admin::{
-        body::read_body,
-        call::Request,
-        error::ApiError,
-        invocation::Invocation,
-        query::left,
-        response::{INDEX, Response, json},
-        work::blocking,
+use crate::{
+    clock::wall_clock_ms,
+    control::{
+        admin::{
+            body::read_body,
+            call::Request,
+            error::ApiError,
+            invocation::Invocation,
+            query::left,
+            response::{INDEX, Response, json},
+            work::blocking,
+        },
+        backup,
     },
-    backup,
-    reload::wall_clock_ms,
 };
 
 /// How long a restore that is done waits for the nodes to run its document.

@@ -14,6 +14,7 @@ use tokio::{
 };
 
 use crate::{
+    clock::wall_clock_s,
     config::{Problem, check, document::Certificate, problem::shown},
     control::{
         admin::{
@@ -148,7 +149,7 @@ async fn described(
                 api::NodeCertificate { not_after: report.not_after.map(date), problem: report.problem };
             seen.insert(member.name.clone(), node);
         }
-        let has_ended = not_after.is_some_and(|end| end < ::time::OffsetDateTime::now_utc().unix_timestamp());
+        let has_ended = not_after.is_some_and(|end| end < wall_clock_s());
         let state = match &progress {
             Some(Progress { is_failing: true, .. }) => "failing",
             Some(Progress { is_issued, .. }) if !is_issued || !is_everywhere || has_ended => "pending",

@@ -17,6 +17,7 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::{containers, dry_run, services::unexpected};
 use crate::{
+    clock::wall_clock_ms,
     config::{self, Problem, named_parts::keep_parts},
     control::{
         admin::{
@@ -34,7 +35,6 @@ use crate::{
         },
         compile,
         publish::refusal_of,
-        reload::wall_clock_ms,
     },
 };
 

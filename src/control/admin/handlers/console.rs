@@ -9,16 +9,14 @@ use http::{HeaderMap, HeaderValue, StatusCode, Uri, header, request::Parts};
 use http_body_util::Full;
 
 use crate::{
+    clock::wall_clock_ms,
     config::sha256,
     console,
-    control::{
-        admin::{
-            call::Request,
-            error::ApiError,
-            response::{self, Response},
-            time::rfc3339,
-        },
-        reload::wall_clock_ms,
+    control::admin::{
+        call::Request,
+        error::ApiError,
+        response::{self, Response},
+        time::rfc3339,
     },
 };
 

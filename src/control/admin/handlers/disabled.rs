@@ -9,11 +9,9 @@ use gogate_cluster::state::{Command, HoldReason, Outcome};
 
 use super::services::{check_owner, unexpected, unknown};
 use crate::{
+    clock::wall_clock_ms,
     config::parse_duration,
-    control::{
-        admin::{body::Fields, error::ApiError, invocation::Invocation, once::Once, query::left},
-        reload::wall_clock_ms,
-    },
+    control::admin::{body::Fields, error::ApiError, invocation::Invocation, once::Once, query::left},
 };
 
 /// Bytes of `{"for": …}`.

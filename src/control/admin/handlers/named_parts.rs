@@ -15,6 +15,7 @@ use super::{
     dry_run::dry_run,
 };
 use crate::{
+    clock::wall_clock_ms,
     config::{
         self, Problem, check_name,
         named_parts::{DEFAULT_PART, Entries, Limited, Rights, has_named_parts, refuse_empty, text_of_part},
@@ -31,7 +32,6 @@ use crate::{
             work::{blocking, checked_in_time},
         },
         named_parts::{Base, Merged, OTHERS_FIRST, ReplaceError, merged},
-        reload::wall_clock_ms,
     },
 };
 

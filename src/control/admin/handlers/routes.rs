@@ -11,7 +11,7 @@ use gogate_api as api;
 use crate::{
     config::{
         check,
-        document::{Action, Document, HostPattern, PathPattern, Route, Wanted},
+        document::{Document, HostPattern, PathPattern, Route, Wanted},
     },
     control::admin::{
         call::Request,
@@ -78,14 +78,7 @@ fn route(route: &Route, document: &Document) -> api::Route {
         PathPattern::Prefix(prefix) => summary.path_prefix = Some(prefix.clone()),
         PathPattern::Regex(regex) => summary.path_regex = Some(regex.clone()),
     }
-    match &route.action {
-        Action::Service(service) => summary.services = vec![service.clone()],
-        Action::Split(shares) => {
-            summary.services = shares.iter().map(|share| share.service.clone()).collect();
-        }
-        Action::Redirect(redirect) => summary.status = Some(redirect.status),
-        Action::Respond(respond) => summary.status = Some(respond.status),
-        Action::Unavailable => {}
-    }
+    summary.services = route.action.services().cloned().collect();
+    summary.status = route.action.status();
     summary
 }

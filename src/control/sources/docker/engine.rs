@@ -5,11 +5,9 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{
@@ -21,11 +19,13 @@ use tokio::{
 };
 
 use super::{container::Container, names::short_hash};
-use crate::config::docker::DockerEndpoint;
+use crate::{config::docker::DockerEndpoint, http_client::send_over};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response, enough to list 10,000 containers with many labels.
 const BODY_MAX: usize = 64 << 20;
+/// Maximum size of a response head.
+const HEAD_MAX: usize = 408 << 10;
 /// Maximum size of one event, which includes the container's labels.
 const EVENT_MAX: usize = 8 << 20;
 /// Capacity of the event queue. If the engine drops events while the queue is full, the next listing finds
@@ -162,12 +162,9 @@ async fn send(
     path: &str,
     tasks: &mut JoinSet<()>,
 ) -> Result<Response<Incoming>, String> {
-    let request = Request::get(path).header(header::HOST, host).body(Empty::<Bytes>::new());
+    let request = Request::get(path).header(header::HOST, host).body(Full::default());
     let request = request.map_err(|error| error.to_string())?;
-    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connected.map_err(|error| error.to_string())?;
-    tasks.spawn(async move { drop(connection.await) });
-    sender.send_request(request).await.map_err(|error| error.to_string())
+    send_over(stream, request, HEAD_MAX, tasks).await.map_err(|error| error.to_string())
 }
 
 /// Sends each line of the body as an event, and returns the reason why the stream ended.
